@@ -1,69 +1,47 @@
 //! `cargo xtask jepsen`: runs real processes under injected faults, then checks the client history.
 //!
-//! Builds the binary with the dev profile and runs the harness (`tests/jepsen-style`), which prints the report
-//! directory. This module also implements `cargo xtask load`, which measures a closed-loop workload on a release build
-//! without checking it.
+//! Builds the binary with the dev profile and passes all arguments to the harness (`tests/jepsen-style`), which finds
+//! the binary next to itself. This module also implements `cargo xtask load`, which measures a closed-loop workload on
+//! a release build without checking it.
 
 use crate::step;
 
-/// Maps each option of `jepsen` to the harness's name for it.
-const OPTIONS: [(&str, &str); 6] = [
-    ("--workload", "--workload"),
-    ("--nemesis", "--nemesis"),
-    ("--minutes", "--seconds"),
-    ("--seed", "--seed"),
-    ("--nodes", "--nodes"),
-    ("--clients", "--clients"),
-];
-
-/// Translates the arguments for the harness, or returns `None` if they are invalid. The harness validates workload and
-/// nemesis names.
-fn harness_args(args: &[&str]) -> Option<Vec<String>> {
-    let mut harness_args = vec!["run".to_owned()];
-    for pair in args.chunks(2) {
-        let [name, value] = pair else { return None };
-        let (_, own) = OPTIONS.iter().find(|(known, _)| known == name)?;
-        let value = match *name {
-            // Fractional minutes are allowed.
-            "--minutes" => {
-                let minutes = value.parse::<f64>().ok().filter(|minutes| *minutes > 0.0)?;
-                format!("{:.0}", minutes * 60.0)
-            }
-            _ => (*value).to_owned(),
-        };
-        harness_args.extend([(*own).to_owned(), value]);
-    }
-    Some(harness_args)
+/// Adds the harness's command `run`, unless the arguments start with a command.
+fn harness_args<'a>(args: &[&'a str]) -> Vec<&'a str> {
+    let has_command = args.first().is_some_and(|first| !first.starts_with('-'));
+    if has_command { args.to_vec() } else { [&["run"], args].concat() }
 }
 
-/// Runs the harness once. Returns `None` if the arguments are invalid.
+/// Runs the harness once. Returns `None` if `--tested` is not last; the harness validates all other arguments.
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     let (args, is_tested) = step::tested(args);
-    let harness_args = harness_args(args)?;
-    Some(harness(None, is_tested, &harness_args))
+    let args = harness_args(args);
+    let is_mistaken = args.contains(&"--tested");
+    (!is_mistaken).then(|| harness(None, is_tested, &args))
 }
 
 /// Runs a closed-loop workload on a release build.
 pub fn load(args: &[&str]) -> anyhow::Result<()> {
-    let mut harness_args = vec!["load".to_owned()];
-    harness_args.extend(args.iter().map(|word| (*word).to_owned()));
-    harness(Some("--release"), false, &harness_args)
+    harness(Some("--release"), false, &[&["load"], args].concat())
 }
 
-fn harness(profile: Option<&str>, is_tested: bool, harness_args: &[String]) -> anyhow::Result<()> {
+/// Whether the harness will start nodes from this workspace's binary.
+fn needs_binary(args: &[&str]) -> bool {
+    let flags = ["--endpoints", "--program", "--help", "-h", "help"];
+    !args.iter().any(|word| word.split('=').next().is_some_and(|name| flags.contains(&name)))
+}
+
+fn harness(profile: Option<&str>, is_tested: bool, args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
-    if !is_tested {
+    if !is_tested && needs_binary(args) {
         let mut build = vec!["build", "--package", "annulus", "--bin", "annulus"];
         build.extend(profile);
         step::run_cargo(&root, &build, &[])?;
     }
-    let dir = if profile.is_some() { "release" } else { "debug" };
-    let program = step::binary(&root, dir, "annulus").display().to_string();
     let mut command = vec!["run", "--quiet", "--package", "annulus-harness"];
     command.extend(profile);
     command.push("--");
-    command.extend(harness_args.iter().map(String::as_str));
-    command.extend(["--program", &program]);
+    command.extend(args);
     step::run_cargo(&root, &command, &[])
 }
 
@@ -72,12 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minutes_are_converted_to_seconds_and_invalid_options_are_rejected() {
-        let args = ["--workload", "bank", "--minutes", "0.5", "--nemesis", "kill,stop"];
-        let expected = ["run", "--workload", "bank", "--seconds", "30", "--nemesis", "kill,stop"];
-        assert_eq!(harness_args(&args).unwrap(), expected);
-        for bad in [&["--minutes"][..], &["--minutes", "-1"], &["--x", "1"]] {
-            assert_eq!(harness_args(bad), None, "{bad:?}");
-        }
+    fn options_are_passed_on_and_the_default_command_is_run() {
+        assert_eq!(harness_args(&[]), ["run"]);
+        assert_eq!(harness_args(&["--minutes", "0.5"]), ["run", "--minutes", "0.5"]);
+        assert_eq!(harness_args(&["campaign", "--seed", "2"]), ["campaign", "--seed", "2"]);
+        assert!(needs_binary(&["campaign"]) && !needs_binary(&["run", "--endpoints=a:1"]));
     }
 }

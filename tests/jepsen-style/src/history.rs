@@ -84,25 +84,34 @@ pub struct Operation {
     pub outcome: Outcome,
 }
 
+impl Operation {
+    /// The call and its outcome, such as `read: 7`.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let call = match self.call {
+            Call::Write(value) => format!("write {value}"),
+            Call::Read => "read".to_owned(),
+            Call::Cas { from, to } => format!("cas {from} to {to}"),
+            Call::Delete => "delete".to_owned(),
+        };
+        let outcome = match self.outcome {
+            Outcome::Ok(Value::Done) => "done",
+            Outcome::Ok(Value::Read(Some(value))) => &value.to_string(),
+            Outcome::Ok(Value::Read(None)) => "absent",
+            Outcome::Ok(Value::Swapped(true)) => "swapped",
+            Outcome::Ok(Value::Swapped(false)) => "value mismatch",
+            Outcome::Failed => "failed, not applied",
+            Outcome::Unknown => "unknown",
+        };
+        format!("{call}: {outcome}")
+    }
+}
+
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let completed = self.completed_us.map_or_else(|| "...".to_owned(), |at| at.to_string());
         write!(f, "{:>12} - {completed:>12} us  process {:<3} ", self.invoked_us, self.process)?;
-        match self.call {
-            Call::Write(value) => write!(f, " write {value}")?,
-            Call::Read => f.write_str(" read")?,
-            Call::Cas { from, to } => write!(f, " cas {from} to {to}")?,
-            Call::Delete => f.write_str(" delete")?,
-        }
-        match self.outcome {
-            Outcome::Ok(Value::Done) => f.write_str(": done"),
-            Outcome::Ok(Value::Read(Some(value))) => write!(f, ": {value}"),
-            Outcome::Ok(Value::Read(None)) => f.write_str(": absent"),
-            Outcome::Ok(Value::Swapped(true)) => f.write_str(": swapped"),
-            Outcome::Ok(Value::Swapped(false)) => f.write_str(": value mismatch"),
-            Outcome::Failed => f.write_str(": failed, not applied"),
-            Outcome::Unknown => f.write_str(": unknown"),
-        }
+        write!(f, " {}", self.summary())
     }
 }
 

@@ -63,6 +63,14 @@ impl<C, A> Entry<C, A> {
     }
 }
 
+/// The times and the outcome of a completed operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timing {
+    pub invoked_us: u64,
+    pub completed_us: u64,
+    pub end: Completion<()>,
+}
+
 /// Handle to an operation between its invocation and its completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(usize);
@@ -137,6 +145,21 @@ impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
         }
         inner.sink.flush()?;
         Ok(inner.entries.clone())
+    }
+}
+
+impl<C, A> Journal<C, A> {
+    /// Returns the timings of the completed calls that `is_measured` selects.
+    pub fn timings(&self, is_measured: impl Fn(&C) -> bool) -> Vec<Timing> {
+        let timing = |entry: &Entry<C, A>| {
+            let end = match entry.end {
+                Completion::Ok(_) => Completion::Ok(()),
+                Completion::Failed => Completion::Failed,
+                Completion::Unknown => Completion::Unknown,
+            };
+            Some(Timing { invoked_us: entry.invoked_us, completed_us: entry.completed_us?, end })
+        };
+        self.0.lock().entries.iter().filter(|it| is_measured(&it.call)).filter_map(timing).collect()
     }
 }
 

@@ -3,7 +3,8 @@
 //! A run has independent parts. *Nodes* are child processes that can be paused and killed ([`process`]), or partitioned
 //! at a [`proxy`]. A [`nemesis`] decides which fault hits which node, and when. *Clients* send operations
 //! ([`workloads`]) and record each invocation and response ([`history`], [`journal`]). *Checkers* are pure functions
-//! over that record ([`checkers`]), and are themselves tested against histories with known verdicts.
+//! over that record ([`checkers`]), and are themselves tested against histories with known verdicts. A [`run`] ties
+//! these parts together and ends with a [`report`]. `docs/harness.md` is the user's manual.
 //!
 //! # Rules that make a verdict trustworthy
 //! - An operation counts as *failed* only if it definitely was not and will not be applied (W4). After any other error
@@ -13,7 +14,7 @@
 //!   the run.
 //! - Tests wait for conditions instead of sleeping. [`process::wait_until`] takes a deadline and a description of the
 //!   condition.
-//! - A failed run keeps its data, logs and history, and prints their path.
+//! - Every run keeps its history and report, and a failed one also its data and logs.
 //!
 //! The harness treats nodes as black boxes. It uses only the client library, the command line and the operating system.
 
@@ -29,6 +30,7 @@ pub mod nemesis;
 pub mod owners;
 pub mod process;
 pub mod proxy;
+pub mod report;
 pub mod run;
 pub mod scenarios;
 pub mod secure;

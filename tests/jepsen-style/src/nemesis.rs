@@ -127,9 +127,14 @@ impl StepContext<'_> {
         .await
     }
 
-    /// A random number of operations to wait for.
-    fn random_op_count(&self) -> u64 {
-        200 + self.random.below(300)
+    /// Waits until a few hundred more operations have succeeded.
+    pub(crate) async fn wait_for_progress(&self) -> Result<()> {
+        self.wait_for_ops(200 + self.random.below(300)).await
+    }
+
+    pub(crate) async fn wait_for_recovery(&self, nemesis: Nemesis) -> Result<()> {
+        let ready = self.cluster.wait_ready().await;
+        ready.with_context(|| format!("the cluster did not recover after {}", nemesis.name()))
     }
 
     fn random_duration(&self) -> Duration {
@@ -145,10 +150,21 @@ impl StepContext<'_> {
 /// Runs one nemesis step, starting and ending with a healthy cluster. Fails if the fault cannot be injected or
 /// confirmed, or if the cluster does not recover.
 pub async fn run_step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
-    context.wait_for_ops(context.random_op_count()).await?;
-    let step = match nemesis {
-        Nemesis::None => return Ok(Step::Installed("nothing".to_owned())),
-        Nemesis::Kill | Nemesis::Stop => restart_one(nemesis, context).await?,
+    context.wait_for_progress().await?;
+    let step = Box::pin(inject(nemesis, context, Duration::ZERO)).await?;
+    context.wait_for_recovery(nemesis).await?;
+    Ok(step)
+}
+
+/// Injects one fault and heals it. A single node that is killed or stopped stays down for at least `downtime`.
+pub(crate) async fn inject(
+    nemesis: Nemesis,
+    context: &mut StepContext<'_>,
+    downtime: Duration,
+) -> Result<Step> {
+    Ok(match nemesis {
+        Nemesis::None => Step::Installed("nothing".to_owned()),
+        Nemesis::Kill | Nemesis::Stop => restart_one(nemesis, context, downtime).await?,
         Nemesis::KillAll => {
             context.cluster.kill_all()?;
             // Keep the ports, because clients only know the addresses that they were created with.
@@ -170,23 +186,23 @@ pub async fn run_step(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result
         Nemesis::Drain => Box::pin(moves::drain(context)).await?,
         Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
-    };
-    context
-        .cluster
-        .wait_ready()
-        .await
-        .with_context(|| format!("the cluster did not recover after {}", nemesis.name()))?;
-    Ok(step)
+    })
 }
 
-async fn restart_one(nemesis: Nemesis, context: &mut StepContext<'_>) -> Result<Step> {
+async fn restart_one(
+    nemesis: Nemesis,
+    context: &mut StepContext<'_>,
+    downtime: Duration,
+) -> Result<Step> {
     let victim = context.victim()?;
     if nemesis == Nemesis::Kill {
         context.cluster.kill(victim)?;
     } else {
         context.cluster.stop(victim).await?;
     }
-    context.wait_for_ops(context.random_op_count()).await?;
+    let timer = tokio::time::sleep(downtime);
+    context.wait_for_progress().await?;
+    timer.await;
     context.cluster.start_node(victim)?;
     Ok(Step::Installed(format!("node {victim}")))
 }

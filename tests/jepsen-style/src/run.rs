@@ -1,170 +1,85 @@
-//! Runs workloads together on a cluster while nemeses take turns, then checks their histories.
+//! Runs workloads together under faults, checks their histories and writes a [`Report`].
 //!
-//! Each history goes to the report directory as one JSON line per event. The cluster's data and logs are kept if the
-//! run fails. A run passes only if every requested nemesis was *installed* at least once, every client ran to
-//! completion, and no checker found a violation.
+//! The cluster is either started here, with nemeses that inject the faults (`run/local.rs`), or belongs to the user, who injects
+//! the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`).
+//!
+//! Invariants:
+//! - Every run writes a report, even if it never reached the cluster.
+//! - A run passes only if every requested nemesis was *installed* at least once, the cluster accepts writes at the end,
+//!   every client ran to completion, and every checker proved its property.
 
-use std::collections::BTreeSet;
+mod external;
+mod interrupts;
+mod local;
+mod probes;
+mod session;
+
 use std::fs::File;
-use std::io::BufWriter;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use annulus_runtime::{Clock, Env, Random};
-use anyhow::{Context, Result, ensure};
+use annulus_runtime::{Clock, Random};
+use anyhow::{Context, Result};
 
-use crate::client_tasks::ClientTasks;
-use crate::cluster::Cluster;
-use crate::nemesis::{Nemesis, Step, StepContext, run_step};
-use crate::workloads::{ClientContext, Counts, Kind, Run, Shape, Workload};
-
-/// A nemesis step waits for client progress for at most the length of the run plus this margin.
-const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
+pub use self::external::External;
+pub use self::interrupts::Interrupts;
+pub use self::local::Local;
+use crate::report::Report;
+use crate::workloads::{Kind, Shape};
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    pub program: PathBuf,
+    pub target: Target,
     pub workloads: Vec<Kind>,
     pub shape: Shape,
-    /// The faults to inject in rotation, each at least once.
-    pub nemeses: Vec<Nemesis>,
+    /// The longest pause between two operations of the workloads that [`Shape::max_pause`] does not cover.
+    pub think: Duration,
     /// Minimum duration of the workload.
     pub length: Duration,
+    /// Time allowed for the cluster to accept writes at the end.
+    pub recovery: Duration,
     /// Random seed for keys, operations and fault targets. Timing is not reproducible.
     pub seed: u64,
+    /// The parent of the run's directory.
+    pub out: PathBuf,
 }
 
-/// The result of a successful run.
 #[derive(Clone, Debug)]
-pub struct Report {
-    pub counts: Counts,
-    /// A description of each nemesis step.
-    pub steps: Vec<String>,
-    /// For each workload, a summary of what its checker verified and the directory of its history.
-    pub verdicts: Vec<String>,
+pub enum Target {
+    Local(Local),
+    External(Box<External>),
 }
 
-/// Runs the workloads under the nemeses and checks their histories. On failure, the cluster's directory is kept.
-pub async fn run(options: &Options, reports: &Path) -> Result<Report> {
-    let mut workloads = Vec::new();
-    for kind in &options.workloads {
-        let dir = reports.join(format!("{}-{}", kind.name(), options.seed));
-        let sink = Box::new(BufWriter::new(history_file(&dir)?));
-        workloads.push((kind.begin(options.shape, Clock::real(), sink), dir));
-    }
-    let nodes = u16::try_from(options.shape.nodes)?;
-    let mut cluster = if options.nemeses.iter().any(|nemesis| nemesis.needs_proxy()) {
-        Cluster::start_proxied(&options.program, nodes, "jepsen").await?
-    } else {
-        Cluster::start(&options.program, nodes, "jepsen").await?
+/// Runs the workloads, checks them and writes the report. Fails only if the report cannot be written; any other failure
+/// is in the report.
+#[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
+pub async fn run(options: &Options, interrupts: &mut Interrupts) -> Result<Report> {
+    let now = UNIX_EPOCH + Duration::from_millis(Clock::real().wall_ms());
+    let started = humantime::format_rfc3339_seconds(now).to_string();
+    // The random part does not come from the seed, so that concurrent runs never share keys.
+    let name =
+        format!("{}-{:08x}", started.replace([':', '-'], ""), Random::from_os()?.u64() >> 32);
+    let dir = std::path::absolute(options.out.join(&name))?;
+    let created = std::fs::create_dir_all(&dir);
+    created.with_context(|| format!("--out: cannot create {}", dir.display()))?;
+
+    let mut report = Report { dir, ..Report::default() };
+    let Shape { clients, keys, .. } = options.shape;
+    let load = format!("{clients} clients, {keys} keys, pauses up to {:?}", options.think);
+    report.settings =
+        vec![("Started", started), ("Load", load), ("Seed", options.seed.to_string())];
+    let result = match &options.target {
+        Target::Local(local) => Box::pin(local.run(options, &mut report, interrupts)).await,
+        Target::External(own) => Box::pin(own.run(options, &name, &mut report, interrupts)).await,
     };
-    let report = Box::pin(run_and_check(options, &mut cluster, &workloads)).await;
-    if report.is_err() {
-        cluster.keep();
-    }
-    report
+    report.error = result.err().map(|error| format!("{error:#}"));
+    let written = std::fs::write(report.path(), report.to_html());
+    written.with_context(|| format!("{report}\ncannot write the report"))?;
+    Ok(report)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
 pub(crate) fn history_file(dir: &Path) -> Result<File> {
     std::fs::create_dir_all(dir).context("cannot create the report directory")?;
     File::create(dir.join("history.jsonl")).context("cannot create the history file")
-}
-
-async fn run_and_check(
-    options: &Options,
-    cluster: &mut Cluster,
-    workloads: &[(Box<dyn Workload>, PathBuf)],
-) -> Result<Report> {
-    let run = Arc::new(Run::new());
-    let steps = Box::pin(drive(options, cluster, workloads, &run)).await?;
-    let counts = run.counts();
-    ensure!(counts.succeeded > 0, "no operation succeeded");
-    let mut verdicts = Vec::new();
-    for (workload, dir) in workloads {
-        let history = format!("history in {}", dir.display());
-        verdicts.push(format!("{}; {history}", workload.check().context(history.clone())?));
-    }
-    Ok(Report { counts, steps, verdicts })
-}
-
-async fn drive(
-    options: &Options,
-    cluster: &mut Cluster,
-    workloads: &[(Box<dyn Workload>, PathBuf)],
-    run: &Arc<Run>,
-) -> Result<Vec<String>> {
-    let env = Env::real()?;
-    let shape = options.shape;
-    // An extra client that sets up the workload and reads its final state.
-    let own = ClientContext {
-        process: shape.clients,
-        client: cluster.client().await?,
-        random: Random::seeded(options.seed),
-        shape,
-        run: Arc::clone(run),
-    };
-    for (workload, _) in workloads {
-        workload.open(own.clone()).await.context("cannot set up the workload")?;
-    }
-    let mut client_tasks = ClientTasks::new(&env.tasks);
-    for process in 0..shape.clients {
-        let client = cluster.client().await?;
-        let random = Random::seeded(options.seed.wrapping_add(process + 1));
-        let context = ClientContext { process, client, random, ..own.clone() };
-        for (workload, _) in workloads {
-            client_tasks.add(workload.client(context.clone()));
-        }
-    }
-    let steps = Box::pin(run_nemeses(options, cluster, run, &own.random)).await?;
-    run.stop();
-    client_tasks.join().await?;
-    // Use a new client, which knows about any nodes that were added during the run.
-    let last = ClientContext { client: cluster.client().await?, ..own };
-    for (workload, _) in workloads {
-        workload.close(last.clone()).await.context("cannot read the final state")?;
-    }
-    Ok(steps)
-}
-
-/// Injects faults until the time is up and every nemesis has had a turn.
-async fn run_nemeses(
-    options: &Options,
-    cluster: &mut Cluster,
-    run: &Run,
-    random: &Random,
-) -> Result<Vec<String>> {
-    let progress_timeout = options.length + PROGRESS_MARGIN;
-    let mut context = StepContext { cluster, run, random, progress_timeout };
-    let deadline = tokio::time::Instant::now() + options.length;
-    let mut steps = Vec::new();
-    let mut missing: BTreeSet<Nemesis> = options.nemeses.iter().copied().collect();
-    let mut turn = 0;
-    while turn < options.nemeses.len() || tokio::time::Instant::now() < deadline {
-        let nemesis = match options.nemeses.len() {
-            0 => Nemesis::None,
-            count => options.nemeses[turn % count],
-        };
-        turn += 1;
-        let step = Box::pin(run_step(nemesis, &mut context)).await;
-        match step.with_context(|| format!("the {} nemesis failed", nemesis.name()))? {
-            Step::Installed(_) if nemesis == Nemesis::None => {
-                missing.remove(&nemesis);
-            }
-            Step::Installed(description) => {
-                missing.remove(&nemesis);
-                steps.push(format!("{} {description}: installed", nemesis.name()));
-            }
-            Step::Skipped(reason) => steps.push(format!("{} skipped: {reason}", nemesis.name())),
-        }
-    }
-    let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();
-    ensure!(
-        missing.is_empty(),
-        "these faults were requested but never injected: {}; steps: {}",
-        missing.join(", "),
-        steps.join("; ")
-    );
-    Ok(steps)
 }

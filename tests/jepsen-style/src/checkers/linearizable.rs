@@ -64,13 +64,25 @@ impl Verdict {
     pub fn into_result(self) -> Result<()> {
         match self {
             Self::Linearizable => Ok(()),
-            Self::Violation(counterexample) => bail!("not linearizable: {counterexample}"),
+            Self::Violation(counterexample) => Err(NotLinearizable(counterexample).into()),
             Self::Indeterminate { keys } => {
                 bail!("the checker hit its step limit on {} keys: {}", keys.len(), keys.join(", "))
             }
         }
     }
 }
+
+/// The error for a [`Verdict::Violation`].
+#[derive(Clone, Debug)]
+pub struct NotLinearizable(pub Box<Counterexample>);
+
+impl fmt::Display for NotLinearizable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "not linearizable: {}", self.0)
+    }
+}
+
+impl std::error::Error for NotLinearizable {}
 
 /// Evidence that a key is not linearizable.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -42,7 +42,7 @@ impl Violations {
 
 impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} violations", self.0.len())?;
+        write!(f, "{} violation{}", self.0.len(), if self.0.len() == 1 { "" } else { "s" })?;
         for violation in self.0.iter().take(MAX_SHOWN) {
             write!(f, "\n  {violation}")?;
         }

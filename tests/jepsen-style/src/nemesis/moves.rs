@@ -51,7 +51,7 @@ pub(super) async fn drain(context: &mut StepContext<'_>) -> Result<Step> {
         }
     })
     .await?;
-    context.wait_for_ops(context.random_op_count()).await?;
+    context.wait_for_progress().await?;
     drains(false).await?;
     wait_settled(&admin).await?;
     Ok(Step::Installed(format!("node {victim} with {held} replicas")))
@@ -72,7 +72,7 @@ pub(super) async fn add_node(context: &mut StepContext<'_>) -> Result<Step> {
         find_node(&view, added).is_some_and(|node| node.state() == NodeState::Up && node.seats > 0)
     })
     .await?;
-    context.wait_for_ops(context.random_op_count()).await?;
+    context.wait_for_progress().await?;
     wait_settled(&admin).await?;
     Ok(Step::Installed(format!("node {added}")))
 }
@@ -84,7 +84,7 @@ pub(super) async fn weight(context: &mut StepContext<'_>) -> Result<Step> {
     let admin = client.admin();
     wait_settled(&admin).await?;
     let heavy = rebalance(&admin, victim, WEIGHT_HEAVY).await?;
-    context.wait_for_ops(context.random_op_count()).await?;
+    context.wait_for_progress().await?;
     wait_settled(&admin).await?;
     let back = rebalance(&admin, victim, WEIGHT).await?;
     wait_settled(&admin).await?;

@@ -63,7 +63,7 @@ async fn hold(
     }
     context.cluster.ensure_no_bypass()?;
     let timer = tokio::time::sleep(context.random_duration());
-    context.wait_for_ops(context.random_op_count()).await?;
+    context.wait_for_progress().await?;
     timer.await;
     context.cluster.ensure_no_bypass()
 }

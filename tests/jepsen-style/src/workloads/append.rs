@@ -12,7 +12,7 @@ use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
 use crate::checkers::append::{self, Logs};
 use crate::checkers::set::Add;
-use crate::journal::Journal;
+use crate::journal::{Journal, Timing};
 
 /// The start of every key of a log.
 pub const PREFIX: &str = "appended/";
@@ -38,7 +38,7 @@ impl Workload for Appends {
             while rounds.next(&ctx).await {
                 let (collection, element) =
                     (prefix_of(ctx.random.below(LOGS)), ctx.run.fresh_value());
-                let append = ctx.client.append(collection.clone(), element.to_string());
+                let append = ctx.client.append(ctx.run.key(&collection), element.to_string());
                 let appending =
                     Box::pin(async { Ok(append.deadline(ctx.shape.deadline).await?.number) });
                 let number = ctx.record(&journal, Add { collection, element }, appending).await;
@@ -57,6 +57,10 @@ impl Workload for Appends {
             }
             Ok(())
         })
+    }
+
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|_| true)
     }
 
     fn check(&self) -> Result<String> {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use annulus_client::{Consistency, Found};
 use annulus_runtime::Clock;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
 use crate::checkers::bank::{self, AccountBalances, Call, Response};
-use crate::journal::{Completion, Journal};
+use crate::journal::{Completion, Journal, Timing};
 
 /// The initial balance of every account.
 const OPENING: i64 = 100;
@@ -58,8 +58,15 @@ impl Workload for Bank {
         })
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|_| true)
+    }
+
     fn check(&self) -> Result<String> {
         let entries = self.journal.entries().context("the history is incomplete")?;
+        let mut reads = entries.iter().filter(|it| it.call == Call::Read { is_linearizable: true });
+        let has_read = reads.any(|read| read.response().is_some());
+        ensure!(has_read, "the run proves nothing: no linearizable read succeeded");
         let expected = AccountBalances { opening: OPENING, last: self.last.lock().clone() };
         let snapshot_reads = bank::check(&entries, &expected)?;
         Ok(format!(
@@ -68,16 +75,16 @@ impl Workload for Bank {
     }
 }
 
-fn key_of(account: u64) -> String {
-    format!("{{bank}}:account-{account}")
+fn key_of(ctx: &ClientContext, account: u64) -> String {
+    ctx.run.key(format_args!("{{bank}}:account-{account}"))
 }
 
 fn keys(ctx: &ClientContext) -> Vec<String> {
-    (0..ctx.shape.keys).map(key_of).collect()
+    (0..ctx.shape.keys).map(|account| key_of(ctx, account)).collect()
 }
 
 async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
-    while !ctx.run.is_over() {
+    while ctx.proceeds().await {
         let end = match ctx.random.below(4) {
             0 => read(&ctx, &journal, Consistency::Linearizable).await,
             1 => read(&ctx, &journal, Consistency::Any).await,
@@ -118,7 +125,7 @@ async fn transfer(
     let accounts = ctx.shape.keys;
     let from = ctx.random.below(accounts);
     let to = (from + 1 + ctx.random.below(accounts - 1)) % accounts;
-    let keys = [key_of(from), key_of(to)];
+    let keys = [key_of(ctx, from), key_of(ctx, to)];
     let request = ctx.client.multi_get(keys.clone()).deadline(ctx.shape.deadline).await;
     let Ok(found) = request else { return Some(Completion::Failed) };
     let Ok([source, target]) = <[Found; 2]>::try_from(found) else {

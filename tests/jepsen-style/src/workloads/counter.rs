@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
 use crate::checkers::counter::{self, Call, Response};
-use crate::journal::{Completion, Journal};
+use crate::journal::{Completion, Journal, Timing};
 
 const MAX_AMOUNT: u64 = 9;
 
@@ -40,13 +40,17 @@ impl Workload for Counter {
         Box::pin(async move {
             for number in 0..ctx.shape.keys {
                 let key = key_of(number);
-                let found = ctx.client.get(key.clone()).deadline(SETUP_DEADLINE).await?;
+                let found = ctx.client.get(ctx.run.key(&key)).deadline(SETUP_DEADLINE).await?;
                 let value =
                     value_of(&found).with_context(|| format!("{key} does not hold a number"))?;
                 last.lock().insert(key, value);
             }
             Ok(())
         })
+    }
+
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|_| true)
     }
 
     fn check(&self) -> Result<String> {
@@ -73,11 +77,11 @@ fn value_of(found: &annulus_client::Found) -> Response {
 
 async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
     let deadline = ctx.shape.deadline;
-    while !ctx.run.is_over() {
+    while ctx.proceeds().await {
         let key = key_of(ctx.random.below(ctx.shape.keys));
         let end = if ctx.random.below(3) == 0 {
             let ticket = journal.invoke(ctx.process, Call::Read { key: key.clone() });
-            let end = match ctx.client.get(key).deadline(deadline).await {
+            let end = match ctx.client.get(ctx.run.key(key)).deadline(deadline).await {
                 Ok(found) => Completion::Ok(value_of(&found)),
                 Err(error) => completion_of(&error),
             };
@@ -86,7 +90,7 @@ async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
         } else {
             let amount = i64::try_from(1 + ctx.random.below(MAX_AMOUNT)).unwrap_or(1);
             let ticket = journal.invoke(ctx.process, Call::Add { key: key.clone(), amount });
-            let end = match ctx.client.incr(key, amount).deadline(deadline).await {
+            let end = match ctx.client.incr(ctx.run.key(key), amount).deadline(deadline).await {
                 Ok(counted) => Completion::Ok(counted.sum()),
                 Err(error) => completion_of(&error),
             };

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::paced::Rounds;
 use super::{ClientContext, SETUP_DEADLINE, Workload};
 use crate::checkers::lease::{self, Action, Call, Response, Summary};
-use crate::journal::Journal;
+use crate::journal::{Journal, Timing};
 
 /// The start of every leased key.
 pub const PREFIX: &str = "leased/";
@@ -66,6 +66,10 @@ impl Workload for Leases {
                 sleep(FINAL_POLL_INTERVAL).await;
             }
         })
+    }
+
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|call| call.action != Action::AskHandle)
     }
 
     fn check(&self) -> Result<String> {
@@ -151,7 +155,7 @@ impl Owner<'_> {
 
     async fn send(&self, action: Action) -> Result<Response, Error> {
         let (client, deadline) = (&self.ctx.client, self.ctx.shape.deadline);
-        let name = |key| format!("{PREFIX}{}/{key}", self.number);
+        let name = |key| self.ctx.run.key(format_args!("{PREFIX}{}/{key}", self.number));
         let if_alive = |is_alive, response| if is_alive { response } else { Response::Ended };
         Ok(match action {
             Action::Put { key } => {

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
 use crate::checkers::lock::{self, Call, Response, Summary};
-use crate::journal::Journal;
+use crate::journal::{Journal, Timing};
 
 const TTL: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(5);
@@ -74,6 +74,10 @@ impl Workload for Locks {
         })
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|call| matches!(call, Call::Write { .. }))
+    }
+
     fn check(&self) -> Result<String> {
         let history = self.journal.entries().context("the history is incomplete")?;
         let Summary { acquisitions, applied, fenced } = lock::check(&history, &self.stored.lock())?;
@@ -101,7 +105,7 @@ struct Contender<'a> {
 
 impl Contender<'_> {
     fn key(&self) -> String {
-        format!("{{lock-{}}}/lock", self.lock)
+        self.ctx.run.key(format_args!("{{lock-{}}}/lock", self.lock))
     }
 
     async fn acquire(&self, waits: bool) -> Option<Lock> {
@@ -155,8 +159,8 @@ impl Contender<'_> {
 
     async fn write(&self, token: u64) -> Option<Response> {
         let (ctx, lock, id) = (self.ctx, self.lock, self.ctx.run.fresh_value());
-        let put =
-            ctx.client.put(format!("{}{id}", data_prefix(lock)), "").deadline(ctx.shape.deadline);
+        let key = ctx.run.key(format_args!("{}{id}", data_prefix(lock)));
+        let put = ctx.client.put(key, "").deadline(ctx.shape.deadline);
         let put =
             if self.uses_fences { put.fence(Fence::new(self.key(), Revision(token))) } else { put };
         let writing = Box::pin(async {

@@ -10,8 +10,11 @@
 //! Each client is a closed loop with one operation in flight. Except for counters and balances, a key never gets the
 //! same value twice, so checkers can tell writes apart.
 //!
-//! Invariant: an operation is recorded as *failed* only if its error guarantees that it was not and will not be
-//! applied. After any other error it is *unknown* (W4).
+//! Invariants:
+//! - An operation is recorded as *failed* only if its error guarantees that it was not and will not be applied. After
+//!   any other error it is *unknown* (W4).
+//! - Every key and range that a workload sends comes from [`Run::key`], because the cluster may hold a user's data.
+//!   Histories name keys without the run's prefix.
 
 pub mod append;
 pub mod bank;
@@ -24,6 +27,7 @@ pub mod register;
 pub mod set;
 pub mod watch;
 
+use std::fmt;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -34,7 +38,7 @@ use annulus_runtime::{Clock, Random};
 use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 
-use crate::journal::Completion;
+use crate::journal::{Completion, Timing};
 
 /// Deadline for the setup and the final reads, which run without faults and must succeed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
@@ -140,6 +144,9 @@ pub trait Workload: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Returns the completed requests, without those that wait by design, such as for a lock.
+    fn timings(&self) -> Vec<Timing>;
+
     /// Checks the history and summarises what was verified. Fails on a violation or an inconclusive history.
     fn check(&self) -> Result<String>;
 }
@@ -154,8 +161,34 @@ pub struct Counts {
     pub unknown: u64,
 }
 
+impl Counts {
+    #[must_use]
+    pub fn total(self) -> u64 {
+        self.succeeded + self.failed + self.unknown
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { succeeded, failed, unknown } = self;
+        write!(f, "{succeeded} succeeded, {failed} definitely not applied, {unknown} unknown")
+    }
+}
+
+impl ClientContext {
+    /// Pauses for the run's think time, and returns whether to send another operation.
+    async fn proceeds(&self) -> bool {
+        if !self.run.think.is_zero() {
+            self.pause_up_to(self.run.think).await;
+        }
+        !self.run.is_over()
+    }
+}
+
 /// State shared by the clients of one run.
 pub struct Run {
+    prefix: String,
+    think: Duration,
     stop: AtomicBool,
     next_value: AtomicU64,
     succeeded: AtomicU64,
@@ -172,13 +205,26 @@ impl Default for Run {
 impl Run {
     #[must_use]
     pub fn new() -> Self {
+        Self::under("", Duration::ZERO)
+    }
+
+    /// Creates a run whose keys start with `prefix`, and whose closed loops pause for up to `think`.
+    #[must_use]
+    pub fn under(prefix: &str, think: Duration) -> Self {
         Self {
+            prefix: prefix.to_owned(),
+            think,
             stop: AtomicBool::new(false),
             next_value: AtomicU64::new(1),
             succeeded: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             unknown: AtomicU64::new(0),
         }
+    }
+
+    /// Returns the key, or the start of a range, that `name` has in this run.
+    pub fn key(&self, name: impl fmt::Display) -> String {
+        format!("{}{name}", self.prefix)
     }
 
     /// Tells the clients to stop after their current operation.

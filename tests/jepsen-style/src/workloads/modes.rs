@@ -5,6 +5,7 @@
 //! ordered. Keys with the same tag share a shard, and a client writes several of them, which tests ordering across
 //! keys. `HistoryLost` is recorded as a response for the checker, not as a failure.
 
+use std::collections::HashSet;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +13,12 @@ use std::time::Duration;
 
 use annulus_client::{Consistency, ErrorKind, Session};
 use annulus_runtime::Clock;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 
 use super::{ClientContext, NO_NUMBER, Shape, Workload, completion_of, number_of};
 use crate::checkers::modes::{self, Call, Mode, Response};
-use crate::journal::{Completion, Journal};
+use crate::journal::{Completion, Journal, Timing};
 
 /// Number of distinct routing keys.
 const TAGS: u64 = 4;
@@ -48,8 +49,18 @@ impl Workload for Modes {
         Box::pin(Worker { ctx, session, journal, replacements, own, written }.work())
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|_| true)
+    }
+
     fn check(&self) -> Result<String> {
         let entries = self.journal.entries().context("the history is incomplete")?;
+        let reads = entries.iter().filter_map(|entry| match (&entry.call, entry.response()) {
+            (Call::Read { mode, .. }, Some(_)) => Some(std::mem::discriminant(mode)),
+            _ => None,
+        });
+        let modes: HashSet<_> = reads.collect();
+        ensure!(modes.len() == 3, "the run proves nothing: a read mode never succeeded");
         let modes::Counts { any, bounded, session } = modes::check(&entries)?;
         Ok(format!(
             "{session} session, {bounded} bounded and {any} `any` reads kept their guarantees"
@@ -70,7 +81,7 @@ struct Worker {
 
 impl Worker {
     async fn work(mut self) {
-        while !self.ctx.run.is_over() {
+        while self.ctx.proceeds().await {
             let (random, owned) = (&self.ctx.random, self.own.len() as u64);
             let own = usize::try_from(random.below(owned)).ok().and_then(|at| self.own.get(at));
             let any_slot = random.below(self.ctx.shape.keys);
@@ -99,7 +110,7 @@ impl Worker {
         let sequence = self.written[at];
         let call = Call::Write { key: key.clone(), sequence };
         let ticket = self.journal.invoke(self.ctx.process, call);
-        let put = self.session.put(key, sequence.to_string());
+        let put = self.session.put(self.ctx.run.key(key), sequence.to_string());
         let end = match put.deadline(self.ctx.shape.deadline).await {
             Ok(_) => Completion::Ok(Response::Written),
             Err(error) => completion_of(&error),
@@ -120,7 +131,7 @@ impl Worker {
             Mode::Session => Consistency::Session,
         };
         let ticket = self.journal.invoke(self.ctx.process, Call::Read { key: key.clone(), mode });
-        let get = self.session.get(key).consistency(consistency);
+        let get = self.session.get(self.ctx.run.key(key)).consistency(consistency);
         let end = match get.deadline(self.ctx.shape.deadline).await {
             Ok(found) if found.value.is_none() => Completion::Ok(Response::Saw(0)),
             // A non-numeric value maps to a number that was never written, so the checker reports it.

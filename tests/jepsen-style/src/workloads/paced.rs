@@ -68,9 +68,10 @@ impl ClientContext {
         journal.complete(ticket, Completion::Ok(answer()));
     }
 
-    /// Reads all keys with a prefix, after the faults have ended.
+    /// Reads all keys of the run that have a prefix, after the faults have ended.
     pub(super) async fn read_prefix(&self, prefix: String) -> Result<Vec<ScanEntry>> {
-        let scan = self.client.scan(KeyRange::prefix(prefix)).deadline(SETUP_DEADLINE);
+        let scan =
+            self.client.scan(KeyRange::prefix(self.run.key(prefix))).deadline(SETUP_DEADLINE);
         Ok(scan.stream().try_collect().await?)
     }
 }

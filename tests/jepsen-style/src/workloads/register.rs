@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied, NodeId, Revision, Role};
 use annulus_runtime::Clock;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 
 use super::{ClientContext, NO_NUMBER, Workload, completion_of, seen_in};
+use crate::checkers::Violations;
 use crate::checkers::linearizable::{self, STEP_LIMIT};
-use crate::history::{Call, Outcome, Recorder, Value};
-use crate::journal::Completion;
+use crate::history::{Call, Operation, Outcome, Recorder, Value};
+use crate::journal::{Completion, Timing};
 
 /// Deadline for a read sent to one specific node. It is short, because that node may be down.
 const PINNED_READ_DEADLINE: Duration = Duration::from_secs(1);
@@ -41,6 +42,15 @@ impl Workload for Register {
         Box::pin(Worker { ctx, recorder, at_followers, seen }.work())
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        let history = self.recorder.history().unwrap_or_default();
+        let timing = |it: &Operation| {
+            let end = Completion::from(it.outcome);
+            Some(Timing { invoked_us: it.invoked_us, completed_us: it.completed_us?, end })
+        };
+        history.operations().iter().filter_map(timing).collect()
+    }
+
     fn check(&self) -> Result<String> {
         check(&self.recorder)?;
         let at_followers = self.at_followers.load(Ordering::Relaxed);
@@ -54,7 +64,8 @@ pub(crate) fn check(recorder: &Recorder) -> Result<()> {
     ensure!(!history.operations().is_empty(), "no operation was recorded");
     let is_corrupt = |outcome: Outcome| outcome == Outcome::Ok(Value::Read(Some(NO_NUMBER)));
     if let Some(read) = history.operations().iter().find(|read| is_corrupt(read.outcome)) {
-        bail!("read a non-numeric value that was never written: {}: {read}", read.key);
+        let text = format!("read a non-numeric value that was never written: {}: {read}", read.key);
+        return Err(Violations(vec![text]).into());
     }
     linearizable::check(&history, STEP_LIMIT).into_result()
 }
@@ -78,15 +89,20 @@ struct Worker {
 impl Worker {
     async fn work(mut self) {
         let random = self.ctx.random.clone();
-        while !self.ctx.run.is_over() {
+        // The node ids of a user's cluster need not be consecutive.
+        let nodes: Vec<NodeId> = match self.ctx.client.routes().await {
+            Ok(routes) => routes.nodes.iter().filter(|it| it.storage).map(|it| it.id).collect(),
+            Err(_) => (1..=self.ctx.shape.nodes).map(NodeId).collect(),
+        };
+        while self.ctx.proceeds().await {
             let number = random.below(self.ctx.shape.keys);
             let key = format!("register-{number}");
             let index = usize::try_from(number).unwrap_or(0);
             let outcome = match (random.below(20), self.seen[index]) {
                 (0..6, _) => self.read(key, index, None).await,
                 (6..8, _) => {
-                    let one = u32::try_from(random.below(u64::from(self.ctx.shape.nodes)));
-                    self.read(key, index, Some(NodeId(one.unwrap_or(0) + 1))).await
+                    let one = nodes.get(random.below(nodes.len() as u64) as usize);
+                    self.read(key, index, one.copied()).await
                 }
                 (8..12, Some((from, version))) => self.swap(key, index, from, version).await,
                 (12..14, _) => self.delete(key).await,
@@ -98,7 +114,7 @@ impl Worker {
 
     async fn read(&mut self, key: String, index: usize, one: Option<NodeId>) -> Outcome {
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Read);
-        let read = self.ctx.client.get(key).deadline(self.ctx.shape.deadline);
+        let read = self.ctx.client.get(self.ctx.run.key(key)).deadline(self.ctx.shape.deadline);
         let found = match one {
             Some(node) => read.strict(true).from_node(node).deadline(PINNED_READ_DEADLINE).await,
             None => read.await,
@@ -121,7 +137,7 @@ impl Worker {
     async fn swap(&mut self, key: String, index: usize, from: u64, version: Revision) -> Outcome {
         let to = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
-        let swap = self.ctx.client.cas(key, Some(version), to.to_string());
+        let swap = self.ctx.client.cas(self.ctx.run.key(key), Some(version), to.to_string());
         let outcome = match swap.deadline(self.ctx.shape.deadline).await {
             Ok(written) => {
                 self.seen[index] = Some((to, written.version));
@@ -143,7 +159,8 @@ impl Worker {
 
     async fn delete(&self, key: String) -> Outcome {
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Delete);
-        let delete = self.ctx.client.delete(key).deadline(self.ctx.shape.deadline);
+        let delete =
+            self.ctx.client.delete(self.ctx.run.key(key)).deadline(self.ctx.shape.deadline);
         let outcome = match delete.await {
             Ok(_) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),
@@ -155,7 +172,11 @@ impl Worker {
     async fn write(&self, key: String) -> Outcome {
         let value = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Write(value));
-        let put = self.ctx.client.put(key, value.to_string()).deadline(self.ctx.shape.deadline);
+        let put = self
+            .ctx
+            .client
+            .put(self.ctx.run.key(key), value.to_string())
+            .deadline(self.ctx.shape.deadline);
         let outcome = match put.await {
             Ok(_) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),

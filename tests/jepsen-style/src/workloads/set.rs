@@ -5,6 +5,7 @@
 //! which keeps appends cheap. An append that loses a race is definitely not applied and its element is never retried,
 //! so that element must not appear.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +16,10 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of, text_of};
+use crate::checkers::Violations;
+use crate::checkers::acknowledged::{Finding, Findings};
 use crate::checkers::set::{self, Add, Found};
-use crate::journal::{Completion, Journal};
+use crate::journal::{Completion, Entry, Journal, Timing};
 
 /// The name of the collection formed by all single-element keys.
 const KEYS: &str = "keys";
@@ -62,17 +65,41 @@ impl Workload for Set {
         })
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|_| true)
+    }
+
     fn check(&self) -> Result<String> {
         let adds = self.journal.entries().context("the history is incomplete")?;
         ensure!(!adds.is_empty(), "no operation was recorded");
         let found = self.found.lock();
-        set::check(&adds, &found)?;
+        set::check(&adds, &found).map_err(|findings| explain(&findings, &adds))?;
         let elements: usize = found.iter().map(|found| found.elements.len()).sum();
         Ok(format!(
             "no acknowledged element was lost: {elements} of {} attempted elements are present",
             adds.len()
         ))
     }
+}
+
+/// Describes the findings, and for a lost element also its write.
+fn explain(findings: &Findings, adds: &[Entry<Add, ()>]) -> Violations {
+    let adds: BTreeMap<String, _> =
+        adds.iter().map(|add| (add.call.element.to_string(), add)).collect();
+    let describe_lost = |finding: &Finding| {
+        let Finding::Lost { key, value } = finding else { return None };
+        let add = adds.get(value)?;
+        let key = if key == KEYS { key_of(add.call.element) } else { key.clone() };
+        Some(format!(
+            "lost write: client {} wrote {value} to {key}, and got an acknowledgement at {:.6} s, \
+             but the final read does not have it",
+            add.process,
+            add.completed_us? as f64 / 1e6
+        ))
+    };
+    Violations(
+        findings.0.iter().map(|it| describe_lost(it).unwrap_or_else(|| it.to_string())).collect(),
+    )
 }
 
 fn list(row: u64, number: u64) -> String {
@@ -88,8 +115,11 @@ async fn read_keys(ctx: &ClientContext) -> Result<Found> {
     let keys: Vec<String> = ctx.run.values().map(key_of).collect();
     let mut elements = Vec::new();
     for batch in keys.chunks(READ_BATCH_KEYS) {
-        let responses =
-            ctx.client.multi_get(batch.iter().cloned()).deadline(SETUP_DEADLINE).await?;
+        let responses = ctx
+            .client
+            .multi_get(batch.iter().map(|key| ctx.run.key(key)))
+            .deadline(SETUP_DEADLINE)
+            .await?;
         for (key, response) in batch.iter().zip(&responses) {
             if response.value.is_some() {
                 let element: Option<u64> = number_of(response);
@@ -104,7 +134,7 @@ async fn read_keys(ctx: &ClientContext) -> Result<Found> {
 }
 
 async fn read_list(ctx: &ClientContext, key: String) -> Result<Found> {
-    let response = ctx.client.get(key.clone()).deadline(SETUP_DEADLINE).await?;
+    let response = ctx.client.get(ctx.run.key(&key)).deadline(SETUP_DEADLINE).await?;
     let text = text_of(&response)?.unwrap_or_default();
     let elements: Result<Vec<u64>, _> =
         text.split_ascii_whitespace().map(str::parse::<u64>).collect();
@@ -122,7 +152,7 @@ struct Worker {
 
 impl Worker {
     async fn work(mut self) {
-        while !self.ctx.run.is_over() {
+        while self.ctx.proceeds().await {
             let end = match self.ctx.random.below(2) {
                 0 => Some(self.put().await),
                 _ => self.append().await,
@@ -137,7 +167,7 @@ impl Worker {
         let element = self.ctx.run.fresh_value();
         let call = Add { collection: KEYS.to_owned(), element };
         let ticket = self.journal.invoke(self.ctx.process, call);
-        let put = self.ctx.client.put(key_of(element), element.to_string());
+        let put = self.ctx.client.put(self.ctx.run.key(key_of(element)), element.to_string());
         let end = match put.deadline(self.ctx.shape.deadline).await {
             Ok(_) => Completion::Ok(()),
             Err(error) => completion_of(&error),
@@ -152,7 +182,7 @@ impl Worker {
         let number = self.lists.get_mut(usize::try_from(row).ok()?)?;
         let key = list(row, *number);
         let deadline = self.ctx.shape.deadline;
-        let found = match self.ctx.client.get(key.clone()).deadline(deadline).await {
+        let found = match self.ctx.client.get(self.ctx.run.key(&key)).deadline(deadline).await {
             Ok(found) => found,
             Err(_) => return Some(Completion::Failed),
         };
@@ -167,7 +197,7 @@ impl Worker {
         let version = found.value.is_some().then_some(found.version);
         let call = Add { collection: key.clone(), element };
         let ticket = self.journal.invoke(self.ctx.process, call);
-        let swap = self.ctx.client.cas(key, version, format!("{text} {element}"));
+        let swap = self.ctx.client.cas(self.ctx.run.key(key), version, format!("{text} {element}"));
         let end = match swap.deadline(deadline).await {
             Ok(_) => Completion::Ok(()),
             Err(error) => completion_of(&error),

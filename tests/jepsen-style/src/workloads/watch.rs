@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
 use crate::checkers::watch::{self, Call, Event, Response, Summary, TAGS};
-use crate::journal::Journal;
+use crate::journal::{Journal, Timing};
 
 const PREFIX: &str = "watched/";
 /// The maximum number of times that one watch is resumed.
@@ -46,6 +46,10 @@ impl Workload for Watches {
         })
     }
 
+    fn timings(&self) -> Vec<Timing> {
+        self.journal.timings(|call| *call != Call::Follow)
+    }
+
     fn check(&self) -> Result<String> {
         let history = self.journal.entries().context("the history is incomplete")?;
         let Summary { events, listings, resumptions, progress_reports } = watch::check(&history)?;
@@ -62,7 +66,7 @@ async fn write(ctx: &ClientContext, journal: &Journal<Call, Response>) {
     let (mut rounds, mut versions) = (Rounds::default(), BTreeMap::new());
     while rounds.next(ctx).await {
         let key = ctx.random.below(ctx.shape.keys);
-        let name = format!("{PREFIX}{{watch-{}}}/{key}", key % TAGS);
+        let name = ctx.run.key(format_args!("{PREFIX}{{watch-{}}}/{key}", key % TAGS));
         if let Some(version) = versions.remove(&key).filter(|_| ctx.random.below(3) == 0) {
             let delete = ctx.client.delete(name).if_version(version).deadline(ctx.shape.deadline);
             let call = Call::Delete { key, version: version.0 };
@@ -95,7 +99,7 @@ async fn run_watch(
     journal: &Journal<Call, Response>,
     initial: bool,
 ) -> Option<()> {
-    let builder = || ctx.client.watch_prefix(PREFIX).deadline(ctx.shape.deadline);
+    let builder = || ctx.client.watch_prefix(ctx.run.key(PREFIX)).deadline(ctx.shape.deadline);
     let mut started = None;
     let open = Box::pin(async {
         started = Some(if initial { builder().initial() } else { builder() }.await?);

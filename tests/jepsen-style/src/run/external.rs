@@ -1,0 +1,193 @@
+//! A run on the user's own cluster. The user injects the faults, and the harness notes which endpoints stop answering.
+//!
+//! Invariants:
+//! - Every key, watch and range lies under a prefix that is new for this run. No call needs more than read and write
+//!   access to it.
+//! - A range is deleted only after it was found empty, so the harness deletes only its own keys.
+//!
+//! An interrupt ends the load, and the run is then checked as usual. Each further one skips the current wait.
+
+use std::time::Duration;
+
+use annulus_client::{Builder, Client, Error, ErrorKind, KeyRange};
+use annulus_runtime::Clock;
+use anyhow::{Context as _, Result, ensure};
+use futures_util::TryStreamExt as _;
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, interval_at, sleep, timeout};
+
+use super::Options;
+use super::interrupts::Interrupts;
+use super::session::Session;
+use crate::report::{Fault, Report};
+
+/// The pause between two contacts with an endpoint, and the time that it gets to answer.
+const CONTACT_INTERVAL: Duration = Duration::from_millis(500);
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug)]
+pub struct External {
+    /// Holds the credentials.
+    pub builder: Builder,
+    pub endpoints: Vec<String>,
+    /// The run's own prefix is this one, followed by the name of the run.
+    pub prefix: String,
+    pub keeps_keys: bool,
+}
+
+impl External {
+    pub(super) async fn run(
+        &self,
+        options: &Options,
+        name: &str,
+        report: &mut Report,
+        interrupts: &mut Interrupts,
+    ) -> Result<()> {
+        let prefix = format!("{}{name}/", self.prefix);
+        report
+            .settings
+            .extend([("Cluster", self.endpoints.join(", ")), ("Key prefix", prefix.clone())]);
+        report.are_faults_observed = true;
+        let connecting = Box::pin(self.connect(options.shape.clients, &prefix));
+        let (own, clients) = interrupts.guard(connecting).await?;
+        let mut session = Session::open(options, own.clone(), &prefix, &report.dir)?;
+        let result =
+            Box::pin(self.drive(options, &mut session, &clients, report, interrupts)).await;
+        session.evaluate(report);
+
+        let remedy = format!("Delete them with `kvctl delete --prefix {prefix}`");
+        let cleaning = Box::pin(self.clean_up(&own, &clients, &prefix));
+        report.notes.push(match interrupts.guard(cleaning).await {
+            Ok(Some(count)) => format!("The run's {count} keys were deleted"),
+            Ok(None) => format!("The run's keys were kept. {remedy}"),
+            Err(error) => format!("The run's keys could not be deleted ({error:#}). {remedy}"),
+        });
+        result
+    }
+
+    /// Connects the clients, and confirms that the prefix is unused and accessible.
+    async fn connect(&self, count: u64, prefix: &str) -> Result<(Client, Vec<Client>)> {
+        let connect = || Box::pin(self.builder.clone().endpoints(&self.endpoints).connect());
+        let own = connect().await.map_err(|error| self.explain(error))?;
+        let mut keys = own.scan(KeyRange::prefix(prefix.to_owned())).limit(1).stream();
+        let first = keys.try_next().await.map_err(|error| self.explain(error))?;
+        ensure!(first.is_none(), "the prefix {prefix} already has keys; start another run");
+        // This delete finds nothing, but needs write access.
+        own.delete(format!("{prefix}probe-0")).await.map_err(|error| self.explain(error))?;
+        let clients = try_join_all((0..count).map(|_| connect())).await;
+        Ok((own, clients.map_err(|error| self.explain(error))?))
+    }
+
+    /// Adds the remedy to an error of the first contact.
+    fn explain(&self, error: Error) -> anyhow::Error {
+        let (prefix, endpoints) = (&self.prefix, self.endpoints.join(", "));
+        let advice = match error.kind {
+            ErrorKind::Forbidden => format!(
+                "access was denied; pass a --prefix that this user may read and write, \
+                 or run `kvctl auth role grant ROLE readwrite --prefix {prefix}`"
+            ),
+            ErrorKind::Unauthenticated => {
+                "the cluster needs credentials; pass --cert and --key, or a valid token in --token-file".to_owned()
+            }
+            ErrorKind::BadRequest { .. } => format!("cannot connect to {endpoints}"),
+            _ => format!(
+                "the cluster at {endpoints} is unavailable; check that it is running and initialized, \
+                 and pass --ca if it uses TLS"
+            ),
+        };
+        anyhow::Error::new(error).context(advice)
+    }
+
+    async fn drive(
+        &self,
+        options: &Options,
+        session: &mut Session<'_>,
+        clients: &[Client],
+        report: &mut Report,
+        interrupts: &mut Interrupts,
+    ) -> Result<()> {
+        interrupts.guard(Box::pin(session.start(clients))).await?;
+        eprintln!(
+            "running for {:?}; inject your faults now, or press Ctrl-C to end early",
+            options.length
+        );
+        let faults = Mutex::new(Vec::new());
+        let load = Box::pin(async {
+            let contacts =
+                self.endpoints.iter().map(|it| self.contact(it, &session.clock, &faults));
+            drop(
+                timeout(options.length, async {
+                    tokio::join!(join_all(contacts), print_status(session))
+                })
+                .await,
+            );
+            Ok(())
+        });
+        if interrupts.guard(load).await.is_err() {
+            report.notes.push("The run was ended early by an interrupt".to_owned());
+        }
+        report.faults = faults.into_inner();
+        eprintln!(
+            "finishing; heal any fault within {:?}, or press Ctrl-C to stop waiting",
+            options.recovery
+        );
+        interrupts.guard(Box::pin(session.finish())).await
+    }
+
+    /// Records the periods in which `endpoint` does not answer a new client. Never returns.
+    async fn contact(&self, endpoint: &str, clock: &Clock, faults: &Mutex<Vec<Fault>>) {
+        let builder = self.builder.clone().endpoints([endpoint]).deadline(CONTACT_TIMEOUT);
+        let mut open: Option<usize> = None;
+        loop {
+            let sent_us = clock.monotonic_us();
+            match (Box::pin(builder.clone().connect()).await, open) {
+                (Err(_), None) => {
+                    eprintln!("{endpoint} does not answer");
+                    let (name, detail) = (endpoint.to_owned(), "no answer".to_owned());
+                    let mut faults = faults.lock();
+                    open = Some(faults.len());
+                    faults.push(Fault { name, detail, span_us: sent_us..u64::MAX });
+                }
+                (Ok(_), Some(index)) => {
+                    eprintln!("{endpoint} answers again");
+                    faults.lock()[index].span_us.end = clock.monotonic_us();
+                    open = None;
+                }
+                _ => {}
+            }
+            sleep(CONTACT_INTERVAL).await;
+        }
+    }
+
+    /// Closes the writers and deletes the run's keys. Returns their number, or `None` if they are to be kept.
+    async fn clean_up(
+        &self,
+        own: &Client,
+        clients: &[Client],
+        prefix: &str,
+    ) -> Result<Option<u64>> {
+        join_all(clients.iter().chain([own]).map(|client| Box::pin(client.close()))).await;
+        if self.keeps_keys {
+            return Ok(None);
+        }
+        let deleted = own.delete_range(KeyRange::prefix(prefix.to_owned())).await;
+        let deleted = deleted.context("the range delete failed")?.deleted;
+        Box::pin(own.close()).await;
+        Ok(Some(deleted))
+    }
+}
+
+/// Prints the operation counts now and then. Never returns.
+async fn print_status(session: &Session<'_>) {
+    let mut ticks = interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
+    loop {
+        ticks.tick().await;
+        eprintln!(
+            "{:>5} s: {}",
+            session.clock.monotonic_us() / 1_000_000,
+            session.own.run.counts()
+        );
+    }
+}

@@ -1,0 +1,137 @@
+//! A run on a cluster of local processes, in which nemeses take turns.
+//!
+//! The cluster's data and logs are kept if the run fails. An interrupt ends the run at once, because Ctrl-C in a
+//! terminal also stops the nodes.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::time::{Instant, sleep};
+
+use super::Options;
+use super::interrupts::{Interrupted, Interrupts};
+use super::session::Session;
+use crate::cluster::{Cluster, Layout};
+use crate::nemesis::{self, Nemesis, Step, StepContext};
+use crate::report::{Fault, Report};
+
+/// A nemesis step waits for client progress for at most the length of the run plus this margin.
+const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug)]
+pub struct Local {
+    pub program: PathBuf,
+    /// The faults to inject in rotation, each at least once.
+    pub nemeses: Vec<Nemesis>,
+    /// The least time between two faults, and that a stopped node stays down.
+    pub interval: Duration,
+}
+
+impl Local {
+    pub(super) async fn run(
+        &self,
+        options: &Options,
+        report: &mut Report,
+        interrupts: &mut Interrupts,
+    ) -> Result<()> {
+        let nodes = u16::try_from(options.shape.nodes)?;
+        let description = format!("{nodes} local nodes of {}", self.program.display());
+        eprintln!("starting {description}");
+        report.settings.push(("Cluster", description));
+        let proxied = self.nemeses.iter().any(|nemesis| nemesis.needs_proxy());
+        let layout = Layout { nodes, proxied, ..Layout::default() };
+        let starting = Box::pin(Cluster::start_with_layout(&self.program, "jepsen", &layout));
+        let mut cluster = interrupts.guard(starting).await.context("cannot start the cluster")?;
+        let mut session = Session::open(options, cluster.client().await?, "", &report.dir)?;
+        let driving = Box::pin(self.drive(options, &mut cluster, &mut session, report));
+        let result = interrupts.guard(driving).await;
+        session.evaluate(report);
+        let is_interrupted = result.as_ref().is_err_and(anyhow::Error::is::<Interrupted>);
+        if report.has_violation() || !is_interrupted && (result.is_err() || !report.has_passed()) {
+            cluster.keep();
+            report
+                .notes
+                .push(format!("The nodes' data and logs are in {}", cluster.path().display()));
+        }
+        result
+    }
+
+    async fn drive(
+        &self,
+        options: &Options,
+        cluster: &mut Cluster,
+        session: &mut Session<'_>,
+        report: &mut Report,
+    ) -> Result<()> {
+        let mut clients = Vec::new();
+        for _ in 0..options.shape.clients {
+            clients.push(cluster.client().await?);
+        }
+        session.start(&clients).await?;
+        let missing =
+            Box::pin(self.inject_faults(options.length, cluster, session, report)).await?;
+        // Use a new client, which knows about any nodes that were added during the run.
+        session.own.client = cluster.client().await?;
+        session.finish().await?;
+        let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();
+        ensure!(
+            missing.is_empty(),
+            "these faults were requested but never injected: {}",
+            missing.join(", ")
+        );
+        Ok(())
+    }
+
+    /// Injects faults until the time is up and every nemesis has had a turn. Returns those that never took effect.
+    async fn inject_faults(
+        &self,
+        length: Duration,
+        cluster: &mut Cluster,
+        session: &Session<'_>,
+        report: &mut Report,
+    ) -> Result<BTreeSet<Nemesis>> {
+        let (run, random, clock) = (&session.own.run, &session.own.random, &session.clock);
+        let progress_timeout = length + PROGRESS_MARGIN;
+        let mut context = StepContext { cluster, run, random, progress_timeout };
+        let deadline = Instant::now() + length;
+        let mut missing: BTreeSet<Nemesis> = self.nemeses.iter().copied().collect();
+        missing.remove(&Nemesis::None);
+        for (turn, &nemesis) in self.nemeses.iter().cycle().enumerate() {
+            let calm = sleep(self.interval);
+            context.wait_for_progress().await?;
+            calm.await;
+            if turn >= self.nemeses.len() && Instant::now() >= deadline {
+                break;
+            }
+            if nemesis == Nemesis::None {
+                continue;
+            }
+            // The fault is recorded first, so that the report shows a step that never ends.
+            let (name, index) = (nemesis.name(), report.faults.len());
+            let span_us = clock.monotonic_us()..u64::MAX;
+            report.faults.push(Fault {
+                name: name.to_owned(),
+                detail: "did not end".to_owned(),
+                span_us,
+            });
+            let step = Box::pin(nemesis::inject(nemesis, &mut context, self.interval)).await;
+            match step.with_context(|| format!("the {name} nemesis failed"))? {
+                Step::Installed(detail) => {
+                    println!("nemesis: {name} {detail}: installed");
+                    missing.remove(&nemesis);
+                    let fault = &mut report.faults[index];
+                    (fault.detail, fault.span_us.end) = (detail, clock.monotonic_us());
+                }
+                Step::Skipped(reason) => {
+                    println!("nemesis: {name} skipped: {reason}");
+                    report.faults.truncate(index);
+                    report.notes.push(format!("A turn of {name} was skipped: {reason}"));
+                }
+            }
+            context.wait_for_recovery(nemesis).await?;
+        }
+        Ok(missing)
+    }
+}

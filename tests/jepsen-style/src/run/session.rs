@@ -1,0 +1,128 @@
+//! The clients of one run, from the setup of the workloads to their verdicts.
+//!
+//! Any step may be dropped halfway. Operations that were in flight then count as unknown, so the histories stay valid.
+//! A checker that compares with the final state runs only if that state was read.
+
+use std::io::BufWriter;
+use std::path::Path;
+use std::sync::Arc;
+
+use annulus_client::Client;
+use annulus_runtime::{Clock, Random, Tasks};
+use anyhow::{Context as _, Result, anyhow};
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+
+use super::probes::Probes;
+use super::{Options, history_file};
+use crate::client_tasks::ClientTasks;
+use crate::journal::Completion;
+use crate::report::{Check, Report, Verdict};
+use crate::workloads::{ClientContext, Run, Workload};
+
+pub(super) struct Session<'a> {
+    options: &'a Options,
+    /// Starts at zero, so that the histories and the report share their times.
+    pub(super) clock: Clock,
+    /// An extra client that sets up the workloads and reads their final state.
+    pub(super) own: ClientContext,
+    workloads: Vec<Box<dyn Workload>>,
+    /// For each workload, the result of reading its final state.
+    closed: Vec<Option<Result<()>>>,
+    clients: Option<ClientTasks>,
+    probes: Option<Probes>,
+    stopped_us: Option<u64>,
+}
+
+impl<'a> Session<'a> {
+    /// Creates the history files in `dir`.
+    pub(super) fn open(
+        options: &'a Options,
+        client: Client,
+        prefix: &str,
+        dir: &Path,
+    ) -> Result<Self> {
+        let (clock, shape) = (Clock::simulated(1_000, 0), options.shape);
+        let mut workloads = Vec::new();
+        for kind in &options.workloads {
+            let sink = Box::new(BufWriter::new(history_file(&dir.join(kind.name()))?));
+            workloads.push(kind.begin(shape, clock.clone(), sink));
+        }
+        let run = Arc::new(Run::under(prefix, options.think));
+        let random = Random::seeded(options.seed);
+        let own = ClientContext { process: shape.clients, client, random, shape, run };
+        let closed = workloads.iter().map(|_| None).collect();
+        Ok(Self {
+            options,
+            clock,
+            own,
+            workloads,
+            closed,
+            clients: None,
+            probes: None,
+            stopped_us: None,
+        })
+    }
+
+    /// Sets up the workloads, and starts each of them on every client.
+    pub(super) async fn start(&mut self, clients: &[Client]) -> Result<()> {
+        self.probes = Some(Probes::spawn(&self.own.client, &self.own.run, &self.clock).await?);
+        for workload in &self.workloads {
+            workload.open(self.own.clone()).await.context("cannot set up the workload")?;
+        }
+        let tasks = self.clients.insert(ClientTasks::new(&Tasks::new()));
+        for (process, client) in (0..).zip(clients.iter().cloned()) {
+            let random = Random::seeded(self.options.seed.wrapping_add(process + 1));
+            let context = ClientContext { process, client, random, ..self.own.clone() };
+            for workload in &self.workloads {
+                tasks.add(workload.client(context.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the clients, waits until the cluster accepts writes, and reads the final state.
+    pub(super) async fn finish(&mut self) -> Result<()> {
+        self.own.run.stop();
+        let stopped_us = *self.stopped_us.insert(self.clock.monotonic_us());
+        if let (Some(clients), Some(probes)) = (self.clients.take(), &self.probes) {
+            tokio::try_join!(
+                clients.join(),
+                probes.wait_for_writes(stopped_us, self.options.recovery)
+            )?;
+        }
+        let own = &self.own;
+        let closing = self.workloads.iter().zip(&mut self.closed);
+        join_all(closing.map(|(workload, closed)| async move {
+            *closed = Some(workload.close(own.clone()).await);
+        }))
+        .await;
+        Ok(())
+    }
+
+    /// Aborts all tasks that still run, checks the histories, and adds the results to `report`.
+    pub(super) fn evaluate(mut self, report: &mut Report) {
+        self.own.run.stop();
+        self.clients = None;
+        report.length_us = self.stopped_us.unwrap_or_else(|| self.clock.monotonic_us());
+        report.availability =
+            self.probes.take().map(|probes| probes.availability(report.length_us));
+        report.counts = self.own.run.counts();
+        let workloads = self.options.workloads.iter().zip(&self.workloads);
+        for ((kind, workload), closed) in workloads.zip(self.closed) {
+            // Closing completes at once only for a workload that has no final state.
+            let closed = closed.or_else(|| workload.close(self.own.clone()).now_or_never());
+            let timings = workload.timings();
+            let checked = match closed {
+                _ if !timings.iter().any(|it| it.end == Completion::Ok(())) => {
+                    Err(anyhow!("no operation succeeded"))
+                }
+                None => Err(anyhow!("the final state was not read")),
+                Some(closed) => {
+                    closed.context("cannot read the final state").and_then(|()| workload.check())
+                }
+            };
+            report.checks.push(Check { workload: *kind, verdict: Verdict::from(checked), timings });
+        }
+    }
+}
