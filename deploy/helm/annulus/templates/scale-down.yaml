@@ -1,0 +1,22 @@
+{{- $name := include "annulus.name" . }}
+{{- range $step, $hooks := dict "drain" "pre-upgrade,pre-rollback" "remove" "post-upgrade,post-rollback" }}
+{{- $args := list "statefulset" $step "--name" $name "--domain" (include "annulus.domain" $) "--replicas" (toString (int $.Values.replicas)) }}
+---
+# Changes only nodes whose pods have an ordinal of `replicas` or more.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-{{ $step }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels: {{- include "annulus.labels" (list $ $step) | nindent 4 }}
+  annotations:
+    helm.sh/hook: {{ $hooks }}
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 3
+  podFailurePolicy:
+    rules:
+      # Exit code 2 means that a retry would not help.
+      - {action: FailJob, onExitCodes: {operator: In, values: [2]}}
+  template: {{- include "annulus.jobPod" (dict "root" $ "component" $step "args" $args "pods" 3) | nindent 4 }}
+{{- end }}

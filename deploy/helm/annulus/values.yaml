@@ -1,0 +1,108 @@
+# See docs/operations/kubernetes.md.
+
+# There is no published image. Build one as deploy/README.md describes, and push it to your registry.
+image:
+  repository: annulus
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The number of nodes. Lower it only with `helm upgrade`, which drains the surplus nodes first.
+replicas: 3
+
+# Used once, when the cluster is created.
+init:
+  # Turn this off to run `annulus init` yourself.
+  enabled: true
+  # A power of two. Use 1024 if the cluster may exceed 20 nodes.
+  shards: 128
+  replication: 3
+
+# The node's `memory` setting. A pod requests, and is limited to, twice this amount plus 128 MiB.
+memory: 512MiB
+# Merged over the computed memory request and limit.
+resources:
+  requests:
+    cpu: 500m
+
+# One volume per node. Kubernetes does not allow changing these values later.
+storage:
+  size: 20Gi
+  # Empty selects the default class.
+  className: ""
+
+# Further settings from `annulus config docs`, such as `log-format: json` or `wal.budget: 1GiB`.
+settings: {}
+
+# Without TLS, every pod that can reach the nodes has full access.
+tls:
+  enabled: false
+  # Secrets with the keys tls.crt, tls.key and ca.crt. They default to NAME-node-tls and NAME-admin-tls.
+  nodeSecret: ""
+  adminSecret: ""
+  # Names that mark a node certificate. Defaults to *.NAME-peers.NAMESPACE.svc.CLUSTER_DOMAIN.
+  nodeNames: []
+  # `accept` and `dial` are the steps of turning TLS on in a running cluster.
+  mode: require
+
+backup:
+  enabled: false
+  schedule: "0 3 * * *"
+  incremental: false
+  # The destination is either an existing PersistentVolumeClaim or an S3 URL.
+  claim: ""
+  s3:
+    # s3://BUCKET/PATH
+    url: ""
+    # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID and AWS_REGION.
+    secret: ""
+    # A ServiceAccount with an IAM role, instead of access keys.
+    serviceAccount: ""
+    # A ConfigMap with the key ca.crt, for a server with a private CA.
+    caConfigMap: ""
+  # A client certificate that may read all keys. Defaults to tls.adminSecret.
+  tlsSecret: ""
+  # A backup that takes longer fails, so that it cannot block later ones.
+  deadlineSeconds: 21600
+
+# The resources of the init, scale-down and backup jobs.
+jobResources:
+  requests:
+    cpu: 50m
+    memory: 128Mi
+
+service:
+  type: ClusterIP
+  annotations: {}
+
+# `DoNotSchedule` makes a rule strict. A strict zone rule needs a zone label on every Kubernetes node.
+spread:
+  zones: ScheduleAnyway
+  hosts: ScheduleAnyway
+
+# Peers cannot reach a new pod until cached DNS records of its old address expire, after 30 s with CoreDNS.
+# The pod stays unready for this long, so that neither an update nor an eviction stops the next pod too early.
+readinessDelaySeconds: 30
+
+clusterDomain: cluster.local
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+# For all pods, including those of jobs.
+nodeSelector: {}
+tolerations: []
+
+# For the pods of nodes.
+affinity: {}
+priorityClassName: ""
+podAnnotations: {}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
