@@ -1,0 +1,1 @@
+"""A Kubernetes cluster for tests: a real control plane on loopback, and podman in place of the kubelets."""
