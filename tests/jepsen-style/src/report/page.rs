@@ -37,8 +37,8 @@ pub(super) fn render(report: &Report) -> Markup {
                         (figures(report, availability))
                         .scroll { (timeline::render(report, availability)) }
                         p.hint {
-                            "Writes count as unavailable while a probe of any of the " (availability.groups)
-                            " Raft groups waits for " (duration(MIN_OUTAGE_US)) " or more. Shading marks the faults. "
+                            "Writes count as unavailable while the probe of any Raft group waits for "
+                            (duration(MIN_OUTAGE_US)) " or more. Shading marks the faults. "
                             "Operations that lose a race, such as a transfer from a changed account, are not applied."
                         }
                     }

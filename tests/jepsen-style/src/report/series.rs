@@ -3,9 +3,11 @@
 use crate::journal::{Completion, Timing};
 use crate::workloads::Counts;
 
-/// The timeline has at most this many slices.
+const MIN_SLICES: u64 = 10;
 const MAX_SLICES: u64 = 200;
 const MIN_SLICE_US: u64 = 100_000;
+/// A light load gets wider slices, so that an empty one means a stall.
+const MIN_SLICE_OPERATIONS: u64 = 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Summary {
@@ -44,10 +46,11 @@ impl Summary {
 
 /// Divides `length_us` into equal slices, and summarises the operations that completed in each.
 pub(super) fn slices<'a>(
-    timings: impl Iterator<Item = &'a Timing>,
+    timings: impl Iterator<Item = &'a Timing> + Clone,
     length_us: u64,
 ) -> Vec<Summary> {
-    let count = (length_us / MIN_SLICE_US).clamp(1, MAX_SLICES);
+    let filled = timings.clone().count() as u64 / MIN_SLICE_OPERATIONS;
+    let count = (length_us / MIN_SLICE_US).min(filled.max(MIN_SLICES)).clamp(1, MAX_SLICES);
     let mut slices = vec![Summary::default(); count as usize];
     for timing in timings.filter(|timing| timing.completed_us < length_us) {
         slices[(timing.completed_us * count / length_us) as usize].add(timing);

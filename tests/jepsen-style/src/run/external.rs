@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_client::{Builder, Client, Error, ErrorKind, KeyRange};
 use annulus_runtime::Clock;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::TryStreamExt as _;
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
@@ -25,6 +25,8 @@ use crate::report::{Fault, Report};
 /// The pause between two contacts with an endpoint, and the time that it gets to answer.
 const CONTACT_INTERVAL: Duration = Duration::from_millis(500);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Deadline of the requests that visit every shard, which takes a while on a busy cluster.
+const RANGE_DEADLINE: Duration = Duration::from_secs(20);
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
@@ -71,7 +73,11 @@ impl External {
     async fn connect(&self, count: u64, prefix: &str) -> Result<(Client, Vec<Client>)> {
         let connect = || Box::pin(self.builder.clone().endpoints(&self.endpoints).connect());
         let own = connect().await.map_err(|error| self.explain(error))?;
-        let mut keys = own.scan(KeyRange::prefix(prefix.to_owned())).limit(1).stream();
+        let mut keys = own
+            .scan(KeyRange::prefix(prefix.to_owned()))
+            .limit(1)
+            .deadline(RANGE_DEADLINE)
+            .stream();
         let first = keys.try_next().await.map_err(|error| self.explain(error))?;
         ensure!(first.is_none(), "the prefix {prefix} already has keys; start another run");
         // This delete finds nothing, but needs write access.
@@ -97,7 +103,7 @@ impl External {
                  and pass --ca if it uses TLS"
             ),
         };
-        anyhow::Error::new(error).context(advice)
+        anyhow!("{advice} ({error})")
     }
 
     async fn drive(
@@ -172,7 +178,8 @@ impl External {
         if self.keeps_keys {
             return Ok(None);
         }
-        let deleted = own.delete_range(KeyRange::prefix(prefix.to_owned())).await;
+        let deleted =
+            own.delete_range(KeyRange::prefix(prefix.to_owned())).deadline(RANGE_DEADLINE).await;
         let deleted = deleted.context("the range delete failed")?.deleted;
         Box::pin(own.close()).await;
         Ok(Some(deleted))
