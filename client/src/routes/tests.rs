@@ -208,7 +208,7 @@ fn reads_at_consistency_any_rotate_across_the_replicas() {
     };
     assert_eq!(turns(&cache), [2, 3, 1, 2]);
     cache.mark_down(&target(3), 0);
-    assert_eq!(turns(&cache), [2, 1, 1, 2]);
+    assert_eq!(turns(&cache), [2, 1, 2, 1]);
     assert_eq!(next(&cache, Selector::Any { turn: usize::MAX }, Some(2)), 1);
 }
 
