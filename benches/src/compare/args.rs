@@ -34,6 +34,8 @@ pub enum Action {
     Watch(Watch),
     /// Measure the CPU time of many live leases, and how soon the keys of dead owners disappear
     Leases(Leases),
+    /// Compare zipfian reads and 1 % writes with and without the near cache
+    Cache(Cache),
     /// Compare pipelined throughput with and without TLS and access control
     Tls(Tls),
     /// Send three nodes five times their peak load, and check that throughput and memory use stay within limits
@@ -182,6 +184,22 @@ pub struct Leases {
     /// Duration of the CPU measurement, in seconds; each lease causes about one write a minute
     #[arg(long, value_name = "S", default_value = "90", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct Cache {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
+    /// Numbers of concurrent operations to measure
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1,64,1000", value_parser = in_flight)]
+    pub in_flight: Vec<usize>,
+    /// Duration of each measurement, in seconds
+    #[arg(long, value_name = "S", default_value = "3", value_parser = value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// Number of rounds; the table shows the median across rounds
+    #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
 }
 
 #[derive(Debug, Args)]

@@ -7,6 +7,7 @@ mod annulus;
 mod args;
 mod baselines;
 mod bench;
+mod cache;
 mod etcd;
 mod host;
 mod leases;
@@ -40,6 +41,7 @@ fn main() -> ExitCode {
         Action::Scan(args) => measure(Box::pin(scan::run(&args))),
         Action::Watch(args) => measure(Box::pin(watch::run(&args))),
         Action::Leases(args) => measure(Box::pin(leases::run(&args))),
+        Action::Cache(args) => measure(Box::pin(cache::run(&args))),
         Action::Tls(args) => measure(Box::pin(tls::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
         Action::Echo { addr, value_bytes } => runtime()
