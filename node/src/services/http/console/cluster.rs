@@ -39,7 +39,7 @@ pub(super) struct Manager {
 pub(super) enum NodeState {
     Up,
     Draining,
-    /// Either this node or the manager hears from it, but not both.
+    /// It does not respond in time to this node or to the manager, but some node hears from it.
     Unreachable,
     Down,
 }
@@ -158,8 +158,11 @@ impl Reports<'_> {
     ) -> Option<NodeRow> {
         let (status, measured) = (self.statuses.get(&info.id), self.measurements.get(&info.id));
         let managed = overview.and_then(|it| it.nodes.iter().find(|node| node.node == info.id));
+        let mut links = self.measurements.values().flat_map(|it| &it.peers);
+        let is_linked = links.any(|link| link.node == info.id && link.round_trip_us.is_some());
         let state = match (status, managed.map(v1::NodeOverview::state)) {
             (_, Some(v1::NodeState::Removed)) => return None,
+            (None, None) if is_linked => NodeState::Unreachable,
             (None, None | Some(v1::NodeState::Down)) => NodeState::Down,
             (None, Some(v1::NodeState::Up)) | (Some(_), Some(v1::NodeState::Down)) => {
                 NodeState::Unreachable

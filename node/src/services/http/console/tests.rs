@@ -70,6 +70,10 @@ fn verdict_follows_a_cluster_that_loses_its_nodes() {
     assert_eq!((level, problems.len()), (Level::Unavailable, 4));
     assert_eq!(problems[0], "No leader in group 1.");
     assert!(problems[3].starts_with("The manager does not respond"));
+
+    let peers = vec![v1::PeerLink { node: 1, round_trip_us: Some(100) }];
+    let linked = v1::NodeDiagnostics { info: Some(info(2)), peers, ..Default::default() };
+    assert_eq!(Cluster::new(&status, &[linked], &[]).nodes[0].state, NodeState::Unreachable);
 }
 
 #[test]
