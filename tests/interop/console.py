@@ -1,0 +1,298 @@
+"""Watches real clusters through the web console in headless Chromium.
+
+Usage: python3 tests/interop/console.py PATH_TO_ANNULUS
+
+Needs chromium on PATH, the Python package playwright, and kvctl next to annulus. The clusters run on loopback ports in
+a temporary directory. A failed check, a script error or a violation of the content security policy fails the run.
+"""
+
+import http.client
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, chdir, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+try:
+    from playwright.sync_api import APIResponse, Browser, ConsoleMessage, Page, expect, sync_playwright
+except ImportError:
+    sys.exit("playwright is missing: pip install -r tests/interop/requirements.txt")
+
+TIMEOUT_S = 120
+# The caller's ANNULUS_* and proxy variables must not redirect anything.
+ENVIRONMENT = {"PATH": os.environ["PATH"]}
+CHROMIUM_FLAGS = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-domain-reliability",
+    "--disable-sync",
+    "--no-pings",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+KEY = "<script>alert('key')</script>"
+ZONE = "<script>alert(1)</script>"
+
+
+@dataclass(frozen=True)
+class Cluster:
+    annulus: Path
+    directory: Path
+    port: int
+    tls: bool
+
+    def dev(self, *args: str) -> None:
+        run(self.annulus, "dev", *args, "--dir", self.directory)
+
+    def kvctl(self, *args: str) -> str:
+        files = {"ca": "ca.pem", "cert": "admin.pem", "key": "admin.key"} if self.tls else {}
+        options = [f"--{option}={self.directory / 'certs' / name}" for option, name in files.items()]
+        endpoint = f"--endpoints=127.0.0.1:{self.port}"
+        return run(self.annulus.with_name("kvctl"), endpoint, f"--timeout={TIMEOUT_S}s", *options, *args)
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port + 2}/"
+
+    def get(self, path: str, host: str = "127.0.0.1") -> tuple[int, str]:
+        connection = http.client.HTTPConnection("127.0.0.1", self.port + 2, timeout=TIMEOUT_S)
+        try:
+            connection.request("GET", path, headers={"Host": host})
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+        finally:
+            connection.close()
+
+
+def run(*args: str | Path) -> str:
+    result = subprocess.run(args, capture_output=True, text=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT, check=False)
+    if result.returncode != 0:
+        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stderr}")
+    return result.stdout.strip()
+
+
+def wait_until(what: str, condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(what)
+        time.sleep(0.05)
+
+
+def free_ports() -> int:
+    """Returns the first of enough free ports for four nodes, below the range of outgoing connections."""
+    for base in range(23500, 24000, 40):
+        try:
+            with ExitStack() as sockets:
+                for port in range(base, base + 40):
+                    sockets.enter_context(socket.create_server(("127.0.0.1", port)))
+        except OSError:
+            continue
+        return base
+    raise RuntimeError("no free ports from 23500 to 24000")
+
+
+@contextmanager
+def running(annulus: Path, line: str, ready: str) -> Iterator[None]:
+    """Runs `annulus LINE`, and waits until it prints `ready`. Prints its output if the block fails."""
+    log = Path("annulus.log")
+    with (
+        log.open("wb") as file,
+        subprocess.Popen([annulus, *line.split()], stdout=file, stderr=file, env=ENVIRONMENT) as process,
+    ):
+        try:
+            wait_until(f"annulus {line} prints {ready}", lambda: ready in log.read_text() or bool(process.poll()))
+            assert process.poll() is None, f"annulus {line} exited"
+            yield
+        except BaseException:
+            print(log.read_text(), file=sys.stderr)
+            raise
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def open_page(browser: Browser, url: str, certificates: Path | None = None) -> Iterator[Page]:
+    """Opens the console, with the admin's certificate if `certificates` is set. Fails on any error in the page."""
+    errors: list[str] = []
+
+    def record(message: ConsoleMessage) -> None:
+        # Chromium also logs refusals and failed connections, which the checks cause on purpose.
+        if message.type == "error" and not re.search("status of (400|401|403)|net::ERR_", message.text):
+            errors.append(message.text)
+
+    with browser.new_context(
+        ignore_https_errors=True,
+        client_certificates=[
+            {"origin": url.rstrip("/"), "certPath": certificates / "admin.pem", "keyPath": certificates / "admin.key"}
+        ]
+        if certificates
+        else None,
+    ) as context:
+        page = context.new_page()
+        page.on("console", record)
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("dialog", lambda dialog: errors.append(f"a script ran: {dialog.message}"))
+        page.on("request", lambda it: None if it.url.startswith(url) else errors.append(f"loaded {it.url}"))
+        try:
+            page.goto(url)
+            yield page
+            expect(page.locator("script")).to_have_count(1)
+        finally:
+            assert not errors, errors
+
+
+def see(page: Page, selector: str, text: str, what: str) -> None:
+    expect(page.locator(selector)).to_contain_text(text)
+    print(f"ok: {what}")
+
+
+def heat(cluster: Cluster, page: Page, text: str, *keys: str) -> None:
+    """Writes the keys until the list of hot keys contains `text`."""
+
+    def is_listed() -> bool:
+        for key in keys:
+            cluster.kvctl("put", key, "value")
+        return text in page.locator("#hot").inner_text()
+
+    wait_until(f"the hot keys contain {text}", is_listed)
+
+
+def check_before_init(annulus: Path, browser: Browser) -> None:
+    cluster = Cluster(annulus, Path("single"), free_ports(), tls=False)
+    client, peer, http_address = (f"127.0.0.1:{cluster.port + offset}" for offset in range(3))
+    line = f"start --node-id 1 --data-dir single --listen {client} --peer-listen {peer} --http-listen {http_address}"
+    with ExitStack() as node:
+        node.enter_context(running(annulus, f"{line} --join {peer}", http_address))
+        with open_page(browser, cluster.url) as page:
+            see(page, "#verdict", "annulus init", "a new node asks for init")
+            run(annulus, "init", "--endpoints", client, "--shards", "1", "--replication", "1")
+            see(page, "#verdict", "Healthy", "the page follows init")
+            node.close()
+            see(page, "#verdict", "This node does not respond", "the page reports the loss of its own node")
+
+
+def check_endpoints(cluster: Cluster) -> None:
+    assert cluster.get("/api/cluster", host="rebound.example")[0] == 421
+    assert cluster.get("/api/locate?key=")[0] == 400
+    assert cluster.get("/console/absent.js")[0] == 404
+    print("ok: a foreign host name, an empty key and an unknown path are refused")
+    started = time.monotonic()
+    with ThreadPoolExecutor(20) as pool:
+        moments = set(pool.map(lambda _: json.loads(cluster.get("/api/cluster")[1])["cluster"]["at_ms"], range(200)))
+    assert len(moments) <= time.monotonic() - started + 2, moments
+    print(f"ok: 200 requests share {len(moments)} collection(s)")
+
+
+def check_join_and_failure(annulus: Path, browser: Browser) -> None:
+    cluster = Cluster(annulus, Path("plain"), free_ports(), tls=False)
+    line = f"dev --dir plain --port-base {cluster.port} --shards 32 --zones {ZONE}"
+    with running(annulus, line, cluster.url), open_page(browser, cluster.url) as page:
+        see(page, "#verdict", "Healthy", "a new cluster is healthy")
+        expect(page.locator("#ring [data-shard]")).to_have_count(32)
+        see(page, "#nodes [data-node='1']", ZONE, "a zone with a script is text")
+        heat(cluster, page, KEY, KEY)
+        print("ok: a hot key with a script is text")
+        expect(page.locator("#throughput .chart .writes")).to_have_attribute("d", re.compile("L"))
+        expect(page.locator("#latency .chart .writes").first).to_have_attribute("d", re.compile("M"))
+        page.get_by_label("Where is this key?").fill(KEY)
+        page.get_by_role("button", name="Find").click()
+        place = json.loads(cluster.kvctl("explain", "key", KEY, "-o", "json"))
+        answer = f"{KEY} has token {place['token']} and belongs to shard {place['shard']} "
+        see(page, "#location", answer, "the page locates a key like kvctl")
+        check_endpoints(cluster)
+
+        cluster.dev("add-node")
+        see(page, "#nodes", "4 of 4 up", "the new node appears")
+        see(page, "#changes", "splits off", "a split appears")
+        see(page, "#changes", "→ 4", "a move to the new node appears")
+        expect(page.locator("#ring .owner", has_text="4").first).to_be_visible()
+        print("ok: the new node leads shards on the ring")
+
+        cluster.dev("stop-node", "2", "--kill")
+        see(page, "#nodes [data-node='2']", "down", "the killed node is down")
+        see(page, "#verdict", "Degraded", "the cluster is degraded")
+        see(page, "#verdict", f"Node 2 (127.0.0.1:{cluster.port + 10}) is down", "the verdict names the node")
+        expect(page.locator("#ring .missing").first).to_be_visible()
+
+        cluster.dev("stop-node", "3", "--kill")
+        see(page, "#changes", "the manager does not respond", "the page works without a manager")
+        see(page, "#verdict", "Unavailable", "groups without a majority are unavailable")
+        see(page, "#nodes", "2 of 4 up", "the surviving nodes are still shown")
+
+
+def check_access_control(annulus: Path, browser: Browser) -> None:
+    cluster = Cluster(annulus, Path("tls"), free_ports(), tls=True)
+    with running(annulus, f"dev --dir tls --port-base {cluster.port} --shards 8 --tls", cluster.url):
+        cluster.kvctl("auth", "role", "grant", "shop", "read", "--prefix", "shop/", "--yes")
+        tokens = {}
+        for user, roles in {"watcher": ["monitor"], "owner": ["monitor", "shop"], "app": ["shop"]}.items():
+            cluster.kvctl("auth", "user", "add", user, *roles, "--yes")
+            tokens[user] = cluster.kvctl("auth", "token", "create", user, "--yes", "-o", "value")
+
+        with open_page(browser, cluster.url) as page:
+
+            def sign_in(token: str) -> None:
+                page.locator("#token").fill(token)
+                page.get_by_role("button", name="Sign in").click()
+
+            def reply_to(user: str) -> APIResponse:
+                headers = {"authorization": f"Bearer {tokens[user]}"}
+                return page.request.get(f"{cluster.url}api/cluster", headers=headers)
+
+            wait_until("the node has the last token", lambda: reply_to("app").status == 403)
+            see(page, "#verdict", "needs a token", "the page is public, but its data is not")
+            assert page.request.get(f"{cluster.url}api/locate?key=a").status == 401
+            sign_in("wrong")
+            see(page, "#verdict", "invalid", "a wrong token is refused")
+            sign_in(tokens["app"])
+            see(page, "#verdict", "does not have the monitor role", "a user without the role is refused")
+            sign_in(f" {tokens['watcher']} ")
+            see(page, "#nodes", "3 of 3 up", "a monitor sees the cluster")
+            heat(cluster, page, "hidden", "shop/cart", "payroll")
+            assert not re.search("shop/cart|payroll", page.content() + reply_to("watcher").text())
+            print("ok: a monitor sees no key names")
+            page.get_by_role("button", name="Use a token").click()
+            sign_in(tokens["owner"])
+            heat(cluster, page, "shop/cart", "shop/cart", "payroll")
+            assert "payroll" not in reply_to("owner").text()
+            print("ok: a reader sees only the names under its prefix")
+            page.get_by_role("button", name="Forget token").click()
+            see(page, "#verdict", "needs a token", "the token can be forgotten")
+
+        with open_page(browser, cluster.url, cluster.directory.resolve() / "certs") as page:
+            heat(cluster, page, "payroll", "payroll")
+            print("ok: the admin's certificate shows every name")
+
+
+def main() -> None:
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    annulus, chromium = Path(sys.argv[1]).resolve(), shutil.which("chromium")
+    if chromium is None:
+        sys.exit("chromium is not on PATH")
+    for program in [annulus, annulus.with_name("kvctl")]:
+        if not program.is_file():
+            sys.exit(f"{program} is missing: run cargo build")
+    expect.set_options(timeout=TIMEOUT_S * 1000)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        chdir(directory),
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=chromium, args=CHROMIUM_FLAGS) as browser,
+    ):
+        for check in [check_before_init, check_join_and_failure, check_access_control]:
+            check(annulus, browser)
+
+
+if __name__ == "__main__":
+    main()
