@@ -14,7 +14,8 @@ use annulus_types::NodeId;
 use anyhow::Context as _;
 
 use crate::config::{Config, Flags};
-use crate::{allocator, certs, debug, demo, dev, init, logs, stderr};
+use crate::statefulset::{Goal, Step, shrink};
+use crate::{allocator, certs, debug, demo, dev, init, logs, stderr, traces};
 
 /// A sharded, replicated key-value store.
 #[derive(Debug, Parser)]
@@ -50,6 +51,11 @@ enum Command {
     },
     /// Inspect the data directory of a stopped node
     Debug(debug::DebugArgs),
+    /// Run a step of the Helm chart
+    Statefulset {
+        #[command(subcommand)]
+        step: Step,
+    },
     /// Print the version
     Version,
 }
@@ -138,14 +144,17 @@ pub fn main() -> ExitCode {
         Err(code) => return code,
     };
     match cli.command {
-        Command::Start(flags) => match load(*flags) {
-            Ok(config) => {
-                allocator::tune(config.memory.0);
-                let code = block_on(start(config));
-                stderr::flush();
-                code
-            }
-            Err(code) => code,
+        Command::Start(flags) => run_node(*flags),
+        Command::Statefulset { step } => match step {
+            Step::Start(args) => args.into_flags().map_or_else(
+                |error| {
+                    eprintln!("annulus: {error}");
+                    ExitCode::from(3)
+                },
+                run_node,
+            ),
+            Step::Drain(args) => block_on(shrink(args, Goal::Empty)),
+            Step::Remove(args) => block_on(shrink(args, Goal::Removed)),
         },
         Command::Init(args) => block_on(init::run(args)),
         Command::Dev(args) => block_on(dev::run(args)),
@@ -162,6 +171,18 @@ pub fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
     }
+}
+
+fn run_node(flags: Flags) -> ExitCode {
+    let config = match load(flags) {
+        Ok(config) => config,
+        Err(code) => return code,
+    };
+    allocator::tune(config.memory.0);
+    logs::init(config.log_format, NodeId(config.node_id));
+    let code = traces::during(config.node_id, || block_on(start(config)));
+    stderr::flush();
+    code
 }
 
 fn load(flags: Flags) -> Result<Config, ExitCode> {
@@ -198,7 +219,6 @@ fn config(what: ConfigCommand) -> ExitCode {
 
 /// Runs a node until SIGTERM, SIGINT or the exit of a critical task.
 async fn start(config: Config) -> u8 {
-    logs::init(config.log_format, NodeId(config.node_id));
     match serve(config).await {
         Ok(code) => code,
         Err(error) => {

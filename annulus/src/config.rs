@@ -91,8 +91,8 @@ settings! {
         /// Non-loopback addresses require TLS or `insecure`.
         #[serde(with = "units::text")]
         peer_listen: ListenAddr = loopback(7401),
-        /// Address for health checks and metrics: an IP address or a host name of this machine, with a port.
-        /// Non-loopback addresses require TLS or `insecure`.
+        /// Address for the console, health checks and metrics: an IP address or a host name of this machine, with a
+        /// port. Non-loopback addresses require TLS or `insecure`.
         #[serde(with = "units::text")]
         http_listen: ListenAddr = loopback(7402),
         /// Address advertised to clients, as `host:port`. Set it behind a proxy, or when the node listens on all
@@ -129,6 +129,12 @@ settings! {
         snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// Format of the log on standard error: `text` or `json`.
         log_format: LogFormat = LogFormat::Text,
+        /// Requests that take this long are logged, at most one per second. A duration in ms, s or m; 0ms disables the
+        /// log.
+        #[serde(with = "units::text")]
+        slow_request: Duration = Duration::from_millis(100),
+        /// Whether to keep request metrics and to track hot keys. The console's charts and `kvctl hot` need them.
+        request_metrics: bool = true,
         /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
         /// are reloaded when they change.
         #[serde(serialize_with = "units::lossy_path")]
@@ -368,6 +374,10 @@ impl Config {
             target_machine_version: self.unsafe_machine_version,
             tls: None,
             auth: self.auth_options(),
+            observer: annulus_server::kv::ObserverOptions {
+                has_metrics: self.request_metrics,
+                slow_request: Some(self.slow_request.get()).filter(|span| !span.is_zero()),
+            },
         }
     }
 

@@ -78,7 +78,7 @@ pub struct InitArgs {
 
 // Only a certificate can authorise these calls, so there is no option for a token.
 #[derive(Debug, Args)]
-struct TlsArgs {
+pub(crate) struct TlsArgs {
     /// CA of the nodes' certificates; turns TLS on
     #[arg(long, env = "ANNULUS_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
@@ -92,7 +92,7 @@ struct TlsArgs {
 
 impl TlsArgs {
     /// Makes the connections of `env` use TLS, if a CA was given.
-    fn apply(self, env: Env) -> Result<Env, TlsError> {
+    pub(crate) fn apply(self, env: Env) -> Result<Env, TlsError> {
         let Some(ca) = self.ca else { return Ok(env) };
         let mut tls = ClientTls::from_ca_file(ca)?;
         if let Some((cert, key)) = self.cert.zip(self.key) {

@@ -17,4 +17,6 @@ pub mod demo;
 pub mod dev;
 pub mod init;
 pub mod logs;
+mod statefulset;
 mod stderr;
+mod traces;

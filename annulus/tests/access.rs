@@ -39,8 +39,9 @@ async fn every_caller_gets_exactly_its_rights() {
         Box::pin(leases_belong_to_their_creator(&fixture, node, &editor, &other)).await;
     }
     assert!(fixture.admin.get("{app}/partial").await.unwrap().value.is_none());
-    Box::pin(only_metrics_need_a_credential(&fixture)).await;
+    Box::pin(only_http_paths_with_data_need_a_credential(&fixture)).await;
     Box::pin(silent_clients_do_not_block_handshakes(&fixture)).await;
+    Box::pin(hot_keys_are_named_only_to_their_readers(&fixture)).await;
     Box::pin(conditions_need_read_access(&fixture)).await;
     Box::pin(scans_reveal_nothing_outside_the_grant(&fixture)).await;
     Box::pin(leased_writes_keep_their_order(&fixture)).await;
@@ -151,7 +152,7 @@ async fn leases_belong_to_their_creator(fixture: &Fixture, node: u16, editor: &S
     assert!(!editor.kv::<v1::LeaseReply>("InspectLease", request).await.unwrap().alive);
 }
 
-async fn only_metrics_need_a_credential(fixture: &Fixture) {
+async fn only_http_paths_with_data_need_a_credential(fixture: &Fixture) {
     for (role, path, status) in [
         (Role::Anonymous, "/healthz", "200"),
         (Role::WrongToken, "/readyz", "200"),
@@ -159,8 +160,33 @@ async fn only_metrics_need_a_credential(fixture: &Fixture) {
         (Role::WrongToken, "/metrics", "401"),
         (Role::Editor, "/metrics", "403"),
         (Role::Monitor, "/metrics", "200"),
+        (Role::Anonymous, "/", "200"),
+        (Role::Anonymous, "/api/cluster", "401"),
+        (Role::Editor, "/api/cluster", "403"),
+        (Role::Monitor, "/api/cluster", "200"),
     ] {
         assert_eq!(Box::pin(fixture.http_status(role, path)).await, status, "{role:?} {path}");
+    }
+}
+
+async fn hot_keys_are_named_only_to_their_readers(fixture: &Fixture) {
+    let roles = v1::UserRoles { user: Role::Reader.name(), roles: vec![Role::Monitor.name()] };
+    fixture.change(Change::AddUserRoles(roles)).await;
+    fixture.wait_for_policy().await;
+    for node in fixture.cluster.nodes() {
+        for (role, expected) in [
+            (Role::Monitor, [false, false]),
+            (Role::Reader, [true, false]),
+            (Role::Boss, [true, true]),
+        ] {
+            let stub = fixture.stub(role, node).await;
+            fixture.admin.multi_get([KEY, SECRET]).await.unwrap();
+            let request = v1::HotRequest { limit: 100, ..Default::default() };
+            let hot: v1::HotReply = stub.unary("/annulus.v1.Admin/Hot", request).await.unwrap();
+            let is_named = |key: &str| hot.keys.iter().any(|hot| hot.key() == key.as_bytes());
+            assert!(hot.keys.len() >= 2, "{hot:?}");
+            assert_eq!([KEY, SECRET].map(is_named), expected, "{role:?} on node {node}");
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Request metrics of a real node count unary and pipelined calls alike.
+//! Metrics, diagnostics, hot keys and the slow-request log of real nodes.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
@@ -6,12 +6,17 @@ use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 use annulus_client::Consistency;
-use annulus_harness::cluster::Cluster;
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::wait_until;
 use annulus_proto::v1;
+use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_runtime::Env;
+use futures_util::future::try_join_all;
+use tonic::transport::Channel;
 
 fn scrape(cluster: &Cluster) -> BTreeMap<String, f64> {
     let mut stream = TcpStream::connect(cluster.http(1)).unwrap();
@@ -20,6 +25,28 @@ fn scrape(cluster: &Cluster) -> BTreeMap<String, f64> {
     stream.read_to_string(&mut page).unwrap();
     let samples = page.lines().filter_map(|line| line.strip_prefix("annulus_")?.rsplit_once(' '));
     samples.map(|(series, value)| (series.to_owned(), value.parse().unwrap())).collect()
+}
+
+async fn connect(cluster: &Cluster) -> Channel {
+    annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await.unwrap()
+}
+
+async fn diagnostics(cluster: &Cluster) -> v1::DiagnosticsReply {
+    let request = v1::DiagnosticsRequest { probe_disk: true, ..Default::default() };
+    AdminClient::new(connect(cluster).await).diagnostics(request).await.unwrap().into_inner()
+}
+
+/// Asks again until no node is left out, which happens on a busy machine.
+async fn all_nodes(cluster: &Cluster) -> Vec<v1::NodeDiagnostics> {
+    let complete = async {
+        loop {
+            let reply = diagnostics(cluster).await;
+            if reply.silent.is_empty() {
+                return reply.nodes;
+            }
+        }
+    };
+    tokio::time::timeout(READY, Box::pin(complete)).await.unwrap()
 }
 
 #[tokio::test]
@@ -39,8 +66,7 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
     client.get("key").strict(true).await.unwrap();
     client.get("key").consistency(Consistency::Any).await.unwrap();
     client.multi_get(["key", "key"]).await.unwrap();
-    let channel = annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await;
-    let mut unary = KvClient::new(channel.unwrap());
+    let mut unary = KvClient::new(connect(&cluster).await);
     unary.put(v1::PutRequest { key: "key".into(), ..Default::default() }).await.unwrap();
     unary.get(v1::GetRequest::default()).await.unwrap_err();
 
@@ -64,4 +90,122 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
     }
     let errors = after.keys().filter(|series| series.starts_with("request_errors_total"));
     assert_eq!(errors.cloned().map(added).sum::<f64>(), 2.0);
+}
+
+#[tokio::test]
+async fn cluster_reports_hot_keys_backups_and_a_dead_node() {
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let mut cluster = Cluster::start(program, 3, "diagnostics").await.unwrap();
+    Box::pin(hottest_key_of_a_zipfian_load_is_named(&cluster)).await;
+    Box::pin(every_node_measures_itself(&cluster)).await;
+    Box::pin(only_a_stored_backup_counts_and_survives_a_restart(&mut cluster)).await;
+
+    cluster.kill(3).unwrap();
+    wait_until("the link is down", READY, || async {
+        scrape(&cluster)["link_up{peer=\"3\"}"] == 0.0
+    })
+    .await
+    .unwrap();
+    cluster.kill(2).unwrap();
+    // Without a majority there is neither a manager nor a leader.
+    wait_until("the replicas fall behind", READY, || async {
+        let (reply, page) = (diagnostics(&cluster).await, scrape(&cluster));
+        assert_eq!((reply.nodes.len(), &reply.silent[..]), (1, &[2, 3][..]));
+        let is_stale =
+            |(series, lag): (&String, &f64)| series.starts_with("group_lag_seconds") && *lag > 1.0;
+        page.iter().any(is_stale) && cluster.data_dir(1).join("sync-probe").exists()
+    })
+    .await
+    .unwrap();
+}
+
+async fn hottest_key_of_a_zipfian_load_is_named(cluster: &Cluster) {
+    let (client, mut random) = (cluster.client().await.unwrap(), fastrand::Rng::with_seed(1));
+    for _ in 0..5 {
+        let keys: Vec<_> =
+            (0..200).map(|_| format!("key-{}", 1e4_f64.powf(random.f64()) as u32)).collect();
+        try_join_all(keys.iter().map(|key| client.get(key.clone()).into_future())).await.unwrap();
+        client.put("key-1", "value").await.unwrap();
+    }
+    let mut admin = AdminClient::new(connect(cluster).await);
+    let hot = admin.hot(v1::HotRequest::default()).await.unwrap().into_inner();
+    assert_eq!((hot.keys.len(), hot.keys[0].key()), (10, &b"key-1"[..]), "{hot:?}");
+    assert!(
+        hot.keys[0].reads_per_second > hot.keys[0].writes_per_second && hot.writes_per_second > 0.0
+    );
+    assert_eq!(hot.shards[0].shard, hot.keys[0].shard);
+    let refused = admin.hot(v1::HotRequest { limit: 101, ..Default::default() }).await.unwrap_err();
+    assert!(refused.message().contains("at most 100"), "{refused:?}");
+}
+
+async fn every_node_measures_itself(cluster: &Cluster) {
+    let nodes = all_nodes(cluster).await;
+    assert_eq!(
+        nodes.iter().map(|node| node.info.as_ref().unwrap().id).collect::<Vec<_>>(),
+        [1, 2, 3]
+    );
+    for node in &nodes {
+        let sync = node.sync.unwrap();
+        assert!(sync.seconds > 0 || sync.pending_us > 0, "{node:?}");
+        assert!(node.peers.len() == 2 && !node.replicas.is_empty(), "{node:?}");
+        assert!(node.open_files() > 3 && node.disk_total_bytes > node.disk_free_bytes, "{node:?}");
+    }
+    let reads = nodes.iter().map(|node| node.reads.as_ref().unwrap());
+    assert!(reads.map(|reads| reads.latency.last().unwrap().count).sum::<u64>() >= 1_000);
+    let page = scrape(cluster);
+    assert!(
+        page["wal_sync_duration_seconds_count"] > 0.0 && page["connections{port=\"peer\"}"] >= 2.0
+    );
+}
+
+async fn only_a_stored_backup_counts_and_survives_a_restart(cluster: &mut Cluster) {
+    let client = cluster.client().await.unwrap();
+    let last = async |cluster: &Cluster| {
+        all_nodes(cluster).await.iter().filter_map(|node| node.last_backup_at_ms).max()
+    };
+    client.backup().await.unwrap().release().await;
+    assert_eq!(last(cluster).await, None);
+    let backup = client.backup().await.unwrap();
+    let node = u16::try_from(backup.shards()[0].node.0).unwrap();
+    backup.finish().await;
+    let at_ms = async |cluster: &Cluster| {
+        let mut nodes = all_nodes(cluster).await.into_iter();
+        nodes.find(|it| it.info.as_ref().unwrap().id == u32::from(node))?.last_backup_at_ms
+    };
+    let stored = at_ms(cluster).await.unwrap();
+    cluster.stop(node).await.unwrap();
+    cluster.start_node(node).unwrap();
+    cluster.wait_ready().await.unwrap();
+    assert_eq!(at_ms(cluster).await, Some(stored));
+    wait_until("the handover counts as an election", READY, || async {
+        scrape(cluster)["raft_elections_total"] > 0.0
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn slow_write_is_logged_with_its_stage_and_without_its_key() {
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let flags =
+        ["--unsafe-slow-apply-ms", "200", "--slow-request", "50ms"].map(String::from).into();
+    let layout = Layout { nodes: 1, flags, ..Layout::default() };
+    let cluster = Cluster::start_with_layout(program, "slow", &layout).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let log = || {
+        let files = std::fs::read_dir(cluster.path()).unwrap().map(|file| file.unwrap().path());
+        files.filter_map(|path| std::fs::read_to_string(path).ok()).collect::<String>()
+    };
+    wait_until("a slow write is logged", Duration::from_secs(25), || async {
+        client.put("private-key", "private-value").await.unwrap();
+        log().lines().any(|line| line.contains("slow request") && line.contains("stage=\"apply\""))
+    })
+    .await
+    .unwrap();
+    assert!(!log().contains("private"));
+    let page = scrape(&cluster);
+    assert!(
+        page["write_stage_duration_seconds_sum{stage=\"apply\"}"] > 0.025
+            && page["slow_requests_total"] > 0.0
+    );
 }

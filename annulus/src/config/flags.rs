@@ -25,7 +25,7 @@ pub struct Flags {
     /// Address for connections from other nodes
     #[arg(long, value_name = "HOST:PORT")]
     pub peer_listen: Option<ListenAddr>,
-    /// Address for health checks and metrics
+    /// Address for the console, health checks and metrics
     #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<ListenAddr>,
     /// Address advertised to clients, if it differs from --listen
@@ -61,6 +61,12 @@ pub struct Flags {
     /// Format of the log on standard error
     #[arg(long, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
+    /// Log requests that take this long, such as 100ms; 0ms disables it
+    #[arg(long, value_name = "TIME")]
+    pub slow_request: Option<Duration>,
+    /// Whether to keep request metrics and track hot keys
+    #[arg(long, value_name = "BOOL")]
+    pub request_metrics: Option<bool>,
     /// This node's certificate; turns TLS on
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
@@ -134,6 +140,8 @@ impl Flags {
             verify_every,
             snapshot_rate,
             log_format,
+            slow_request,
+            request_metrics,
             tls_cert,
             tls_key,
             tls_ca,

@@ -59,6 +59,8 @@ fn non_default() -> Config {
         engine: EngineKind::Sled,
         memory: ByteSize(96 << 20),
         verify_every: ms(2_000),
+        slow_request: ms(250),
+        request_metrics: false,
         snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
         tls_cert: PathBuf::from("n.pem"),
@@ -439,7 +441,8 @@ fn every_flag_overrides_its_setting() {
     let line = "--node-id 7 --data-dir d --listen 10.0.0.7:1 --peer-listen [2001:db8::7]:2 \
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
-        --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s --log-format json --insecure \
+        --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s \
+        --slow-request 250ms --request-metrics false --log-format json --insecure \
         --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2 --tls-cert n.pem --tls-key n.key \
         --tls-ca ca.pem --tls-peer-ca peers.pem --tls-node-names *.db.example,db --tls-mode dial \
         --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log";

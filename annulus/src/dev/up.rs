@@ -356,6 +356,8 @@ fn print_instructions(
             layout.log(id).display()
         );
     }
+    let scheme = if layout.tls { "https" } else { "http" };
+    println!("console: {scheme}://{}/", layout.addr(1, Port::Http));
     let first = ready.first_us.saturating_sub(began_us);
     let all = ready.all_us.saturating_sub(began_us);
     println!(

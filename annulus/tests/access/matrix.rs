@@ -49,7 +49,7 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
             Admin, Node,
         ],
         ("Admin", "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves")
-        | ("Admin", "Explain" | "GetUpgrade" | "GetGrowth" | "WhatIf") => {
+        | ("Admin", "Explain" | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot") => {
             &[Monitor, Operator, Boss, Admin, Node]
         }
         ("Admin", "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance")
