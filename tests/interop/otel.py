@@ -1,0 +1,148 @@
+"""Checks that a node exports the spans of a write under the caller's W3C trace context.
+
+Usage: python3 tests/interop/otel.py PATH_TO_ANNULUS
+
+Needs a binary built with `--features otel`, and the Python package grpcio. The node and the collector run on loopback.
+"""
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+try:
+    import grpc
+except ImportError:
+    sys.exit("grpcio is missing: pip install -r tests/interop/requirements.txt")
+
+TIMEOUT_S = 30
+SAMPLED, UNSAMPLED, PARENT = os.urandom(16), os.urandom(16), os.urandom(8)
+KEY = b"private-key"
+bodies: list[bytes] = []
+
+
+class Collector(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        if self.path == "/v1/traces":
+            bodies.append(body)
+        self.send_response(200)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Keeps the requests off stderr."""
+
+
+@dataclass(frozen=True)
+class Span:
+    trace: bytes
+    id: bytes
+    parent: bytes
+    name: bytes
+
+
+def varint(data: bytes, at: int) -> tuple[int, int]:
+    """Returns the number at `at`, and the position after it."""
+    end = next(index for index in range(at, len(data)) if data[index] < 0x80) + 1
+    return sum((byte & 0x7F) << (7 * index) for index, byte in enumerate(data[at:end])), end
+
+
+def fields(message: bytes, number: int) -> Iterator[bytes]:
+    """Yields the values of a length-delimited protobuf field."""
+    at = 0
+    while at < len(message):
+        tag, at = varint(message, at)
+        size = {1: 8, 5: 4}.get(tag & 7, 0)
+        if tag & 7 == 0:
+            _, at = varint(message, at)
+        elif tag & 7 == 2:
+            size, at = varint(message, at)
+            if tag >> 3 == number:
+                yield message[at : at + size]
+        at += size
+
+
+def spans() -> list[Span]:
+    return [
+        Span(*(next(fields(span, number), b"") for number in (1, 2, 4, 5)))
+        for body in bodies
+        for resource in fields(body, 1)
+        for scope in fields(resource, 2)
+        for span in fields(scope, 2)
+    ]
+
+
+def free_addresses(count: int) -> list[str]:
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
+
+
+def retry(what: str, call: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            call()
+            return
+        except grpc.RpcError as error:
+            if time.monotonic() > deadline:
+                raise TimeoutError(what) from error
+            time.sleep(0.05)
+
+
+def write(address: str) -> None:
+    with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
+        init, put = (channel.unary_unary(f"/annulus.v1.{method}") for method in ("Admin/Init", "Kv/Put"))
+        request = bytes([0x12, len(KEY)]) + KEY
+        retry("init", lambda: init(b"", timeout=5))
+        retry("the first put", lambda: put(request, timeout=5))
+        for traceparent in (f"00-{SAMPLED.hex()}-{PARENT.hex()}-01", f"00-{UNSAMPLED.hex()}-{PARENT.hex()}-00", "junk"):
+            put(request, timeout=5, metadata=[("traceparent", traceparent)])
+
+
+def run_node(annulus: Path, collector: str) -> None:
+    """Makes the writes, and stops the node, which then sends its remaining spans."""
+    client, peer, http = free_addresses(3)
+    with tempfile.TemporaryDirectory() as directory, Path(directory, "log").open("w+") as log:
+        flags = [f"--data-dir={directory}/data", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
+        environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector}
+        with subprocess.Popen([annulus, "start", "--node-id=1", *flags], stderr=log, env=environment) as node:
+            try:
+                write(client)
+            finally:
+                node.terminate()
+                node.wait(TIMEOUT_S)
+                if not bodies:
+                    log.seek(0)
+                    print(log.read(), file=sys.stderr)
+
+
+def main() -> None:
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    with HTTPServer(("127.0.0.1", 0), Collector) as collector:
+        threading.Thread(target=collector.serve_forever, daemon=True).start()
+        run_node(Path(sys.argv[1]).resolve(), f"http://127.0.0.1:{collector.server_port}")
+        collector.shutdown()
+    if not bodies:
+        sys.exit("no spans arrived; build the binary with `cargo build -p annulus --features otel`")
+    traced = [span for span in spans() if span.trace == SAMPLED]
+    [request] = [span for span in traced if span.parent == PARENT]
+    assert request.name == b"put", traced
+    assert {span.name for span in traced if span.parent == request.id} == {b"queue", b"replicate", b"apply"}, traced
+    assert all(span.trace != UNSAMPLED for span in spans()), "an unsampled trace was exported"
+    assert all(KEY not in body for body in bodies), "a span contains the key"
+    print(f"ok: {len(traced)} spans continue the caller's trace")
+
+
+if __name__ == "__main__":
+    main()
