@@ -69,11 +69,13 @@
 //!
 //! `replace` and `leadership` implement the states, `health` classifies replicas, and `undo` rolls back. `orphans`
 //! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
+//! `slow_disks` chooses the successors of a leader whose disk is slow.
 
 mod health;
 mod leadership;
 mod orphans;
 mod replace;
+mod slow_disks;
 mod undo;
 mod unproven;
 
@@ -139,6 +141,7 @@ pub fn next(state: &v1::ManagerState, observations: &ObservedState, now: Now) ->
     round.return_leadership_home();
     round.clean_up(&observed);
     round.report_unproven(&observed);
+    round.note_slow_disks();
     round.actions
 }
 

@@ -196,6 +196,9 @@ impl Manager {
             Admission::Known => {
                 let (mut leader_state, now) = self.leader_state(term)?;
                 leader_state.observations.record_heartbeat(request, now.mono_ms);
+                reply.peer_sync_us = request.sync_us.and_then(|_| {
+                    leader_state.observations.peer_sync_us(&state, info.id, now.mono_ms)
+                });
                 reply.admitted = true;
                 reply.machine_version = machine_version.into();
                 reply.policy = auth::update_for(&state, request);

@@ -20,7 +20,7 @@ use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_proto::v1;
 
 use crate::node_command::{CommandKey, CommandKind, Response};
-use crate::state::{StateExt, id_of, is_up};
+use crate::state::{StateExt, id_of, is_up, members_on};
 use copies::Copies;
 
 /// A node without a heartbeat for this long is marked down.
@@ -60,6 +60,9 @@ struct NodeObservation {
     /// The version of the node's access policy, or 0 if it has none.
     policy_version: u64,
     requires_tls: bool,
+    /// The node's recent log sync latency, if it has synced.
+    sync_us: Option<u64>,
+    has_slow_disk: bool,
     /// Keyed by replica id.
     replicas: BTreeMap<u64, ReplicaObservation>,
 }
@@ -142,6 +145,8 @@ impl ObservedState {
         latest.can_split = request.can_split;
         latest.policy_version = request.policy_version.unwrap_or(0);
         latest.requires_tls = request.requires_tls;
+        latest.sync_us = request.sync_us;
+        latest.has_slow_disk = request.has_slow_disk;
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
             self.copies.record(&seen.report, now_ms);
@@ -234,6 +239,26 @@ impl ObservedState {
     #[must_use]
     pub fn can_split(&self, node: u32) -> bool {
         self.nodes.get(&node).is_some_and(|latest| latest.can_split)
+    }
+
+    /// Whether the node's last heartbeat asked that it lead no groups, because its disk is slow.
+    #[must_use]
+    pub fn has_slow_disk(&self, node: u32) -> bool {
+        self.nodes.get(&node).is_some_and(|latest| latest.has_slow_disk)
+    }
+
+    /// The median sync latency of the nodes that share a group with `node`. The higher of two middle values counts,
+    /// because a commit waits for a slow disk under any leader unless the fast disks are a majority.
+    #[must_use]
+    pub fn peer_sync_us(&self, state: &v1::ManagerState, node: u32, now_ms: u64) -> Option<u64> {
+        let shared = state.all_groups().filter(|group| members_on(group, node).next().is_some());
+        let peers: BTreeSet<u32> =
+            shared.flat_map(|group| &group.members).map(|member| member.node).collect();
+        let latest = peers.iter().filter(|id| **id != node).filter_map(|id| self.nodes.get(id));
+        let fresh = latest.filter(|latest| now_ms.saturating_sub(latest.at_ms) < REPORT_TTL_MS);
+        let mut latencies: Vec<u64> = fresh.filter_map(|latest| latest.sync_us).collect();
+        latencies.sort_unstable();
+        latencies.get(latencies.len() / 2).copied()
     }
 
     /// The node's policy version and TLS mode. Both are unset without a fresh heartbeat.

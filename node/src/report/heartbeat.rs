@@ -4,6 +4,8 @@
 //! otherwise cycles through the nodes with the manager role ([`LeaderSearch`]). Attempts have a short timeout and are
 //! retried forever, so a lost reply only causes a delay.
 //!
+//! Heartbeats also carry the latency of the disk, and whether it is too slow for the node to lead (`slow_disk`).
+//!
 //! # Joining
 //!
 //! A node with an empty data directory belongs to no cluster. If a node in its join list has one, it asks that cluster
@@ -18,7 +20,10 @@
 //! existing replicas keep serving, since the data path never needs the manager. If the manager declares its incarnation
 //! dead, the node marks its data directory and stops.
 
+mod slow_disk;
+
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_peers::ManagerEpoch;
@@ -29,6 +34,7 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
+use self::slow_disk::SlowDisk;
 use crate::control::policy::PolicyUpdater;
 use crate::{Node, bootstrap};
 
@@ -106,12 +112,19 @@ pub(crate) async fn run(node: Arc<Node>) {
         logged_reason: None,
         join_failures: 0,
         policy: PolicyUpdater::default(),
+        disk: SlowDisk::default(),
     };
     while !sender.node.env.tasks.is_stopping() {
         let pause = Box::pin(sender.round()).await;
         *sender.node.last_manager_leader.lock() = sender.search.known;
+        // A probe waits for at most one interval, so it does not delay the next heartbeat.
+        let probe = async {
+            if sender.disk.needs_probe() && pause == HEARTBEAT_INTERVAL {
+                Box::pin(sender.node.probe_disk()).await;
+            }
+        };
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            _ = async { tokio::join!(tokio::time::sleep(pause), probe) } => {}
             _ = sender.node.env.tasks.stop_requested() => {}
         }
     }
@@ -127,23 +140,29 @@ struct HeartbeatSender {
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
     policy: PolicyUpdater,
+    disk: SlowDisk,
 }
 
 impl HeartbeatSender {
     /// Sends one heartbeat, and returns the delay before the next one.
     async fn round(&mut self) -> Duration {
         let request = match self.node.host() {
-            Some(host) => self.node.heartbeat(&host).await,
+            Some(host) => {
+                let request = self.node.heartbeat(&host).await;
+                let sync_us = slow_disk::sync_us(&host.sync_latency());
+                v1::HeartbeatRequest { sync_us, has_slow_disk: self.disk.is_slow(), ..request }
+            }
             None => match self.find_cluster_to_join().await {
                 Some(cluster) => self.node.empty_heartbeat(cluster),
                 None => return HEARTBEAT_INTERVAL,
             },
         };
         let Some(target) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
-        let mut has_new_policy = false;
+        let (mut has_new_policy, sync_us) = (false, request.sync_us);
         let attempt = match self.call(target, request).await {
             Ok((cluster, mut reply)) => {
                 self.handle_reply(cluster, &reply).await;
+                self.compare_disks(sync_us, reply.peer_sync_us);
                 // A policy belongs to a cluster, so it is stored only after the node has joined.
                 has_new_policy =
                     self.node.host().is_some() && self.policy.update(&self.node, &mut reply).await;
@@ -161,6 +180,19 @@ impl HeartbeatSender {
         let pause = self.search.record(target, attempt);
         // Report a new policy at once, because the administrator's call waits for it.
         if has_new_policy { Duration::ZERO } else { pause }
+    }
+
+    /// Updates whether the node asks not to lead.
+    fn compare_disks(&mut self, sync_us: Option<u64>, peer_sync_us: Option<u64>) {
+        if !self.disk.record(sync_us, peer_sync_us, self.node.env.clock.monotonic_us() / 1_000) {
+            return;
+        }
+        self.node.has_slow_disk.store(self.disk.is_slow(), Ordering::Relaxed);
+        if self.disk.is_slow() {
+            tracing::warn!(sync_us, peer_sync_us, "the disk is slow; handing over leaderships");
+        } else {
+            tracing::info!(sync_us, "the disk is no longer slow; accepting leaderships again");
+        }
     }
 
     /// Finds the cluster to join. Warns once per outage if no node in the join list responds.

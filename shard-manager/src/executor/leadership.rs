@@ -6,7 +6,7 @@
 //!
 //! A group works under any leader, so returning leadership to the home is not a move. One group per second is
 //! transferred, least recently tried first, and no group is retried within [`HOME_RETRY_MS`]. Groups with a running
-//! move are skipped.
+//! move are skipped. Leadership leaves a node with a slow disk at the same pace, unless an operator pinned it there.
 
 use std::collections::BTreeSet;
 
@@ -138,7 +138,8 @@ impl Round<'_> {
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
-    /// voters that are caught up, then those not draining, then the preferred leader, then the longest log.
+    /// voters that are caught up, then those not draining, then those without a slow disk, then the preferred leader,
+    /// then the longest log.
     pub(super) fn successor(
         &self,
         leader: &ReplicaObservation,
@@ -158,6 +159,7 @@ impl Round<'_> {
             (
                 !is_caught_up(report, **member),
                 draining,
+                self.observations.has_slow_disk(member.node),
                 is_not_home,
                 u64::MAX - member.matched,
                 member.node,
@@ -170,7 +172,7 @@ impl Round<'_> {
         able.get(place).map(|member| member.node)
     }
 
-    /// Returns the leadership of at most one group to its preferred leader, or to the member that an operator pinned.
+    /// Transfers the leadership of at most one group to the node that should have it.
     pub(super) fn return_leadership_home(&mut self) {
         let now_ms = self.now.mono_ms;
         let since =
@@ -179,7 +181,9 @@ impl Round<'_> {
             return;
         }
         let moving: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
-        let free = self.state.groups.iter().filter(|group| !moving.contains(&group.id));
+        // The manager's group comes last, because its next leader starts without observations.
+        let groups = self.state.groups.iter().chain(&self.state.manager);
+        let free = groups.filter(|group| !moving.contains(&group.id));
         let mut tried: Vec<(Option<u64>, &v1::GroupRecord)> =
             free.map(|group| (self.observations.last_transfer_ms(group.id), group)).collect();
         if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {
@@ -201,14 +205,33 @@ impl Round<'_> {
         }
     }
 
-    /// The node that should lead (pinned by an operator, or else the home), if it can lead but does not yet.
+    /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless its disk
+    /// is slow, or else a voter with a faster disk than the leader.
     fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
         let is_pinned = record.pinned != 0 && self.can_lead(leader, record, record.pinned);
-        let node = if is_pinned { record.pinned } else { record.home };
-        (node != leader.node && self.can_lead(leader, record, node)).then_some(node)
+        let is_slow = |node| self.observations.has_slow_disk(node);
+        let node = if is_pinned || record.pinned == leader.node && is_slow(leader.node) {
+            record.pinned
+        } else if !is_slow(record.home) && self.can_lead(leader, record, record.home) {
+            record.home
+        } else if is_slow(leader.node) {
+            // The first choice may refuse, so retries cycle through the others.
+            let is_retry = self.observations.last_transfer_ms(record.id) > leader.leads_since_ms;
+            let turn = if is_retry { self.now.mono_ms / HOME_RETRY_MS } else { 0 };
+            let voters = self.faster_voters(leader, record);
+            *voters.get(usize::try_from(turn).ok()?.checked_rem(voters.len())?)?
+        } else {
+            return None;
+        };
+        (node != leader.node).then_some(node)
     }
 
-    fn can_lead(&self, leader: &ReplicaObservation, record: &v1::GroupRecord, node: u32) -> bool {
+    pub(super) fn can_lead(
+        &self,
+        leader: &ReplicaObservation,
+        record: &v1::GroupRecord,
+        node: u32,
+    ) -> bool {
         let known = self.state.node(node).filter(|known| is_up(known) && !known.draining);
         let heartbeat_age =
             known.and_then(|known| self.observations.heartbeat_age_ms(known, self.now.mono_ms));

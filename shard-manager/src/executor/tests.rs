@@ -1,10 +1,11 @@
 //! Scenarios for single moves. `timeouts` covers moves that cannot finish, `members` the protection of a group's size,
-//! `copies` long copies, `notes` the notes for operators, and `properties` random faults.
+//! `copies` long copies, `notes` the notes for operators, `slow_disks` hand-overs, and `properties` random faults.
 
 mod copies;
 mod members;
 mod notes;
 mod properties;
+mod slow_disks;
 mod timeouts;
 mod world;
 

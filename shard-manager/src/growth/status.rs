@@ -110,7 +110,8 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> b
                     !member.learner && !is_broken
                 })
         };
-        let wanted = [group.pinned, group.home].into_iter().find(can_lead);
+        let home = Some(group.home).filter(|home| !observed.has_slow_disk(*home));
+        let wanted = [group.pinned].into_iter().chain(home).find(can_lead);
         leaders.get(&group.id).is_some_and(|leader| wanted.is_none_or(|node| node == leader.node))
     };
     state.unfinished().next().is_none()

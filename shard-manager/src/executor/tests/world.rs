@@ -91,6 +91,8 @@ pub struct World {
     pub rejections: BTreeSet<(u32, CommandKind)>,
     /// Nodes that never accept a leadership transfer.
     pub refuses_leadership: BTreeSet<u32>,
+    /// Nodes that report a slow disk.
+    pub slow_disks: BTreeSet<u32>,
     /// Groups that cannot elect a leader.
     pub leaderless: BTreeSet<u64>,
     /// Nodes that never restart.
@@ -129,6 +131,7 @@ impl World {
             verified: BTreeSet::new(),
             rejections: BTreeSet::new(),
             refuses_leadership: BTreeSet::new(),
+            slow_disks: BTreeSet::new(),
             leaderless: BTreeSet::new(),
             permanently_dead: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -387,6 +390,7 @@ impl World {
                 groups,
                 era,
                 manager_incarnation: self.state.incarnation,
+                has_slow_disk: self.slow_disks.contains(&id),
                 ..Default::default()
             };
             self.observations.record_heartbeat(&request, self.now.mono_ms);

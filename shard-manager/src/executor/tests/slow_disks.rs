@@ -1,0 +1,86 @@
+//! Leadership leaves a node that reports a slow disk, and returns afterwards.
+
+use super::timeouts::pass;
+use super::*;
+
+fn led_by(world: &World, node: u32) -> Vec<u64> {
+    let leaders = world.observations.leaders(&world.state, world.now.mono_ms);
+    leaders.into_iter().filter(|(_, leader)| leader.node == node).map(|(group, _)| group).collect()
+}
+
+fn settled() -> World {
+    let mut world = World::new(3, 3);
+    pass(&mut world, 10_000);
+    world
+}
+
+#[test]
+fn slow_node_hands_over_every_leadership_until_it_recovers_even_if_the_manager_changes() {
+    let mut world = settled();
+    let node = (1..=3).find(|node| led_by(&world, *node).contains(&0)).unwrap();
+    let homes = led_by(&world, node)[1..].to_vec();
+    assert_eq!(homes.len(), 1);
+    world.slow_disks.insert(node);
+    pass(&mut world, 3_000);
+    assert_eq!(led_by(&world, node), [0; 0]);
+
+    world.change_manager();
+    for _ in 0..100 {
+        assert_eq!(turn(&mut world), []);
+    }
+    world.slow_disks.clear();
+    pass(&mut world, 3_000);
+    assert_eq!(led_by(&world, node), homes);
+    let notes = world.state.history.iter().filter(|note| note.node == node);
+    assert_eq!(
+        notes.map(|note| note.what.clone()).collect::<Vec<_>>(),
+        [
+            format!("node {node} avoids leadership because its disk is slow"),
+            format!("node {node} accepts leadership again")
+        ]
+    );
+}
+
+#[test]
+fn slow_node_keeps_a_pinned_group_and_those_without_a_faster_voter() {
+    let mut world = settled();
+    world.slow_disks.extend(1..=3);
+    for _ in 0..40 {
+        assert_eq!(turn(&mut world), []);
+    }
+    world.slow_disks = [2].into();
+    let group = world.state.groups.iter().find(|group| group.home != 2).unwrap().id;
+    world.propose(Change::Transfer(v1::TransferTo { group, node: 2 }));
+    pass(&mut world, 20_000);
+    assert_eq!(led_by(&world, 2), [group]);
+}
+
+#[test]
+fn hand_over_tries_another_voter_if_the_first_refuses() {
+    for refusing in [1, 3] {
+        let mut world = settled();
+        world.slow_disks.insert(2);
+        world.refuses_leadership.insert(refusing);
+        pass(&mut world, 30_000);
+        assert_eq!(led_by(&world, 2), [0; 0], "node {refusing} refuses");
+    }
+}
+
+#[test]
+fn node_is_compared_with_the_upper_median_of_its_peers() {
+    let mut world = settled();
+    assert_eq!(world.observations.peer_sync_us(&world.state, 1, world.now.mono_ms), None);
+    for (node, sync_us) in [(1, 900), (2, 5), (3, 70)] {
+        let request = v1::HeartbeatRequest {
+            info: Some(crate::testing::node_of(node)),
+            incarnation: world.nodes[&node].incarnation,
+            sync_us: Some(sync_us),
+            ..Default::default()
+        };
+        world.observations.record_heartbeat(&request, world.now.mono_ms);
+    }
+    let peers = |node, later_ms| {
+        world.observations.peer_sync_us(&world.state, node, world.now.mono_ms + later_ms)
+    };
+    assert_eq!([peers(1, 0), peers(3, 0), peers(1, 5_000)], [Some(70), Some(900), None]);
+}
