@@ -48,8 +48,13 @@ pub async fn take(client: &Client, dest: &Dest, incremental: bool) -> Result<Tak
     // This also proves that the destination is writable before the cluster pauses its writes.
     dest.write(&id, MARKER, Vec::new()).await?;
     match writer.copy_with_retries(client).await {
-        Ok((manifest, write_pause)) => {
-            dest.write(&id, MANIFEST, manifest.encode()).await?;
+        Ok((manifest, cut)) => {
+            let write_pause = cut.write_pause();
+            if let Err(error) = dest.write(&id, MANIFEST, manifest.encode()).await {
+                cut.release().await;
+                return Err(error);
+            }
+            cut.finish().await;
             let used: BTreeSet<&str> = manifest.files.iter().map(|file| &*file.name).collect();
             dest.remove_unused(&id, |file| file != MANIFEST && !used.contains(file)).await;
             Ok(Taken { manifest, write_pause, notes: writer.notes })
@@ -93,19 +98,21 @@ impl Writer<'_> {
         self.notes.push(format!("took a full backup, because {reason}"));
     }
 
-    async fn copy_with_retries(&mut self, client: &Client) -> Result<(Manifest, Duration), Error> {
+    /// Returns the manifest with its cut, which the caller must finish or release.
+    async fn copy_with_retries(&mut self, client: &Client) -> Result<(Manifest, Backup), Error> {
         let mut cuts = 0;
         loop {
             cuts += 1;
             let cut = client.backup().await?;
-            let copied = self.copy(&cut).await.map(|manifest| (manifest, cut.write_pause()));
+            let error = match self.copy(&cut).await {
+                Ok(manifest) => return Ok((manifest, cut)),
+                Err(error) => error,
+            };
             cut.release().await;
-            match copied {
-                Err(error) if error.is_retryable() && cuts < MAX_CUTS => {
-                    self.notes.push(format!("started again with a new cut: {error}"));
-                }
-                copied => return copied,
+            if !error.is_retryable() || cuts >= MAX_CUTS {
+                return Err(error);
             }
+            self.notes.push(format!("started again with a new cut: {error}"));
         }
     }
 
