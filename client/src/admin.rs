@@ -88,6 +88,26 @@ impl Admin {
         self.call(Access::Read, message, rpc!(overview)).await
     }
 
+    /// Returns each node's measurements of its disk, links, limits and requests. Needs no manager. With `probe_disk`,
+    /// idle nodes measure their disks with a few small writes.
+    ///
+    /// # Errors
+    /// `Unimplemented` if all reachable nodes run a release without this call.
+    pub async fn diagnostics(&self, probe_disk: bool) -> Result<v1::DiagnosticsReply, Error> {
+        let message = v1::DiagnosticsRequest { header: None, local: false, probe_disk };
+        self.call(Access::Read, message, rpc!(diagnostics)).await
+    }
+
+    /// Returns the keys and shards with the most requests in the last few seconds, at most `limit` (1 to 100) of each.
+    /// Needs no manager.
+    ///
+    /// # Errors
+    /// `Unimplemented` if all reachable nodes run a release without this call.
+    pub async fn hot(&self, limit: u32) -> Result<v1::HotReply, Error> {
+        let message = v1::HotRequest { header: None, local: false, limit };
+        self.call(Access::Read, message, rpc!(hot)).await
+    }
+
     /// Drains a node, stops a drain, removes a node, or changes its weight or zone.
     pub async fn change_node(
         &self,

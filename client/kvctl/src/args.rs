@@ -13,8 +13,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 
 use crate::commands::incr::Incr;
 use crate::commands::{
-    append, backup, elect, export, import, lease, lock, recover, restore, scan, upgrade, watch,
-    what_if,
+    append, backup, doctor, elect, export, hot, import, lease, lock, recover, restore, scan,
+    upgrade, watch, what_if,
 };
 use crate::credentials::Credentials;
 use crate::output::Format;
@@ -238,6 +238,12 @@ Examples:
   kvctl status
   kvctl status -o json --endpoints 10.0.0.1:7400,10.0.0.2:7400")]
     Status,
+    /// Look for problems and say what to do about them; exits with 1 if there are any
+    #[command(after_help = doctor::HELP)]
+    Doctor,
+    /// List the busiest keys and shards
+    #[command(after_help = hot::HELP)]
+    Hot(hot::Args),
     /// List nodes with their state, addresses, zone, weight and load
     #[command(after_help = "Example:\n  kvctl nodes")]
     Nodes,

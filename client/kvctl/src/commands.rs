@@ -18,10 +18,12 @@ pub mod completions;
 pub mod consent;
 pub mod data;
 pub mod delete_range;
+pub mod doctor;
 pub mod elect;
 pub mod explain;
 pub mod export;
 pub mod growth;
+pub mod hot;
 pub mod import;
 pub mod incr;
 pub mod input;
@@ -89,6 +91,8 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
             OpCommand::Status(args) => op::status(context, args).await,
         },
         Action::Status => status::status(context).await,
+        Action::Doctor => Box::pin(doctor::run(context)).await,
+        Action::Hot(args) => hot::run(context, args).await,
         Action::Nodes => status::nodes(context).await,
         Action::Groups => status::groups(context).await,
         Action::Shards(args) => status::shards(context, args).await,

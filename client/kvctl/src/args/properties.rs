@@ -71,7 +71,7 @@ impl Action {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }
             Self::Restore(_) => Properties { mutates: true, ..bulk("add --force") },
-            Self::Export(_) | Self::Backup(_) => bulk("check `kvctl status`"),
+            Self::Export(_) | Self::Backup(_) | Self::Doctor => bulk("check `kvctl status`"),
             Self::Upgrade(args) => Properties {
                 is_bounded: args.consent().is_none(),
                 ..admin(args.consent(), "check `kvctl upgrade status`")
@@ -116,6 +116,7 @@ impl Action {
             Self::Version => Properties { has_value: true, ..read_only },
             Self::Op(_)
             | Self::Status
+            | Self::Hot(_)
             | Self::Nodes
             | Self::Groups
             | Self::Shards(_)

@@ -38,9 +38,10 @@ pub(super) const COMMANDS: Suggestions = &[
         &["hset", "hget", "hgetall", "lrange", "sadd", "smembers", "zadd", "zrange"],
         "values are plain bytes, not hashes, lists or sets: `kvctl put K V`",
     ),
+    (&["top", "hotkeys"], "`kvctl hot` lists the busiest keys and shards"),
     (&["member", "members"], "`kvctl nodes` lists the nodes"),
     (
-        &["cluster", "info", "endpoint", "health", "ping", "stats", "top", "doctor", "alarm"],
+        &["cluster", "info", "endpoint", "health", "ping", "stats", "alarm"],
         "`kvctl status` shows the cluster's health, and `kvctl nodes` lists its nodes",
     ),
     (

@@ -1,0 +1,170 @@
+//! `kvctl doctor` finds planted faults and nothing else, `kvctl hot` finds the hottest key, and a node with a slow disk
+//! hands over its leaderships until the disk recovers.
+
+#![cfg(target_os = "linux")]
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use annulus_client::Client;
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::{WorkDir, wait_until};
+use annulus_runtime::{Disk as _, Listener, Network as _, RealDisk, RealNetwork, Stream};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::time::{Instant, sleep, timeout};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+const KEYS: f64 = 1_000.0;
+
+async fn kvctl(cluster: &Cluster, words: &str) -> (i32, Value) {
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command.args(["kvctl", "--timeout", "30s", "--endpoints", &cluster.endpoint(1)]);
+    let output = command.args(words.split(' ')).kill_on_drop(true).output();
+    let output = timeout(READY, output).await.unwrap().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    let json = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| error.into());
+    (output.status.code().unwrap(), json)
+}
+
+/// Runs `doctor` until it reports exactly the `expected` checks and nodes. A starved machine has real problems.
+async fn expect_findings(cluster: &Cluster, expected: &[(&str, u64)]) {
+    let deadline = Instant::now() + READY;
+    loop {
+        let (code, report) = kvctl(cluster, "doctor").await;
+        let findings = report["findings"].as_array().unwrap_or_else(|| panic!("{report}"));
+        let mut found: Vec<(&str, u64)> = findings
+            .iter()
+            .map(|it| (it["check"].as_str().unwrap(), it["node"].as_u64().unwrap_or(0)))
+            .collect();
+        found.sort_unstable();
+        assert_eq!(code, i32::from(!found.is_empty()));
+        if found == expected {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{report:#}");
+    }
+}
+
+/// Forwards connections to `target`, and holds every chunk for `delay_ms`.
+async fn proxy(listener: Arc<dyn Listener>, target: &str, delay_ms: &AtomicU64) {
+    let pump = async |mut from: ReadHalf<Stream>, mut to: WriteHalf<Stream>| {
+        let mut buffer = vec![0; 1 << 20];
+        while let Ok(length @ 1..) = from.read(&mut buffer).await {
+            sleep(Duration::from_millis(delay_ms.load(Ordering::Relaxed))).await;
+            if to.write_all(&buffer[..length]).await.is_err() {
+                break;
+            }
+        }
+    };
+    let relay = async |caller: Stream| {
+        let Ok(callee) = RealNetwork.connect(target).await else { return };
+        let (caller, callee) = (tokio::io::split(caller), tokio::io::split(callee));
+        tokio::select! { () = pump(caller.0, callee.1) => {}, () = pump(callee.0, caller.1) => {} }
+    };
+    let mut relays = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => relays.push(relay(accepted.unwrap().0)),
+            Some(()) = relays.next() => {}
+        }
+    }
+}
+
+/// Reads and writes `key-N` with a probability of about 1/N, until it is dropped.
+async fn zipfian_load(client: &Client) {
+    let worker = async |seed| {
+        let mut random = fastrand::Rng::with_seed(seed);
+        loop {
+            let key = format!("key-{}", KEYS.powf(random.f64()).floor());
+            // Requests may fail while leaderships move.
+            if random.u8(..4) == 0 {
+                let _ = client.put(key, "value").await;
+            } else {
+                let _ = client.get(key).await;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    futures_util::future::join_all((0..32).map(worker)).await;
+}
+
+/// Whether every group has a leader, including the manager's, and none of them is on `node`.
+async fn others_lead(cluster: &Cluster, node: u64) -> bool {
+    let (_, status) = kvctl(cluster, "status").await;
+    let is_other = |leader: &Value| leader.as_u64().is_some_and(|leader| leader != node);
+    let (_, groups) = kvctl(cluster, "groups").await;
+    is_other(&status["manager"]["leader"])
+        && groups.as_array().is_some_and(|groups| groups.iter().all(|it| is_other(&it["leader"])))
+}
+
+#[tokio::test]
+async fn doctor_and_hot_find_planted_problems_and_a_slow_node_hands_over_its_leaderships() {
+    let dir = WorkDir::new("doctor-disk").unwrap();
+    let (library, slow_link) = (dir.path().join("slow_sync.so"), dir.path().join("slow"));
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/doctor/slow_sync.c");
+    let mut cc = std::process::Command::new("cc");
+    assert!(cc.args(["-shared", "-fPIC", source, "-o"]).arg(&library).status().unwrap().success());
+    let variables = [("LD_PRELOAD", &library), ("SLOW_DIR_LINK", &slow_link)]
+        .map(|(name, path)| (name.to_owned(), path.display().to_string()));
+    let layout = Layout { variables: variables.to_vec(), ..Layout::default() };
+    let mut cluster = Cluster::prepare(Path::new(PROGRAM), "doctor", &layout).unwrap();
+
+    // The other nodes reach node 3 through the proxy.
+    let listener = RealNetwork.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let advertised = listener.local_addr().to_string();
+    cluster.set_program(3, Path::new(PROGRAM), &["--peer-advertise", &advertised]);
+    let port: u16 = cluster.endpoint(3).rsplit(':').next().unwrap().parse().unwrap();
+    let (target, delay_ms) = (format!("127.0.0.1:{}", port + 1), AtomicU64::new(0));
+    for node in cluster.nodes() {
+        cluster.start_node(node).unwrap();
+    }
+    tokio::select! {
+        () = proxy(listener, &target, &delay_ms) => unreachable!(),
+        () = Box::pin(scenario(&cluster, &slow_link, &delay_ms)) => {}
+    }
+}
+
+async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
+    let client = cluster.client().await.unwrap();
+    let init = || async { client.init(0, 0, 0).await.is_ok() };
+    wait_until("the cluster is initialized", READY, init).await.unwrap();
+    cluster.wait_ready().await.unwrap();
+    expect_findings(cluster, &[]).await;
+    cluster.wait_homes(&client).await.unwrap();
+    let moved = || async { kvctl(cluster, "leader move manager 2 --yes").await.0 == 0 };
+    wait_until("the manager's leadership is sent to node 2", READY, moved).await.unwrap();
+
+    let pid = Pid::from_raw(cluster.process_id(1).unwrap().try_into().unwrap());
+    prlimit(pid, Resource::Nofile, Rlimit { current: Some(512), maximum: Some(512) }).unwrap();
+    std::os::unix::fs::symlink(cluster.data_dir(2), slow_link).unwrap();
+    delay_ms.store(50, Ordering::Relaxed);
+    let hottest = wait_until("hot names the hottest key", Duration::from_secs(10), || async {
+        let (_, hot) = kvctl(cluster, "hot --limit 3").await;
+        let key = &hot["keys"][0];
+        key["key"] == "key-1" && key["shard"] == hot["shards"][0]["shard"]
+    });
+    // The load ends here, because on a busy machine it would delay every link more than the proxy does.
+    tokio::select! { () = zipfian_load(&client) => unreachable!(), found = hottest => found.unwrap() }
+    expect_findings(cluster, &[("low-file-limit", 1), ("slow-disk", 2), ("slow-link", 3)]).await;
+    wait_until("node 2 leads nothing", READY, || others_lead(cluster, 2)).await.unwrap();
+
+    // The cluster is idle now, so node 2 must probe its disk to see it recover.
+    delay_ms.store(0, Ordering::Relaxed);
+    RealDisk.remove_file(slow_link).unwrap();
+    let repaired = Instant::now();
+    cluster.wait_homes(&client).await.unwrap();
+    assert!(repaired.elapsed() > Duration::from_secs(9), "no hold-off");
+    wait_until("explain shows both decisions", READY, || async {
+        let notes = kvctl(cluster, "explain node 2").await.1.to_string();
+        notes.contains("its disk is slow") && notes.contains("accepts leadership again")
+    })
+    .await
+    .unwrap();
+}

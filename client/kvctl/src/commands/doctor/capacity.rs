@@ -1,0 +1,138 @@
+//! The rules about load: overloaded nodes, and advice on adding or draining a node.
+//!
+//! The limits for adding and for draining are far apart, so following one piece of advice does not cause the other.
+
+use annulus_proto::v1;
+use serde::Serialize;
+
+use super::finding::{Finding, name_nodes};
+use super::sample::{Sample, Space, percent};
+
+/// The CPU use, as a share of its cores, at which a node is busy.
+const BUSY_PERCENT: u64 = 80;
+/// The share of the available disk space at which the cluster should grow, while moves still have room.
+const GROW_PERCENT: u64 = 70;
+/// The cluster can shrink if CPU and disk use stay below this with one node less.
+const SHRINK_PERCENT: u64 = 30;
+/// A cluster that has just started has not seen its usual load yet.
+const MIN_UPTIME_MS: u64 = 24 * 3_600_000;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Advice {
+    /// `add-node` or `drain-node`.
+    pub kind: &'static str,
+    /// The node to drain.
+    pub node: Option<u32>,
+    pub reasons: Vec<String>,
+    pub action: String,
+}
+
+/// The CPU use between two samples of a node. `None` if it has restarted.
+fn cpu_percent(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> Option<u64> {
+    let elapsed_us = after.uptime_ms.checked_sub(before.uptime_ms)? * 1_000;
+    Some(percent(after.cpu_us.checked_sub(before.cpu_us)?, elapsed_us * u64::from(after.cores)))
+}
+
+fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
+    cpu_percent(first.measured(id)?, last.measured(id)?)
+}
+
+pub fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
+    let busy = |(id, node): (u32, &v1::NodeDiagnostics)| {
+        let used = recent_cpu_percent(first, last, id).filter(|used| *used >= BUSY_PERCENT)?;
+        let problem = format!("Node {id} uses {used}% of its CPU time (cores: {}).", node.cores);
+        let action =
+            "Look for a hot key with `kvctl hot`. If the load is even, add cores or nodes.";
+        Some(Finding::new("busy-node", Some(id), problem, action))
+    };
+    last.all_measured().filter_map(busy).collect()
+}
+
+pub fn advise(first: &Sample, last: &Sample, findings: &[Finding]) -> Vec<Advice> {
+    let overviews = || last.status.overview.iter().flat_map(|overview| &overview.nodes);
+    let stays = |id: &u32| !overviews().any(|node| node.node == *id && node.draining);
+    let stores: Vec<u32> =
+        last.members().filter(|info| info.storage).map(|info| info.id).filter(stays).collect();
+    let having = |check: &str| -> Vec<u32> {
+        let found = findings.iter().filter(|finding| finding.check == check);
+        found.filter_map(|finding| finding.node).filter(|id| stores.contains(id)).collect()
+    };
+    let voters = |group: &v1::GroupRoute| group.members.iter().filter(|it| !it.learner).count();
+    let replication = last.groups().map(voters).max().unwrap_or(0);
+    let usable = stores.len() - having("node-down").len();
+
+    let mut reasons = Vec::new();
+    let spaces: Vec<Space> = stores.iter().filter_map(|id| last.space(*id)).collect();
+    let used: u64 = spaces.iter().map(|space| space.used).sum();
+    let filled = percent(used, used + spaces.iter().map(|space| space.free).sum::<u64>());
+    if filled >= GROW_PERCENT {
+        reasons.push(format!("The data fills {filled}% of the disk space available to it."));
+    }
+    let busy = having("busy-node");
+    if 2 * busy.len() > stores.len() {
+        reasons.push(format!(
+            "Most nodes use at least {BUSY_PERCENT}% of their CPU time: {}.",
+            name_nodes(&busy)
+        ));
+    }
+    // Replacing nodes does not help if most disks are slow.
+    let slow =
+        Some(having("slow-disk")).filter(|slow| 2 * slow.len() < stores.len()).unwrap_or_default();
+    let can_spare = reasons.is_empty() && usable >= replication + slow.len();
+    if !slow.is_empty() && !can_spare {
+        reasons.push(format!(
+            "The disk of {} is slow, and no node is spare to take over.",
+            name_nodes(&slow)
+        ));
+    }
+    if !reasons.is_empty() {
+        let action =
+            "Preview the moves with `kvctl what-if --add-nodes 1`, then start a node with `--join`."
+                .to_owned();
+        return vec![Advice { kind: "add-node", node: None, reasons, action }];
+    }
+    let enough = format!("The other nodes are enough for {replication} replicas of each group.");
+    if findings.is_empty() && stores.len() > replication.max(3) {
+        return surplus(first, last, &stores, enough).into_iter().collect();
+    }
+    let reasons = |id| vec![format!("The disk of node {id} is slow."), enough.clone()];
+    slow.into_iter().map(|id| drain(id, reasons(id))).collect()
+}
+
+fn drain(id: u32, reasons: Vec<String>) -> Advice {
+    let action = format!(
+        "If this lasts, preview the moves with `kvctl what-if --lose-node {id}`, then run `kvctl node drain {id}`."
+    );
+    Advice { kind: "drain-node", node: Some(id), reasons, action }
+}
+
+/// Advises to drain the highest id in the largest zone, if the other nodes would still be lightly used.
+fn surplus(first: &Sample, last: &Sample, stores: &[u32], enough: String) -> Option<Advice> {
+    let in_zone =
+        |id: u32| stores.iter().filter(|other| last.zone(**other) == last.zone(id)).count();
+    let drained = stores
+        .iter()
+        .copied()
+        .filter(|id| in_zone(*id) > 1)
+        .max_by_key(|id| (in_zone(*id), *id))?;
+    let (mut cpu, mut cores, mut used, mut room) = (0, 0, 0, 0);
+    for &id in stores {
+        let node = last.measured(id).filter(|node| node.uptime_ms >= MIN_UPTIME_MS)?;
+        let average = cpu_percent(&v1::NodeDiagnostics::default(), node)?;
+        let space = last.space(id)?;
+        cpu += average.max(recent_cpu_percent(first, last, id)?) * u64::from(node.cores);
+        used += space.used;
+        if id != drained {
+            cores += u64::from(node.cores);
+            room += space.used + space.free;
+        }
+    }
+    let (cpu, disk) = (cpu.checked_div(cores)?, percent(used, room));
+    (cpu.max(disk) < SHRINK_PERCENT).then(|| {
+        let reason = format!(
+            "Without node {drained}, the others would use about {cpu}% of their CPU time and {disk}% of their disk \
+                space. Peaks are not measured."
+        );
+        drain(drained, vec![reason, enough])
+    })
+}

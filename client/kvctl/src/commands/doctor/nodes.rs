@@ -1,0 +1,207 @@
+//! The rules about machines: disks, links, limits, certificates and versions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_proto::v1;
+
+use super::finding::{Finding, name_nodes};
+use super::sample::{Sample, Space, percent};
+use crate::output::commas;
+use crate::units::human_bytes;
+
+/// A disk is slow above this sync latency, if it is also [`SLOW_FACTOR`] times slower than the others.
+const MIN_SLOW_SYNC_US: u64 = 25_000;
+const SLOW_FACTOR: u64 = 5;
+/// A disk is slow above this sync latency, even if the others are too.
+const MAX_SYNC_US: u64 = 200_000;
+const MAX_LOCAL_ROUND_TRIP_US: u64 = 25_000;
+const MAX_CROSS_ZONE_ROUND_TRIP_US: u64 = 100_000;
+/// A slow link must also take this many times as long as the fastest link or request.
+const SLOW_LINK_FACTOR: u64 = 3;
+/// The limit below which a node also warns when it starts.
+const MIN_OPEN_FILES: u64 = 4_096;
+/// The share of the allowed connections, or of the disk space available to it, that a node may use.
+const MAX_USE_PERCENT: u64 = 80;
+/// About twice the default reserve of a node. Small disks need only half their size.
+const MIN_FREE_BYTES: u64 = 2 << 30;
+const DAY_MS: u64 = 86_400_000;
+const MIN_CERTIFICATE_MS: u64 = 14 * DAY_MS;
+
+pub fn check(sample: &Sample) -> Vec<Finding> {
+    let mut findings = links(sample);
+    for (id, node) in sample.all_measured() {
+        findings.extend(slow_disk(sample, id, node));
+        findings.extend(open_files(id, node));
+        findings.extend(certificate(id, node));
+    }
+    findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));
+    findings.extend(mixed_versions(sample));
+    findings
+}
+
+fn millis(us: u64) -> String {
+    if us < 10_000 {
+        format!("{}.{} ms", us / 1_000, us / 100 % 10)
+    } else {
+        format!("{} ms", us / 1_000)
+    }
+}
+
+/// A past stall does not count, but a sync that hangs does.
+fn sync_us(node: &v1::NodeDiagnostics) -> Option<u64> {
+    let sync = node.sync.filter(|sync| sync.seconds > 0 || sync.pending_us > 0)?;
+    Some(sync.typical_us.min(sync.latest_us).max(sync.pending_us))
+}
+
+fn slow_disk(sample: &Sample, id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+    let own_us = sync_us(node).unwrap_or(0);
+    let others = sample.all_measured().filter(|(other, _)| *other != id);
+    let mut others: Vec<u64> = others.filter_map(|(_, other)| sync_us(other)).collect();
+    others.sort_unstable();
+    let median_us = others.get(others.len().saturating_sub(1) / 2).copied();
+    let limit_us = median_us.map_or(MAX_SYNC_US, |us| us.saturating_mul(SLOW_FACTOR));
+    let is_slow = own_us >= limit_us.clamp(MIN_SLOW_SYNC_US, MAX_SYNC_US);
+    let compared = median_us.map(|us| format!("; other nodes take {}", millis(us)));
+    let figures = format!(
+        "Node {id} takes {} to sync its log{}.",
+        millis(own_us),
+        compared.unwrap_or_default()
+    );
+    if is_slow {
+        let avoids =
+            if node.has_slow_disk { " It avoids leadership until its disk recovers." } else { "" };
+        let action = "Check the disk with `iostat -x 1` for other users, throttling and errors. Move the data \
+            directory to a faster disk, or replace the node.";
+        return Some(Finding::new("slow-disk", Some(id), format!("{figures}{avoids}"), action));
+    }
+    node.has_slow_disk.then(|| {
+        let problem = format!("{figures} It still avoids leadership, because its disk was slow recently.");
+        let action = format!(
+            "Wait: leadership returns within ten minutes if the disk stays fast. `kvctl explain node {id}` shows \
+                how often this happens."
+        );
+        Finding::new("disk-recovering", Some(id), problem, action)
+    })
+}
+
+fn links(sample: &Sample) -> Vec<Finding> {
+    let (mut round_trips, mut down) = (BTreeMap::new(), BTreeMap::new());
+    for (id, node) in sample.all_measured() {
+        for link in &node.peers {
+            let pair = (id.min(link.node), id.max(link.node));
+            if let Some(us) = link.round_trip_us {
+                let worst_us = round_trips.entry(pair).or_insert(us);
+                *worst_us = us.max(*worst_us);
+            } else if sample.all_reported().any(|(other, _)| other == link.node) {
+                // A node that is down has its own finding.
+                down.insert(pair, String::new());
+            }
+        }
+    }
+    // A machine that is short of CPU time delays all links and requests alike, which is no fault of the network.
+    let fastest_us = round_trips.values().copied().fold(sample.request_us, u64::min);
+    let is_slow = |&((one, other), us): &((u32, u32), u64)| {
+        let is_local = sample.zone(one) == sample.zone(other);
+        let limit_us =
+            if is_local { MAX_LOCAL_ROUND_TRIP_US } else { MAX_CROSS_ZONE_ROUND_TRIP_US };
+        us >= limit_us.max(fastest_us.saturating_mul(SLOW_LINK_FACTOR))
+    };
+    let slow = round_trips.into_iter().filter(is_slow);
+    let slow = slow.map(|(pair, us)| (pair, format!(" ({})", millis(us)))).collect();
+    let slow = by_common_end(&slow).into_iter().map(|(id, peers)| {
+        let problem = format!("Node {id} has a slow round trip to {}.", commas(peers));
+        let action = "Check the network between these nodes with `ping` or `mtr`, and any proxy on their peer \
+            ports. If they are in different locations, give them different zones.";
+        Finding::new("slow-link", Some(id), problem, action)
+    });
+    let down = by_common_end(&down).into_iter().map(|(id, peers)| {
+        let problem = format!("Node {id} has no link to {}, although they are running.", commas(peers));
+        let action = "Check firewalls, certificates and the peer addresses in `kvctl nodes`, and read the nodes' logs.";
+        Finding::new("link-down", Some(id), problem, action)
+    });
+    slow.chain(down).collect()
+}
+
+/// Lists each link, with its detail, under the end that has more of them: that node is the likely cause.
+fn by_common_end(links: &BTreeMap<(u32, u32), String>) -> BTreeMap<u32, Vec<String>> {
+    let count = |id: u32| links.keys().filter(|(one, other)| id == *one || id == *other).count();
+    let mut listed: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    for (&(one, other), detail) in links {
+        let (id, peer) = if count(other) > count(one) { (other, one) } else { (one, other) };
+        listed.entry(id).or_default().push(format!("node {peer}{detail}"));
+    }
+    listed
+}
+
+fn open_files(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+    let limit = node.max_open_files?;
+    let (connections, allowed) = (node.client_connections, node.max_client_connections);
+    let is_crowded = percent(connections, allowed) >= MAX_USE_PERCENT;
+    (limit < MIN_OPEN_FILES || is_crowded).then(|| {
+        let problem = format!(
+            "Node {id} may open only {limit} files. It uses {connections} of {allowed} client connections."
+        );
+        let wanted = limit.saturating_mul(2).max(65_536);
+        let action = format!("Raise the limit to {wanted} (`ulimit -n`, or `LimitNOFILE` in systemd) and restart the node.");
+        Finding::new("low-file-limit", Some(id), problem, action).critical_if(is_crowded)
+    })
+}
+
+fn certificate(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
+    let left_ms = node.certificate_expires_at_ms?.saturating_sub(node.wall_ms);
+    let when = match left_ms {
+        0 => "has expired".to_owned(),
+        1..DAY_MS => "expires in less than a day".to_owned(),
+        DAY_MS..MIN_CERTIFICATE_MS => format!("expires in less than {} days", left_ms / DAY_MS + 1),
+        _ => return None,
+    };
+    let problem = format!("The certificate of node {id} {when}.");
+    let action = "Replace the certificate and key files. The node reloads them without a restart.";
+    Some(
+        Finding::new("certificate-expiry", Some(id), problem, action).critical_if(left_ms < DAY_MS),
+    )
+}
+
+/// The files of other programs count only when little space is left, so a large shared disk is not reported.
+fn full_disk(id: u32, Space { used, free, total }: Space) -> Option<Finding> {
+    let is_low = free < MIN_FREE_BYTES.min(total / 2);
+    (is_low || percent(used, used + free) >= MAX_USE_PERCENT).then(|| {
+        let (free, used) = (human_bytes(free), human_bytes(used));
+        let problem = format!("The disk of node {id} is nearly full: {free} is free, and the node uses {used}.");
+        let action = "Enlarge the disk or remove other programs' files. Deleting keys and adding nodes also help, \
+            but need free space themselves.";
+        Finding::new("low-disk-space", Some(id), problem, action).critical_if(is_low)
+    })
+}
+
+fn mixed_versions(sample: &Sample) -> Option<Finding> {
+    let mut releases: BTreeMap<String, Vec<u32>> = BTreeMap::new();
+    for (id, node) in sample.all_measured() {
+        let name =
+            format!("{} (state machine {})", node.release.escape_debug(), node.max_machine_version);
+        releases.entry(name).or_default().push(id);
+    }
+    for id in &sample.diagnostics.outdated {
+        releases.entry("an older release".to_owned()).or_default().push(*id);
+    }
+    (releases.len() > 1).then(|| {
+        let listed: Vec<String> = releases.iter().map(|(name, ids)| format!("{name} on {}", name_nodes(ids))).collect();
+        let problem = format!("The nodes run different releases: {}.", listed.join("; "));
+        let action = "Upgrade the remaining nodes one at a time, each after `kvctl node can-stop ID --wait`.";
+        Finding::new("mixed-versions", None, problem, action)
+    })
+}
+
+pub fn unfinished_upgrade(upgrade: &v1::UpgradeStatus) -> Option<Finding> {
+    let supported: BTreeSet<Option<u32>> =
+        upgrade.nodes.iter().map(|node| node.supported_version).collect();
+    let lowest = supported.first().copied().flatten()?;
+    (lowest > upgrade.version && supported.len() == 1).then(|| {
+        let problem = format!(
+            "All nodes support state machine version {lowest}, but the cluster uses {}, so newer features are off.",
+            upgrade.version
+        );
+        let action = "Run `kvctl upgrade finish` once you no longer need to downgrade.";
+        Finding::new("unfinished-upgrade", None, problem, action)
+    })
+}

@@ -1,0 +1,65 @@
+//! The cluster's state at one moment, as `kvctl doctor` sees it.
+
+use annulus_proto::v1;
+
+#[derive(Clone, Debug, Default)]
+pub struct Sample {
+    pub status: v1::StatusReply,
+    pub diagnostics: v1::DiagnosticsReply,
+    /// How long a node took to answer a request that uses none of its links.
+    pub request_us: u64,
+}
+
+/// The space on a node's data disk.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// The size of the node's own data and log.
+    pub used: u64,
+    pub free: u64,
+    /// The size of the disk, which may also hold the files of other programs.
+    pub total: u64,
+}
+
+impl Sample {
+    /// The diagnostics of each node that sent them, with its id.
+    pub fn all_measured(&self) -> impl Iterator<Item = (u32, &v1::NodeDiagnostics)> {
+        self.diagnostics.nodes.iter().filter_map(|node| Some((node.info.as_ref()?.id, node)))
+    }
+
+    pub fn measured(&self, id: u32) -> Option<&v1::NodeDiagnostics> {
+        self.all_measured().find(|(other, _)| *other == id).map(|(_, node)| node)
+    }
+
+    /// The status of each node that responded, with its id.
+    pub fn all_reported(&self) -> impl Iterator<Item = (u32, &v1::NodeStatus)> {
+        self.status.nodes.iter().filter_map(|node| Some((node.info.as_ref()?.id, node)))
+    }
+
+    /// The nodes in the routing table.
+    pub fn members(&self) -> impl Iterator<Item = &v1::NodeInfo> {
+        self.status.table.iter().flat_map(|table| &table.nodes)
+    }
+
+    /// The data groups in the routing table.
+    pub fn groups(&self) -> impl Iterator<Item = &v1::GroupRoute> {
+        self.status.table.iter().flat_map(|table| &table.groups)
+    }
+
+    /// A node's zone, or an empty string if it has none.
+    pub fn zone(&self, id: u32) -> &str {
+        self.members().find(|info| info.id == id).map_or("", |info| &info.zone)
+    }
+
+    /// `None` if the node did not respond or cannot measure its disk.
+    pub fn space(&self, id: u32) -> Option<Space> {
+        let (_, node) = self.all_reported().find(|(other, _)| *other == id)?;
+        let (used, free) = (node.engine_bytes + node.wal_bytes, node.disk_free_bytes);
+        let total = self.measured(id).map_or(0, |node| node.disk_total_bytes);
+        (free > 0 || total > 0).then_some(Space { used, free, total: total.max(used + free) })
+    }
+}
+
+/// `part` as a percentage of `whole`, or 0 if `whole` is 0.
+pub fn percent(part: u64, whole: u64) -> u64 {
+    part.saturating_mul(100).checked_div(whole).unwrap_or(0)
+}
