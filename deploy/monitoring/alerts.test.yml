@@ -10,7 +10,7 @@ tests:
         values: 1x60
       - series: annulus_node_ready{job="annulus", instance="a"}
         values: 1x60
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="0"}
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
         values: 1x60
       - series: annulus_requests_total{job="annulus", instance="a"}
         values: 7x60
@@ -40,9 +40,9 @@ tests:
         values: 1x9 stale 0 0 1x48
       - series: annulus_process_uptime_seconds{job="annulus", instance="a"}
         values: 9000+60x9 stale 5+60x50
-      - series: annulus_group_has_leader{job="annulus", instance="b", group="0"}
+      - series: annulus_group_gate_open{job="annulus", instance="b", group="0"}
         values: 1x9 0 1x50
-      - series: annulus_group_has_leader{job="annulus", instance="b", group="1"}
+      - series: annulus_group_gate_open{job="annulus", instance="b", group="1"}
         values: 1x9 0 1x50
       - series: annulus_group_term{job="annulus", instance="b", group="1"}
         values: 1x9 2 3 4x48
@@ -156,17 +156,25 @@ tests:
               summary: a cannot reach node 2, although both are running.
               runbook: docs/operations/alerts.md#annuluslinkdown
 
-  - name: group 1 has no leader, and group 2 has an isolated replica
+  - name: the leader of group 1 has lost its majority, and that of group 2 is only not scraped
     interval: 1m
     input_series:
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="0"}
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
         values: 1x5
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="1"}
-        values: 0x5
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="2"}
-        values: 0x5
-      - series: annulus_group_has_leader{job="annulus", instance="b", group="2"}
+      - series: annulus_group_term{job="annulus", instance="a", group="1"}
         values: 1x5
+      - series: annulus_group_leads{job="annulus", instance="a", group="1"}
+        values: 1x5
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="1"}
+        values: 0x5
+      - series: annulus_group_lag_seconds{job="annulus", instance="a", group="1"}
+        values: 10+60x5
+      - series: annulus_group_term{job="annulus", instance="a", group="2"}
+        values: 1x5
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="2"}
+        values: 0x5
+      - series: annulus_group_lag_seconds{job="annulus", instance="a", group="2"}
+        values: 0.1x5
     alert_rule_test:
       - alertname: AnnulusNoLeader
         eval_time: 1m
@@ -180,9 +188,13 @@ tests:
   - name: the manager has lost its majority
     interval: 1m
     input_series:
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="0"}
+      - series: annulus_group_term{job="annulus", instance="a", group="0"}
+        values: 1x5
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
         values: 0x5
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="1"}
+      - series: annulus_group_term{job="annulus", instance="a", group="1"}
+        values: 1x5
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="1"}
         values: 1x5
     alert_rule_test:
       - alertname: AnnulusNoManager
@@ -197,7 +209,9 @@ tests:
   - name: all manager nodes are gone
     interval: 1m
     input_series:
-      - series: annulus_group_has_leader{job="annulus", instance="a", group="1"}
+      - series: annulus_group_term{job="annulus", instance="a", group="1"}
+        values: 1x5
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="1"}
         values: 1x5
     alert_rule_test:
       - alertname: AnnulusNoManager
@@ -213,7 +227,7 @@ tests:
     input_series:
       - series: annulus_group_voters{job="annulus", instance="a", group="1"}
         values: 3x20
-      - series: annulus_group_leads{job="annulus", instance="a", group="1"}
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="1"}
         values: 1x20
       - series: annulus_group_has_leader{job="annulus", instance="a", group="1"}
         values: 1x20
@@ -257,7 +271,7 @@ tests:
   - name: a voter lags, as do a learner and a group without a leader
     interval: 1m
     input_series:
-      - series: annulus_group_leads{job="annulus", instance="d", group="1"}
+      - series: annulus_group_gate_open{job="annulus", instance="d", group="1"}
         values: 1x10
       - series: annulus_group_lag_seconds{job="annulus", instance="a", group="1"}
         values: 30x10

@@ -46,19 +46,23 @@ groups:
 
   - name: annulus-replication
     rules:
+      # A leader without a majority keeps its role, so look for a valid lease, or a replica that has heard of one.
       - alert: AnnulusNoLeader
-        expr: count by (job) (max by (job, group) (annulus_group_has_leader{group!="0"}) == 0)
+        expr: |
+          count by (job) (
+            group by (job, group) (annulus_group_term{group!="0"})
+            unless on (job, group) (annulus_group_gate_open == 1 or annulus_group_lag_seconds < 5)
+          )
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} group(s) have no leader, so their keys cannot be written."
           runbook: docs/operations/alerts.md#annulusnoleader
 
-      # The second line covers the loss of all manager nodes, which leaves no series for group 0.
       - alert: AnnulusNoManager
         expr: |
-          max by (job) (annulus_group_has_leader{group="0"}) == 0
-          or (max by (job) (annulus_group_has_leader) * 0 unless on (job) annulus_group_has_leader{group="0"})
+          group by (job) (annulus_group_term)
+          unless on (job) (annulus_group_gate_open{group="0"} == 1 or annulus_group_lag_seconds{group="0"} < 5)
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -70,7 +74,7 @@ groups:
         expr: |
           count by (job) (
             count by (job, group) (annulus_group_is_voter == 1 and annulus_group_has_leader == 1)
-            < max by (job, group) (annulus_group_voters and annulus_group_leads == 1)
+            < max by (job, group) (annulus_group_voters and annulus_group_gate_open == 1)
           )
         for: 15m
         labels: { severity: warning }
@@ -90,7 +94,7 @@ groups:
       - alert: AnnulusReplicaLagging
         expr: |
           max by (job, instance) (
-            annulus_group_lag_seconds and annulus_group_is_voter == 1 and on (job, group) annulus_group_leads == 1
+            annulus_group_lag_seconds and annulus_group_is_voter == 1 and on (job, group) annulus_group_gate_open == 1
           ) > 10
         for: 10m
         labels: { severity: warning }
