@@ -1,0 +1,331 @@
+"""Checks the alert rules, the dashboard and the HAProxy example against real clusters.
+
+Usage: python3 tests/interop/prometheus.py PATH_TO_ANNULUS
+
+Needs prometheus, promtool, haproxy, and the Python packages grpcio, grpcio-tools and pyyaml. It runs a three-node
+cluster on loopback ports twice: in plain text, and with TLS and tokens. The files in deploy/ are used as they are,
+except for addresses and intervals. A failed check raises an exception and prints the logs.
+"""
+
+import importlib
+import json
+import math
+import os
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
+
+import grpc
+import yaml
+
+ROOT = Path(__file__).resolve().parents[2]
+MONITORING = ROOT / "deploy/monitoring"
+TIMEOUT_S = 40
+# The caller's ANNULUS_* and proxy variables must not redirect anything.
+ENVIRONMENT = {"PATH": os.environ["PATH"]}
+# Grafana's variables, with all nodes selected.
+VARIABLES = {"$job": "annulus", "$instance": ".*", "$__rate_interval": "1m"}
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """A dev cluster in the current directory. HAProxy and Prometheus use the two ports below its first."""
+
+    annulus: str
+    port: int
+    tls: bool
+
+    def dev(self, line: str) -> None:
+        run(self.annulus, "dev", *line.split(), "--dir", "cluster")
+
+    def kvctl(self, line: str) -> str:
+        admin = "--ca ca.pem --cert cluster/certs/admin.pem --key cluster/certs/admin.key" if self.tls else ""
+        return run(self.annulus, *f"kvctl --endpoints 127.0.0.1:{self.port} --timeout 20s {admin} {line}".split())
+
+    def configure(self, source: Path, changes: dict[str, str]) -> None:
+        """Copies a file, and selects its variant for TLS in the way that its comments describe."""
+        text = source.read_text()
+        if self.tls:
+            text = re.sub(r"(?m)^( *)#TLS ", r"\1", re.sub(r"(?m)^.* #PLAIN\n", "", text))
+        for old, new in changes.items():
+            assert old in text, f"{source} no longer has {old!r}"
+            text = text.replace(old, new)
+        Path(source.name).write_text(text)
+
+    def metrics(self) -> str:
+        if not self.tls:
+            return get(f"http://127.0.0.1:{self.port + 2}/metrics")
+        return get(f"https://127.0.0.1:{self.port + 2}/metrics", Path("prometheus.token").read_text().strip())
+
+    def query(self, expression: str) -> list[dict[str, Any]]:
+        reply = get(f"http://127.0.0.1:{self.port - 2}/api/v1/query?{urlencode({'query': expression})}")
+        return [series for series in json.loads(reply)["data"]["result"] if math.isfinite(float(series["value"][1]))]
+
+    def alerts(self, selector: str = "ALERTS") -> set[str]:
+        """The names of the pending and firing alerts."""
+        names = {series["metric"]["alertname"] for series in self.query(selector)}
+        disk = shutil.disk_usage(".")
+        # This alert is correct on a machine whose disk is nearly full.
+        return names - {"AnnulusDiskSpaceLow"} if disk.free < max(0.11 * disk.total, 2 << 30) else names
+
+    def channel(self) -> grpc.Channel:
+        """A new connection to HAProxy."""
+        address = f"127.0.0.1:{self.port - 1}"
+        options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+        if not self.tls:
+            return grpc.insecure_channel(address, options)
+        files = (Path("cluster/certs", name).read_bytes() for name in ["ca.pem", "admin.key", "admin.pem"])
+        return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files), options)
+
+
+def run(*args: str, stdin: str = "") -> str:
+    result = subprocess.run(args, input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT)
+    if result.returncode != 0:
+        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
+    return result.stdout
+
+
+def get(url: str, token: str = "") -> str:
+    context = ssl.create_default_context(cafile="ca.pem") if token else None
+    request = Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
+    with build_opener(ProxyHandler({}), HTTPSHandler(context=context)).open(request, timeout=TIMEOUT_S) as reply:
+        return str(reply.read().decode())
+
+
+def wait_for(what: str, actual: Callable[[], object], expected: object = True) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            if (last := actual()) == expected:
+                return
+        except OSError as error:
+            last = error
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"{what}: expected {expected!r}, got {last!r}")
+        time.sleep(0.1)
+
+
+@contextmanager
+def background(name: str, *args: str) -> Iterator[None]:
+    with (
+        open(f"{name}.log", "wb") as log,
+        subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT) as process,
+    ):
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def logged(name: str, text: str) -> bool:
+    return text in Path(f"{name}.log").read_text()
+
+
+def free_port() -> int:
+    """The first port of a dev cluster, below the range that the system uses for outgoing connections."""
+    for port in range(24_010, 24_900, 50):
+        with suppress(OSError), ExitStack() as sockets:
+            for offset in range(-2, 23):
+                sockets.enter_context(socket.create_server(("127.0.0.1", port + offset)))
+            return port
+    sys.exit("found no 25 consecutive free ports between 24000 and 24900")
+
+
+def rules() -> list[dict[str, Any]]:
+    groups = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"]]
+
+
+def check_rules() -> None:
+    run("promtool", "check", "rules", "--lint-fatal", str(MONITORING / "alerts.yml"))
+    run("promtool", "test", "rules", str(MONITORING / "alerts.test.yml"))
+    tests = yaml.safe_load((MONITORING / "alerts.test.yml").read_text())["tests"]
+    fired = {case["alertname"] for test in tests for case in test.get("alert_rule_test", []) if case["exp_alerts"]}
+    runbooks = set(re.findall(r"(?m)^### (Annulus\w+)$", (ROOT / "docs/operations/alerts.md").read_text()))
+    names = {rule["alert"] for rule in rules()}
+    assert names == fired, f"alerts and tests differ in {names ^ fired}"
+    assert names == runbooks, f"alerts and runbooks differ in {names ^ runbooks}"
+    for rule in rules():
+        assert rule["annotations"]["runbook"] == f"docs/operations/alerts.md#{rule['alert'].lower()}", rule
+    print(f"ok: each of {len(names)} alerts has a runbook, and fires in a rule test")
+
+
+def check_queries(cluster: Cluster) -> None:
+    dashboard = json.loads((MONITORING / "grafana/dashboards/annulus.json").read_text())
+    targets = [target for panel in dashboard["panels"] for target in panel.get("targets", [])]
+    variables = [variable["query"] for variable in dashboard["templating"]["list"] if variable["type"] == "query"]
+    # Each entry is a query and the labels that its result must have.
+    queries = [(target["expr"], re.findall(r"{{(\w+)}}", target.get("legendFormat", ""))) for target in targets]
+    queries += [(query, [label]) for query, label in re.findall(r"label_values\((.*), (\w+)\)", "\n".join(variables))]
+    # A rule returns nothing on a healthy cluster, so its selectors are checked instead, except for the kinds of errors.
+    text = "\n".join([rule["expr"] for rule in rules()] + [target["expr"] for target in targets])
+    selectors = re.findall(r"annulus_\w+(?:{[^}]*})?", re.sub(r'kind=~?"[^"]*"', 'kind!=""', text))
+    queries += [(selector, []) for selector in set(selectors)]
+    documented = set(re.findall(r"(?m)^\| `(\w+)", (ROOT / "docs/protocol.md").read_text()))
+    kinds = set("|".join(re.findall(r'kind=~?"([^"]*)"', text)).split("|"))
+    assert kinds <= documented, f"unknown kinds of errors: {kinds - documented}"
+
+    def has_data(query: str, labels: list[str]) -> bool:
+        result = cluster.query(re.sub(r"\$\w+", lambda name: VARIABLES[name[0]], query))
+        return bool(result) and all(label in series["metric"] for series in result for label in labels)
+
+    wait_for("queries without data", lambda: [query for query, labels in queries if not has_data(query, labels)], [])
+    print(f"ok: all {len(targets)} dashboard queries return data, and the rules use only metrics that exist")
+
+
+def stubs(name: str) -> Any:
+    return importlib.import_module(f"annulus.v1.{name}")
+
+
+def create(kv: Any, key: bytes) -> bool:
+    """Creates a key unless it exists, so that a retry causes no second event. Returns whether the key exists."""
+    try:
+        kv.Cas(stubs("kv_pb2").CasRequest(key=key, value=b"v"), timeout=5)
+    except grpc.RpcError as error:
+        return error.code() == grpc.StatusCode.FAILED_PRECONDITION
+    return True
+
+
+class Watcher:
+    """A watch with stock stubs, which resumes at its position if its stream breaks."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self.stub = stubs("watch_pb2_grpc").WatchStub(channel)
+        self.position = ""
+        self.breaks = 0
+        self.open()
+        self.position = next(self.stream).position
+
+    def open(self) -> None:
+        request = stubs("watch_pb2").WatchRequest(key=b"watched/", prefix=True, position=self.position)
+        self.stream = self.stub.Watch(iter([request]), timeout=2 * TIMEOUT_S, wait_for_ready=True)
+
+    def take(self, count: int) -> list[bytes]:
+        keys: list[bytes] = []
+        while len(keys) < count:
+            try:
+                reply = next(self.stream)
+            except grpc.RpcError:
+                self.breaks += 1
+                if self.breaks > 3:
+                    raise
+                self.open()
+                continue
+            keys += [event.key for event in reply.events]
+            self.position = reply.position
+        return sorted(keys)
+
+
+def check_load(cluster: Cluster) -> None:
+    wait_for("scraped nodes", lambda: len(cluster.query("annulus_node_ready == 1")), 3)
+    wait_for("alerts of the idle cluster", cluster.alerts, set())
+    started = time.monotonic()
+    # The second call fails its condition, which gives the error counter a series.
+    with cluster.channel() as channel:
+        assert all(create(stubs("kv_pb2_grpc").KvStub(channel), b"twice") for _ in range(2))
+    cluster.kvctl("backup backups")
+    cluster.kvctl("bench --workload a --in-flight 4 --keys 100 --seconds 5")
+    # promtool's lint objects to the abbreviated unit of one released metric, which must keep its name.
+    run("promtool", "check", "metrics", stdin=cluster.metrics().replace("_cpu_us_total", "_cpu_renamed_total"))
+    print("ok: promtool accepts the metrics, except for the name annulus_process_cpu_us_total")
+    # Some metrics exist only with TLS.
+    if cluster.tls:
+        check_queries(cluster)
+    alerts = cluster.alerts(f"last_over_time(ALERTS[{int(time.monotonic() - started)}s])")
+    assert not alerts, f"the cluster had {alerts}; a very busy machine can cause that"
+    groups = json.loads(get(f"http://127.0.0.1:{cluster.port - 2}/api/v1/rules"))["data"]["groups"]
+    assert [rule["health"] for group in groups for rule in group["rules"]] == ["ok"] * len(rules()), groups
+    print("ok: no alert is pending on the idle or the loaded cluster")
+
+
+def check_kill(cluster: Cluster) -> None:
+    keys = [b"watched/%02d" % number for number in range(40)]
+    with ExitStack() as channels:
+        # Round robin puts one watcher on each node.
+        watchers = [Watcher(channels.enter_context(cluster.channel())) for _ in range(3)]
+        kv = stubs("kv_pb2_grpc").KvStub(channels.enter_context(cluster.channel()))
+        assert all(create(kv, key) for key in keys[:10])
+        assert not logged("haproxy", "is DOWN"), "a ready node failed its health check"
+        cluster.dev("stop-node 2 --kill")
+        wait_for("writes after the kill", lambda: all(create(kv, key) for key in keys))
+        wait_for("the health check", lambda: logged("haproxy", "annulus/node2 is DOWN"))
+        for key in keys:
+            assert kv.Get(stubs("kv_pb2").GetRequest(key=key), timeout=5).value == b"v"
+        for watcher in watchers:
+            assert watcher.take(len(keys)) == keys
+        assert sorted(watcher.breaks for watcher in watchers) == [0, 0, 1], [watcher.breaks for watcher in watchers]
+    print("ok: reads, writes and watches pass through HAProxy, and survive a node kill")
+
+    # These two depend on how many requests the election hit.
+    def alerts() -> set[str]:
+        return cluster.alerts() - {"AnnulusRequestsFailing", "AnnulusHighLatency"}
+
+    wait_for("alerts without one node", alerts, {"AnnulusNodeDown", "AnnulusUnderReplicated"})
+    cluster.dev("stop-node 3 --kill")
+    wait_for("alerts without two nodes", alerts, {"AnnulusNodeDown", "AnnulusNoLeader", "AnnulusNoManager"})
+    print("ok: killing one node, and then another, raises the expected alerts")
+
+
+def check(cluster: Cluster, processes: ExitStack) -> None:
+    port = cluster.port
+    dev = f"dev --dir cluster --port-base {port} --shards 8 {'--tls' if cluster.tls else ''}"
+    processes.enter_context(background("dev", cluster.annulus, *dev.split()))
+    wait_for("the cluster", lambda: logged("dev", "Ctrl-C"))
+    if cluster.tls:
+        shutil.copy("cluster/certs/ca.pem", ".")
+        cluster.kvctl("auth user add prometheus monitor --yes")
+        Path("prometheus.token").write_text(cluster.kvctl("auth token create prometheus --yes -o value"))
+
+    targets = {f"node{n + 1}:7402": f"127.0.0.1:{port + 10 * n + 2}" for n in range(3)}
+    intervals = {"scrape_interval: 15s": "scrape_interval: 2s", "evaluation_interval: 15s": "evaluation_interval: 1s"}
+    cluster.configure(MONITORING / "prometheus.yml", targets | intervals)
+    shutil.copy(MONITORING / "alerts.yml", ".")
+    options = f"--config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:{port - 2}"
+    processes.enter_context(background("prometheus", "prometheus", *options.split()))
+
+    servers = {f":74{n}0 port 74{n}2": f":{port + 10 * n} port {port + 10 * n + 2}" for n in range(3)}
+    cluster.configure(ROOT / "deploy/haproxy.cfg", servers | {":7300": f":{port - 1}"})
+    processes.enter_context(background("haproxy", "haproxy", "-db", "-f", "haproxy.cfg"))
+
+    check_load(cluster)
+    check_kill(cluster)
+
+
+def main() -> None:
+    if len(sys.argv) != 2:
+        sys.exit(__doc__)
+    if missing := [tool for tool in ["prometheus", "promtool", "haproxy"] if not shutil.which(tool)]:
+        sys.exit(f"not on PATH: {', '.join(missing)}; Debian has the packages prometheus and haproxy")
+    annulus = str(Path(sys.argv[1]).resolve(strict=True))
+    check_rules()
+    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
+        outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
+        files = [f"annulus/v1/{name}.proto" for name in ["common", "kv", "watch"]]
+        run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)
+        sys.path.insert(0, directory)
+        for tls in [False, True]:
+            print("with TLS and tokens" if tls else "in plain text")
+            with chdir(tempfile.mkdtemp(dir=directory)), ExitStack() as processes:
+                try:
+                    check(Cluster(annulus, free_port(), tls), processes)
+                except Exception:
+                    for log in sorted([*Path().glob("*.log"), *Path().glob("cluster/*/node.log")]):
+                        print(f"--- {log}\n{log.read_text()[-2000:]}", file=sys.stderr)
+                    raise
+    print("all checks passed")
+
+
+if __name__ == "__main__":
+    main()
