@@ -28,10 +28,8 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
     match (service, method) {
         ("Kv", "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices")
         | ("Watch", "Watch" | "WatchShards") => &[Reader, Editor, Auditor, Boss, Admin, Node],
-        ("Kv", "Put" | "Delete" | "Batch" | "Append" | "Pipeline") => {
-            &[Writer, Editor, Boss, Admin, Node]
-        }
-        ("Kv", "Cas" | "Incr" | "IncrWithTtl" | "Purge" | "DeleteRange") => {
+        ("Kv", "Put" | "Delete" | "Batch" | "Pipeline") => &[Writer, Editor, Boss, Admin, Node],
+        ("Kv", "Cas" | "Append" | "Incr" | "IncrWithTtl" | "Purge" | "DeleteRange") => {
             &[Editor, Boss, Admin, Node]
         }
         ("Kv", "OpenWriter" | "CloseWriter" | "OpStatus")

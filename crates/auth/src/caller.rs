@@ -146,7 +146,8 @@ impl Caller {
             return Ok(());
         }
         let policy = self.0.authority.policy.load();
-        let user = self.name(&policy).and_then(|name| policy.users.get(name));
+        // An expired or revoked credential must not use up its user's limit.
+        let user = self.authenticate(&policy).ok().and_then(|name| policy.users.get(name));
         let Some(limiter) = user.and_then(|user| user.limiter.as_ref()) else { return Ok(()) };
         limiter.take(calls).map_err(|wait| {
             let why = || format!("over the limit of {} calls per second", limiter.per_second);

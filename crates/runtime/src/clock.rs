@@ -2,7 +2,7 @@
 //!
 //! - *Monotonic* time drives timers and each group's replicated clock (W5). It stops while the machine is suspended.
 //! - *Boot time* measures leader leases and staleness bounds (R1, R4). It keeps running during suspend.
-//! - *Wall* time is only displayed, and never used for decisions.
+//! - *Wall* time is displayed, and decides only when credentials expire.
 //!
 //! Readings from different process runs are never compared. A simulated clock follows tokio's paused time, so that
 //! timers and readings agree. Each simulated node can run fast or slow, and can be suspended, which moves boot time
@@ -93,7 +93,7 @@ impl Clock {
         })
     }
 
-    /// Reads the wall clock, in milliseconds since the Unix epoch. For display only.
+    /// Reads the wall clock, in milliseconds since the Unix epoch. Only for display and for credentials.
     #[must_use]
     pub fn wall_ms(&self) -> u64 {
         match &self.0 {

@@ -7,11 +7,12 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use annulus_auth::{Authority, Caller, Connection};
+use annulus_auth::{Authority, Caller, Connection, Requirement, requirement};
 use annulus_proto::convert::standard_status_of;
 use annulus_tls::Port;
 use annulus_types::Error;
 use futures_util::future::Either;
+use http_body_util::Limited;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Request, Response};
 use tonic::body::Body;
@@ -19,9 +20,11 @@ use tower::Service;
 
 use super::incoming::ConnectionInfo;
 
-/// The services whose calls count against the rate limit here. `Kv` counts each call of a pipeline itself. Routes and
+/// The services whose calls count against the rate limit here. `Kv` and `Watch` count their calls themselves. Routes and
 /// health checks are exempt, so that a throttled client does not take the node for dead.
-const THROTTLED: [&str; 3] = ["/annulus.v1.Admin/", "/annulus.v1.Backup/", "/annulus.v1.Watch/"];
+const THROTTLED: [&str; 2] = ["/annulus.v1.Admin/", "/annulus.v1.Backup/"];
+/// Limits the requests that need no credential, so that an anonymous caller cannot make the node buffer much.
+const MAX_PUBLIC_REQUEST_BYTES: usize = 4 * 1024;
 const PEER_SERVICE: &str = "/annulus.v1.Peer/";
 
 /// Identifies the sender of a request.
@@ -60,7 +63,7 @@ impl<S> Guard<S> {
     }
 }
 
-impl<S: Service<Request<B>, Response = Response<Body>>, B> Service<Request<B>> for Guard<S> {
+impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Guard<S> {
     type Response = Response<Body>;
     type Error = S::Error;
     type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
@@ -69,7 +72,10 @@ impl<S: Service<Request<B>, Response = Response<Body>>, B> Service<Request<B>> f
         self.services.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if requirement(request.uri().path()) == Some(Requirement::Public) {
+            request = request.map(|body| Body::new(Limited::new(body, MAX_PUBLIC_REQUEST_BYTES)));
+        }
         match self.admit(&mut request) {
             Ok(()) => Either::Left(self.services.call(request)),
             Err(error) => Either::Right(ready(Ok(standard_status_of(&error).into_http()))),

@@ -41,7 +41,7 @@ pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Accep
         .with_state((Arc::clone(&node), registry))
         .merge(console::routes(&node));
     loop {
-        let Accepted { stream, connection, .. } = tokio::select! {
+        let Accepted { stream, connection, permit } = tokio::select! {
             accepted = acceptor.next() => accepted,
             _ = node.env.tasks.stop_requested() => return,
         };
@@ -53,6 +53,7 @@ pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Accep
         });
         let (service, tasks) = (TowerToHyperService::new(service), node.env.tasks.clone());
         node.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
+            let _permit = permit;
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEADER_TIMEOUT)

@@ -36,8 +36,13 @@ pub(super) struct Acceptor {
 
 impl Acceptor {
     pub(super) fn new(listener: Arc<dyn Listener>, port: Port, tls: Option<NodeTls>) -> Self {
-        let permits =
-            matches!(port, Port::Client).then(|| Arc::new(Semaphore::new(process::max_clients())));
+        let limit = match port {
+            Port::Client => Some(process::max_clients()),
+            // Health checks need no credential, so their connections must not use up the file descriptors.
+            Port::Http => Some((process::max_clients() / 4).max(16)),
+            Port::Peer => None,
+        };
+        let permits = limit.map(|limit| Arc::new(Semaphore::new(limit)));
         let sockets = Sockets { listener, port, permits, is_blocked: false };
         Self { sockets, handshakes: tls.map(|tls| Handshakes::new(tls, port)) }
     }

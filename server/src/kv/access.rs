@@ -38,7 +38,7 @@ impl Restricted for Call {
             Self::IncrWithTtl(incr) => key(Access::ReadWrite, &incr.key),
             // The counter is a prefix of the new key, so a grant that covers it covers both.
             Self::Append(append) => {
-                key(Access::Write, append.prefix.strip_suffix(b"/").unwrap_or(&append.prefix))
+                key(Access::ReadWrite, append.prefix.strip_suffix(b"/").unwrap_or(&append.prefix))
             }
             Self::Batch(batch) => {
                 keys(Access::Write, &batch.keys)?;

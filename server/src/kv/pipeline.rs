@@ -17,7 +17,7 @@ mod leases;
 mod outbox;
 mod reads;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{self, Poll, ready};
@@ -68,7 +68,7 @@ struct OpenCall {
 struct WriteBatch {
     proposals: Vec<(Arc<Group>, Vec<Proposal>)>,
     /// The key hashes of rejected writes. Later writes with the same hash must not overtake them.
-    blocked: Vec<Token>,
+    blocked: BTreeSet<Token>,
     /// The writes that wait for a lease check, by key hash.
     held: BTreeMap<Token, Vec<HeldWrite<OpenCall>>>,
 }
@@ -164,7 +164,7 @@ impl Pipeline {
                 self.add_write(&serving, context.remaining(), call, write, &mut batch)
             });
             if let Err(error) = added {
-                batch.blocked.push(token);
+                batch.blocked.insert(token);
                 self.finish([(call, Err(error))]);
             }
         }
