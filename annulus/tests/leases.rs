@@ -24,8 +24,8 @@ const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any test, so that nothing with this TTL ends by expiry.
 const HOUR: Duration = Duration::from_secs(3_600);
-/// Keys are meant to go within a second. The rest allows for a busy machine.
-const PURGE_LIMIT: Duration = Duration::from_secs(4);
+/// Half the interval of the regular polls, which would hide a lost revocation. `bench leases` measures the real delay.
+const PURGE_LIMIT: Duration = Duration::from_secs(30);
 
 async fn start(name: &str) -> (Cluster, Client) {
     let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_annulus")), 3, name).await.unwrap();
@@ -57,6 +57,12 @@ async fn keys_live_as_long_as_their_lease_even_if_its_leader_is_killed() {
     let id = revoked.id();
     attach(&client, "revoked/", id).await;
     client.put("revoked/0", "detached").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("keys.jsonl");
+    let export = kvctl(&cluster, "export --prefix revoked/", None).arg(&file).status().await;
+    assert!(export.unwrap().success());
+    let exported = std::fs::read_to_string(file).unwrap();
+    assert!(exported.contains("detached") && exported.lines().count() == 1, "{exported}");
     revoked.revoke().await.unwrap();
     assert!(client.put("late", "v").lease(id).await.unwrap_err().is_lease_ended());
     wait_for_count(&client, "revoked/", 1, PURGE_LIMIT).await;

@@ -99,7 +99,7 @@ impl Acquire {
         self.conclude(lease, taken).await
     }
 
-    /// Waits at most `limit` for the lock.
+    /// Waits for the lock until `limit` has passed. Granting and revoking the lease can each add one call's deadline.
     ///
     /// # Errors
     /// See [`Acquire`].
@@ -136,8 +136,18 @@ impl Acquire {
             lease = tokio::select! {
                 biased;
                 () = &mut give_up => return Ok(None),
-                lease = retry(|| self.new_lease()) => lease?,
+                lease = self.next_lease() => lease?,
             };
+        }
+    }
+
+    /// Gets a lease, however long that takes. An outage can outlast a lease between its grant and its first renewal.
+    async fn next_lease(&self) -> Result<Lease, Error> {
+        loop {
+            match retry(|| self.new_lease()).await {
+                Err(error) if error.is_lease_ended() => {}
+                done => return done,
+            }
         }
     }
 

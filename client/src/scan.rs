@@ -90,13 +90,24 @@ pub struct ScanEntry {
     /// Whether `key` is a common prefix that ends with the [delimiter](Scan::delimiter). The other fields are then
     /// empty.
     pub is_prefix: bool,
+    /// Whether the key is attached to a lease.
+    pub has_lease: bool,
 }
 
 impl From<v1::ScanEntry> for ScanEntry {
     fn from(entry: v1::ScanEntry) -> Self {
-        let v1::ScanEntry { key, value, version, value_crc32, expires_in_ms, is_prefix } = entry;
+        let v1::ScanEntry { key, value, version, value_crc32, expires_in_ms, is_prefix, has_lease } =
+            entry;
         let expires_in = (expires_in_ms != 0).then(|| Duration::from_millis(expires_in_ms));
-        Self { key, value, version: Revision(version), value_crc32, expires_in, is_prefix }
+        Self {
+            key,
+            value,
+            version: Revision(version),
+            value_crc32,
+            expires_in,
+            is_prefix,
+            has_lease,
+        }
     }
 }
 

@@ -305,6 +305,7 @@ impl ShardLeases {
 
     /// Whether keys of this shard are attached to the lease.
     #[must_use]
+    #[cfg(test)]
     pub fn uses(&self, lease: LeaseKey) -> Option<bool> {
         self.read(|tables| tables.used.contains_key(&lease))
     }

@@ -42,12 +42,6 @@ impl Subscriptions {
         self.covering(prefix).map(|subscription| subscription.since).min()
     }
 
-    /// When the last subscription that covers `prefix` ends, on the shard's replicated clock.
-    #[must_use]
-    pub fn expires_ms(&self, prefix: &[u8]) -> Option<u64> {
-        self.covering(prefix).map(|subscription| subscription.expires_ms).max()
-    }
-
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_prefix.is_empty()

@@ -122,7 +122,12 @@ impl Polls {
 
     /// Records the result of [`Job::Ask`].
     pub(super) fn answered(&mut self, lease: LeaseKey, report: Option<Report>, now_ms: u64) {
-        let Some(report) = report else { return self.schedule(lease, now_ms + RETRY_MS) };
+        let Some(report) = report else {
+            // Retries for a silent home would crowd out other jobs. Its next answer to a probe makes them all due.
+            let home = self.leases.get(&lease).and_then(|polled| self.homes.get(&polled.home?));
+            let is_silent = home.is_some_and(|home| now_ms > home.listed_ms + REVOKED_MS / 2);
+            return self.schedule(lease, now_ms + if is_silent { MAX_POLL_MS } else { RETRY_MS });
+        };
         let Some(polled) = self.leases.get_mut(&lease) else { return };
         polled.has_ended |= report.remaining_ms.is_none();
         polled.home = Some(report.home);

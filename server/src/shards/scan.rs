@@ -149,6 +149,7 @@ fn entry_of(
         version: found.revision.0,
         value_crc32: found.crc,
         expires_in_ms: found.ttl_ms(shard_time_ms),
+        has_lease: found.lease.is_some(),
         value: if keys_only { Bytes::new() } else { found.value },
         is_prefix: false,
     })

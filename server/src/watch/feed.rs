@@ -259,8 +259,9 @@ impl FeedState {
         for (_, interest) in self.listeners.iter_mut().filter(|(_, interest)| !interest.is_woken) {
             let Interest { filter, quiet_until, .. } = &*interest;
             let new = read.commits.iter().filter(|commit| commit.revision > *quiet_until);
+            // A new listener starts at revision 0, and has not been covered before.
             let is_quiet = *quiet_until >= after
-                && (is_covered || read.covers(&filter.key, *quiet_until))
+                && (is_covered && quiet_until.0 > 0 || read.covers(&filter.key, *quiet_until))
                 && !new.flat_map(|commit| &commit.events).any(|event| filter.matches(&event.key));
             if is_quiet {
                 interest.quiet_until = interest.quiet_until.max(read.through);

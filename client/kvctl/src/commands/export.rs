@@ -185,7 +185,8 @@ fn write_pages(
 ) -> io::Result<Progress> {
     let mut next_checkpoint = Instant::now();
     while let Some(page) = pages.blocking_recv() {
-        for entry in page.entries {
+        // An import would make a leased key permanent, and a lock would then never be released.
+        for entry in page.entries.into_iter().filter(|entry| !entry.has_lease) {
             let key = entry.key.slice(removed_bytes..);
             progress.keys += 1;
             progress.value_bytes += entry.value.len() as u64;
