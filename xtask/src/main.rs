@@ -28,15 +28,15 @@ usage: cargo xtask COMMAND
           watch [--watchers N] [--burst N] [--rate N] [--etcd PATH]: fan-out of events against etcd;
           leases [--leases N] [--ttl-seconds S] [--seconds S]: the cost of live leases, and expiry delay;
           tls [--in-flight N] [--rounds N] [--seconds S]: throughput with and without TLS and access control;
+          cache: Zipfian reads with and without the near cache;
           overload [--seconds S]: five times more writes than the nodes can handle
           (with --program PATH, each measures that binary instead of building one)
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
   dist    build static binaries and the build context for container images
   interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
-  jepsen  test real processes under faults: [--workload register,set,counter,bank,modes,watch,lease,lock,append]
-          [--nemesis N,...] [--minutes M] [--seed S] [--nodes N] [--clients N]; nemeses: kill,
-          kill-all, stop, pause, none; halves, isolate, one-way (partition); drain, weight, add-node (moves)
+  jepsen  test real processes under faults: `campaign` for all workloads and faults, or the harness's options,
+          such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
   load    run a closed-loop workload on a release build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
   python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests

@@ -92,11 +92,7 @@ impl Python {
     /// The path of the `annulus` binary, which is built first unless `cargo xtask test` has done so.
     fn annulus(&self, is_tested: bool) -> anyhow::Result<String> {
         if !is_tested {
-            step::run_cargo(
-                &self.root,
-                &["build", "--package", "annulus", "--bin", "annulus"],
-                &[],
-            )?;
+            step::run_cargo(&self.root, &["build", "--package", "annulus", "--bins"], &[])?;
         }
         Ok(step::binary(&self.root, "debug", "annulus").display().to_string())
     }
