@@ -2,7 +2,7 @@
 
 Usage: python3 tests/interop/rust_client.py PATH_TO_ANNULUS [PORT]
 
-Needs cargo, git and access to crates.io. The program uses the client of the last commit. Like a user's, it resolves its
+Needs cargo, git and a crate registry. The program uses the client of the last commit. Like a user's, it resolves its
 own dependencies and has none of the workspace's build settings. One node runs on PORT (28400) and the next two ports.
 """
 

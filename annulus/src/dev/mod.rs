@@ -65,7 +65,7 @@ struct ClusterOptions {
     /// Zones, assigned to the nodes round-robin [default: none, or as in the existing cluster]
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     zones: Option<Vec<String>>,
-    /// Require TLS and authentication, with certificates in DIR/certs; a resumed cluster keeps both
+    /// Require TLS and access control, with certificates in DIR/certs; a resumed cluster keeps both
     #[arg(long)]
     tls: bool,
 }

@@ -62,10 +62,16 @@ impl Pods {
         ordinal.parse().ok().filter(|_| name == self.name && domain == self.domain)
     }
 
-    /// Whether DNS works and has no record of the first surplus pod. The headless Service also lists unready pods.
+    /// Whether DNS works and has no record of a surplus pod. The headless Service also lists unready pods, but not
+    /// those without an address, so a gap proves nothing.
     async fn has_no_surplus_pod(&self) -> bool {
-        let first = format!("{}-{}.{}", self.name, self.replicas, self.domain);
-        !resolves(&first).await && resolves(DNS_CANARY).await
+        const MAX_GAP: u32 = 16;
+        for ordinal in self.replicas..self.replicas.saturating_add(MAX_GAP) {
+            if resolves(&format!("{}-{ordinal}.{}", self.name, self.domain)).await {
+                return false;
+            }
+        }
+        resolves(DNS_CANARY).await
     }
 
     /// The ids of the surplus nodes. Fails if the other nodes are too few to take their replicas.
@@ -110,16 +116,18 @@ async fn run(args: ShrinkArgs, goal: Goal) -> anyhow::Result<()> {
     let ShrinkArgs { pods, endpoints, tls } = args;
     let env = tls.apply(Env::real()?)?;
     let (mut answered, mut shown) = (Instant::now(), Vec::new());
+    let mut has_seen_work = false;
     loop {
         let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
         let pending = match async { advance(&builder.connect().await?, &pods, goal).await }.await {
             Ok(pending) => {
                 answered = Instant::now();
+                has_seen_work |= !pending.is_empty();
                 pending
             }
             Err(error) if !error.is::<Error>() => return Err(error),
             Err(error) if answered.elapsed() < MAX_OUTAGE => vec![error.to_string()],
-            Err(error) if pods.has_no_surplus_pod().await => {
+            Err(error) if !has_seen_work && pods.has_no_surplus_pod().await => {
                 eprintln!("skipped: no pod is surplus, and the cluster is unreachable: {error}");
                 return Ok(());
             }
@@ -145,6 +153,10 @@ async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec
         let reason = "the manager does not respond".to_owned();
         bail!(Error::refused(ErrorKind::NotReady { reason }));
     };
+    if table.nodes.iter().all(|node| pods.ordinal(&node.peer_addr).is_none()) {
+        let Pods { name, domain, .. } = pods;
+        bail!("no node advertises {name}-N.{domain}; drain by hand and pass --no-hooks to helm");
+    }
     let surplus = pods.surplus_nodes(&table)?;
     let mut pending = Vec::new();
     for node in &overview.nodes {

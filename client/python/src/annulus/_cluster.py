@@ -28,6 +28,8 @@ Token = str | Callable[[], str]
 
 _BOM = "\ufeff"
 _OPTIONS = [
+    # Nodes of the first two releases ignore the limit that a multi-get asks for.
+    ("grpc.max_receive_message_length", 16 << 20),
     # By default, gRPC waits up to two minutes between connection attempts, and shares that delay between channels.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
