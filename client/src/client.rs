@@ -71,7 +71,7 @@ struct Inner {
     /// Whether mutations get operation ids.
     exactly_once: bool,
     writer_pool: WriterPool,
-    watch_links: crate::watch::Links,
+    watch_links: crate::watch_link::Links,
     retry_budget: RetryBudget,
     near_caches: Caches,
     counters: Counters,

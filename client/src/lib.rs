@@ -124,6 +124,7 @@ mod scan;
 mod session;
 mod stats;
 mod watch;
+mod watch_link;
 mod wire;
 mod writers;
 

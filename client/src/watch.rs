@@ -1,12 +1,11 @@
 //! Watches: streams of the changes to a key or a prefix.
 //!
-//! `merge` divides a watch into one *part* per group, reopens the parts that fail, and merges their events. `link`
-//! carries the parts of all watchers to one node. `position` records what was delivered.
+//! `merge` divides a watch into one *part* per group, reopens the parts that fail, and merges their events.
+//! `watch_link` carries the parts of all watchers to one node. `position` records what was delivered.
 //!
 //! Invariant: a part is reopened only from the position, and only after everything that it had received was delivered.
 //! No event is therefore lost or repeated.
 
-mod link;
 mod merge;
 mod position;
 #[cfg(test)]
@@ -21,7 +20,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-pub(crate) use self::link::{Links, Part};
 use self::merge::{Delivery, Merge};
 pub use self::position::Position;
 use crate::client::Client;

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use crate::connections::Connections;
 use crate::control::command::RunningCommands;
 use crate::control::fences::Fences;
+use crate::data_dir::last_backup::LastBackup;
 use crate::machines::Machines;
-use crate::report::last_backup::LastBackup;
 use crate::sizes::Sizes;
 use crate::{DataDir, Options};
 

@@ -5,7 +5,6 @@ pub(crate) mod diagnostics;
 pub(crate) mod health;
 pub(crate) mod heartbeat;
 mod hot;
-pub(crate) mod last_backup;
 pub(crate) mod replicas;
 pub(crate) mod scrub;
 pub(crate) mod status;

@@ -21,7 +21,8 @@ const MAX_LINES: usize = 800;
 const SKIPPED: &[&str] = &[".git", "target"];
 
 /// Extensions of hand-written files.
-const CHECKED_EXTENSIONS: &[&str] = &["md", "proto", "py", "rs", "sh", "toml", "txt", "yaml", "yml"];
+const CHECKED_EXTENSIONS: &[&str] =
+    &["md", "proto", "py", "rs", "sh", "toml", "txt", "yaml", "yml"];
 
 /// Banned words, each with the reason. They are split in two so that this file passes its own check.
 const BANNED: &[(&str, &str)] = &[

@@ -209,7 +209,7 @@ impl Builder {
             refreshing: Arc::default(),
             turn: AtomicUsize::new(usize::try_from(start).unwrap_or(0)),
             exactly_once: self.exactly_once,
-            watch_links: crate::watch::Links::default(),
+            watch_links: crate::watch_link::Links::default(),
             writer_pool: WriterPool::default(),
             retry_budget: RetryBudget::new(self.retry_percent),
             near_caches: Caches::default(),

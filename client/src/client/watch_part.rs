@@ -11,7 +11,7 @@ use super::Client;
 use crate::channels::Deadline;
 use crate::retry::Failure;
 use crate::routes::{Selector, Target};
-use crate::watch::Part;
+use crate::watch_link::Part;
 
 impl Client {
     /// The group that hosts `token`, according to the cached routes.

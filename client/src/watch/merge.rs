@@ -18,11 +18,12 @@ use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Part, Position, Watch};
+use super::{Position, Watch};
 use crate::client::Client;
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 use crate::routes::Target;
+use crate::watch_link::Part;
 
 /// A reply to a caller without a routing table takes no further events at this size.
 const REPLY_BYTES: usize = 256 * 1024;

@@ -9,8 +9,8 @@ use annulus_types::ClusterId;
 use tokio::sync::watch;
 
 use super::Position;
-use super::link::Link;
 use crate::retry::Failure;
+use crate::watch_link::Link;
 
 fn fresh(cluster: u8, key: &'static str, prefix: bool, initial: bool) -> Position {
     let request = v1::WatchRequest { key: key.into(), prefix, initial, ..Default::default() };

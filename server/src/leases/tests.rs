@@ -1,3 +1,5 @@
+//! Tests of lease timers and polls.
+
 use std::collections::BTreeSet;
 
 use annulus_types::{Owner, Revision, ShardId, Token};

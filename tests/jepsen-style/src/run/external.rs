@@ -59,7 +59,8 @@ impl External {
             Box::pin(self.drive(options, &mut session, &clients, report, interrupts)).await;
         session.evaluate(report);
 
-        let remedy = format!("Delete them with `kvctl delete --prefix {prefix}`");
+        let remedy =
+            format!("Delete them with `kvctl delete --prefix '{}'`", prefix.replace('\'', r"'\''"));
         let cleaning = Box::pin(self.clean_up(&own, &clients, &prefix));
         report.notes.push(match interrupts.guard(cleaning).await {
             Ok(Some(count)) => format!("The run's {count} keys were deleted"),

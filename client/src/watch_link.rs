@@ -157,7 +157,7 @@ impl Link {
     }
 
     /// Takes the next commands, or returns `None` if the link has failed.
-    pub(super) fn take_commands(&self) -> Option<Vec<v1::WatchCommand>> {
+    pub(crate) fn take_commands(&self) -> Option<Vec<v1::WatchCommand>> {
         let mut state = self.state.lock();
         if state.failure.is_some() {
             return None;
@@ -223,7 +223,7 @@ impl Link {
     }
 
     /// Queues updates for their parts. Returns whether the link has any parts.
-    pub(super) fn dispatch(&self, updates: Vec<v1::WatchUpdate>) -> bool {
+    pub(crate) fn dispatch(&self, updates: Vec<v1::WatchUpdate>) -> bool {
         let mut state = self.state.lock();
         for mut update in updates {
             let part = update.part;
@@ -240,7 +240,7 @@ impl Link {
         !state.queues.is_empty()
     }
 
-    pub(super) fn fail(&self, failure: Failure) {
+    pub(crate) fn fail(&self, failure: Failure) {
         let mut state = self.state.lock();
         state.failure = Some(failure);
         state.queues.clear();
