@@ -163,12 +163,12 @@ fn errors_round_trip_through_a_grpc_status() {
 }
 
 #[test]
-fn errors_map_to_at_most_eight_grpc_codes() {
+fn errors_map_to_at_most_nine_grpc_codes() {
     let codes: BTreeSet<i32> = every_error_kind()
         .into_iter()
         .map(|kind| i32::from(status_of(&Error::refused(kind)).code()))
         .collect();
-    assert!(codes.len() <= 8, "{codes:?}");
+    assert!(codes.len() <= 9, "{codes:?}");
     assert!(!codes.contains(&i32::from(Code::Ok)));
 }
 

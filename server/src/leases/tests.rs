@@ -127,7 +127,9 @@ fn keys_are_purged_only_after_the_home_reports_the_end_and_also_if_they_arrive_l
     assert_eq!(due(&mut polls, 29_999), []);
     assert_eq!(due(&mut polls, 30_000), [Job::Ask(A)]);
     polls.answered(A, None, 31_000);
-    assert_eq!(due(&mut polls, 32_000), [Job::Ask(A)], "silence is not an end");
+    assert_eq!(due(&mut polls, 32_000), [], "silence is not an end");
+    polls.probed(&report(1, Some(1)), 32_000);
+    assert_eq!(due(&mut polls, 32_000), [Job::Ask(A)], "the home answers again");
     polls.answered(A, Some(report(1, None)), 32_000);
     assert_eq!(due(&mut polls, 32_000), [Job::Purge(A, vec![KEYS, ShardId(4)])]);
     polls.purged(A, 32_010);
