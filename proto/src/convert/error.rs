@@ -1,7 +1,7 @@
 //! Conversion between errors and gRPC statuses that carry an `ErrorDetail`.
 //!
 //! The detail holds the complete error. The status code and message are for tools that cannot decode it. `code_of`
-//! lists the eight codes in use.
+//! lists the nine codes in use.
 //!
 //! Invariant (W4): an unknown error kind, and a status without a detail (from the transport or a proxy), decode to
 //! [`MayHaveApplied::Unknown`]. A caller may override that if it knows that the request was never sent.
