@@ -108,7 +108,7 @@ function showCluster({ cluster, hot_keys }) {
   };
   samples = samples.filter((sample) => sample.at < at && sample.at >= at - HISTORY_MS);
   samples.push({ at, traffic: cluster.traffic });
-  show("changes", panels.changes(plans, layout.manager));
+  show("changes", panels.changes(plans, layout.manager, layout.groups));
   show("hot", panels.hotKeys(hot_keys, hot));
   showLayout();
   showCharts();

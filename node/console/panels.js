@@ -97,17 +97,18 @@ export function nodes({ nodes, groups, shards, manager }, pinned) {
   ];
 }
 
-function describe({ kind, group, from, to, child, shards }) {
+function describe({ kind, group, from, to, child, shards }, groups) {
+  const nameOf = (id) => groups.get(id)?.name ?? id;
   if (kind === "SPLIT") {
-    return [group ? `Group ${group}` : "A new group", ` splits off ${plural(shards, "shard")}`, child > 0 && ` as ${child}`];
+    return [group ? `Group ${nameOf(group)}` : "A new group", ` splits off ${plural(shards, "shard")}`, child > 0 && ` as ${nameOf(child)}`];
   }
-  const name = group ? `Group ${group}` : "Manager";
+  const name = group ? `Group ${nameOf(group)}` : "Manager";
   if (kind !== "MOVE_KIND_RESEAT") return [`${name} leader `, from && badge(from), " → ", to && badge(to)];
   if (from && to) return [`${name} replica `, badge(from), " → ", badge(to)];
   return to ? [`${name} adds a replica on `, badge(to)] : [`${name} drops its replica on `, badge(from)];
 }
 
-function change(it) {
+function change(it, groups) {
   const state = it.state.replace(/^.*_STATE_/, "");
   const [name, start] = STEPS[state] ?? [state, null];
   const isCopying = state === "SEED" && it.bytes > 0;
@@ -115,14 +116,14 @@ function change(it) {
   return html(
     "li",
     { title: it.reason, class: start === null ? "muted" : null },
-    html("span", {}, describe(it)),
+    html("span", {}, describe(it, groups)),
     html("span", { class: "step" }, name, isCopying && ` ${Math.round(copied * 100)} %`),
     start !== null && html("progress", { max: 100, value: start + copied * (STEPS.CATCH_UP[1] - start) }),
     start !== null && html("small", {}, it.waiting || it.reason),
   );
 }
 
-export function changes(plans, manager) {
+export function changes(plans, manager, groups) {
   if (!plans) return [heading("Moves and splits"), muted("Unknown, because the manager does not respond.")];
   const running = plans.unfinished.filter(isRunning);
   const planned = plans.unfinished.filter((it) => !isRunning(it));
@@ -133,7 +134,7 @@ export function changes(plans, manager) {
   return [
     heading("Moves and splits", manager?.is_paused ? `paused · ${note}` : note),
     plans.blocked && muted(withCode(plans.blocked)),
-    listed.length ? html("ul", { class: "changes" }, listed.map(change)) : muted("No data has moved yet."),
+    listed.length ? html("ul", { class: "changes" }, listed.map((it) => change(it, groups))) : muted("No data has moved yet."),
   ];
 }
 
@@ -167,7 +168,7 @@ export function location({ shards, groups }, found) {
       found.tag !== null && [", by its tag ", html("code", {}, found.tag), ","],
       ` has token ${found.token} and belongs to `,
       html("b", {}, `shard ${found.shard}`),
-      group && ` in group ${group.id}.`,
+      group && ` in group ${group.name}.`,
     ),
     html("ul", { class: "members" }, group?.members.map((member) => html("li", {}, badge(member.node), " ", role(member)))),
   ];

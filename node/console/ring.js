@@ -73,13 +73,13 @@ export function centre({ shards, groups, load }, id) {
     return lines(title, `in ${plural(groups.size, "group")}`, size(shards));
   }
   const shard = shards[index];
-  const { leader, members = [] } = groups.get(shard.group) ?? {};
+  const { name = shard.group, leader, members = [] } = groups.get(shard.group) ?? {};
   const inner = OUTER - LEADER_WIDTH - FOLLOWERS_WIDTH;
   return [
     svg("path", { d: sector(index, shards.length, inner, OUTER + 2), class: "cursor" }),
     lines(
       `Shard ${id}`,
-      `group ${shard.group} · ${leader ? `led by node ${leader}` : "no leader"}`,
+      `group ${name} · ${leader ? `led by node ${leader}` : "no leader"}`,
       `on nodes ${members.map((member) => member.node).join(", ")}`,
       size([shard]),
       load.has(id) ? `${count(load.get(id))} requests/s` : "",

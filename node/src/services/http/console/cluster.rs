@@ -64,6 +64,8 @@ pub(super) struct NodeRow {
 #[derive(Serialize)]
 pub(super) struct GroupRow {
     pub(super) id: u64,
+    /// `home/lane`, as `kvctl` shows it.
+    name: String,
     pub(super) leader: Option<u32>,
     pub(super) members: Vec<Member>,
 }
@@ -217,6 +219,12 @@ impl Reports<'_> {
             if is_lagging { MemberState::Lagging } else { MemberState::Current }
         };
         let members = route.members.iter().map(|it| Member { node: it.node, state: state(it) });
-        GroupRow { id: route.id, leader: leader.map(|(node, _)| node), members: members.collect() }
+        let name = format!("{}/{}", route.home, route.lane);
+        GroupRow {
+            id: route.id,
+            name,
+            leader: leader.map(|(node, _)| node),
+            members: members.collect(),
+        }
     }
 }
