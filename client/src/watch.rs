@@ -185,7 +185,7 @@ impl ChangeKind {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Change {
-    /// What happened to the key.
+    /// The kind of change.
     pub kind: ChangeKind,
     /// The key.
     pub key: Bytes,
