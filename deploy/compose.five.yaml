@@ -1,7 +1,7 @@
 # Adds two nodes to a cluster started with compose.yaml. They join, and shards move to them.
 services:
   node4:
-    image: ${ANNULUS_IMAGE:-annulus}
+    image: ${ANNULUS_IMAGE:-localhost/annulus}
     read_only: true
     restart: on-failure
     stop_grace_period: 30s
@@ -14,7 +14,7 @@ services:
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:7432:7402"]
     volumes: [node4:/data]
   node5:
-    image: ${ANNULUS_IMAGE:-annulus}
+    image: ${ANNULUS_IMAGE:-localhost/annulus}
     read_only: true
     restart: on-failure
     stop_grace_period: 30s

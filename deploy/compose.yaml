@@ -2,7 +2,7 @@
 name: annulus
 
 x-node: &node
-  image: ${ANNULUS_IMAGE:-annulus}
+  image: ${ANNULUS_IMAGE:-localhost/annulus}
   read_only: true
   restart: on-failure
   # Gives a node time to transfer leadership before it exits.
@@ -32,7 +32,7 @@ services:
 
   # Creates the cluster on the first start. Later starts find the existing cluster and exit.
   init:
-    image: ${ANNULUS_IMAGE:-annulus}
+    image: ${ANNULUS_IMAGE:-localhost/annulus}
     command: [init, --endpoints, "node1:7400,node2:7400,node3:7400"]
     restart: on-failure
 

@@ -3,7 +3,7 @@ name: annulus-monitoring
 
 services:
   prometheus:
-    image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.53.4}
+    image: ${PROMETHEUS_IMAGE:-docker.io/prom/prometheus:v2.53.4}
     restart: on-failure
     ports: ["127.0.0.1:9090:9090"]
     networks: [cluster]
@@ -12,7 +12,7 @@ services:
       - ./alerts.yml:/etc/prometheus/alerts.yml:ro,z
       - prometheus:/prometheus
   grafana:
-    image: ${GRAFANA_IMAGE:-grafana/grafana:11.6.0}
+    image: ${GRAFANA_IMAGE:-docker.io/grafana/grafana:11.6.0}
     restart: on-failure
     # Anyone who reaches this port can view the dashboard, and the user admin has Grafana's default password.
     ports: ["127.0.0.1:3000:3000"]

@@ -2,7 +2,7 @@
 
 # There is no published image. Build one as deploy/README.md describes, and push it to your registry.
 image:
-  repository: annulus
+  repository: localhost/annulus
   # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent

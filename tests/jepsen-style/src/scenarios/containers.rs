@@ -32,6 +32,8 @@ use crate::cluster::READY;
 use crate::process::{WorkDir, wait_until};
 
 const PROJECT: &str = "annulus";
+const OLD_IMAGE: &str = "localhost/annulus:old";
+const NEW_IMAGE: &str = "localhost/annulus:new";
 /// The node that is disconnected until the manager marks it as down.
 const CUT: u32 = 2;
 const LOAD: Shape = Shape {
@@ -123,12 +125,12 @@ impl Compose {
     }
 }
 
-/// Builds the images `annulus:old` and `annulus:new` from one Containerfile.
+/// Builds the old and the new image from one Containerfile.
 async fn build(options: &Options) -> Result<()> {
     let containerfile = options.deploy.join("Containerfile");
     let file = containerfile.display().to_string();
     let context = options.context.display().to_string();
-    podman(&["build", "-t", "annulus:new", "-f", &file, &context]).await?;
+    podman(&["build", "-t", NEW_IMAGE, "-f", &file, &context]).await?;
 
     let dir = WorkDir::new("old-image")?;
     let ldd = Command::new("ldd").arg(&options.old).output().await.context("ldd")?;
@@ -136,7 +138,7 @@ async fn build(options: &Options) -> Result<()> {
     let libraries = ldd.split_whitespace().filter(|word| word.starts_with('/'));
     let file = prepare_image_context(dir.path(), &options.old, libraries, &containerfile)?;
     let (file, context) = (file.display().to_string(), dir.path().display().to_string());
-    podman(&["build", "-t", "annulus:old", "-f", &file, &context]).await
+    podman(&["build", "-t", OLD_IMAGE, "-f", &file, &context]).await
 }
 
 /// Prepares the image build context for a dynamically linked binary, and returns the path of its Containerfile.
@@ -190,12 +192,12 @@ impl Stopwatch {
 pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     let compose = Compose::new(&options.deploy);
-    compose.run("annulus:old", true, &["down", "-v"]).await?;
+    compose.run(OLD_IMAGE, true, &["down", "-v"]).await?;
     let mut watch = Stopwatch { since_us: env.clock.monotonic_us(), env: env.clone() };
     build(options).await?;
     watch.step("images built");
 
-    compose.run("annulus:old", false, &["up", "-d"]).await?;
+    compose.run(OLD_IMAGE, false, &["up", "-d"]).await?;
     let client = connect(&env).await?;
     wait_until("the first write is acknowledged", READY, || async {
         client.put("first", "write").await.is_ok()
@@ -220,7 +222,7 @@ pub async fn run(options: &Options) -> Result<()> {
         "puts and gets: {}, 0 failed; {keys} keys read back, no acknowledged write lost",
         load.succeeded()
     );
-    compose.run("annulus:new", true, &["down", "-v"]).await
+    compose.run(NEW_IMAGE, true, &["down", "-v"]).await
 }
 
 /// Adds, disconnects, upgrades and removes nodes. No client operation may fail meanwhile.
@@ -230,7 +232,7 @@ async fn drive(
     load: &Steady,
     watch: &mut Stopwatch,
 ) -> Result<()> {
-    compose.run("annulus:old", true, &["up", "-d"]).await?;
+    compose.run(OLD_IMAGE, true, &["up", "-d"]).await?;
     placement::wait_even(client, &[1, 2, 3, 4, 5]).await?;
     wait_for_progress(load).await?;
     watch.step("two nodes added, groups moved");
@@ -249,7 +251,7 @@ async fn drive(
     for node in 1..=5 {
         podman(&["stop", "-t", "30", &container(node)]).await?;
         podman(&["rm", &container(node)]).await?;
-        compose.run("annulus:new", true, &["up", "-d", &format!("node{node}")]).await?;
+        compose.run(NEW_IMAGE, true, &["up", "-d", &format!("node{node}")]).await?;
         placement::wait_back(client, node).await?;
         wait_for_progress(load).await?;
     }
