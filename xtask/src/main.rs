@@ -33,7 +33,7 @@ usage: cargo xtask COMMAND
           (with --program PATH, each measures that binary instead of building one)
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
-  dist    build static binaries and the build context for container images
+  dist    build the release artifacts and the image's build context: [--profile dist|release]
   interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
   jepsen  test real processes under faults: `campaign` for all workloads and faults, or the harness's options,
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
@@ -71,7 +71,7 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["bench", rest @ ..] => bench::run(rest),
         ["check"] => Some(check::run()),
         ["deps"] => Some(deps::run()),
-        ["dist"] => Some(dist::run()),
+        ["dist", rest @ ..] => dist::run(rest),
         ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
         ["load", rest @ ..] => Some(jepsen::load(rest)),

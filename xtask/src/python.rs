@@ -63,6 +63,12 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
     step::root().ok()?.join(&script).is_file().then(run)
 }
 
+/// Builds the client's wheel into `directory`, which is relative to the workspace root.
+pub fn wheel(directory: &str) -> anyhow::Result<()> {
+    let build = ["-m", "build", "--quiet", "--wheel", "--outdir", directory, "client/python"];
+    Python::install()?.run(&build)
+}
+
 struct Python {
     root: PathBuf,
     program: PathBuf,
