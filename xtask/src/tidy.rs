@@ -7,13 +7,20 @@
 //!   repository.
 //! - References in comments must resolve: a Markdown file must exist, and a safety rule such as `(R1 a)` must have a
 //!   heading in `docs/rules.md`. Web links are allowed, but not checked.
+//! - Every file with a test is a module of a target that `cargo test` runs. Cargo silently skips a file that no `mod`
+//!   declares, and a target with `test = false`.
 //!
-//! The checks are pure functions of a file's path and text. A file that is not valid UTF-8 is an error.
+//! The checks are pure functions of the files' paths and texts, and of cargo's list of targets. A file that is not
+//! valid UTF-8 is an error.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use anyhow::Context;
+use serde::Deserialize;
+
+use crate::step;
 
 const MAX_LINES: usize = 800;
 
@@ -60,13 +67,17 @@ pub fn findings(root: &Path) -> anyhow::Result<Vec<String>> {
     let page = std::fs::read_to_string(root.join(RULES))
         .with_context(|| format!("cannot read {RULES}"))?;
     let rules = rules_of(&page);
-    let mut found = Vec::new();
+    let (mut found, mut code) = (Vec::new(), BTreeMap::new());
     for path in &paths {
         let text = std::fs::read_to_string(root.join(path))
             .with_context(|| format!("cannot read {}", path.display()))?;
         found.extend(file(path, &text));
         found.extend(broken_references(path, &text, &rules, &paths));
+        if path.extension().is_some_and(|end| end == "rs") {
+            code.insert(path.clone(), text);
+        }
     }
+    found.extend(tests_that_never_run(&tested_roots(root)?, &code)?);
     Ok(found)
 }
 
@@ -207,6 +218,92 @@ fn has(line: &str, word: &str) -> bool {
     })
 }
 
+/// The root files of the targets that `cargo test` runs, relative to `root`.
+fn tested_roots(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    #[derive(Deserialize)]
+    struct Metadata {
+        workspace_root: PathBuf,
+        packages: Vec<Package>,
+    }
+    #[derive(Deserialize)]
+    struct Package {
+        targets: Vec<Target>,
+    }
+    #[derive(Deserialize)]
+    struct Target {
+        src_path: PathBuf,
+        test: bool,
+    }
+
+    let mut cargo = step::cargo(root, &["metadata", "--format-version", "1", "--no-deps"]);
+    let output = cargo.stderr(Stdio::inherit()).output().context("cargo could not be started")?;
+    anyhow::ensure!(output.status.success(), "`cargo metadata` failed: {}", output.status);
+    let Metadata { workspace_root, packages } =
+        serde_json::from_slice(&output.stdout).context("cannot parse cargo's metadata")?;
+    let tested = packages.iter().flat_map(|package| &package.targets).filter(|target| target.test);
+    tested.map(|target| Ok(target.src_path.strip_prefix(&workspace_root)?.to_owned())).collect()
+}
+
+/// Reports the files in `code` that have tests, but that no chain of `mod` declarations connects to one of `roots`.
+fn tests_that_never_run(
+    roots: &[PathBuf],
+    code: &BTreeMap<PathBuf, String>,
+) -> anyhow::Result<Vec<String>> {
+    let mut compiled = BTreeSet::new();
+    // Each file is paired with the directory of its submodules.
+    let mut next: Vec<_> = roots.iter().map(|root| (root.clone(), parent(root))).collect();
+    while let Some((path, dir)) = next.pop() {
+        let Some(text) = code.get(&path) else { continue };
+        if compiled.insert(path.clone()) {
+            let parsed = syn::parse_file(text).with_context(|| path.display().to_string())?;
+            next.extend(module_files(&parsed.items, &dir, &parent(&path)));
+        }
+    }
+    let is_test = |line: &str| line.starts_with("#[test]") || line.starts_with("#[tokio::test");
+    let skipped = code.iter().filter(|(path, text)| {
+        !compiled.contains(*path) && text.lines().map(str::trim_start).any(is_test)
+    });
+    let advice = "declare the file with `mod` in a target that does not have `test = false`";
+    Ok(skipped
+        .map(|(path, _)| format!("{}: its tests never run; {advice}", path.display()))
+        .collect())
+}
+
+/// The files that can hold the modules declared in `items`, each with the directory of its own submodules. Modules are
+/// in `dir`, unless they have a `path` attribute, which is relative to `base`.
+fn module_files(items: &[syn::Item], dir: &Path, base: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let mut files = Vec::new();
+    for item in items {
+        let syn::Item::Mod(module) = item else { continue };
+        let inner = dir.join(module.ident.to_string());
+        if let Some((_, items)) = &module.content {
+            files.extend(module_files(items, &inner, &inner));
+        } else if let Some(relative) = module.attrs.iter().find_map(path_attribute) {
+            let path = relative.split('/').fold(base.to_owned(), |path, part| match part {
+                ".." => parent(&path),
+                _ => path.join(part),
+            });
+            files.push((path.clone(), parent(&path)));
+        } else {
+            files.push((inner.with_extension("rs"), inner.clone()));
+            files.push((inner.join("mod.rs"), inner));
+        }
+    }
+    files
+}
+
+fn path_attribute(attribute: &syn::Attribute) -> Option<String> {
+    let pair = attribute.meta.require_name_value().ok()?;
+    let syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(text), .. }) = &pair.value else {
+        return None;
+    };
+    pair.path.is_ident("path").then(|| text.value())
+}
+
+fn parent(path: &Path) -> PathBuf {
+    path.parent().unwrap_or(path).to_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -271,6 +368,28 @@ mod tests {
             assert_eq!(found.len(), expected, "{path}: {line}: {found:?}");
             assert!(found.iter().all(|it| it.starts_with(&format!("{path}:2: "))), "{found:?}");
         }
+    }
+
+    #[test]
+    fn test_that_no_target_runs_is_reported() {
+        let (test, async_test) = ("#[test] fn t() {}", "  #[tokio::test] async fn t() {}");
+        let root = "mod a; mod b; mod inline { mod c; } // mod forgotten;";
+        let code = [
+            ("p/tests/main.rs", root),
+            ("p/tests/a.rs", "mod inner; #[path = \"../shared.rs\"] mod other;"),
+            ("p/tests/a/inner.rs", test),
+            ("p/tests/a/forgotten.rs", test),
+            ("p/tests/b/mod.rs", async_test),
+            ("p/tests/inline/c.rs", test),
+            ("p/tests/forgotten.rs", async_test),
+            ("p/shared.rs", test),
+            ("p/src/main.rs", test),
+            ("p/examples/plain.rs", "fn main() {}"),
+        ];
+        let code = code.map(|(path, text)| (PathBuf::from(path), text.to_owned()));
+        let found = tests_that_never_run(&["p/tests/main.rs".into()], &code.into()).unwrap();
+        let paths: Vec<&str> = found.iter().filter_map(|line| line.split(':').next()).collect();
+        assert_eq!(paths, ["p/src/main.rs", "p/tests/a/forgotten.rs", "p/tests/forgotten.rs"]);
     }
 
     #[test]
