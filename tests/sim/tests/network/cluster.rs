@@ -15,7 +15,7 @@ use annulus_types::{NodeId, token_of};
 use annulus_wal::{Wal, Writer};
 use tokio::sync::Notify;
 
-use crate::ms;
+use super::ms;
 
 /// The host on which clients run.
 pub const CLIENT: u8 = 200;

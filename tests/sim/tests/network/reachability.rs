@@ -4,9 +4,9 @@ use annulus_client::{Consistency, ErrorKind, MayHaveApplied, NodeId};
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 
-use crate::cluster::{CLIENT, Cluster, addr, peer_addr, until};
-use crate::ms;
-use crate::wan::{Destination, Wan};
+use super::cluster::{CLIENT, Cluster, addr, peer_addr, until};
+use super::ms;
+use super::wan::{Destination, Wan};
 
 #[tokio::test(start_paused = true)]
 async fn nodes_do_not_need_each_others_client_addresses() {

@@ -3,9 +3,9 @@
 use annulus_client::{Client, ErrorKind};
 use futures_util::future::try_join_all;
 
-use crate::cluster::{Cluster, addr};
-use crate::ms;
-use crate::wan::{Bottleneck, Destination, Wan};
+use super::cluster::{Cluster, addr};
+use super::ms;
+use super::wan::{Bottleneck, Destination, Wan};
 
 /// Returns a client that has already connected to every node and opened a writer (session) for every key.
 async fn warm_client(cluster: &Cluster, wan: &Wan) -> Client {

@@ -1,7 +1,7 @@
 //! The cluster works at the peer round-trip times that `docs/operations.md` promises.
 
-use crate::cluster::{Cluster, until};
-use crate::ms;
+use super::cluster::{Cluster, until};
+use super::ms;
 
 /// Bootstraps, serves, adds a node and fails over, with the default timing multiplied by `scale`.
 async fn operates_at(round_trip_ms: u64, scale: u32) {

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cluster::{CLIENT, Cluster, addr};
+use super::cluster::{CLIENT, Cluster, addr};
 
 /// The behaviour of an address when the client connects to it.
 #[derive(Clone, Debug)]
