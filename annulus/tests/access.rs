@@ -3,11 +3,7 @@
 //! `matrix` tries every method of the protobuf descriptor with every role. The checks in this file need more than one
 //! call: batches, ownership, asserted identities, revocation and rate limits.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-#[path = "access/fixture.rs"]
 mod fixture;
-#[path = "access/matrix.rs"]
 mod matrix;
 
 use std::time::Duration;

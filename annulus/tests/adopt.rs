@@ -4,12 +4,9 @@
 //! crashes during the adoption. State that only the old manager had is lost or restored from an export. The data groups
 //! keep their replicas and serve throughout, and the nodes back up the old manager's state.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
 
@@ -27,6 +24,8 @@ use annulus_types::ErrorKind;
 use prost::Message as _;
 use tonic::transport::Channel;
 
+use crate::support::program;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for rebalancing, which replaces a few replicas.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
@@ -38,10 +37,6 @@ const KEYS: u32 = 100;
 const FILE_BYTES: u64 = 1 << 20;
 /// A replica id has a counter in these low bits, and the random id (incarnation) of its manager above them.
 const COUNTER_BITS: u32 = 32;
-
-fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_annulus"))
-}
 
 /// Runs `annulus init --adopt` with extra arguments, and with node 1 as the coordinator.
 async fn adopt(cluster: &Cluster, more: &[&str]) -> Output {

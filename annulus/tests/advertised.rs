@@ -3,19 +3,19 @@
 
 #![cfg(target_os = "linux")]
 
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
 use annulus_harness::proxy::{Cut, DirectedLink};
 
+use crate::support::program;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn peers_connect_to_advertised_addresses() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let cluster = Cluster::start_proxied(program, 3, "advertised").await.unwrap();
+    let cluster = Cluster::start_proxied(program(), 3, "advertised").await.unwrap();
     let proxy = cluster.proxy().unwrap();
     wait_until("every pair is connected through the proxy", TIMEOUT, || async {
         [(1, 2), (2, 3), (1, 3)].iter().all(|(one, other)| proxy.connections(*one, *other) > 0)

@@ -5,14 +5,12 @@
 //! - `BACKUP_TEST_S3` is an `s3://BUCKET/PATH` to use instead of a directory. The server is configured by the `AWS_*`
 //!   variables, of which `AWS_ENDPOINT_URL` is required.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 #![expect(clippy::disallowed_methods, reason = "the tests inspect and damage real files")]
 
-#[path = "backup/files.rs"]
 mod files;
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -22,7 +20,8 @@ use annulus_harness::process::{Process, wait_until};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+use crate::support::{Finished, KVCTL, connect, kvctl_command, run, start_with_shards};
+
 const TIMEOUT: Duration = Duration::from_secs(600);
 const VALUE_BYTES: usize = 1_000;
 /// Upper bound for the record of a `seq:` key in a data file.
@@ -30,61 +29,16 @@ const SEQUENCE_RECORD_BYTES: u64 = 40;
 const TTL: Duration = Duration::from_secs(24 * 3_600);
 
 async fn start(nodes: u16, shards: u32) -> Cluster {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let layout = Layout { nodes, ..Layout::default() };
-    let mut cluster = Cluster::prepare(program, "backup", &layout).unwrap();
-    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
-    let client = cluster.client().await.unwrap();
-    let initialized = || async { client.init(shards, 1, 0).await.is_ok() };
-    wait_until("the cluster is initialized", TIMEOUT, initialized).await.unwrap();
-    cluster.wait_ready().await.unwrap();
-    cluster
-}
-
-async fn connect(cluster: &Cluster) -> Client {
-    let builder = Client::builder().endpoints(cluster.endpoints());
-    builder.deadline(Duration::from_secs(60)).connect().await.unwrap()
-}
-
-#[derive(Debug)]
-struct Finished {
-    code: i32,
-    out: Value,
-    err: String,
-}
-
-impl Finished {
-    #[track_caller]
-    fn json(self) -> Value {
-        assert_eq!(self.code, 0, "{}", self.err);
-        self.out
-    }
-
-    #[track_caller]
-    fn assert(&self, code: i32, message: &str) {
-        assert!(self.code == code && self.err.contains(message), "expected {message:?}: {self:?}");
-    }
-}
-
-async fn run(command: Command) -> Finished {
-    let mut command = tokio::process::Command::from(command);
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(TIMEOUT, output).await.unwrap().unwrap();
-    Finished {
-        code: output.status.code().unwrap(),
-        out: serde_json::from_slice(&output.stdout).unwrap_or_default(),
-        err: String::from_utf8(output.stderr).unwrap(),
-    }
+    start_with_shards("backup", &Layout { nodes, lanes: 1, ..Layout::default() }, shards).await
 }
 
 fn command(cluster: &Cluster, args: &[&str]) -> Command {
-    let mut command = Command::new(KVCTL);
-    command.args(["--timeout", "30s", "--endpoints", &cluster.endpoints().join(",")]).args(args);
-    command
+    kvctl_command(&cluster.endpoints(), args.iter().copied())
 }
 
+/// Takes separate arguments because they include paths, and allows for the time that a large backup takes.
 async fn kvctl(cluster: &Cluster, args: &[&str]) -> Finished {
-    run(command(cluster, args)).await
+    run(command(cluster, args), TIMEOUT).await
 }
 
 fn spawn(cluster: &Cluster, name: &str, args: &[&str]) -> Process {
@@ -205,8 +159,8 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
         command(&source, &["backup", "list", dest]),
     );
     drop(source);
-    assert_eq!(run(verify).await.json()["digest"], second["digest"]);
-    let listed = run(list).await.json();
+    assert_eq!(run(verify, TIMEOUT).await.json()["digest"], second["digest"]);
+    let listed = run(list, TIMEOUT).await.json();
     assert_eq!((&listed[0]["id"], &listed[1]["id"]), (&full["id"], &second["id"]));
 
     let five = start(5, 64).await;
@@ -230,7 +184,8 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
 
     let copy = kvctl(&one, &incremental).await;
     copy.assert(0, "another cluster");
-    assert_eq!((&copy.out["base"], &copy.out["digest"]), (&Value::Null, &full["digest"]));
+    let copy = copy.printed();
+    assert_eq!((&copy["base"], &copy["digest"]), (&Value::Null, &full["digest"]));
 }
 
 /// Starts an incremental backup, and stops it with SIGSTOP once backup `number` starts to write its first data file.
@@ -272,14 +227,14 @@ async fn backup_survives_a_node_failure_and_an_interrupted_one_is_skipped() {
     let log = std::fs::read_to_string(backup.log()).unwrap();
     assert!(backup.kill9().unwrap().success() && log.contains("a new cut"), "{log}");
     let second = kvctl(&cluster, &["backup", "verify", dest]).await.json();
-    assert_eq!((&second["keys"], &second["base"]), (&Value::from(240), &empty.out["id"]));
+    assert_eq!((&second["keys"], &second["base"]), (&Value::from(240), &empty.printed()["id"]));
     assert!(!files::list(Path::new(dest))[1].join("000000.data").exists(), "a stale file remains");
 
     fill(&client, 240, 100_000).await;
     pause_during_copy(&cluster, dest, 3).await.kill9().unwrap();
     let verified = kvctl(&cluster, &["backup", "verify", dest]).await;
     verified.assert(0, "skipped backup 000003");
-    assert_eq!(verified.out, second);
+    assert_eq!(verified.printed(), second);
     let third = kvctl(&cluster, &["backup", "verify", dest, "--id", "3"]).await;
     third.assert(1, "manifest is missing");
     assert_eq!(kvctl(&cluster, &["backup", "list", dest]).await.json()[2]["state"], "incomplete");

@@ -1,10 +1,7 @@
 //! A backup is one consistent cut across all shards (R6), on real processes.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Backup, BackupEntry, Client, Error, ErrorKind};
@@ -16,17 +13,14 @@ use annulus_runtime::{Disk as _, RealDisk};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
+use crate::support::{channel, start_with_shards};
+
 const SHARDS: u32 = 16;
 
 /// Starts a cluster with one group per node, and a client whose only endpoint is the last node.
 async fn start(name: &str, layout: Layout) -> (Cluster, Client) {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::prepare(program, name, &layout).unwrap();
-    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
-    let founder = cluster.client().await.unwrap();
-    let init = || async { founder.init(SHARDS, 1, 0).await.is_ok() };
-    wait_until("the cluster is initialized", READY, init).await.unwrap();
-    cluster.wait_ready().await.unwrap();
+    let layout = Layout { lanes: 1, ..layout };
+    let cluster = start_with_shards(name, &layout, SHARDS).await;
     let client = Client::connect([cluster.endpoint(layout.nodes)]).await.unwrap();
     (cluster, client)
 }
@@ -114,8 +108,7 @@ async fn staggered_cut(
     acknowledged: &Cell<u64>,
     holds_all: bool,
 ) -> Option<u64> {
-    let env = annulus_runtime::Env::real().unwrap();
-    let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
+    let channel = channel(&cluster.endpoint(1)).await;
     let (mut stub, backup_id) = (BackupClient::new(channel.clone()), u64::from(holds_all));
     let control = |node: u32, action: BackupAction, groups: Vec<u64>| {
         let (action, hold_ms) = (action.into(), 1_000);

@@ -1,14 +1,10 @@
 //! The client's near cache and replica selection, and the example of the consistency modes.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-#[path = "cache/network.rs"]
 mod network;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../examples/partition.rs"]
 mod partition;
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
@@ -25,8 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::network::FaultyNetwork;
+use crate::support::program;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
 /// A limit of age that no test reaches.
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -38,7 +34,7 @@ async fn connect(cluster: &Cluster) -> (Client, Arc<FaultyNetwork>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cache_and_replica_selection_work_in_a_healthy_cluster() {
-    let cluster = Cluster::start(Path::new(PROGRAM), 3, "cache").await.unwrap();
+    let cluster = Cluster::start(program(), 3, "cache").await.unwrap();
     let ((client, network), (other, _)) = (connect(&cluster).await, connect(&cluster).await);
     Box::pin(misses_share_a_read_and_hits_send_nothing(&client)).await;
     Box::pin(writes_are_seen(&client, &other)).await;
@@ -325,7 +321,7 @@ async fn inject_faults(
 
 #[tokio::test]
 async fn answers_are_as_fresh_as_they_claim_under_partitions_and_kills() {
-    let mut cluster = Cluster::start_proxied(Path::new(PROGRAM), 3, "ages").await.unwrap();
+    let mut cluster = Cluster::start_proxied(program(), 3, "ages").await.unwrap();
     Box::pin(partition::run(&cluster)).await.unwrap();
 
     let ((reader, network), (writer, _)) = (connect(&cluster).await, connect(&cluster).await);

@@ -1,25 +1,13 @@
 //! A restarted node is neither ready nor healthy until it has caught up, unless it cannot reach a leader.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
-
 use annulus_client::{Client, Consistency};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
-use serde_json::Value;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{kvctl_at, program};
+
 const KEYS: u64 = 96;
 const VALUE_BYTES: usize = 256 * 1024;
-
-async fn kvctl(cluster: &Cluster, words: &str) -> (i32, Value) {
-    let mut command = tokio::process::Command::new(PROGRAM);
-    command.args(["kvctl", "--timeout", "30s", "--endpoints", &cluster.endpoint(1)]);
-    let output = command.args(words.split(' ')).kill_on_drop(true).output();
-    let output = tokio::time::timeout(READY, output).await.unwrap().unwrap();
-    (output.status.code().unwrap(), serde_json::from_slice(&output.stdout).unwrap_or_default())
-}
 
 async fn keys_at(cluster: &Cluster, node: u16) -> u64 {
     let client = Client::connect([cluster.endpoint(node)]).await.unwrap();
@@ -31,13 +19,12 @@ async fn restarted_node_is_not_reported_as_ready_or_healthy_until_it_has_caught_
     // At this rate the snapshot of 24 MiB takes about nine seconds.
     let flags = vec!["--snapshot-rate=8MiB".to_owned()];
     let layout = Layout { lanes: 1, flags, ..Layout::with_log(1, 4) };
-    let mut cluster =
-        Cluster::start_with_layout(Path::new(PROGRAM), "catch-up", &layout).await.unwrap();
+    let mut cluster = Cluster::start_with_layout(program(), "catch-up", &layout).await.unwrap();
     let client = cluster.client().await.unwrap();
-    assert_eq!(kvctl(&cluster, "node can-stop 3 --wait").await.0, 0);
-    assert_eq!(kvctl(&cluster, "node can-stop 9 --wait").await.0, 2);
+    assert_eq!(kvctl_at(&cluster, 1, "node can-stop 3 --wait").await.code, 0);
+    assert_eq!(kvctl_at(&cluster, 1, "node can-stop 9 --wait").await.code, 2);
     cluster.stop(3).await.unwrap();
-    assert_eq!(kvctl(&cluster, "node can-stop 2").await.0, 1);
+    assert_eq!(kvctl_at(&cluster, 1, "node can-stop 2").await.code, 1);
     for n in 0..KEYS {
         client.put(format!("{{one}}{n}"), vec![7; VALUE_BYTES]).deadline(READY).await.unwrap();
     }
@@ -55,11 +42,12 @@ async fn restarted_node_is_not_reported_as_ready_or_healthy_until_it_has_caught_
         assert_eq!(keys_at(&cluster, 3).await, KEYS, "ready before catching up");
     };
     let can_stop = async {
-        assert_eq!(kvctl(&cluster, "node can-stop 2 --wait").await.1["can_stop"], true);
+        let answer = kvctl_at(&cluster, 1, "node can-stop 2 --wait").await.printed();
+        assert_eq!(answer["can_stop"], true);
         assert_eq!(keys_at(&cluster, 3).await, KEYS, "can-stop passed before the catch-up");
     };
     let shown = wait_until("status shows node 3 catching up", READY, || async {
-        let (_, status) = kvctl(&cluster, "status").await;
+        let status = kvctl_at(&cluster, 1, "status").await.printed();
         status["verdict"] == "degraded" && status["nodes"][2]["catching_up"].as_u64() > Some(0)
     });
     tokio::join!(ready, can_stop, shown).2.unwrap();

@@ -1,35 +1,22 @@
 //! Range deletes through the client library, `kvctl` and plain gRPC stubs.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
-use std::process::Command;
-
 use annulus_client::{Client, KeyRange};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
+use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
-use futures_util::{FutureExt as _, TryStreamExt as _};
-use serde_json::{Value, json};
+use serde_json::json;
 use tonic::{Code, Request};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{channel, connect, kvctl, start_with_shards};
 
 /// Starts a cluster with eight shards.
 async fn start(nodes: u16) -> (Cluster, Client) {
-    let layout = Layout { nodes, ..Layout::default() };
-    let mut cluster = Cluster::prepare(Path::new(PROGRAM), "delete-range", &layout).unwrap();
-    for node in cluster.nodes() {
-        cluster.start_node(node).unwrap();
-    }
-    let client = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
-    let client = client.connect().await.unwrap();
-    let initialized = || client.init(8, 1, 0).map(|result| result.is_ok());
-    wait_until("the cluster is initialized", READY, initialized).await.unwrap();
-    cluster.wait_ready().await.unwrap();
+    let layout = Layout { nodes, lanes: 1, ..Layout::default() };
+    let cluster = start_with_shards("delete-range", &layout, 8).await;
+    let client = connect(&cluster).await;
     (cluster, client)
 }
 
@@ -76,8 +63,7 @@ async fn range_delete_survives_a_crash_and_spares_later_writes() {
 async fn plain_stubs_delete_a_range_through_any_node() {
     let (cluster, client) = start(3).await;
     fill(&client, "a/", 40).await;
-    let env = Env::real().unwrap();
-    let channel = annulus_peers::channel(&env, &cluster.endpoint(2)).await.unwrap();
+    let channel = channel(&cluster.endpoint(2)).await;
     // The deadline covers a whole range delete, and the default is too short for a busy machine.
     let mut kv = KvClient::with_interceptor(channel, |mut request: Request<()>| {
         request.set_timeout(READY);
@@ -120,15 +106,8 @@ async fn kvctl_deletes_a_range_only_when_told_to() {
     let (cluster, client) = start(1).await;
     fill(&client, "a/", 5).await;
     fill(&client, "b/", 5).await;
-    let delete = |line: &str| {
-        let output = Command::new(PROGRAM)
-            .args(["kvctl", "--endpoints", &cluster.endpoint(1), "-o", "json", "delete"])
-            .args(line.split(' '))
-            .output()
-            .unwrap();
-        let text = if output.status.success() { &output.stdout } else { &output.stderr };
-        (output.status.code().unwrap(), serde_json::from_slice::<Value>(text).unwrap())
-    };
+    let delete =
+        async |line: &str| kvctl(&cluster, &format!("-o json delete {line}")).await.outcome();
     for (line, text) in [
         ("--prefix a/", "pass --yes to delete 5 keys"),
         ("--prefix= --yes", "--all"),
@@ -141,13 +120,13 @@ async fn kvctl_deletes_a_range_only_when_told_to() {
         ("--prefix a --if-version 3 --yes", "cannot be used with"),
         ("--yes", "required"),
     ] {
-        let (code, error) = delete(line);
+        let (code, error) = delete(line).await;
         assert!(code == 2 && error["message"].as_str().unwrap().contains(text), "{line}: {error}");
     }
-    assert_eq!(delete("--all --dry-run --yes").1["count"], 10);
-    assert_eq!(delete("--prefix a/ --yes"), (0, json!({ "deleted": 5 })));
-    assert_eq!(delete("--from b/0001 --to b/0003 --yes"), (0, json!({ "deleted": 2 })));
-    assert_eq!(delete("b/0004").1["key"], "b/0004");
+    assert_eq!(delete("--all --dry-run --yes").await.1["count"], 10);
+    assert_eq!(delete("--prefix a/ --yes").await, (0, json!({ "deleted": 5 })));
+    assert_eq!(delete("--from b/0001 --to b/0003 --yes").await, (0, json!({ "deleted": 2 })));
+    assert_eq!(delete("b/0004").await.1["key"], "b/0004");
     assert_eq!(keys(&client).await, ["b/0000", "b/0003"]);
-    assert_eq!(delete("--prefix= --all --yes"), (0, json!({ "deleted": 2 })));
+    assert_eq!(delete("--prefix= --all --yes").await, (0, json!({ "deleted": 2 })));
 }

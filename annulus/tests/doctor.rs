@@ -2,7 +2,6 @@
 //! hands over its leaderships until the disk recovers.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,33 +17,25 @@ use futures_util::stream::FuturesUnordered;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{kvctl_at, program};
+
 const KEYS: f64 = 1_000.0;
-
-async fn kvctl(cluster: &Cluster, words: &str) -> (i32, Value) {
-    let mut command = tokio::process::Command::new(PROGRAM);
-    command.args(["kvctl", "--timeout", "30s", "--endpoints", &cluster.endpoint(1)]);
-    let output = command.args(words.split(' ')).kill_on_drop(true).output();
-    let output = timeout(READY, output).await.unwrap().unwrap();
-    let error = String::from_utf8_lossy(&output.stderr);
-    let json = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| error.into());
-    (output.status.code().unwrap(), json)
-}
 
 /// Runs `doctor` until it reports exactly the `expected` checks and nodes. A starved machine has real problems.
 async fn expect_findings(cluster: &Cluster, expected: &[(&str, u64)]) {
     let deadline = Instant::now() + READY;
     loop {
-        let (code, report) = kvctl(cluster, "doctor").await;
-        let findings = report["findings"].as_array().unwrap_or_else(|| panic!("{report}"));
+        let doctor = kvctl_at(cluster, 1, "doctor").await;
+        let report = doctor.printed();
+        let findings = report["findings"].as_array().unwrap_or_else(|| panic!("{doctor:?}"));
         let mut found: Vec<(&str, u64)> = findings
             .iter()
             .map(|it| (it["check"].as_str().unwrap(), it["node"].as_u64().unwrap_or(0)))
             .collect();
         found.sort_unstable();
-        assert_eq!(code, i32::from(!found.is_empty()));
+        assert_eq!(doctor.code, i32::from(!found.is_empty()));
         if found == expected {
             return;
         }
@@ -97,9 +88,9 @@ async fn zipfian_load(client: &Client) {
 
 /// Whether every group has a leader, including the manager's, and none of them is on `node`.
 async fn others_lead(cluster: &Cluster, node: u64) -> bool {
-    let (_, status) = kvctl(cluster, "status").await;
+    let status = kvctl_at(cluster, 1, "status").await.printed();
     let is_other = |leader: &Value| leader.as_u64().is_some_and(|leader| leader != node);
-    let (_, groups) = kvctl(cluster, "groups").await;
+    let groups = kvctl_at(cluster, 1, "groups").await.printed();
     is_other(&status["manager"]["leader"])
         && groups.as_array().is_some_and(|groups| groups.iter().all(|it| is_other(&it["leader"])))
 }
@@ -114,12 +105,12 @@ async fn doctor_and_hot_find_planted_problems_and_a_slow_node_hands_over_its_lea
     let variables = [("LD_PRELOAD", &library), ("SLOW_DIR_LINK", &slow_link)]
         .map(|(name, path)| (name.to_owned(), path.display().to_string()));
     let layout = Layout { variables: variables.to_vec(), ..Layout::default() };
-    let mut cluster = Cluster::prepare(Path::new(PROGRAM), "doctor", &layout).unwrap();
+    let mut cluster = Cluster::prepare(program(), "doctor", &layout).unwrap();
 
     // The other nodes reach node 3 through the proxy.
     let listener = RealNetwork.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
     let advertised = listener.local_addr().to_string();
-    cluster.set_program(3, Path::new(PROGRAM), &["--peer-advertise", &advertised]);
+    cluster.set_program(3, program(), &["--peer-advertise", &advertised]);
     let port: u16 = cluster.endpoint(3).rsplit(':').next().unwrap().parse().unwrap();
     let (target, delay_ms) = (format!("127.0.0.1:{}", port + 1), AtomicU64::new(0));
     for node in cluster.nodes() {
@@ -138,7 +129,7 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     cluster.wait_ready().await.unwrap();
     expect_findings(cluster, &[]).await;
     cluster.wait_homes(&client).await.unwrap();
-    let moved = || async { kvctl(cluster, "leader move manager 2 --yes").await.0 == 0 };
+    let moved = || async { kvctl_at(cluster, 1, "leader move manager 2 --yes").await.code == 0 };
     wait_until("the manager's leadership is sent to node 2", READY, moved).await.unwrap();
 
     let pid = Pid::from_raw(cluster.process_id(1).unwrap().try_into().unwrap());
@@ -146,7 +137,7 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     std::os::unix::fs::symlink(cluster.data_dir(2), slow_link).unwrap();
     delay_ms.store(50, Ordering::Relaxed);
     let hottest = wait_until("hot names the hottest key", Duration::from_secs(10), || async {
-        let (_, hot) = kvctl(cluster, "hot --limit 3").await;
+        let hot = kvctl_at(cluster, 1, "hot --limit 3").await.printed();
         let key = &hot["keys"][0];
         key["key"] == "key-1" && key["shard"] == hot["shards"][0]["shard"]
     });
@@ -162,7 +153,7 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     cluster.wait_homes(&client).await.unwrap();
     assert!(repaired.elapsed() > Duration::from_secs(9), "no hold-off");
     wait_until("explain shows both decisions", READY, || async {
-        let notes = kvctl(cluster, "explain node 2").await.1.to_string();
+        let notes = kvctl_at(cluster, 1, "explain node 2").await.printed().to_string();
         notes.contains("its disk is slow") && notes.contains("accepts leadership again")
     })
     .await

@@ -6,15 +6,14 @@
 //!
 //! Values that vary by run are masked: addresses, long numbers, versions, and all numbers in tables.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::io::{Read as _, Seek as _};
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
+
+use crate::support::{KVCTL, program};
 
 const SESSION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/first_hour/session.txt");
 
@@ -50,8 +49,8 @@ impl Terminal {
         let status = Command::new("sh")
             .args(["-c", &format!("{SHELL}\n{line}")])
             .current_dir(self.dir.path())
-            .env("KVCTL", env!("CARGO_BIN_EXE_kvctl"))
-            .env("ANNULUS", env!("CARGO_BIN_EXE_annulus"))
+            .env("KVCTL", KVCTL)
+            .env("ANNULUS", program())
             .env("ANNULUS_ENDPOINTS", self.cluster.endpoints().join(","))
             .env("CLIENT", self.cluster.endpoint(1))
             .env("PEER", self.peer(1))
@@ -133,9 +132,8 @@ fn update(printed: &str) {
 
 #[tokio::test]
 async fn transcript_matches_the_golden_file() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     // Fewer groups start faster and look the same to a user.
-    let cluster = Cluster::start_with_lanes(program, 3, "first-hour", 1).await.unwrap();
+    let cluster = Cluster::start_with_lanes(program(), 3, "first-hour", 1).await.unwrap();
     let terminal = Terminal { cluster, dir: tempfile::tempdir().unwrap() };
     wait_until("all replicas are available", Duration::from_secs(60), || async {
         terminal.run("kvctl status").starts_with("All data is available, and all replicas")
@@ -167,11 +165,7 @@ fn closed_stdout_is_not_an_error() {
     for line in ["config docs", "version", "--help", "kvctl --help", "kvctl version"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let ended = Command::new(env!("CARGO_BIN_EXE_annulus"))
-            .args(line.split(' '))
-            .stdout(writer)
-            .output()
-            .unwrap();
+        let ended = Command::new(program()).args(line.split(' ')).stdout(writer).output().unwrap();
         let stderr = String::from_utf8_lossy(&ended.stderr);
         assert_eq!((ended.status.code(), &*stderr), (Some(0), ""), "{line}");
     }

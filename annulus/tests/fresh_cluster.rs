@@ -4,10 +4,7 @@
 //! compared with a reference implementation in this file, which shares no code with the product. Finally, the nodes'
 //! data directories are inspected.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::cell::RefCell;
-use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -17,6 +14,8 @@ use annulus_harness::process::wait_until;
 use annulus_types::{GroupRoute, token_of};
 use serde::Deserialize;
 use serde_json::{Value, json};
+
+use crate::support::program;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long each group's preferred leader may take to become its leader.
@@ -30,10 +29,6 @@ const SLICE_SHIFT: u32 = 25;
 const SEED: u64 = 0x0005_eed5;
 const MARKER: &str = "{marker}:1";
 const VALUE: &str = "here";
-
-fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_annulus"))
-}
 
 /// Runs the binary to completion.
 fn run(args: &[&str]) -> Output {

@@ -3,9 +3,11 @@
 
 use annulus_harness::scenarios::moves::growth::{Options, run};
 
+use crate::support::program;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_split_and_spread_as_nodes_join_while_no_request_fails() {
-    let program = env!("CARGO_BIN_EXE_annulus").into();
+    let program = program().to_owned();
     let options = Options { program, steps: vec![1, 3, 4], keys: 400, clients: 4, seed: 1 };
     Box::pin(run(&options)).await.unwrap();
 }

@@ -1,11 +1,8 @@
 //! The harness with `--endpoints`: it passes on a correct cluster, fails with a readable report on a lying or dead one,
 //! and needs and touches only its own prefix.
 
-#![cfg(test)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 
 use annulus_client::{Client, KeyRange, WatchEvent};
@@ -31,7 +28,8 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 use tower::ServiceExt as _;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{program, start_with_shards};
+
 const SHARDS: u32 = 8;
 /// A run that gets no lie continues until the proxy has seen this many of its calls.
 const ENOUGH_CALLS: usize = 100;
@@ -191,13 +189,7 @@ async fn harness(flags: &str, until: impl Future<Output = ()>) -> (Report, Strin
 
 /// Starts one node with few shards, which keeps scans, watches and the opening of writers cheap.
 async fn start(layout: &Layout) -> Cluster {
-    let mut cluster = Cluster::prepare(Path::new(PROGRAM), "harness", layout).unwrap();
-    cluster.start_node(1).unwrap();
-    let client = cluster.client().await.unwrap();
-    let init = || async { client.init(SHARDS, 0, 0).await.is_ok() };
-    wait_until("the cluster is initialized", READY, init).await.unwrap();
-    cluster.wait_ready().await.unwrap();
-    cluster
+    start_with_shards("harness", layout, SHARDS).await
 }
 
 async fn keys(client: &Client, prefix: &'static str) -> Vec<Bytes> {
@@ -273,7 +265,7 @@ async fn all_workloads_need_only_a_grant_on_the_prefix_and_leave_other_keys_alon
         (certificates.node_flags("require"), certificates.client_tls(ADMIN).ok());
     let layout = Layout { nodes: 1, flags, client_tls, ..Layout::default() };
     let cluster = start(&layout).await;
-    let operator = Operator::new(Path::new(PROGRAM), &cluster, certificates.admin_flags());
+    let operator = Operator::new(program(), &cluster, certificates.admin_flags());
     let token = operator.create_users("test/").await.unwrap();
     operator
         .enable_auth(&certificates.token_client(&cluster, &token).await.unwrap())

@@ -3,7 +3,6 @@
 //! `ANNULUS_TEST_KEYS` sets the number of keys in the round trip. Run it with `--nocapture` to see the time and the
 //! peak memory of each command.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 #![expect(clippy::disallowed_methods, reason = "the test works with real files and processes")]
 
 use std::fmt::Write as _;
@@ -18,6 +17,8 @@ use annulus_harness::cluster::{Cluster, READY};
 use futures_util::StreamExt as _;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use crate::support::{KVCTL, program};
 
 const DEFAULT_KEYS: u64 = 1_500;
 /// From this many keys on, every command runs long enough to be killed halfway. Below it, the first checkpoint counts.
@@ -34,8 +35,7 @@ struct Fixture {
 
 impl Fixture {
     async fn start(name: &str) -> Self {
-        let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-        let cluster = Cluster::start_with_lanes(program, 1, name, 2).await.unwrap();
+        let cluster = Cluster::start_with_lanes(program(), 1, name, 2).await.unwrap();
         let client = cluster.client().await.unwrap();
         Self { cluster, client, dir: tempfile::tempdir().unwrap() }
     }
@@ -47,7 +47,7 @@ impl Fixture {
     /// Runs `kvctl` until it exits or `should_kill` holds. Returns its exit code and JSON output, or `None` if killed.
     fn run_until(&self, line: &str, should_kill: impl Fn() -> bool) -> Option<(i32, Value)> {
         let started = Instant::now();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_kvctl"))
+        let mut child = Command::new(KVCTL)
             .args(["--timeout", "60s", "--endpoints", &self.cluster.endpoint(1)])
             .args(line.split(' '))
             .current_dir(self.dir.path())

@@ -1,10 +1,7 @@
 //! Membership changes on real processes. Under write load, a fourth node joins and gets its share, and an original node
 //! is drained and removed. A node that loses its data directory is repopulated under its old id.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::cell::RefCell;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, StatusReply};
@@ -15,6 +12,8 @@ use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
 use tonic::transport::Channel;
+
+use crate::support::{channel, program};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a whole rebalance: a few replica replacements, each of which waits for a few heartbeats.
@@ -29,13 +28,8 @@ const DRAINED: u32 = 1;
 const WIPED: u32 = 3;
 const KEYS: u32 = 200;
 
-fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_annulus"))
-}
-
 async fn admin(cluster: &Cluster, node: u16) -> AdminClient<Channel> {
-    let env = Env::real().unwrap();
-    AdminClient::new(annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap())
+    AdminClient::new(channel(&cluster.endpoint(node)).await)
 }
 
 fn change_of(node: u32, change: Change, dry_run: bool) -> v1::ChangeNodeRequest {

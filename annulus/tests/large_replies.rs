@@ -1,13 +1,8 @@
 //! Large replies stay within the node's memory and within the limits of stock gRPC clients.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
-
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -15,13 +10,14 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
+use crate::support::{channel, program};
+
 async fn start(nodes: u16) -> (Cluster, KvClient<Channel>) {
     let flags = vec!["--memory=64MiB".to_owned()];
     let layout = Layout { nodes, lanes: 1, flags, ..Layout::default() };
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let cluster = Cluster::start_with_layout(program, "large-replies", &layout).await.unwrap();
-    let channel = annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await;
-    (cluster, KvClient::new(channel.unwrap()))
+    let cluster = Cluster::start_with_layout(program(), "large-replies", &layout).await.unwrap();
+    let kv = KvClient::new(channel(&cluster.endpoint(1)).await);
+    (cluster, kv)
 }
 
 fn request<T>(message: T) -> Request<T> {

@@ -1,8 +1,5 @@
 //! Leases, locks and elections on real processes, through the client library, `kvctl` and plain gRPC stubs.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
@@ -11,16 +8,16 @@ use annulus_harness::cluster::{Cluster, READY};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt as _, TryStreamExt as _};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
 
-const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+use crate::support::{KVCTL, channel, connect, program, signal};
+
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any test, so that nothing with this TTL ends by expiry.
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -28,9 +25,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const PURGE_LIMIT: Duration = Duration::from_secs(30);
 
 async fn start(name: &str) -> (Cluster, Client) {
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_annulus")), 3, name).await.unwrap();
-    let client = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
-    let client = client.connect().await.unwrap();
+    let cluster = Cluster::start(program(), 3, name).await.unwrap();
+    let client = connect(&cluster).await;
     (cluster, client)
 }
 
@@ -59,7 +55,7 @@ async fn keys_live_as_long_as_their_lease_even_if_its_leader_is_killed() {
     client.put("revoked/0", "detached").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("keys.jsonl");
-    let export = kvctl(&cluster, "export --prefix revoked/", None).arg(&file).status().await;
+    let export = command(&cluster, "export --prefix revoked/", None).arg(&file).status().await;
     assert!(export.unwrap().success());
     let exported = std::fs::read_to_string(file).unwrap();
     assert!(exported.contains("detached") && exported.lines().count() == 1, "{exported}");
@@ -95,8 +91,7 @@ async fn keys_live_as_long_as_their_lease_even_if_its_leader_is_killed() {
 
 async fn stock_stubs_work_at_a_follower(cluster: &Cluster, client: &Client) {
     let follower = cluster.leader_of(client, "{stock}").await.unwrap() % 3 + 1;
-    let env = Env::real().unwrap();
-    let channel = annulus_peers::channel(&env, &cluster.endpoint(follower)).await.unwrap();
+    let channel = channel(&cluster.endpoint(follower)).await;
     let mut kv = KvClient::new(channel);
     let token = annulus_types::token_of(b"{stock}").0;
     let grant = v1::GrantLeaseRequest { header: None, ttl_ms: 60_000, token };
@@ -164,7 +159,7 @@ async fn observer_sees_every_leader(client: &Client) {
 }
 
 /// A `kvctl` command line, followed by `-- sh -c SCRIPT` if there is a script. Scripts can call `kv`.
-fn kvctl(cluster: &Cluster, line: &str, script: Option<&str>) -> Command {
+fn command(cluster: &Cluster, line: &str, script: Option<&str>) -> Command {
     let endpoints = cluster.endpoints().join(",");
     let mut command = Command::new(KVCTL);
     command.args(["--endpoints", &endpoints]).args(line.split(' '));
@@ -177,22 +172,17 @@ fn kvctl(cluster: &Cluster, line: &str, script: Option<&str>) -> Command {
 }
 
 async fn run(cluster: &Cluster, line: &str, script: Option<&str>) -> (i32, String) {
-    let output = timeout(READY, kvctl(cluster, line, script).output()).await;
+    let output = timeout(READY, command(cluster, line, script).output()).await;
     let Output { status, stdout, .. } = output.unwrap().unwrap();
     (status.code().unwrap(), String::from_utf8(stdout).unwrap().trim().to_owned())
 }
 
 /// Starts `kvctl` and returns the first line of its output.
 async fn spawn(cluster: &Cluster, line: &str, script: Option<&str>) -> (Child, String) {
-    let mut child = kvctl(cluster, line, script).spawn().unwrap();
+    let mut child = command(cluster, line, script).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
     let first = timeout(READY, lines.next_line()).await.unwrap().unwrap().unwrap();
     (child, first)
-}
-
-fn signal(child: &Child, signal: Signal) {
-    let pid = Pid::from_raw(child.id().unwrap().try_into().unwrap()).unwrap();
-    kill_process(pid, signal).unwrap();
 }
 
 /// Returns the exit code once no process has the output pipe open any more.

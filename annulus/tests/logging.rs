@@ -1,6 +1,5 @@
 //! A node runs and exits whatever the state of its stderr, and its log has the lines that an operator needs.
 
-#![cfg(test)]
 #![expect(clippy::disallowed_methods, reason = "the tests observe a real process from outside")]
 
 use std::io::Write as _;
@@ -10,11 +9,13 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use annulus_harness::process::{PortBlock, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use crate::support::{program, signal};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -30,7 +31,7 @@ impl Fixture {
     }
 
     fn command(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+        let mut command = Command::new(program());
         command.args(["start", "--node-id=1", "--log-format=json", "--data-dir"]);
         command.arg(self.dir.path()).stderr(Stdio::piped()).kill_on_drop(true);
         command.arg(format!("--listen=127.0.0.1:{}", self.ports.client(1)));
@@ -77,10 +78,6 @@ fn blocked_stream() -> (UnixStream, UnixStream) {
     (writer, reader)
 }
 
-fn send(child: &Child, signal: Signal) {
-    kill_process(Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
-}
-
 /// Waits for an exit with `code`, and returns stderr if it was piped.
 async fn expect_exit(child: Child, code: i32) -> String {
     let output = timeout(TIMEOUT, child.wait_with_output()).await.unwrap().unwrap();
@@ -89,7 +86,7 @@ async fn expect_exit(child: Child, code: i32) -> String {
 }
 
 async fn stop(child: Child) -> String {
-    send(&child, Signal::TERM);
+    signal(&child, Signal::TERM);
     expect_exit(child, 0).await
 }
 
@@ -126,7 +123,7 @@ async fn lines_lost_to_a_closed_stderr_are_counted() {
 async fn sighup_is_ignored() {
     let node = Fixture::new();
     let child = node.start(node.command()).await;
-    send(&child, Signal::HUP);
+    signal(&child, Signal::HUP);
     assert!(node.get("/healthz").await.unwrap().ends_with("alive\n"));
     stop(child).await;
 }

@@ -1,11 +1,8 @@
 //! Metrics, diagnostics, hot keys and the slow-request log of real nodes.
 
-#![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
-
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::Consistency;
@@ -14,9 +11,9 @@ use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use futures_util::future::try_join_all;
-use tonic::transport::Channel;
+
+use crate::support::{channel, program};
 
 fn scrape(cluster: &Cluster) -> BTreeMap<String, f64> {
     let mut stream = TcpStream::connect(cluster.http(1)).unwrap();
@@ -27,13 +24,10 @@ fn scrape(cluster: &Cluster) -> BTreeMap<String, f64> {
     samples.map(|(series, value)| (series.to_owned(), value.parse().unwrap())).collect()
 }
 
-async fn connect(cluster: &Cluster) -> Channel {
-    annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await.unwrap()
-}
-
 async fn diagnostics(cluster: &Cluster) -> v1::DiagnosticsReply {
     let request = v1::DiagnosticsRequest { probe_disk: true, ..Default::default() };
-    AdminClient::new(connect(cluster).await).diagnostics(request).await.unwrap().into_inner()
+    let mut admin = AdminClient::new(channel(&cluster.endpoint(1)).await);
+    admin.diagnostics(request).await.unwrap().into_inner()
 }
 
 /// Asks again until no node is left out, which happens on a busy machine.
@@ -51,8 +45,7 @@ async fn all_nodes(cluster: &Cluster) -> Vec<v1::NodeDiagnostics> {
 
 #[tokio::test]
 async fn requests_are_counted_by_operation_mode_and_error_kind() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let cluster = Cluster::start(program, 1, "metrics").await.unwrap();
+    let cluster = Cluster::start(program(), 1, "metrics").await.unwrap();
     let client = cluster.client().await.unwrap();
     // Retries count too, so the first election and the catch-up must end before the first scrape.
     client.put("key", "1").await.unwrap();
@@ -66,7 +59,7 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
     client.get("key").strict(true).await.unwrap();
     client.get("key").consistency(Consistency::Any).await.unwrap();
     client.multi_get(["key", "key"]).await.unwrap();
-    let mut unary = KvClient::new(connect(&cluster).await);
+    let mut unary = KvClient::new(channel(&cluster.endpoint(1)).await);
     unary.put(v1::PutRequest { key: "key".into(), ..Default::default() }).await.unwrap();
     unary.get(v1::GetRequest::default()).await.unwrap_err();
 
@@ -94,8 +87,7 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
 
 #[tokio::test]
 async fn cluster_reports_hot_keys_backups_and_a_dead_node() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::start(program, 3, "diagnostics").await.unwrap();
+    let mut cluster = Cluster::start(program(), 3, "diagnostics").await.unwrap();
     Box::pin(hottest_key_of_a_zipfian_load_is_named(&cluster)).await;
     Box::pin(every_node_measures_itself(&cluster)).await;
     Box::pin(only_a_stored_backup_counts_and_survives_a_restart(&mut cluster)).await;
@@ -127,7 +119,7 @@ async fn hottest_key_of_a_zipfian_load_is_named(cluster: &Cluster) {
         try_join_all(keys.iter().map(|key| client.get(key.clone()).into_future())).await.unwrap();
         client.put("key-1", "value").await.unwrap();
     }
-    let mut admin = AdminClient::new(connect(cluster).await);
+    let mut admin = AdminClient::new(channel(&cluster.endpoint(1)).await);
     let hot = admin.hot(v1::HotRequest::default()).await.unwrap().into_inner();
     assert_eq!((hot.keys.len(), hot.keys[0].key()), (10, &b"key-1"[..]), "{hot:?}");
     assert!(
@@ -186,11 +178,10 @@ async fn only_a_stored_backup_counts_and_survives_a_restart(cluster: &mut Cluste
 
 #[tokio::test]
 async fn slow_write_is_logged_with_its_stage_and_without_its_key() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     let flags =
         ["--unsafe-slow-apply-ms", "200", "--slow-request", "50ms"].map(String::from).into();
     let layout = Layout { nodes: 1, flags, ..Layout::default() };
-    let cluster = Cluster::start_with_layout(program, "slow", &layout).await.unwrap();
+    let cluster = Cluster::start_with_layout(program(), "slow", &layout).await.unwrap();
     let client = cluster.client().await.unwrap();
     let log = || {
         let files = std::fs::read_dir(cluster.path()).unwrap().map(|file| file.unwrap().path());

@@ -4,9 +4,6 @@
 //! This holds on the original leader, on its successor, after a full restart, and on a replica built from a snapshot.
 //! The tests use raw gRPC calls, because the client library never reuses an id.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, NodeChange, NodeChangeKind, NodeState};
@@ -15,9 +12,10 @@ use annulus_harness::process::wait_until;
 use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, token_of};
 use tonic::transport::Channel;
+
+use crate::support::{channel, program};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for rebalancing, which moves a few replicas.
@@ -32,13 +30,8 @@ const MAX_LEADER_LOOKUPS: usize = 50;
 /// The amount that the first `incr` adds.
 const DELTA: i64 = 5;
 
-fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_annulus"))
-}
-
 async fn kv(cluster: &Cluster, node: u16) -> KvClient<Channel> {
-    let env = Env::real().unwrap();
-    KvClient::new(annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap())
+    KvClient::new(channel(&cluster.endpoint(node)).await)
 }
 
 /// Builds an `incr` request with the first operation id of `writer` (a client session).

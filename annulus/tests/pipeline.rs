@@ -1,9 +1,6 @@
 //! Tests the `Pipeline` stream on real processes with raw messages, as a client in any language would send them.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_harness::cluster::Cluster;
@@ -11,12 +8,13 @@ use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_runtime::Env;
 use annulus_types::limits::PIPELINE_CALLS;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tonic::Streaming;
+
+use crate::support::{channel, program};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// All keys share this hash tag, so they have the same leader.
@@ -34,8 +32,7 @@ struct PipelineStream {
 
 impl PipelineStream {
     async fn to(cluster: &Cluster, node: u16) -> Self {
-        let env = Env::real().unwrap();
-        let channel = annulus_peers::channel(&env, &cluster.endpoint(node)).await.unwrap();
+        let channel = channel(&cluster.endpoint(node)).await;
         let (calls, mut queue) = mpsc::channel(MESSAGES);
         let requests = futures_util::stream::poll_fn(move |cx| queue.poll_recv(cx));
         let replies = KvClient::new(channel).pipeline(requests).await.unwrap().into_inner();
@@ -99,8 +96,7 @@ async fn leader(cluster: &Cluster) -> u16 {
 
 #[tokio::test]
 async fn pipelined_calls_keep_their_order_and_fail_individually() {
-    let cluster = Cluster::start(Path::new(env!("CARGO_BIN_EXE_annulus")), 3, "pipeline").await;
-    let mut cluster = cluster.unwrap();
+    let mut cluster = Cluster::start(program(), 3, "pipeline").await.unwrap();
     let node = leader(&cluster).await;
     let mut line = PipelineStream::to(&cluster, node).await;
 

@@ -1,8 +1,5 @@
 //! The life of an access policy on real processes: enabling, revocation, a lost manager, restarts, adoption and a join.
 
-#![cfg(test)]
-
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_auth::generate_token;
@@ -18,8 +15,9 @@ use annulus_runtime::{Disk as _, Env, RealDisk};
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use serde_json::Value;
 
+use crate::support::program;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
 const STORAGE: &str = "--roles storage";
 const BOTH_ROLES: &str = "--roles storage,manager";
 const VALUE: &str = "a confidential value";
@@ -33,7 +31,7 @@ impl Fixture {
     /// Starts three nodes that require TLS. Only the first has the manager role.
     fn new() -> Self {
         let layout = Layout { nodes: 3, ..Layout::default() };
-        let cluster = Cluster::prepare(Path::new(PROGRAM), "policy", &layout).unwrap();
+        let cluster = Cluster::prepare(program(), "policy", &layout).unwrap();
         let (day, dir) = (Validity::days(1), cluster.path());
         let ca = Authority::new("policy", day).unwrap();
         ca.issued().write(dir, "ca").unwrap();
@@ -55,7 +53,7 @@ impl Fixture {
         let mut flags = vec!["--tls-cert", &cert, "--tls-key", &key, "--tls-ca", &ca];
         flags.extend(["--tls-node-names", NODE_NAME, "--audit-log", &audit]);
         flags.extend(more.split(' '));
-        self.cluster.set_program(node, Path::new(PROGRAM), &flags);
+        self.cluster.set_program(node, program(), &flags);
         self.cluster.start_node(node).unwrap();
     }
 
@@ -65,7 +63,7 @@ impl Fixture {
         let line = format!(
             "init --endpoints {endpoint} --ca ca.pem --cert {user}.pem --key {user}.key {more}"
         );
-        let mut command = tokio::process::Command::new(PROGRAM);
+        let mut command = tokio::process::Command::new(program());
         command.args(line.split(' ')).current_dir(self.cluster.path()).kill_on_drop(true);
         tokio::time::timeout(TIMEOUT, command.output()).await.unwrap().unwrap().status.success()
     }

@@ -1,8 +1,5 @@
 //! `kvctl recover` on real processes, after two of three data directories are lost (H8, N1).
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -12,7 +9,8 @@ use annulus_harness::process::wait_until;
 use annulus_runtime::{Disk as _, RealDisk};
 use serde_json::{Value, json};
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::program;
+
 const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: u32 = 100;
 const SAVED: &str = "saved";
@@ -20,7 +18,7 @@ const SAVED: &str = "saved";
 /// Runs a command of `annulus` against node 1.
 fn annulus(cluster: &Cluster, line: &str) -> Output {
     let endpoint = cluster.endpoint(1);
-    Command::new(PROGRAM).args(line.split(' ')).args(["--endpoints", &endpoint]).output().unwrap()
+    Command::new(program()).args(line.split(' ')).args(["--endpoints", &endpoint]).output().unwrap()
 }
 
 /// Runs `kvctl recover`, and returns its exit code and its JSON result or error.
@@ -34,7 +32,7 @@ fn recover(cluster: &Cluster, flags: &str) -> (i32, Value) {
 
 /// Starts three nodes, writes keys that node 1 also has, and takes away the other two data directories.
 async fn lose_two_of_three(name: &str) -> Cluster {
-    let mut cluster = Cluster::start(Path::new(PROGRAM), 3, name).await.unwrap();
+    let mut cluster = Cluster::start(program(), 3, name).await.unwrap();
     let client = cluster.client().await.unwrap();
     // Without node 3, every acknowledged write is in the log of node 1.
     cluster.stop(3).await.unwrap();

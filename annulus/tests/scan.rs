@@ -1,9 +1,6 @@
 //! Scans and counts on real nodes agree with a sorted map: through the client library, plain gRPC stubs and `kvctl`.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, Consistency, ErrorKind, KeyRange, Scan, ScanEntry, Session};
@@ -11,7 +8,6 @@ use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use annulus_types::limits::{KEY_BYTES, VALUE_BYTES};
 use bytes::Bytes;
 use fastrand::Rng;
@@ -19,19 +15,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
+use crate::support::{channel, kvctl, start_with_shards};
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Model = BTreeMap<Bytes, Bytes>;
 
 async fn start(name: &str, nodes: u16, engine: &str, shards: u32) -> (Cluster, Client) {
-    let layout = Layout { nodes, engine: engine.to_owned(), ..Layout::default() };
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::prepare(program, name, &layout).unwrap();
-    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
-    let client = cluster.client().await.unwrap();
-    let init = || async { client.init(shards, 1, 0).await.is_ok() };
-    wait_until("the cluster is initialized", TIMEOUT, init).await.unwrap();
-    cluster.wait_ready().await.unwrap();
+    let layout = Layout { nodes, lanes: 1, engine: engine.to_owned(), ..Layout::default() };
+    let cluster = start_with_shards(name, &layout, shards).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(TIMEOUT).connect();
     (cluster, client.await.unwrap())
 }
@@ -152,8 +144,7 @@ async fn plain_stubs_page_through_large_values_at_one_node_in_every_mode() {
     cluster.kill(2).unwrap();
 
     // The stub keeps gRPC's default limit of 4 MiB per reply.
-    let channel = annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await;
-    let mut kv = KvClient::new(channel.unwrap());
+    let mut kv = KvClient::new(channel(&cluster.endpoint(1)).await);
     let mode = |mode: v1::Consistency| v1::RequestHeader {
         consistency: mode.into(),
         ..Default::default()
@@ -198,27 +189,23 @@ async fn kvctl_lists_counts_and_continues_from_a_page_token() {
         client.put(key, value).await.unwrap();
     }
     client.put("c", "4").ttl(Duration::from_secs(600)).await.unwrap();
-    let kvctl = |line: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_kvctl"));
-        let command = command.env("ANNULUS_ENDPOINTS", cluster.endpoint(1)).args(line.split(' '));
-        let output = command.output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        (text(output.stdout), text(output.stderr), output.status.code().unwrap())
-    };
-    let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap();
 
-    assert_eq!(kvctl("ls a/ -o table").0, "key  value\na/1  one\\ntwo\na/2  base64:G1sySg==\n");
-    assert_eq!(kvctl("ls --delimiter / --keys-only --reverse -o table").0, "c\nb\na/\n");
-    assert_eq!(parse(&kvctl("count --from a/2 --to c").0), json!({ "count": 2 }));
-    assert_eq!(kvctl("scan --prefix z"), ("[]\n".to_owned(), String::new(), 0));
+    let table = kvctl(&cluster, "ls a/ -o table").await.stdout;
+    assert_eq!(table, "key  value\na/1  one\\ntwo\na/2  base64:G1sySg==\n");
+    let keys = kvctl(&cluster, "ls --delimiter / --keys-only --reverse -o table").await.stdout;
+    assert_eq!(keys, "c\nb\na/\n");
+    assert_eq!(kvctl(&cluster, "count --from a/2 --to c").await.json(), json!({ "count": 2 }));
+    let empty = kvctl(&cluster, "scan --prefix z").await;
+    assert_eq!((empty.stdout.as_str(), empty.stderr.as_str(), empty.code), ("[]\n", "", 0));
 
-    let (first, notes, _) = kvctl("scan --limit 3");
-    assert_eq!(parse(&first)[2]["value"], "3");
-    let token = parse(&notes)["next_page_token"].as_str().unwrap().to_owned();
-    let (rest, notes, code) = kvctl(&format!("scan --limit 3 --page-token {token} -o jsonl"));
-    assert_eq!((&parse(&rest)["key"], notes.as_str(), code), (&json!("c"), "", 0));
-    assert!((500_000..=600_000).contains(&parse(&rest)["expires_in_ms"].as_u64().unwrap()));
+    let first = kvctl(&cluster, "scan --limit 3").await;
+    assert_eq!(first.json()[2]["value"], "3");
+    let notes: Value = serde_json::from_str(&first.stderr).unwrap();
+    let token = notes["next_page_token"].as_str().unwrap();
+    let rest = kvctl(&cluster, &format!("scan --limit 3 --page-token {token} -o jsonl")).await;
+    assert_eq!((&rest.json()["key"], rest.stderr.as_str()), (&json!("c"), ""));
+    assert!((500_000..=600_000).contains(&rest.json()["expires_in_ms"].as_u64().unwrap()));
     for line in [&*format!("scan --reverse --page-token {token}"), "scan --from b --to a"] {
-        assert_eq!(kvctl(line).2, 2, "{line}");
+        assert_eq!(kvctl(&cluster, line).await.code, 2, "{line}");
     }
 }

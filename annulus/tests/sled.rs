@@ -1,12 +1,12 @@
 //! A single node on sled purges its log, and loses nothing if sled restarts with stale, empty or corrupt files.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::path::Path;
 
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_runtime::{Disk as _, Open, RealDisk};
+
+use crate::support::program;
 
 /// The log's size limit, in segments of 1 MiB.
 const BUDGET: usize = 4;
@@ -21,8 +21,7 @@ async fn node_purges_its_log_and_rebuilds_an_empty_stale_or_corrupt_sled_engine(
         .map(|(name, mib)| (format!("ANNULUS_WAL_{name}"), format!("{mib}MiB")))
         .to_vec();
     let layout = Layout { nodes: 1, engine: "sled".to_owned(), variables, ..Layout::default() };
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::start_with_layout(program, "sled", &layout).await.unwrap();
+    let mut cluster = Cluster::start_with_layout(program(), "sled", &layout).await.unwrap();
     let dir = cluster.data_dir(1);
     let (engine, old) = (dir.join("engine-sled"), dir.join("old"));
     let empty = || RealDisk.rename(&engine, &old).unwrap();

@@ -1,9 +1,6 @@
 //! Smoke tests on real processes: writes, reads, replication and crashes.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, Consistency, ErrorKind, MayHaveApplied, Mode, NodeId, ServedBy};
@@ -12,11 +9,9 @@ use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
 use annulus_runtime::Env;
 
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::support::{channel, program};
 
-fn program() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_annulus"))
-}
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn put(client: &Client, key: &str, value: &str) {
     client.put(key.to_owned(), value.to_owned()).deadline(TIMEOUT).await.unwrap();
@@ -230,8 +225,7 @@ async fn grpc_reflection_lists_the_services() {
     use tonic_reflection::pb::v1::{ServerReflectionRequest, ServiceResponse};
 
     let cluster = Cluster::start(program(), 1, "reflection").await.unwrap();
-    let env = Env::real().unwrap();
-    let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
+    let channel = channel(&cluster.endpoint(1)).await;
     let asked = ServerReflectionRequest {
         host: String::new(),
         message_request: Some(MessageRequest::ListServices(String::new())),

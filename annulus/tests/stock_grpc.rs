@@ -1,19 +1,17 @@
 //! Plain generated gRPC stubs work against a single node without a routing table, and errors use the standard gRPC
 //! status details.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
 use std::time::Duration;
 
 use annulus_harness::cluster::Cluster;
 use annulus_proto::v1;
 use annulus_proto::v1::error_detail::Kind;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
 use prost::Message as _;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
+
+use crate::support::{channel, program};
 
 const KEYS: u32 = 60;
 
@@ -55,10 +53,8 @@ fn detail(status: &Status) -> v1::ErrorDetail {
 
 #[tokio::test]
 async fn any_node_serves_any_call_even_after_another_node_crashes() {
-    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut cluster = Cluster::start(program, 3, "stock-grpc").await.unwrap();
-    let env = Env::real().unwrap();
-    let channel = annulus_peers::channel(&env, &cluster.endpoint(1)).await.unwrap();
+    let mut cluster = Cluster::start(program(), 3, "stock-grpc").await.unwrap();
+    let channel = channel(&cluster.endpoint(1)).await;
     let mut kv = KvClient::new(channel);
     use_all_groups(&mut kv, 1).await;
     cluster.kill(2).unwrap();

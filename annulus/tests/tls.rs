@@ -1,7 +1,5 @@
 //! TLS on real processes: the easy start, wrong certificates, and reloading.
 
-#![cfg(test)]
-
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,6 +13,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use crate::support::program;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ADMIN: &str = "--ca certs/ca.pem --cert certs/admin.pem --key certs/admin.key";
@@ -39,7 +39,7 @@ impl Fixture {
     }
 
     fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+        let mut command = Command::new(program());
         command.args(line.split_whitespace()).current_dir(self.dir.path()).env_clear();
         command.env("ANNULUS_ENDPOINTS", self.endpoint(1)).stdin(Stdio::null());
         command

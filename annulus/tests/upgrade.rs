@@ -1,25 +1,21 @@
 //! State machine version 3: new clusters start with it, and older ones get it from `kvctl upgrade finish`.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
-use std::path::Path;
-use std::process::Command;
-
 use annulus_client::{ErrorKind, KeyRange, MayHaveApplied, Revision};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::Env;
-use serde_json::{Value, json};
+use serde_json::json;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{connect, kvctl, program};
+
 const FAR: Revision = Revision(1 << 40);
 
 /// Starts three nodes with four shards. `max_machine_version` is that of `InitRequest`.
 async fn start(max_machine_version: u32) -> Cluster {
     let layout = Layout { nodes: 3, ..Layout::default() };
-    let mut cluster = Cluster::prepare(Path::new(PROGRAM), "upgrade", &layout).unwrap();
+    let mut cluster = Cluster::prepare(program(), "upgrade", &layout).unwrap();
     for node in cluster.nodes() {
         cluster.start_node(node).unwrap();
     }
@@ -36,31 +32,18 @@ async fn start(max_machine_version: u32) -> Cluster {
     cluster
 }
 
-/// Runs `kvctl`, and returns its exit code and its JSON result or error.
-fn kvctl(cluster: &Cluster, line: &str) -> (i32, Value) {
-    let endpoints = cluster.endpoints().join(",");
-    let output = Command::new(PROGRAM)
-        .args(["kvctl", "--endpoints", &endpoints, "--timeout", "20s", "-o", "json"])
-        .args(line.split(' '))
-        .output()
-        .unwrap();
-    let text = if output.status.success() { &output.stdout } else { &output.stderr };
-    (output.status.code().unwrap(), serde_json::from_slice(text).unwrap())
-}
-
 #[tokio::test]
 async fn new_cluster_has_version_3_even_if_a_node_fails_at_once() {
     let mut cluster = start(0).await;
     cluster.kill(3).unwrap();
-    let client = annulus_client::Client::builder().endpoints(cluster.endpoints());
-    let client = client.deadline(READY).connect().await.unwrap();
+    let client = connect(&cluster).await;
     client.advance_revisions(FAR).await.unwrap();
     for key in client.routes().await.unwrap().key_in_each_shard("k") {
         assert!(client.put(key, "v").await.unwrap().version > FAR);
     }
     let refused = client.advance_revisions(Revision((1 << 52) + 1)).await.unwrap_err();
     assert!(matches!(refused.kind, ErrorKind::BadRequest { .. }), "{refused:?}");
-    let (code, status) = kvctl(&cluster, "upgrade finish");
+    let (code, status) = kvctl(&cluster, "upgrade finish").await.outcome();
     assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(3), &json!(true)));
 }
 
@@ -78,27 +61,29 @@ async fn existing_cluster_keeps_its_version_until_the_operator_finishes_the_upgr
     client.put("old", "v").await.unwrap();
     let refused = client.delete_range(KeyRange::all()).await.unwrap_err();
     assert_eq!(refused, annulus_client::Error::refused(ErrorKind::Unimplemented));
-    let (code, error) = kvctl(&cluster, "delete --prefix none --yes");
+    let (code, error) = kvctl(&cluster, "delete --prefix none --yes").await.outcome();
     assert!(code == 2 && error.to_string().contains("kvctl upgrade finish"), "{error}");
 
-    let (code, error) = kvctl(&cluster, "upgrade finish");
+    let (code, error) = kvctl(&cluster, "upgrade finish").await.outcome();
     assert_eq!((code, &error["field"]), (2, &json!("yes")));
-    let (code, status) = kvctl(&cluster, "upgrade finish --dry-run");
+    let (code, status) = kvctl(&cluster, "upgrade finish --dry-run").await.outcome();
     assert_eq!((code, &status["can_finish"]), (0, &json!(true)));
 
     cluster.stop(3).await.unwrap();
-    let is_unknown = || kvctl(&cluster, "upgrade status").1["nodes"][2]["state"] == "unknown";
-    wait_until("node 3 is unknown", READY, || std::future::ready(is_unknown())).await.unwrap();
-    let (code, error) = kvctl(&cluster, "upgrade finish --yes");
+    let is_unknown = || async {
+        kvctl(&cluster, "upgrade status").await.outcome().1["nodes"][2]["state"] == "unknown"
+    };
+    wait_until("node 3 is unknown", READY, is_unknown).await.unwrap();
+    let (code, error) = kvctl(&cluster, "upgrade finish --yes").await.outcome();
     assert_eq!(code, 2);
     assert!(error["message"].as_str().unwrap().contains("node 3 does not respond"), "{error}");
     let refused = client.admin().finish_upgrade().await.unwrap_err();
     assert!(refused.to_string().contains("node 3"), "the manager checks too: {refused}");
-    assert_eq!(kvctl(&cluster, "upgrade status").1["version"], 1);
+    assert_eq!(kvctl(&cluster, "upgrade status").await.outcome().1["version"], 1);
 
     cluster.start_node(3).unwrap();
     cluster.wait_ready().await.unwrap();
-    let (code, status) = kvctl(&cluster, "upgrade finish --yes");
+    let (code, status) = kvctl(&cluster, "upgrade finish --yes").await.outcome();
     assert_eq!((code, &status["version"], &status["finished"]), (0, &json!(3), &json!(true)));
     assert_eq!(client.delete_range(KeyRange::all()).await.unwrap().deleted, 1);
     client.advance_revisions(FAR).await.unwrap();

@@ -1,7 +1,5 @@
 //! Runs what the documentation tells users to run: the client's examples, and `kvctl` under access control.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../client/examples/job_queue.rs"]
 mod job_queue;
@@ -18,7 +16,6 @@ mod service_discovery;
 #[path = "../../client/examples/ticket_sale.rs"]
 mod ticket_sale;
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -29,15 +26,15 @@ use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use serde_json::Value;
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{connect, program};
+
 const ADMIN: &str = "--ca ca.pem --cert admin.pem --key admin.key";
 const SHOP: &str = "--ca ca.pem --token-file shop.token";
 
 #[tokio::test]
 async fn examples_produce_the_results_that_they_assert() {
-    let cluster = Cluster::start(Path::new(PROGRAM), 3, "examples").await.unwrap();
-    let client = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
-    let client = client.connect().await.unwrap();
+    let cluster = Cluster::start(program(), 3, "examples").await.unwrap();
+    let client = connect(&cluster).await;
     let examples = async {
         tokio::try_join!(
             Box::pin(job_queue::run(&client)),
@@ -74,7 +71,7 @@ impl Secured {
             format!("--tls-node-names={NODE_NAME}"),
         ];
         let layout = Layout { nodes: 1, flags, ..Layout::default() };
-        let mut cluster = Cluster::prepare(Path::new(PROGRAM), "kvctl-auth", &layout).unwrap();
+        let mut cluster = Cluster::prepare(program(), "kvctl-auth", &layout).unwrap();
         cluster.start_node(1).unwrap();
 
         let tls = ClientTls::from_ca_file(path("ca.pem")).unwrap();
@@ -88,7 +85,7 @@ impl Secured {
 
     /// Returns the exit code and the JSON output, or null if there is none.
     fn run(&self, credentials: &str, line: &str) -> (i32, Value) {
-        let output = Command::new(PROGRAM)
+        let output = Command::new(program())
             .current_dir(self.dir.path())
             .args(["kvctl", "--timeout", "30s", "--endpoints", &self.cluster.endpoint(1)])
             .args(credentials.split_whitespace().chain(line.split(' ')))

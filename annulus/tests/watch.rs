@@ -1,9 +1,6 @@
 //! Watches through the client library, plain gRPC stubs and `kvctl`.
 
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
-
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,7 +11,6 @@ use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::watch_client::WatchClient;
 use annulus_proto::v1::watch_command::Command;
-use annulus_runtime::Env;
 use annulus_types::token_of;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -23,15 +19,15 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
 use tonic::Streaming;
-use tonic::transport::Channel;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_annulus");
+use crate::support::{channel, connect, program};
+
 const MIB: usize = 1024 * 1024;
 
 async fn start(nodes: u16) -> (Cluster, Client) {
-    let cluster = Cluster::start_with_lanes(Path::new(PROGRAM), nodes, "watch", 1).await.unwrap();
-    let client = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
-    (cluster, client.connect().await.unwrap())
+    let cluster = Cluster::start_with_lanes(program(), nodes, "watch", 1).await.unwrap();
+    let client = connect(&cluster).await;
+    (cluster, client)
 }
 
 async fn next(watcher: &mut Watcher) -> WatchEvent {
@@ -107,10 +103,6 @@ async fn every_change_arrives_once_through_a_leader_crash() {
         assert_eq!((change.kind, &change.key[..]), (kind, &b"a/007"[..]));
         assert_eq!(change.expires_in.is_some(), kind == ChangeKind::Put);
     }
-}
-
-async fn channel(endpoint: &str) -> Channel {
-    annulus_peers::channel(&Env::real().unwrap(), endpoint).await.unwrap()
 }
 
 async fn message<T>(replies: &mut Streaming<T>) -> T {
@@ -244,7 +236,7 @@ async fn unread_watchers_delay_nobody(client: &Client) {
 
 async fn kvctl_prints_changes_and_resumes_from_its_file(cluster: &Cluster, client: &Client) {
     let spawn = || {
-        let mut command = tokio::process::Command::new(PROGRAM);
+        let mut command = tokio::process::Command::new(program());
         command.args(["kvctl", "--endpoints", &cluster.endpoint(1), "-o", "jsonl", "watch"]);
         command.args(["--prefix", "c/", "--initial", "--limit", "2", "--position-file"]);
         command.arg(cluster.path().join("position")).stdout(Stdio::piped());

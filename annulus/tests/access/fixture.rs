@@ -27,6 +27,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
+use crate::support::program;
+
 /// The keys of the reader, the writer and the editor.
 pub const PREFIX: &str = "{app}/";
 pub const KEY: &str = "{app}/key";
@@ -91,9 +93,8 @@ impl Fixture {
         let files = [("cert", "node.pem"), ("key", "node.key"), ("ca", "ca.pem")];
         let flags = files.map(|(flag, file)| format!("--tls-{flag}={}", dir.join(file).display()));
         let flags = flags.into_iter().chain([format!("--tls-node-names={NODE_NAME}")]).collect();
-        let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
         let layout = Layout { flags, ..Layout::default() };
-        let mut cluster = Cluster::prepare(program, "access", &layout).unwrap();
+        let mut cluster = Cluster::prepare(program(), "access", &layout).unwrap();
         for node in cluster.nodes() {
             cluster.start_node(node).unwrap();
         }

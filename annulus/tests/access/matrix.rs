@@ -11,8 +11,8 @@ use prost::Message;
 use prost::encoding::bytes::encode as encode_field;
 use prost_types::{DescriptorProto, FileDescriptorSet};
 
-use crate::fixture::Role::{self, *};
-use crate::fixture::{Fixture, KEY, PREFIX, Stub, next};
+use super::fixture::Role::{self, *};
+use super::fixture::{Fixture, KEY, PREFIX, Stub, next};
 
 const ROLES: [Role; 13] = [
     Anonymous, WrongToken, Stranger, Reader, Writer, Editor, Other, Auditor, Monitor, Operator,
@@ -82,7 +82,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
         ("Kv", "Scan" | "Count" | "DeleteRange") => request!(ScanRequest { range }),
         ("Kv", "ScanSlices") => request!(ScanSlicesRequest { token, range, slices: 1 }),
         ("Kv", "Append") => request!(AppendValueRequest { prefix: "{app}/queue/".into() }),
-        ("Kv", "Batch") => crate::batch(&[KEY], &[]).encode_to_vec(),
+        ("Kv", "Batch") => super::batch(&[KEY], &[]).encode_to_vec(),
         ("Kv", "Advance" | "OpenWriter") => request!(OpenWriterRequest { token }),
         ("Kv", "CloseWriter" | "OpStatus") => {
             request!(OpStatusRequest { token, writer: UNUSED_ID, seq: 1 })
@@ -91,7 +91,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
         ("Kv", "KeepAlive" | "InspectLease" | "RevokeLease") => {
             request!(KeepAliveRequest { lease: lease.to_owned() })
         }
-        ("Kv", "Pipeline") => return crate::put(KEY, header).encode_to_vec(),
+        ("Kv", "Pipeline") => return super::put(KEY, header).encode_to_vec(),
         ("Watch", "WatchShards") => {
             let (header, tokens, cursors) = (Some(header), vec![token], vec![Default::default()]);
             let part = v1::WatchPart { header, key, prefix: false, tokens, cursors };

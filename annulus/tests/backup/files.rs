@@ -8,7 +8,8 @@ use std::process::Command;
 use annulus_client::KeyRange;
 use futures_util::TryStreamExt;
 
-use crate::{KVCTL, connect, kvctl, run, start};
+use super::{TIMEOUT, kvctl, start};
+use crate::support::{KVCTL, connect, run};
 
 /// A full and an incremental backup in format version 1. Every release must restore them, so never change the files.
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/backup/v1");
@@ -97,7 +98,7 @@ async fn invalid_s3_settings_are_refused_before_any_request() {
         command.env_clear().env("AWS_ENDPOINT_URL", &url).env("AWS_METADATA_ENDPOINT", &url);
         command.envs(variables.iter().copied());
         command.args(["--timeout", "300ms", "backup", "verify", dest]);
-        run(command)
+        run(command, TIMEOUT)
     };
     let (id, secret) = (("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret"));
     let no_credentials = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";

@@ -1,0 +1,42 @@
+//! Tests of the `annulus` and `kvctl` binaries as real processes.
+//!
+//! All modules share one test binary, because each binary must compile and link the client and the harness again.
+//! Tests of different modules therefore run at the same time. A test gets its own ports and directory from the harness,
+//! and sets variables, limits and signals only for its child processes.
+//!
+//! Declare every new file here. `cargo xtask check` reports a test that no binary runs.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod access;
+mod adopt;
+mod advertised;
+mod backup;
+mod backup_cut;
+mod cache;
+mod catch_up;
+mod delete_range;
+mod doctor;
+mod first_hour;
+mod fresh_cluster;
+mod growth;
+mod harness;
+mod import_export;
+mod join;
+mod large_replies;
+mod leases;
+mod logging;
+mod metrics;
+mod once;
+mod pipeline;
+mod policy;
+mod recover;
+mod scan;
+mod sled;
+mod smoke;
+mod stock_grpc;
+mod support;
+mod tls;
+mod upgrade;
+mod usage;
+mod watch;

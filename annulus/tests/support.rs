@@ -1,0 +1,112 @@
+//! Helpers that several test modules share: the binaries under test, connections, and `kvctl`.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use annulus_client::Client;
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::wait_until;
+use annulus_runtime::Env;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tokio::process::Child;
+use tonic::transport::Channel;
+
+pub const KVCTL: &str = env!("CARGO_BIN_EXE_kvctl");
+
+/// The `annulus` binary.
+pub fn program() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_annulus"))
+}
+
+/// Like [`Cluster::start_with_layout`], with a given number of shards and without a proxy.
+pub async fn start_with_shards(name: &str, layout: &Layout, shards: u32) -> Cluster {
+    let mut cluster = Cluster::prepare(program(), name, layout).unwrap();
+    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
+    let client = Box::pin(cluster.client()).await.unwrap();
+    let init = || async { client.init(shards, layout.lanes, 0).await.is_ok() };
+    Box::pin(wait_until("the cluster is initialized", READY, init)).await.unwrap();
+    Box::pin(cluster.wait_ready()).await.unwrap();
+    cluster
+}
+
+/// Connects a client to all nodes, with a default deadline that is long enough for a busy machine.
+pub async fn connect(cluster: &Cluster) -> Client {
+    let builder = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
+    Box::pin(builder.connect()).await.unwrap()
+}
+
+/// Opens a plain-text channel for generated gRPC stubs.
+pub async fn channel(endpoint: &str) -> Channel {
+    Box::pin(annulus_peers::channel(&Env::real().unwrap(), endpoint)).await.unwrap()
+}
+
+pub fn signal(child: &Child, signal: Signal) {
+    kill_process(Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
+}
+
+/// The exit code and output of a command.
+#[derive(Debug)]
+pub struct Finished {
+    pub code: i32,
+    pub stdout: String,
+    pub stderr: String,
+}
+
+impl Finished {
+    /// The JSON on stdout, whatever the exit code. Null if there is none.
+    pub fn printed(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_default()
+    }
+
+    /// Asserts that the command succeeded, and returns the JSON on stdout.
+    #[track_caller]
+    pub fn json(&self) -> Value {
+        assert_eq!(self.code, 0, "{}", self.stderr);
+        self.printed()
+    }
+
+    /// The exit code, with the JSON result of a success or the JSON error of a failure.
+    #[track_caller]
+    pub fn outcome(&self) -> (i32, Value) {
+        let text = if self.code == 0 { &self.stdout } else { &self.stderr };
+        (self.code, serde_json::from_str(text).expect(text))
+    }
+
+    /// Asserts the exit code, and that stderr contains `message`.
+    #[track_caller]
+    pub fn assert(&self, code: i32, message: &str) {
+        let is_expected = self.code == code && self.stderr.contains(message);
+        assert!(is_expected, "expected {message:?}: {self:?}");
+    }
+}
+
+/// Runs a command without stdin. Kills it and panics if it takes longer than `limit`.
+pub async fn run(command: Command, limit: Duration) -> Finished {
+    let mut command = tokio::process::Command::from(command);
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(limit, output).await.unwrap().unwrap();
+    Finished {
+        code: output.status.code().unwrap(),
+        stdout: String::from_utf8(output.stdout).unwrap(),
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
+}
+
+/// A `kvctl` command whose request timeout is long enough for a busy machine.
+pub fn kvctl_command<'a>(endpoints: &[String], args: impl IntoIterator<Item = &'a str>) -> Command {
+    let mut command = Command::new(KVCTL);
+    command.args(["--timeout", "30s", "--endpoints", &endpoints.join(",")]).args(args);
+    command
+}
+
+/// Runs `kvctl` with the addresses of all nodes. `line` is split at spaces.
+pub async fn kvctl(cluster: &Cluster, line: &str) -> Finished {
+    run(kvctl_command(&cluster.endpoints(), line.split(' ')), READY).await
+}
+
+/// Like [`kvctl`], with the address of only one node.
+pub async fn kvctl_at(cluster: &Cluster, node: u16, line: &str) -> Finished {
+    run(kvctl_command(&[cluster.endpoint(node)], line.split(' ')), READY).await
+}
