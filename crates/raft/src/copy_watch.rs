@@ -8,7 +8,7 @@
 //! # Failure
 //!
 //! The copy is dropped if it stalls, if the target stops answering, or if this replica stops leading. A target of
-//! release 57dcebf has no counters, so it may be silent for [`LEGACY_GRACE`] longer.
+//! release 0.1.2 has no counters, so it may be silent for [`LEGACY_GRACE`] longer.
 
 use std::convert::Infallible;
 use std::sync::Arc;

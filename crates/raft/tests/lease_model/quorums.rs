@@ -40,7 +40,7 @@ const UNIFORM: Log = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Omit {
     /// Followers confirm heartbeats while a transfer's vote request is pending, and only withhold the reply to a vote
-    /// that ended a newer promise. Releases 760b2e2 and 57dcebf behave like this.
+    /// that ended a newer promise. Releases 0.1.1 and 0.1.2 behave like this.
     PendingCheck,
     /// Followers confirm a heartbeat before they have saved the leader's term.
     SavedCheck,
