@@ -196,8 +196,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.log.state().vote.map(vote))
     }
 
+    /// Reads entries for replication, or none if entry `start` is purged. openraft purges without waiting for a stream
+    /// that it has closed, and that stream would send later entries as if they began at `start`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(clamp_to_log(&self.log, start..end), FRAME_BYTES)
+        let stored = clamp_to_log(&self.log, start..end);
+        if stored.start == start { self.read(stored, FRAME_BYTES) } else { Ok(Vec::new()) }
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {

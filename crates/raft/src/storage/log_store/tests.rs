@@ -1,4 +1,4 @@
-//! Tests of membership recovery at startup (L6) and of streaming entries for apply.
+//! Tests of membership recovery at startup (L6) and of reading entries for apply and replication.
 
 use std::path::Path;
 use std::time::Duration;
@@ -189,4 +189,17 @@ async fn log_entries_are_streamed_lazily_and_a_gap_is_an_error() {
         entries.try_next().await.unwrap_err().to_string(),
         "entry 1 is no longer in the log"
     );
+}
+
+#[tokio::test]
+async fn read_for_replication_does_not_skip_purged_entries() {
+    let (log, _wal, _writer) = new_log();
+    log.append((0..4).map(|index| change(index, [1, 2, 3])).collect(), Box::new(drop));
+    let mut store = open(&log, None).unwrap();
+    log.purge(id(1));
+    for (start, expected) in [(1, vec![]), (2, vec![2, 3])] {
+        let entries = store.limited_get_log_entries(start, 4).await.unwrap();
+        let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index).collect();
+        assert_eq!(indexes, expected, "a read from entry {start}");
+    }
 }
