@@ -37,6 +37,10 @@ pub(crate) enum Weaken {
     KeepLogBelowApplied,
     /// L7: reset the log before the engine is synced.
     ResetBeforeDurable,
+    /// L9: acknowledge a snapshot that openraft has skipped without waiting for the log's sync.
+    AckSkippedSnapshot,
+    /// L10: send and accept an append whose commit index is from a later leadership than its vote.
+    AnyCommit,
     /// N1, N2: accept frames without checking cluster, sender or receiver.
     TrustEveryFrame,
     /// N1: do not remember the boot counts and log positions of other nodes.

@@ -215,6 +215,7 @@ impl Host {
             links: Arc::clone(&self.links),
             replica: Arc::clone(&replica),
             streams: Arc::new(std::sync::atomic::AtomicU64::new(1)),
+            weaken: self.weaken,
         };
         let config = Arc::new(self.config(stream.group, self.is_quarantined(existed))?);
         let building = Raft::build(stream.replica.0, config, network, store, state_machine);

@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! - A frame's commit index is recorded in the lease before the frame is sent (R2).
+//! - No frame carries the commit index of a later leadership than its own (L10).
 //! - A confirmation carries the term and send time of its own frame. The reply or promise callback records it, even if
 //!   openraft has stopped waiting.
 //! - A leader that hears from no quorum pauses sending (R1 a).
@@ -51,9 +52,10 @@ use crate::snapshot::store::SnapshotStore;
 use crate::transport::seed::trim_seeded;
 use crate::transport::snapshot_sender::{SendError, SnapshotSender};
 use crate::types::{
-    AppendRequest, LogId, MemberNode, TypeConfig, Vote, append_to_wire, log_id, log_id_from_wire,
-    log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
+    AppendRequest, LogId, MemberNode, TypeConfig, Vote, append_to_wire, has_later_commit, log_id,
+    log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
 };
+use crate::weaken::{Weaken, Weakened};
 
 /// Limits on in-flight replication requests per group and follower, which bound the memory that a slow follower costs
 /// both ends. The last request may exceed the byte limit.
@@ -78,6 +80,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) replica: Arc<ReplicaState>,
     /// Numbers replication streams, so that the receiver keeps each in order.
     pub(crate) streams: Arc<AtomicU64>,
+    pub(crate) weaken: Weakened,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -147,6 +150,7 @@ struct RpcSender {
     node: NodeId,
     target: ReplicaId,
     heartbeat: bool,
+    weaken: Weakened,
 }
 
 impl RpcSender {
@@ -172,6 +176,11 @@ impl RpcSender {
         let now = self.replica.clock.boot();
         if !self.replica.lease.may_send(now) {
             return Err(unreachable(LinkError::Down));
+        }
+        // openraft's replication task checks its leadership and only then reads the commit index. In between, the core
+        // may step down and be elected again on another thread.
+        if has_later_commit(&request) && !self.weaken.is(Weaken::AnyCommit) {
+            return Err(unreachable(LinkError::Undeliverable));
         }
         if let Some(commit) = &request.leader_commit {
             self.replica.lease.publish(commit.index);
@@ -276,6 +285,7 @@ impl PeerClient {
             node: self.node,
             target: self.target,
             heartbeat: self.heartbeats.is_some(),
+            weaken: self.factory.weaken,
         }
     }
 

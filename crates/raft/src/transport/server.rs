@@ -11,6 +11,7 @@
 //! - Messages are rejected if the membership places the sender on another node, or if the sender belongs to a previous
 //!   manager (H6).
 //! - Appends of one replication stream reach openraft in the order in which they were sent.
+//! - An append never reaches openraft with the commit index of a later leadership than its own (L10).
 //! - For one lease after a restart no vote or pre-vote is granted, except for a leadership transfer (N3).
 //! - Leader contact is recorded, and a promise sent, only after openraft has accepted the frame. Unlike the reply, the
 //!   promise does not wait for the disk: it holds without a sync, and the vote quarantine covers a restart (N3).
@@ -41,8 +42,8 @@ use tonic::{Status, Streaming};
 use crate::group::Group;
 use crate::host::Host;
 use crate::types::{
-    AppendRequest, Malformed, Seeded, TypeConfig, append_from_wire, log_id_from_wire,
-    log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
+    AppendRequest, Malformed, Seeded, TypeConfig, append_from_wire, has_later_commit,
+    log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
 };
 use crate::weaken::Weaken;
 
@@ -263,8 +264,9 @@ impl Inbound {
         if group.replica.disk_limits.rejects_entries() && !wire.entries.is_empty() {
             return reply(&self.replies, envelope, failed("the disk is full")).await;
         }
-        let Ok(request) = append_from_wire(wire) else {
-            return reply(&self.replies, envelope, failed("malformed append")).await;
+        let request = match decode_append(&group, wire) {
+            Ok(request) => request,
+            Err(why) => return reply(&self.replies, envelope, failed(why)).await,
         };
         let key = (group.id(), ReplicaId(envelope.from));
         let current = self.streams.get(&key).filter(|(stream, _)| *stream == id);
@@ -362,6 +364,16 @@ async fn reply(replies: &Replies, to: v1::Envelope, body: Body) {
     let _ = replies.send(envelope).await;
 }
 
+/// Decodes an append, or returns the reason to reject it.
+fn decode_append(group: &Group, wire: v1::AppendRequest) -> Result<AppendRequest, &'static str> {
+    let request = append_from_wire(wire).map_err(|_| "malformed append")?;
+    // Leaders of 0.1.3 and older do not check this before they send.
+    if has_later_commit(&request) && !group.weaken.is(Weaken::AnyCommit) {
+        return Err("the commit index is from a later leader");
+    }
+    Ok(request)
+}
+
 fn append_reply(result: WireAppend) -> Body {
     Body::AppendReply(v1::AppendReply { result: Some(result) })
 }
@@ -407,7 +419,10 @@ async fn answer(group: &Arc<Group>, body: Body) -> Body {
 }
 
 async fn answer_append(group: &Arc<Group>, request: v1::AppendRequest) -> Body {
-    let Ok(request) = append_from_wire(request) else { return failed("malformed append") };
+    let request = match decode_append(group, request) {
+        Ok(request) => request,
+        Err(why) => return failed(why),
+    };
     let vote = wal_vote(&request.vote);
     let accepted = match group.raft.append_entries(request).await {
         Ok(AppendEntriesResponse::Success) => WireAppend::Ok(v1::Plain {}),

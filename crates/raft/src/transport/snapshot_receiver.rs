@@ -10,6 +10,7 @@
 //!   checksum.
 //! - A transfer buffers about 1 MiB in memory and writes no more than the announced size. Twice that size must be free,
 //!   because the rows are then copied into the engine.
+//! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
 //! - A probe goes through the same checks as a header and stores nothing.
 //!
 //! # Failure
@@ -27,6 +28,7 @@ use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use bytes::BytesMut;
 use openraft::RaftState;
+use openraft::raft::AppendEntriesResponse;
 use openraft::storage::Snapshot;
 use tonic::{Status, Streaming};
 
@@ -36,7 +38,9 @@ use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, Manifest, StoredSnapshot};
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
 use crate::snapshot::throttle::ThrottlePeriod;
-use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
+use crate::types::{
+    AppendRequest, LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote,
+};
 use crate::weaken::Weaken;
 
 /// The transfer is aborted if no part arrives for this long.
@@ -192,7 +196,7 @@ async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Par
     }
 }
 
-/// Passes a complete snapshot to openraft and waits until it is installed.
+/// Passes a complete snapshot to openraft and waits until it is installed, or until the log holds its entries durably.
 async fn install(
     group: &Group,
     vote: Vote,
@@ -211,11 +215,30 @@ async fn install(
     }
     let snapshot = Snapshot { meta, snapshot: SnapshotContent::Stored(Arc::new(stored)) };
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
-    let installed = installed.map_err(|_| ReceiveError::Stopped)?;
-    if installed.vote == vote {
+    let mut found = installed.map_err(|_| ReceiveError::Stopped)?.vote;
+    if found == vote && !group.weaken.is(Weaken::AckSkippedSnapshot) {
+        found = wait_until_durable(group, vote, last).await?;
+    }
+    if found == vote {
         group.replica.promises.record_leader_contact(wal_vote(&vote));
     }
-    Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&installed.vote)) })
+    Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&found)) })
+}
+
+/// Waits until the entries up to the committed entry `last` are durable, and returns the replica's term and leader.
+///
+/// openraft skips a snapshot whose entries it knows to be committed and replies at once, although they may not be
+/// synced here yet. Its reply to an empty append after `last` does wait for the sync (L9).
+async fn wait_until_durable(group: &Group, vote: Vote, last: LogId) -> Result<Vote, ReceiveError> {
+    let last = Some(last);
+    let empty = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+    match group.raft.append_entries(empty).await.map_err(|_| ReceiveError::Stopped)? {
+        AppendEntriesResponse::Success => Ok(vote),
+        AppendEntriesResponse::HigherVote(higher) => Ok(higher),
+        AppendEntriesResponse::Conflict | AppendEntriesResponse::PartialSuccess(_) => {
+            Err(ReceiveError::Contradiction)
+        }
+    }
 }
 
 struct IncomingSnapshot {

@@ -121,6 +121,13 @@ pub(crate) fn log_id_from_wire(id: v1::LogId) -> LogId {
     LogId::new(LeaderId { term: id.term, node_id: id.leader }, id.index)
 }
 
+/// Whether the request's commit index is from a later leadership than its vote (L10). A leader advances the commit
+/// index only to its own entries, so the id of the committed entry tells which leadership it is from.
+pub(crate) fn has_later_commit(request: &AppendRequest) -> bool {
+    let commit = request.leader_commit.as_ref();
+    commit.is_some_and(|commit| *commit.committed_leader_id() > request.vote.leader_id)
+}
+
 pub(crate) fn append_to_wire(request: AppendRequest, stream: u64) -> v1::AppendRequest {
     v1::AppendRequest {
         vote: Some(vote_to_wire(&request.vote)),

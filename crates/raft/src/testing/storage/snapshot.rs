@@ -1,6 +1,7 @@
 //! Tests of snapshot transfers to a follower that needs purged entries.
 
 mod retries;
+mod skipped;
 
 use annulus_peers::channel;
 use annulus_proto::v1;

@@ -3,5 +3,6 @@
 mod boot_history;
 mod commit_index;
 mod idle;
+mod later_commit;
 mod ping_replies;
 mod validation;
