@@ -10,6 +10,7 @@ use tonic::Request;
 
 use crate::channels::{Channel, Limits, ReplyFuture, timed};
 use crate::client::Client;
+use crate::client::admin::AnyReply;
 use crate::error::Error;
 use crate::retry::Access;
 
@@ -67,7 +68,7 @@ impl Admin {
         self
     }
 
-    async fn call<Q: AdminRequest, R>(
+    async fn call<Q: AdminRequest, R: Send + 'static>(
         &self,
         access: Access,
         message: Q,
@@ -77,9 +78,12 @@ impl Admin {
             let mut message = message.clone();
             message.set_header(header);
             let admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
-            rpc(admin, timed(message, limit))
+            let sending = rpc(admin, timed(message, limit));
+            Box::pin(async { Ok(sending.await?.map(|reply| Box::new(reply) as AnyReply)) })
+                as ReplyFuture<AnyReply>
         };
-        Box::pin(self.client.run_admin(access, self.deadline, send)).await
+        let reply = Box::pin(self.client.run_admin(access, self.deadline, &send)).await?;
+        Ok(*reply.downcast().expect("`rpc` returns an R"))
     }
 
     /// Returns the manager's view of the nodes and of the work in progress.

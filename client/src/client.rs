@@ -5,7 +5,7 @@
 //! loops: `drive` for a single call, `exactly_once` for mutations with an operation id, `multi_get` for several keys,
 //! and `admin` for administrative calls.
 
-mod admin;
+pub(crate) mod admin;
 mod builder;
 mod direct;
 mod discovery;

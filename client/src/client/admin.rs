@@ -4,6 +4,7 @@
 //! redirects. These calls have no operation id, so a change is retried only while no attempt can have been applied
 //! (W3). A node of an older release may lack the call, which then goes to the next node.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -15,14 +16,17 @@ use crate::channels::{Channel, Deadline, Limits, ReplyFuture};
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 
+/// The reply of any call. Erasing its type keeps the compiler from generating a retry loop for each RPC.
+pub(crate) type AnyReply = Box<dyn Any + Send>;
+
 impl Client {
     /// Retries until the call succeeds, fails permanently or times out.
-    pub(crate) async fn run_admin<R>(
+    pub(crate) async fn run_admin(
         &self,
         access: Access,
         deadline: Option<Duration>,
-        send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R> + Send + Sync,
-    ) -> Result<R, Error> {
+        send: &(dyn Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<AnyReply> + Sync),
+    ) -> Result<AnyReply, Error> {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);

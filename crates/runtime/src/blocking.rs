@@ -1,5 +1,6 @@
 //! Runs disk I/O and CPU-heavy work without stalling other async tasks.
 
+use std::any::Any;
 use std::io;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -13,6 +14,8 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
         _ => work(),
     }
 }
+
+type Done = Box<dyn Any + Send>;
 
 /// Selects where blocking work runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +35,12 @@ impl Blocking {
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
+        let done = self.run_boxed(Box::new(|| Box::new(work()))).await?;
+        Ok(*done.downcast().expect("`work` returns a T"))
+    }
+
+    /// Not generic, because tokio generates its task code anew for each type of closure.
+    async fn run_boxed(self, work: Box<dyn FnOnce() -> Done + Send>) -> Result<Done, JoinError> {
         match self {
             Self::Aside => spawn_blocking(work).await,
             Self::Inline => {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ struct Inner {
     stop: watch::Sender<Option<String>>,
 }
 
+type BoxedTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// The number of running tasks and threads, by name.
 type Alive = Arc<Mutex<BTreeMap<&'static str, usize>>>;
 
@@ -53,6 +56,11 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.spawn_boxed(name, on_end, Box::pin(task));
+    }
+
+    /// Not generic, because tokio generates four copies of its task code for each type of future.
+    fn spawn_boxed(&self, name: &'static str, on_end: OnEnd, task: BoxedTask) {
         let guard = self.guard(name, on_end);
         let mut set = self.0.set.lock();
         while set.try_join_next().is_some() {}
@@ -67,6 +75,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        let task: BoxedTask = Box::pin(task);
         let mut stop = self.0.stop.subscribe();
         self.spawn(name, OnEnd::StopNode, async move {
             tokio::select! {
