@@ -68,11 +68,12 @@ impl Skipped {
     }
 }
 
-/// Selects files from `from`. The default is Cargo's registry sources, or else the current directory.
+/// Selects files from `from`. The default is Cargo's registry sources, or else the current directory, or else
+/// `/usr/share`.
 pub(super) fn pick(disk: &dyn Disk, from: Option<PathBuf>) -> anyhow::Result<Selection> {
     let candidates = match from {
         Some(dir) => vec![dir],
-        None => crate_sources().into_iter().chain([PathBuf::from(".")]).collect(),
+        None => crate_sources().into_iter().chain([".".into(), "/usr/share".into()]).collect(),
     };
     for root in &candidates {
         if root.is_dir() {

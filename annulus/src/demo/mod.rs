@@ -60,7 +60,7 @@ Imports up to 5,000 files or 64 MiB, skipping files over 1 MiB. Exits with 0 onl
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
-    /// Directory to import [default: Cargo's registry sources, or else the current directory]
+    /// Directory to import [default: Cargo's registry sources, or else the current directory, or else /usr/share]
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
     /// Seed that selects the shard whose leader is killed [default: random]
