@@ -156,6 +156,8 @@ fn prepare_image_context<'a>(
     std::fs::create_dir_all(dir.join("data"))?;
     std::fs::create_dir_all(&root)?;
     std::fs::copy(binary, dir.join("annulus"))?;
+    // The image needs the file, but the scenario makes no backups to S3.
+    std::fs::write(dir.join("ca-certificates.crt"), "")?;
     for library in libraries {
         let to = root.join(library.trim_start_matches('/'));
         std::fs::create_dir_all(to.parent().context("library path has no parent directory")?)?;
