@@ -33,7 +33,12 @@ fn needs_binary(args: &[&str]) -> bool {
 
 fn harness(profile: Option<&str>, is_tested: bool, args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
-    if !is_tested && needs_binary(args) {
+    if is_tested {
+        // `cargo test` does not link the harness. With the same selection of targets, only that step is left.
+        step::run_cargo(&root, &[&["build", "--bins", "--tests"], step::EVERYTHING].concat(), &[])?;
+        return step::run_binary(&root, "annulus-harness", args);
+    }
+    if needs_binary(args) {
         let mut build = vec!["build", "--package", "annulus", "--bin", "annulus"];
         build.extend(profile);
         step::run_cargo(&root, &build, &[])?;
