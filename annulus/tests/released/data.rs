@@ -1,8 +1,15 @@
-//! Data folders of released versions open, whole.
+//! The data directories of each release open in full, and its backups restore.
 //!
-//! An archive in `testdata/released` is what a cluster of four nodes left behind when it was stopped or killed,
-//! and `want.json`: every key that was ever written with its value, or null when it was deleted. It is a
-//! compressed tar file: `tar -cS --format=gnu … | zstd --ultra -22 --long=26`.
+//! An archive in `testdata/released` is named after the commit that wrote it. It holds either the data directories of
+//! four stopped or killed nodes, or `backups`. Its `want.json` has every key that was ever written, with its value or
+//! null if it was deleted. To pack one:
+//!
+//! ```text
+//! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd --ultra -22 --long=26
+//! ```
+//!
+//! TTLs, leases and watch histories run on their group's clock, which stops with the cluster, so the date does not
+//! matter.
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read as _, Seek as _, SeekFrom, Write as _};
@@ -11,8 +18,9 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use annulus_harness::cluster::{Cluster, Layout};
+use annulus_harness::process::wait_until;
 use ruzstd::decoding::StreamingDecoder;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{library, output};
 
@@ -62,6 +70,13 @@ pub fn kvctl(cluster: &Cluster, words: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_annulus")).args(to_cluster).args(words).output().unwrap()
 }
 
+/// Runs a `kvctl` command that must succeed, and returns the last JSON document that it prints.
+fn result(cluster: &Cluster, line: &str) -> Value {
+    let output = kvctl(cluster, &line.split(' ').collect::<Vec<_>>());
+    assert!(output.status.success(), "{line}: {output:?}");
+    serde_json::Deserializer::from_slice(&output.stdout).into_iter().last().unwrap().unwrap()
+}
+
 /// Starts the nodes of an archive and compares all that they hold.
 async fn open(archive: &[u8]) -> Cluster {
     let layout = Layout { nodes: NODES, ..Layout::default() };
@@ -72,7 +87,12 @@ async fn open(archive: &[u8]) -> Cluster {
         cluster.start_node(node).unwrap();
     }
     cluster.wait_ready().await.unwrap();
+    compare(&cluster).await;
+    cluster
+}
 
+/// Checks that the cluster has exactly the keys of its `want.json`, and accepts writes.
+async fn compare(cluster: &Cluster) {
     let want = std::fs::read_to_string(cluster.path().join(WANT)).unwrap();
     let want: BTreeMap<String, Option<String>> = serde_json::from_str(&want).unwrap();
     let client = cluster.client().await.unwrap();
@@ -81,17 +101,12 @@ async fn open(archive: &[u8]) -> Cluster {
         let value = found.value.as_ref().map(|value| String::from_utf8(value.to_vec()).unwrap());
         assert_eq!(value, *want, "{key}");
     }
-    let shards = kvctl(&cluster, &["shards"]);
-    let shards: Vec<Value> = serde_json::from_slice(&shards.stdout).unwrap();
+    let shards: Vec<Value> = serde_json::from_value(result(cluster, "shards")).unwrap();
     let keys: u64 = shards.iter().map(|shard| shard["keys"].as_u64().unwrap()).sum();
     assert_eq!(keys, want.values().flatten().count() as u64, "keys that nobody wrote");
 
-    let verified = kvctl(&cluster, &["verify"]);
-    assert!(verified.status.success(), "{verified:?}");
-    let counted = kvctl(&cluster, &["incr", "fix:count", "1"]);
-    let counted: Value = serde_json::from_slice(&counted.stdout).unwrap();
-    assert_eq!(counted["value"], COUNT);
-    cluster
+    result(cluster, "verify");
+    assert_eq!(result(cluster, "incr fix:count 1")["value"], COUNT);
 }
 
 #[tokio::test]
@@ -99,6 +114,43 @@ async fn the_data_of_killed_nodes_open() {
     let _turn = ONE_CLUSTER.lock().await;
     open(include_bytes!("../../testdata/released/760b2e2-killed.tar.zst")).await;
     open(include_bytes!("../../testdata/released/57dcebf-killed.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn split_queue_watch_history_and_lease_of_0_1_3_survive() {
+    /// The lease of `fix:leased`.
+    const LEASE: &str = "98c220f9-c124e39f-3";
+    /// A watch of `fix:166` at revision 87, just before the key was deleted.
+    const POSITION: &str = "w1ChCYwiD5Pk9bbzEZ0v0hp2zRFaTAhJcaAghXN0OX5g";
+
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = open(include_bytes!("../../testdata/released/bf3bdd8-killed.tar.zst")).await;
+    let split = &result(&cluster, "moves --all")[0];
+    assert_eq!((&split["kind"], &split["state"]), (&json!("split"), &json!("done")));
+    let groups: Vec<Value> = serde_json::from_value(result(&cluster, "groups")).unwrap();
+    assert!(groups.iter().any(|group| group["id"] == split["child"]), "{split}");
+
+    assert_eq!(result(&cluster, "append fix:{q}/ next")["number"], 4);
+
+    let event = result(&cluster, &format!("watch fix:166 --from {POSITION} --limit 1"));
+    assert_eq!(event, json!({"type": "delete", "key": "fix:166", "version": 88}));
+
+    assert_eq!(result(&cluster, &format!("lease inspect {LEASE}"))["ttl_ms"], 86_400_000);
+    result(&cluster, &format!("lease revoke {LEASE}"));
+    let is_deleted = || async { kvctl(&cluster, &["get", "fix:leased"]).status.code() == Some(1) };
+    wait_until("the leased key is deleted", LONG, is_deleted).await.unwrap();
+}
+
+/// The archive has a full backup and an incremental one. `want.json` describes the latter.
+#[tokio::test]
+async fn backup_of_0_1_3_restores() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let cluster = Cluster::start(program, 3, "released-backup").await.unwrap();
+    unpack(include_bytes!("../../testdata/released/bf3bdd8-backup.tar.zst"), cluster.path());
+    let restored = kvctl(&cluster, &["restore", cluster.path().join("backups").to_str().unwrap()]);
+    assert!(restored.status.success(), "{restored:?}");
+    compare(&cluster).await;
 }
 
 #[tokio::test]

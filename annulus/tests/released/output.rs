@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ fn fields(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
     lines.insert(format!("{path}: {kind}"));
 }
 
-/// Runs a command and notes what it prints, as that of `name`; returns it.
+/// Runs a command and notes what it prints, as that of `name`; returns the last document.
 fn ask(cluster: &Cluster, lines: &mut BTreeSet<String>, name: &str, words: &str) -> Value {
     let words: Vec<&str> = name.split(' ').chain(words.split_whitespace()).collect();
     let output = kvctl(cluster, &words);
@@ -56,10 +57,9 @@ fn ask(cluster: &Cluster, lines: &mut BTreeSet<String>, name: &str, words: &str)
     } else {
         (format!("kvctl {name} "), &output.stdout)
     };
-    let value =
-        serde_json::from_slice(printed).unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    fields(&path, &value, lines);
-    value
+    let documents = serde_json::Deserializer::from_slice(printed).into_iter();
+    let documents = documents.map(|it| it.unwrap_or_else(|error| panic!("{error}: {output:?}")));
+    documents.inspect(|value| fields(&path, value, lines)).last().unwrap()
 }
 
 /// An addition that was applied, by its id, which the client library tells only when it is in doubt.
@@ -95,7 +95,91 @@ async fn settle(cluster: &Cluster, client: &Client) {
     admin.change_node(change, false).await.unwrap();
 }
 
-/// Compares everything; the first node is stopped in the end.
+/// Finishes the upgrade, and runs the commands that 0.1.3 added.
+fn commands_of_0_1_3(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let dir = cluster.path().display();
+    let mut ask = |name: &str, words: &str| ask(cluster, lines, name, words);
+    for (name, words) in [
+        ("upgrade finish", "--dry-run"),
+        ("upgrade finish", "--yes"),
+        ("upgrade status", ""),
+        ("settings get", ""),
+        ("moves", "--wait"),
+        ("append", "{out}/ one --ttl 5m"),
+        ("scan", "{out} --receipt"),
+        ("scan", "{out} --delimiter /"),
+        ("count", "{out} --receipt"),
+        ("watch", "--prefix {out}/ --initial --limit 1 --show-position"),
+        ("elect", "{out}"),
+        ("export", &format!("{dir}/out.jsonl --prefix {{out}}")),
+        ("import", &format!("{dir}/out.jsonl")),
+        ("delete", "--prefix {out} --dry-run"),
+        ("delete", "--prefix {out} --yes"),
+        ("backup", &format!("{dir}/backups")),
+        ("backup", &format!("{dir}/backups --incremental")),
+        ("backup list", &format!("{dir}/backups")),
+        ("backup verify", &format!("{dir}/backups")),
+        ("restore", &format!("{dir}/backups --force --dry-run")),
+        ("what-if", "--add-nodes 1"),
+        ("what-if", "--lose-node 2,3"),
+        ("auth role grant", "reader read --prefix out: --yes"),
+        ("auth user add", "ada reader --yes"),
+        ("auth user limit", "ada 100 --yes"),
+        ("auth token create", "ada --ttl 1h --yes"),
+        ("auth role list", ""),
+        ("auth user list", ""),
+        ("auth token list", ""),
+        ("auth status", ""),
+        ("auth whoami", ""),
+    ] {
+        ask(name, words);
+    }
+    let lease = ask("lease grant", "--ttl 5m")["lease"].as_str().unwrap().to_owned();
+    ask("lease keep-alive", &format!("{lease} --once"));
+    ask("lease inspect", &lease);
+    ask("lease revoke", &lease);
+}
+
+/// Runs the commands that have more to report while nodes 1 and 4 are down.
+async fn commands_in_an_outage(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let can_recover =
+        || async { kvctl(cluster, &["recover", "--lost", "1,4", "--dry-run"]).status.success() };
+    wait_until("the manager misses both nodes", LONG, can_recover).await.unwrap();
+    for (name, words) in
+        [("recover", "--lost 1,4 --dry-run"), ("node can-stop", "2"), ("doctor", "")]
+    {
+        ask(cluster, lines, name, words);
+    }
+}
+
+/// Notes the type of each metric of node 1, and the names of its labels.
+fn metrics(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    for line in http(&cluster.http(1), "metrics").lines() {
+        if let Some(kind) = line.strip_prefix("# TYPE ") {
+            lines.insert(format!("metric {kind}"));
+        } else if let Some((name, labels)) = line.split_once('{') {
+            let labels = labels.split("\",").filter_map(|label| label.split_once('='));
+            lines.extend(labels.map(|(label, _)| format!("metric {name} label {label}")));
+        }
+    }
+}
+
+/// Starts node 1 with a certificate, which adds metrics. It still accepts plain text.
+async fn start_with_tls(cluster: &mut Cluster) {
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let dir = cluster.path().join("certs").display().to_string();
+    let issued = Command::new(program).args(["certs", "dev", "--dir", &dir]).output().unwrap();
+    assert!(issued.status.success(), "{issued:?}");
+    let files = [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node.key")];
+    let files = files.map(|(flag, file)| format!("--tls-{flag}={dir}/{file}"));
+    let mut flags = vec!["--tls-mode=accept", "--tls-node-names=annulus-node"];
+    flags.extend(files.iter().map(String::as_str));
+    cluster.set_program(1, program, &flags);
+    cluster.start_node(1).unwrap();
+    wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
+}
+
+/// Compares everything. Upgrades the cluster and restarts nodes 1 and 4.
 pub async fn check(cluster: &mut Cluster) {
     let client = cluster.client().await.unwrap();
     settle(cluster, &client).await;
@@ -135,6 +219,7 @@ pub async fn check(cluster: &mut Cluster) {
         ("explain node", "4"),
         ("verify", "--shard 1"),
         ("bench", "--workload c --keys 20 --seconds 2 --in-flight 2"),
+        ("hot", ""),
         ("version", ""),
     ] {
         ask(name, words);
@@ -146,21 +231,29 @@ pub async fn check(cluster: &mut Cluster) {
     ask("explain move", &id.to_string());
     ask("explain group", &group.to_string());
     ask("moves cancel", &format!("{id} --dry-run"));
+    commands_of_0_1_3(cluster, &mut lines);
 
     wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {
         let said = http(&cluster.http(1), path);
         assert!(said.starts_with("HTTP/1.1 200"), "{path}: {said}");
     }
-    let metrics = http(&cluster.http(1), "metrics");
-    let kinds = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    lines.extend(kinds.map(|kind| format!("metric {kind}")));
+    // The counter of errors appears with the first one.
+    let channel =
+        annulus_peers::channel(&Env::real().unwrap(), &cluster.endpoint(1)).await.unwrap();
+    KvClient::new(channel).get(v1::GetRequest::default()).await.unwrap_err();
+    metrics(cluster, &mut lines);
 
     cluster.stop(1).await.unwrap();
     let data_dir = cluster.data_dir(1).display().to_string();
     let find = ["debug", "find", "fix:count", "-o", "json", "--data-dir", &data_dir];
     let found = Command::new(env!("CARGO_BIN_EXE_annulus")).args(find).output().unwrap();
     fields("annulus debug find ", &serde_json::from_slice(&found.stdout).unwrap(), &mut lines);
+    cluster.stop(4).await.unwrap();
+    commands_in_an_outage(cluster, &mut lines).await;
+    cluster.start_node(4).unwrap();
+    start_with_tls(cluster).await;
+    metrics(cluster, &mut lines);
     offers::check("output.txt", &lines);
 }
 
