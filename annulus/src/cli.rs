@@ -17,9 +17,13 @@ use crate::config::{Config, Flags};
 use crate::statefulset::{Goal, Step, shrink};
 use crate::{allocator, certs, debug, demo, dev, init, logs, stderr, traces};
 
+/// Set by `build.rs`.
+const COMMIT: &str = env!("ANNULUS_BUILD_COMMIT");
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("ANNULUS_BUILD_COMMIT"), ")");
+
 /// A sharded, replicated key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "annulus", version, arg_required_else_help = true)]
+#[command(name = "annulus", version = VERSION, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -56,7 +60,7 @@ enum Command {
         #[command(subcommand)]
         step: Step,
     },
-    /// Print the version
+    /// Print the version and commit
     Version,
 }
 
@@ -106,7 +110,7 @@ fn block_on(work: impl Future<Output = u8>) -> ExitCode {
 /// Runs `kvctl`. `args` starts with the program name.
 #[must_use]
 pub fn kvctl(args: Vec<OsString>) -> ExitCode {
-    block_on(annulus_kvctl::run(args))
+    block_on(annulus_kvctl::run(args, COMMIT))
 }
 
 /// Suggests a fix for an unknown subcommand, which is usually a `kvctl` command or a typo.
@@ -167,7 +171,7 @@ pub fn main() -> ExitCode {
         Command::Config { what } => config(what),
         Command::Debug(args) => block_on(debug::run(args)),
         Command::Version => {
-            println!("annulus {}", env!("CARGO_PKG_VERSION"));
+            println!("annulus {VERSION}");
             ExitCode::SUCCESS
         }
     }
@@ -283,7 +287,8 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
             }
         });
     }
-    let starting = Node::start(env.clone(), Options { tls, ..config.node_options() });
+    let options = Options { tls, ..config.node_options() };
+    let starting = Node::start_with_commit(env.clone(), options, COMMIT);
     let node = tokio::select! {
         started = starting => started?,
         _ = terminate.recv() => return Ok(0),

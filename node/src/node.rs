@@ -26,6 +26,8 @@ use crate::{DataDir, Options};
 pub struct Node {
     pub(crate) env: Env,
     pub(crate) options: Options,
+    /// The commit from which the binary was built.
+    pub(crate) commit: &'static str,
     pub(crate) info: NodeInfo,
     pub(crate) data_dir: Mutex<DataDir>,
     pub(crate) tables: Arc<Tables>,

@@ -49,11 +49,23 @@ impl Node {
     /// # Errors
     /// Fails if the directory, a listen address, the log or the engine is unusable.
     pub fn start(env: Env, options: Options) -> BoxFuture<'static, anyhow::Result<Arc<Self>>> {
-        // Boxed because an `async fn` would compile the whole node again in every crate that awaits it.
-        Box::pin(Self::open(env, options))
+        Self::start_with_commit(env, options, "unknown")
     }
 
-    async fn open(env: Env, options: Options) -> anyhow::Result<Arc<Self>> {
+    /// Like [`Node::start`], for a binary that knows the commit from which it was built.
+    ///
+    /// # Errors
+    /// The same as for [`Node::start`].
+    pub fn start_with_commit(
+        env: Env,
+        options: Options,
+        commit: &'static str,
+    ) -> BoxFuture<'static, anyhow::Result<Arc<Self>>> {
+        // Boxed because an `async fn` would compile the whole node again in every crate that awaits it.
+        Box::pin(Self::open(env, options, commit))
+    }
+
+    async fn open(env: Env, options: Options, commit: &'static str) -> anyhow::Result<Arc<Self>> {
         let env = with_tls(env, &options);
         let started_us = env.clock.monotonic_us();
         let mut since_us = started_us;
@@ -100,6 +112,7 @@ impl Node {
             last_backup: LastBackup::open(&env, &dir),
             env,
             options,
+            commit,
             info,
             data_dir: Mutex::new(data_dir),
             tables,

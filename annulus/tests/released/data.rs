@@ -33,7 +33,7 @@ const COUNT: u64 = 436;
 const BLOCK: usize = 64 * 1024;
 
 /// Runs one cluster at a time: eight unoptimized nodes starve each other on two cores.
-static ONE_CLUSTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+pub static ONE_CLUSTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Unpacks an archive. Files keep their length and get holes where they are empty: a log and a journal are
 /// mostly room for what comes.

@@ -1,4 +1,4 @@
-//! A program written against the client library of the first release: every function, every field of an
+//! A program written against the client library of release 0.1.1: every function, every field of an
 //! answer. It compiles and works unchanged with every later one; what a release adds gets a program beside it.
 
 use std::time::Duration;

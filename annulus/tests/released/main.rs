@@ -4,7 +4,7 @@
 //! `surface` compares those that the binary knows of itself: command lines, settings, the protocol. `data`
 //! opens copies of data folders that released binaries left behind, in real processes. On one of these
 //! clusters `output` compares the fields of the JSON that commands print and the names of the metrics, and
-//! `library` is a program written for the first release.
+//! `library` is a program written for release 0.1.1. `version` checks how a build names itself.
 //!
 //! A release adds what is new to the lists, with `UPDATE=1 cargo test -p annulus --test released`, and a data
 //! folder (see [`data`]). Nothing else changes them.
@@ -16,3 +16,4 @@ mod library;
 mod offers;
 mod output;
 mod surface;
+mod version;

@@ -257,7 +257,7 @@ pub async fn check(cluster: &mut Cluster) {
     offers::check("output.txt", &lines);
 }
 
-fn http(addr: &str, path: &str) -> String {
+pub fn http(addr: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(addr).unwrap();
     write!(stream, "GET /{path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();

@@ -357,7 +357,7 @@ Examples:
   kvctl completions zsh > ~/.zfunc/_kvctl
   kvctl completions fish > ~/.config/fish/completions/kvctl.fish")]
     Completions(Completions),
-    /// Print the version of kvctl
+    /// Print the version and commit of kvctl
     Version,
 }
 

@@ -112,18 +112,21 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Verify(args) => verify::verify(context, args).await,
         Action::Bench(args) => bench::bench(context, args).await,
         Action::Completions(args) => Ok(completions::script(args.shell)),
-        Action::Version => Ok(version(context.format)),
+        Action::Version => Ok(version(context.format, context.commit)),
     }
 }
 
-fn version(format: Format) -> Answer {
-    let label = if format == Format::Value { "" } else { "kvctl " };
+pub fn version(format: Format, commit: &'static str) -> Answer {
     #[derive(Serialize)]
     struct VersionView {
         version: &'static str,
+        commit: &'static str,
     }
-    let view = VersionView { version: env!("CARGO_PKG_VERSION") };
-    Answer::one(format, &view, |view| format!("{label}{}\n", view.version))
+    let version = env!("CARGO_PKG_VERSION");
+    Answer::one(format, &VersionView { version, commit }, |_| match format {
+        Format::Value => format!("{version}\n"),
+        _ => format!("kvctl {version} ({commit})\n"),
+    })
 }
 
 /// The options and state of one command.
@@ -136,6 +139,7 @@ pub struct Context {
     pub limit: Duration,
     /// The input read from standard input or a file.
     pub input: Option<Bytes>,
+    commit: &'static str,
     endpoints: Vec<String>,
     credentials: Credentials,
     clock: Clock,
@@ -147,7 +151,12 @@ pub struct Context {
 
 impl Context {
     /// Starts the command's clock. Fails if options conflict or no endpoint is given.
-    pub fn new(global: &Global, format: Format, input: Option<Bytes>) -> Result<Self, Error> {
+    pub fn new(
+        global: &Global,
+        format: Format,
+        input: Option<Bytes>,
+        commit: &'static str,
+    ) -> Result<Self, Error> {
         let endpoints: Vec<String> = global
             .endpoints
             .iter()
@@ -164,6 +173,7 @@ impl Context {
             encoding: Encoding::from_flags(global.hex, global.base64)?,
             limit: global.timeout,
             input,
+            commit,
             endpoints,
             credentials: global.credentials.clone(),
             clock,
@@ -179,12 +189,20 @@ impl Context {
     }
 
     async fn connect_with(&self, deadline: Duration) -> Result<Client, Error> {
-        let builder = Client::builder().endpoints(self.endpoints.clone()).deadline(deadline);
-        let builder = self.credentials.configure(builder).await?;
-        let client = builder.connect().await.map_err(nothing_applied)?;
+        let client = self.connect_to(self.endpoints.clone(), deadline).await?;
         // A command connects once.
         let _ = self.client.set(client.clone());
         Ok(client)
+    }
+
+    /// Connects a further client for queries, with other endpoints. [`Context::close`] does not close it.
+    pub async fn connect_to(
+        &self,
+        endpoints: Vec<String>,
+        deadline: Duration,
+    ) -> Result<Client, Error> {
+        let builder = Client::builder().endpoints(endpoints).deadline(deadline);
+        self.credentials.configure(builder).await?.connect().await.map_err(nothing_applied)
     }
 
     /// Connects for a bulk command, in which `--timeout` bounds each request.
@@ -255,7 +273,7 @@ mod tests {
 
     fn context(line: &str) -> Result<Context, Error> {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        Context::new(&cli.global, Format::Table, None)
+        Context::new(&cli.global, Format::Table, None, "unknown")
     }
 
     #[test]
@@ -280,7 +298,7 @@ mod tests {
     fn endpoints_are_trimmed_and_invalid_options_are_rejected() {
         let spaced = ["kvctl", "get", "k", "--endpoints", " a:1 ,,b:2"];
         let cli = Cli::try_parse_from(spaced).unwrap();
-        let context_of = Context::new(&cli.global, Format::Json, None).unwrap();
+        let context_of = Context::new(&cli.global, Format::Json, None, "unknown").unwrap();
         assert_eq!(context_of.endpoints, ["a:1", "b:2"]);
         assert!(context("kvctl --hex get k --base64 --endpoints a:1").is_err());
         assert!(context("kvctl get k --endpoints ,").is_err());

@@ -42,14 +42,18 @@ pub fn command() -> clap::Command {
 }
 
 /// Runs one command, prints its output and returns the exit code. `args` starts with the program name, like
-/// [`std::env::args_os`]. Requires a tokio runtime with timers and I/O.
-pub async fn run(args: Vec<OsString>) -> u8 {
-    answer(&args, std::io::stdout().is_terminal()).await.deliver()
+/// [`std::env::args_os`]. `commit` is the one from which the binary was built. Requires a tokio runtime with timers
+/// and I/O.
+pub async fn run(args: Vec<OsString>, commit: &'static str) -> u8 {
+    answer(&args, std::io::stdout().is_terminal(), commit).await.deliver()
 }
 
-async fn answer(args: &[OsString], terminal: bool) -> Answer {
+async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answer {
     let cli = match args::parse(args) {
         Ok(cli) => cli,
+        Err(error) if error.kind() == clap::error::ErrorKind::DisplayVersion => {
+            return commands::version(Format::Table, commit);
+        }
         Err(error) => {
             let suggestion = suggest::suggestion(&error, args);
             return errors::arguments(&error, suggestion, asks_for_json(args));
@@ -57,13 +61,18 @@ async fn answer(args: &[OsString], terminal: bool) -> Answer {
     };
     let default = if terminal { Format::Table } else { Format::Json };
     let format = cli.global.output.unwrap_or(default);
-    let done = execute(&cli, format, terminal).await;
+    let done = execute(&cli, format, terminal, commit).await;
     done.unwrap_or_else(|error| {
         errors::answer(&error, format, &cli.global.endpoints, cli.action.properties().check_hint)
     })
 }
 
-async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Error> {
+async fn execute(
+    cli: &Cli,
+    format: Format,
+    terminal: bool,
+    commit: &'static str,
+) -> Result<Answer, Error> {
     if format == Format::Value && !cli.action.properties().has_value {
         let why = "this command does not support -o value; use table, json or jsonl";
         return Err(Error::bad_request("output", why));
@@ -74,7 +83,7 @@ async fn execute(cli: &Cli, format: Format, terminal: bool) -> Result<Answer, Er
         return Ok(consent::declined());
     }
     let input = input::read(&cli.action).await?;
-    let context = Context::new(&cli.global, format, input)?;
+    let context = Context::new(&cli.global, format, input, commit)?;
     bounded(&context, &cli.action).await
 }
 
@@ -118,7 +127,7 @@ mod tests {
     }
 
     async fn run_line(line: &str) -> Answer {
-        answer(&words(line), false).await
+        answer(&words(line), false, "abc1234").await
     }
 
     fn error_of(answer: &Answer) -> Value {
@@ -216,7 +225,7 @@ mod tests {
             ("kvctl explain key --help", "--endpoints"),
             ("kvctl batch --help", r#"{"op": "put", "key": "{bank}:ada", "value": "90"}"#),
             ("kvctl op status --help", "op1-"),
-            ("kvctl --version", env!("CARGO_PKG_VERSION")),
+            ("kvctl --version", concat!(env!("CARGO_PKG_VERSION"), " (abc1234)\n")),
             ("kvctl -o table version", "kvctl "),
             ("kvctl version -o json", "{\"version\":\""),
             ("kvctl version -o value", concat!(env!("CARGO_PKG_VERSION"), "\n")),
@@ -239,7 +248,7 @@ mod tests {
             ("kvctl version -o json", true, true),
             ("kvctl version -o table", false, false),
         ] {
-            let answer = answer(&words(line), terminal).await;
+            let answer = answer(&words(line), terminal, "abc1234").await;
             assert_eq!(answer.out.starts_with(b"{"), json, "{line} {terminal}");
         }
     }

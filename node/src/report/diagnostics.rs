@@ -108,6 +108,7 @@ impl Node {
         v1::NodeDiagnostics {
             info: Some((&self.info).into()),
             release: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: self.commit.to_owned(),
             min_machine_version: MIN_MACHINE_VERSION.into(),
             max_machine_version: MAX_MACHINE_VERSION.into(),
             uptime_ms: clock.monotonic_us().saturating_sub(self.started_us) / 1_000,

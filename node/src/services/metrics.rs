@@ -53,8 +53,14 @@ impl Samples {
     }
 
     fn node(&self, node: &Node, own: &v1::NodeDiagnostics) -> Result<()> {
-        let info = self.family("annulus_node_info", "Always 1.", &["node", "zone", "release"])?;
-        info.with_label_values(&[&node.info.id.to_string(), &node.info.zone, &own.release])
+        let labels = ["node", "zone", "release", "commit"];
+        self.family("annulus_node_info", "Always 1.", &labels)?
+            .with_label_values(&[
+                &node.info.id.to_string(),
+                &node.info.zone,
+                &own.release,
+                &own.commit,
+            ])
             .set(1.0);
         let is_ready = health::not_ready(node).is_none();
         self.gauge("annulus_node_ready", "1 if the node can serve requests.", is_ready.into())?;

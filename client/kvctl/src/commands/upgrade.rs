@@ -28,6 +28,10 @@ Examples:
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often `finish` asks again before it refuses. A node that has just restarted needs a moment to report its version.
 const GRACE_POLLS: u32 = 10;
+/// The time to find out which binaries the nodes run. A node waits about 1 s for another that does not respond.
+const BINARIES_TIMEOUT: Duration = Duration::from_secs(3);
+/// The version that all binaries before 0.1.4 report.
+const UNNUMBERED: &str = "0.1.0";
 
 #[derive(Debug, Args)]
 pub struct Upgrade {
@@ -37,7 +41,7 @@ pub struct Upgrade {
 
 #[derive(Debug, Subcommand)]
 enum UpgradeCommand {
-    /// Show the cluster's state machine version, and which nodes support the newest one
+    /// Show the cluster's state machine version, each node's release, and which nodes support the newest version
     Status,
     /// Switch to the newest state machine version and wait for all groups; --timeout applies to each request
     Finish(Consent),
@@ -69,9 +73,12 @@ struct UpgradeView {
     dry_run: bool,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 struct NodeView {
     node: u32,
+    /// The version and commit of the node's binary, if it reported them.
+    release: Option<String>,
+    commit: Option<String>,
     supported_version: Option<u32>,
     /// `ready`, `too_old` or `unknown`.
     state: &'static str,
@@ -85,7 +92,7 @@ impl From<&v1::UpgradeStatus> for UpgradeView {
                 Some(_) => "too_old",
                 None => "unknown",
             };
-            NodeView { node, supported_version, state }
+            NodeView { node, supported_version, state, ..NodeView::default() }
         });
         let is_decided = status.version >= status.newest_version;
         Self {
@@ -100,13 +107,28 @@ impl From<&v1::UpgradeStatus> for UpgradeView {
     }
 }
 
+impl UpgradeView {
+    fn with_binaries(mut self, reports: &[v1::NodeDiagnostics]) -> Self {
+        for view in &mut self.nodes {
+            let report =
+                reports.iter().find(|it| it.info.as_ref().is_some_and(|it| it.id == view.node));
+            view.release = report.map(|it| it.release.clone());
+            view.commit = report.map(|it| it.commit.clone()).filter(|it| !it.is_empty());
+        }
+        self
+    }
+}
+
 pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error> {
     let Some(consent) = args.consent() else {
-        let view = match fetch(&context.connect().await?).await? {
+        let client = context.connect().await?;
+        let reports = async { Ok(binaries(context, &client, context.budget()).await) };
+        let (fetched, reports) = tokio::try_join!(fetch(&client), reports)?;
+        let view = match fetched {
             Fetched::Status(status) => UpgradeView::from(&status),
             Fetched::OldRelease(view) => view,
         };
-        return Ok(Answer::one(context.format, &view, text));
+        return Ok(Answer::one(context.format, &view.with_binaries(&reports), text));
     };
     let client = context.connect_for_bulk().await?;
     let mut status = checked_status(&client).await.map_err(nothing_applied)?;
@@ -124,7 +146,25 @@ pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error>
         status = wait_for_groups(context, &client, status).await?;
     }
     let view = UpgradeView { dry_run: consent.dry_run, ..UpgradeView::from(&status) };
-    Ok(Answer::one(context.format, &view, text))
+    let reports = binaries(context, &client, context.limit).await;
+    Ok(Answer::one(context.format, &view.with_binaries(&reports), text))
+}
+
+/// Returns the reports that arrive within `limit`. Nodes that are down or older than 0.1.3 have none.
+async fn binaries(context: &Context, client: &Client, limit: Duration) -> Vec<v1::NodeDiagnostics> {
+    let limit = limit.min(BINARIES_TIMEOUT);
+    let mut reports = Vec::new();
+    let ask = async {
+        reports = client.admin().diagnostics(false).await.ok()?.nodes;
+        // A node of 0.1.3 drops the commits from the reports that it collects, so ask a newer one again.
+        let newer = reports.iter().find(|it| it.commit.is_empty() && it.release != UNNUMBERED)?;
+        let addr = newer.info.as_ref()?.addr.clone();
+        let client = context.connect_to(vec![addr], limit).await.ok()?;
+        reports = client.admin().diagnostics(false).await.ok()?.nodes;
+        Some(())
+    };
+    let _ = tokio::time::timeout(limit, Box::pin(ask)).await;
+    reports
 }
 
 enum Fetched {
@@ -145,7 +185,7 @@ async fn fetch(client: &Client) -> Result<Fetched, Error> {
         let node = info.id.0;
         let responds = responding.iter().flat_map(|it| &it.info).any(|it| it.id == node);
         let state = if responds { "too_old" } else { "unknown" };
-        NodeView { node, supported_version: None, state }
+        NodeView { node, state, ..NodeView::default() }
     });
     Ok(Fetched::OldRelease(UpgradeView {
         version: None,
@@ -236,9 +276,41 @@ fn text(view: &UpgradeView) -> String {
         &view.nodes,
         [
             (numbers("node"), |it| it.node.to_string()),
+            (words("release"), |it| or_dash(it.release.as_deref().map(str::escape_debug))),
+            (words("commit"), |it| or_dash(it.commit.as_deref().map(str::escape_debug))),
             (numbers("supports"), |it| or_dash(it.supported_version)),
             (words("state"), |it| it.state.replace('_', " ")),
         ],
     );
-    format!("{summary}\n\n{nodes}")
+    let is_unnumbered = view.nodes.iter().any(|it| it.release.as_deref() == Some(UNNUMBERED));
+    let note = if is_unnumbered {
+        "\nBinaries before 0.1.4 call themselves 0.1.0 and report no commit.\n"
+    } else {
+        ""
+    };
+    format!("{summary}\n\n{nodes}{note}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn mixed_cluster_shows_only_what_the_nodes_report() {
+        let report = |id, release: &str, commit: &str| v1::NodeDiagnostics {
+            info: Some(v1::NodeInfo { id, ..Default::default() }),
+            release: release.to_owned(),
+            commit: commit.to_owned(),
+            ..Default::default()
+        };
+        let nodes = [1, 2, 3].map(|node| v1::NodeVersion { node, supported_version: Some(3) });
+        let status = v1::UpgradeStatus { nodes: nodes.to_vec(), ..Default::default() };
+        let reports = [report(2, "0.1.0", ""), report(3, "0.1.4", "abc1234")];
+        let view = UpgradeView::from(&status).with_binaries(&reports);
+        let shown: Value = view.nodes.iter().map(|it| json!([it.release, it.commit])).collect();
+        assert_eq!(shown, json!([[null, null], ["0.1.0", null], ["0.1.4", "abc1234"]]));
+        assert!(text(&view).contains("call themselves 0.1.0"));
+    }
 }
