@@ -34,7 +34,7 @@ impl Manager {
     /// admin role, which proves that somebody can still get in once the policy is enabled.
     ///
     /// # Errors
-    /// `BadRequest` if the change is invalid, the upgrade to this release is not finished, or the policy cannot be
+    /// `BadRequest` if the change is invalid, the upgrade to version 3 is not finished, or the policy cannot be
     /// enabled yet.
     pub async fn change_auth(
         &self,

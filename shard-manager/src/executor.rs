@@ -99,7 +99,7 @@ pub const MOVE_TIMEOUT_MS: u64 = 60_000;
 /// How long a learner may make no progress before its move is rolled back. Its node may be silent for
 /// [`MOVE_TIMEOUT_MS`] of this time.
 pub const STALL_TIMEOUT_MS: u64 = 2 * MOVE_TIMEOUT_MS;
-/// How long a snapshot transfer may show no progress. Leaders of release 57dcebf report none, so a learner with no log
+/// How long a snapshot transfer may show no progress. Leaders of release 0.1.2 report none, so a learner with no log
 /// entries yet may still be receiving a snapshot.
 const COPY_TIMEOUT_MS: u64 = 600_000;
 /// A replica that lags by at most this many log entries counts as caught up.

@@ -7,7 +7,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
 use annulus_types::{Error, ErrorKind};
 
-/// The prefix of the error with which a node rejects a command that it is already executing. The first release has no
+/// The prefix of the error with which a node rejects a command that it is already executing. Release 0.1.1 has no
 /// `under_way` field in the reply and uses this text instead.
 ///
 /// The exact string is part of the peer protocol and must never change.
@@ -161,7 +161,7 @@ impl From<&Result<v1::CommandReply, Error>> for Response {
         match result {
             Ok(reply) if reply.under_way => Self::InProgress,
             Ok(reply) => Self::Done(reply.clone()),
-            // A node of the first release reports this as an error.
+            // A node of release 0.1.1 reports this as an error.
             Err(Error { kind: ErrorKind::NotReady { reason }, .. })
                 if reason.starts_with(IN_PROGRESS_PREFIX) =>
             {
@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(response_to("seed is in progress"), Response::Failed);
         assert_eq!(
             IN_PROGRESS_PREFIX, "in progress",
-            "managers of the first release match this prefix"
+            "managers of release 0.1.1 match this prefix"
         );
     }
 }

@@ -146,7 +146,7 @@ impl Manager {
     /// Changes whether the manager splits groups, or the size at which it does.
     ///
     /// # Errors
-    /// `BadRequest` if the upgrade to this release is not finished, or the size is too small.
+    /// `BadRequest` if the upgrade to state machine version 3 is not finished, or the size is too small.
     pub async fn change_growth(
         &self,
         settings: v1::GrowthChange,

@@ -79,7 +79,7 @@ pub fn admission(
 }
 
 /// Returns the reason to reject a node whose highest state machine version, `known`, is below the cluster's version,
-/// `needed` (W8). The first release reports 0 and supports version 1.
+/// `needed` (W8). Release 0.1.1 reports 0 and supports version 1.
 #[must_use]
 pub fn outdated(node: u32, known: u32, needed: u16) -> Option<String> {
     let known = known.max(1);
