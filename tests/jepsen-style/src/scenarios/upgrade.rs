@@ -20,6 +20,8 @@
 //!   delete fails with an error that names the command. The command is refused while a node runs the old binary.
 //! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear
 //!   error.
+//! - If both binaries have the same state machine version, there is nothing to finish. A node can then still be rolled
+//!   back at the end.
 //! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
 
 mod finish;
@@ -261,6 +263,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     wait_for_progress(&steady, &counting).await?;
     let new = Kvctl::new(&options.new, cluster);
     finish::write_keys(&client).await?;
+    let raises_version = !finish::has_new_version(cluster).await;
     // The last node is upgraded, rolled back and upgraded again.
     let upgrades = cluster.nodes().map(|node| (node, "new", &options.new));
     let rollback = [(NODES, "old", &options.old), (NODES, "new", &options.new)];
@@ -278,7 +281,9 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
             "node {node} runs the {name} binary; {} leadership transfers since its restart",
             wait_for_transfers(&transfers).await?
         );
-        finish::check_unfinished(cluster, &new, node < NODES || name == "old").await?;
+        if raises_version {
+            finish::check_unfinished(cluster, &new, node < NODES || name == "old").await?;
+        }
     }
     finish::finish_and_delete(cluster, &client, &new).await?;
     wait_for_progress(&steady, &counting).await?;
@@ -306,8 +311,17 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         counting.longest_us.load(Ordering::Relaxed) / 1_000
     );
     verify_replicas(&old, &new).await?;
-    check_downgrade_rejected(cluster, options).await?;
-    wait_healthy(&new).await
+    if raises_version {
+        check_downgrade_rejected(cluster, options).await?;
+        return wait_healthy(&new).await;
+    }
+    cluster.stop(NODES).await?;
+    cluster.set_program(NODES, &options.old, &[]);
+    cluster.start_node(NODES)?;
+    cluster.wait_ready().await?;
+    wait_healthy(&new).await?;
+    println!("node {NODES} runs the old binary again, on the data of the grown cluster");
+    verify_replicas(&old, &new).await
 }
 
 /// Checks that the old binary rejects an upgraded data directory, then restarts the node with the new binary.
@@ -331,7 +345,7 @@ async fn check_downgrade_rejected(cluster: &mut Cluster, options: &Options) -> R
     let output_text = std::fs::read_to_string(&log)?;
     let output_text = output_text.get(before..).unwrap_or_default().trim();
     ensure!(
-        // The first release already rejects the log, whose format has version 2.
+        // Release 0.1.1 already rejects the log, whose format has version 2.
         output_text.contains("version 3") || output_text.contains("version 2"),
         "the old binary's error does not name the version: {output_text}"
     );

@@ -51,14 +51,19 @@ pub(super) async fn finish_and_delete(
     ensure!(deleted["deleted"] == KEYS, "expected {KEYS} deleted keys, got {deleted}");
     let left = client.count(KeyRange::prefix(PREFIX)).await?.count;
     ensure!(left == 0, "{left} keys survived the range delete");
-    wait_until("every replica has the new state machine version", READY, || async {
-        versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
+    wait_until("every replica has the new state machine version", READY, || {
+        has_new_version(cluster)
     })
     .await?;
     println!(
         "every group has state machine version {NEW_VERSION}; a range delete removed {KEYS} keys"
     );
     Ok(())
+}
+
+/// Whether every replica has the state machine version of the new binary.
+pub(super) async fn has_new_version(cluster: &Cluster) -> bool {
+    versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
 }
 
 async fn expect_error(kvctl: &Kvctl, arguments: &[&str], text: &str) -> Result<()> {
@@ -68,7 +73,7 @@ async fn expect_error(kvctl: &Kvctl, arguments: &[&str], text: &str) -> Result<(
     }
 }
 
-/// The state machine versions of all replicas. Nodes of the first release do not report any.
+/// The state machine versions of all replicas. Nodes of release 0.1.1 do not report any.
 async fn versions(cluster: &Cluster) -> Result<BTreeSet<u64>> {
     let mut found = BTreeSet::new();
     for node in cluster.nodes() {
