@@ -12,11 +12,11 @@
 //!
 //! | version | adds |
 //! | --- | --- |
-//! | 1 | the rules of the first release |
+//! | 1 | the rules of release 0.1.1 |
 //! | 2 | the manager does not admit a node that lacks support for the entry's version |
 //! | 3 | the `Purge`, `Advance` and `Append` operations; leases, fences, owners and the access policy |
 //!
-//! A node that advertises nothing runs the first release, which has version 1 and no features.
+//! A node that advertises nothing runs release 0.1.1, which has version 1 and no features.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@
 //! An upgrade entry carries its target version. Wall time is informational. Operations are opaque here; the machine
 //! interprets them.
 //!
-//! Version 1 uses kinds 0 and 1, and later versions use the others. The first release checks only the kind, so an
+//! Version 1 uses kinds 0 and 1, and later versions use the others. Release 0.1.1 checks only the kind, so an
 //! unknown kind is what makes it halt its replica.
 
 use annulus_peers::MIN_MACHINE_VERSION;

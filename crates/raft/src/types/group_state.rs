@@ -6,7 +6,7 @@
 //! version u8 = 3 | as in 2 | count u16 | per split: `AppliedSplit` (length-delimited protobuf)
 //! ```
 //!
-//! Numbers are big-endian. Layout 2 is used once the group's state machine version is above 1; the first release
+//! Numbers are big-endian. Layout 2 is used once the group's state machine version is above 1; release 0.1.1
 //! rejects it. Layout 3 is used once the group has split. Snapshot manifests embed the same encoding.
 
 use annulus_engine::{Engine, EngineError, key};
@@ -80,7 +80,7 @@ impl GroupState {
         key::group(group, STATE, &[])
     }
 
-    /// Whether the version is above 1, so that the first release must not read this state.
+    /// Whether the version is above 1, so that release 0.1.1 must not read this state.
     pub(crate) fn is_upgraded(&self) -> bool {
         self.machine_version > MIN_MACHINE_VERSION
     }
