@@ -110,7 +110,7 @@ fn block_on(work: impl Future<Output = u8>) -> ExitCode {
 /// Runs `kvctl`. `args` starts with the program name.
 #[must_use]
 pub fn kvctl(args: Vec<OsString>) -> ExitCode {
-    block_on(annulus_kvctl::run(args, COMMIT))
+    block_on(annulus_kvctl::run_with_commit(args, COMMIT))
 }
 
 /// Suggests a fix for an unknown subcommand, which is usually a `kvctl` command or a typo.

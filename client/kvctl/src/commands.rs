@@ -189,20 +189,12 @@ impl Context {
     }
 
     async fn connect_with(&self, deadline: Duration) -> Result<Client, Error> {
-        let client = self.connect_to(self.endpoints.clone(), deadline).await?;
+        let builder = Client::builder().endpoints(self.endpoints.clone()).deadline(deadline);
+        let builder = self.credentials.configure(builder).await?;
+        let client = builder.connect().await.map_err(nothing_applied)?;
         // A command connects once.
         let _ = self.client.set(client.clone());
         Ok(client)
-    }
-
-    /// Connects a further client for queries, with other endpoints. [`Context::close`] does not close it.
-    pub async fn connect_to(
-        &self,
-        endpoints: Vec<String>,
-        deadline: Duration,
-    ) -> Result<Client, Error> {
-        let builder = Client::builder().endpoints(endpoints).deadline(deadline);
-        self.credentials.configure(builder).await?.connect().await.map_err(nothing_applied)
     }
 
     /// Connects for a bulk command, in which `--timeout` bounds each request.

@@ -42,9 +42,13 @@ pub fn command() -> clap::Command {
 }
 
 /// Runs one command, prints its output and returns the exit code. `args` starts with the program name, like
-/// [`std::env::args_os`]. `commit` is the one from which the binary was built. Requires a tokio runtime with timers
-/// and I/O.
-pub async fn run(args: Vec<OsString>, commit: &'static str) -> u8 {
+/// [`std::env::args_os`]. Requires a tokio runtime with timers and I/O.
+pub async fn run(args: Vec<OsString>) -> u8 {
+    run_with_commit(args, "unknown").await
+}
+
+/// Like [`run`], for a binary that was built from `commit`.
+pub async fn run_with_commit(args: Vec<OsString>, commit: &'static str) -> u8 {
     answer(&args, std::io::stdout().is_terminal(), commit).await.deliver()
 }
 

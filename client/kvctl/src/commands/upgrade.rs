@@ -122,13 +122,13 @@ impl UpgradeView {
 pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error> {
     let Some(consent) = args.consent() else {
         let client = context.connect().await?;
-        let reports = async { Ok(binaries(context, &client, context.budget()).await) };
+        let reports = async { Ok(binaries(&client, context.budget()).await) };
         let (fetched, reports) = tokio::try_join!(fetch(&client), reports)?;
         let view = match fetched {
             Fetched::Status(status) => UpgradeView::from(&status),
             Fetched::OldRelease(view) => view,
         };
-        return Ok(Answer::one(context.format, &view.with_binaries(&reports), text));
+        return Ok(answer(context.format, view, &reports));
     };
     let client = context.connect_for_bulk().await?;
     let mut status = checked_status(&client).await.map_err(nothing_applied)?;
@@ -146,25 +146,29 @@ pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error>
         status = wait_for_groups(context, &client, status).await?;
     }
     let view = UpgradeView { dry_run: consent.dry_run, ..UpgradeView::from(&status) };
-    let reports = binaries(context, &client, context.limit).await;
-    Ok(Answer::one(context.format, &view.with_binaries(&reports), text))
+    Ok(answer(context.format, view, &binaries(&client, context.limit).await))
 }
 
-/// Returns the reports that arrive within `limit`. Nodes that are down or older than 0.1.3 have none.
-async fn binaries(context: &Context, client: &Client, limit: Duration) -> Vec<v1::NodeDiagnostics> {
-    let limit = limit.min(BINARIES_TIMEOUT);
-    let mut reports = Vec::new();
-    let ask = async {
-        reports = client.admin().diagnostics(false).await.ok()?.nodes;
-        // A node of 0.1.3 drops the commits from the reports that it collects, so ask a newer one again.
-        let newer = reports.iter().find(|it| it.commit.is_empty() && it.release != UNNUMBERED)?;
-        let addr = newer.info.as_ref()?.addr.clone();
-        let client = context.connect_to(vec![addr], limit).await.ok()?;
-        reports = client.admin().diagnostics(false).await.ok()?.nodes;
-        Some(())
+type Reports = Result<Vec<v1::NodeDiagnostics>, Error>;
+
+/// Asks which binaries the nodes run. Nodes that are down or older than 0.1.3 do not report.
+async fn binaries(client: &Client, limit: Duration) -> Reports {
+    let admin = client.admin().deadline(limit.min(BINARIES_TIMEOUT));
+    Ok(admin.diagnostics(false).await?.nodes)
+}
+
+/// Formats the view with the nodes' binaries, and says on standard error why any of them are missing.
+fn answer(format: Format, view: UpgradeView, reports: &Reports) -> Answer {
+    let lacks_commit = |it: &v1::NodeDiagnostics| it.commit.is_empty() && it.release != UNNUMBERED;
+    let err = match reports {
+        Err(error) => format!("kvctl: the nodes' releases and commits are unknown: {error}\n"),
+        Ok(reports) if reports.iter().any(lacks_commit) => {
+            "kvctl: a node of 0.1.3 answered, and omits the commits; use the endpoint of a newer node\n".to_owned()
+        }
+        Ok(_) => String::new(),
     };
-    let _ = tokio::time::timeout(limit, Box::pin(ask)).await;
-    reports
+    let view = view.with_binaries(reports.as_deref().unwrap_or_default());
+    Answer { err, ..Answer::one(format, &view, text) }
 }
 
 enum Fetched {
@@ -207,7 +211,7 @@ async fn checked_status(client: &Client) -> Result<v1::UpgradeStatus, Error> {
             Fetched::OldRelease(view) => {
                 let nodes: Vec<_> =
                     view.nodes.iter().map(|it| format!("node {}", it.node)).collect();
-                let message = format!("no node runs the new release; upgrade {}", nodes.join(", "));
+                let message = format!("no node runs 0.1.3 or newer; upgrade {}", nodes.join(", "));
                 return Err(Error::bad_request("upgrade", message));
             }
         };
@@ -254,7 +258,7 @@ async fn wait_for_groups(
 fn text(view: &UpgradeView) -> String {
     let (version, newest) = (or_dash(view.version), or_dash(view.newest_version));
     let summary = if view.version.is_none() {
-        "No node runs the new release yet.".to_owned()
+        "No node runs 0.1.3 or newer yet.".to_owned()
     } else if view.finished {
         format!("The cluster is at state machine version {version}. The upgrade is finished.")
     } else if view.version >= view.newest_version {
@@ -312,5 +316,10 @@ mod tests {
         let shown: Value = view.nodes.iter().map(|it| json!([it.release, it.commit])).collect();
         assert_eq!(shown, json!([[null, null], ["0.1.0", null], ["0.1.4", "abc1234"]]));
         assert!(text(&view).contains("call themselves 0.1.0"));
+
+        let remark = |reports| answer(Format::Json, UpgradeView::from(&status), &reports).err;
+        assert_eq!(remark(Ok(reports.to_vec())), "");
+        assert!(remark(Ok(vec![report(3, "0.1.4", "")])).contains("omits the commits"));
+        assert!(remark(Err(Error::bad_request("local", "is invalid"))).contains("are unknown"));
     }
 }
