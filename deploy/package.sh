@@ -46,10 +46,8 @@ install -D -m 644 deploy/debian/copyright "$doc/copyright"
 install -D -m 644 "$archive/completions/kvctl.bash" "$deb/usr/share/bash-completion/completions/kvctl"
 install -D -m 644 -t "$deb/usr/share/zsh/vendor-completions" "$archive/completions/_kvctl"
 install -D -m 644 -t "$deb/usr/share/fish/vendor_completions.d" "$archive/completions/kvctl.fish"
-# The package creates the user. Without DynamicUser, /var/lib/annulus is a real directory and can be a mount point.
 mkdir -p "$deb/usr/lib/systemd/system"
-sed -e 's|/usr/local/bin/|/usr/bin/|' -e '/DynamicUser/d' deploy/annulus.service \
-    >"$deb/usr/lib/systemd/system/annulus.service"
+sed 's|/usr/local/bin/|/usr/bin/|' deploy/annulus.service >"$deb/usr/lib/systemd/system/annulus.service"
 gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
 printf 'annulus (%s-1) stable; urgency=medium\n\n  * Release %s; see changelog.gz.\n\n -- %s  %s\n' \
     "$version" "$version" "$(sed -n 's/^Maintainer: //p' deploy/debian/control)" \

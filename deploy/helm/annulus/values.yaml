@@ -2,7 +2,7 @@
 
 # There is no published image. Build one as deploy/README.md describes, and push it to your registry.
 image:
-  repository: localhost/annulus
+  repository: annulus
   # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
