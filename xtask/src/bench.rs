@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: benchmarks a release build against baselines and other stores.
+//! `cargo xtask bench`: benchmarks a build with the `dist` profile against baselines and other stores.
 //!
 //! Builds `annulus` and the benchmark driver (`benches`, feature `compare`), and passes the arguments to the driver.
 //! With `--program PATH`, it measures that binary and does not build `annulus`.
@@ -19,12 +19,12 @@ fn measure(args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
     let dir = root.join("target").join("bench");
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let program = root.join("target").join("release").join("annulus").display().to_string();
-    let mut command = vec!["run", "--quiet", "--release", "--package", "annulus-benches"];
+    let program = root.join("target").join("dist").join("annulus").display().to_string();
+    let mut command = vec!["run", "--profile=dist", "--package", "annulus-benches"];
     command.extend(["--features", "compare", "--bin", "annulus-bench", "--"]);
     command.extend(args);
     if !args.iter().any(|arg| arg.split('=').next() == Some("--program")) {
-        let build = ["build", "--release", "--package", "annulus", "--bin", "annulus"];
+        let build = ["build", "--profile=dist", "--package", "annulus", "--bin", "annulus"];
         step::run_cargo(&root, &build, &[])?;
         command.extend(["--program", &program]);
     }

@@ -2,7 +2,7 @@
 //!
 //! Builds the binary with the dev profile and passes all arguments to the harness (`tests/jepsen-style`), which finds
 //! the binary next to itself. This module also implements `cargo xtask load`, which measures a closed-loop workload on
-//! a release build without checking it.
+//! a `dist` build without checking it.
 
 use crate::step;
 
@@ -20,9 +20,9 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     (!is_mistaken).then(|| harness(None, is_tested, &args))
 }
 
-/// Runs a closed-loop workload on a release build.
+/// Runs a closed-loop workload on a `dist` build.
 pub fn load(args: &[&str]) -> anyhow::Result<()> {
-    harness(Some("--release"), false, &[&["load"], args].concat())
+    harness(Some("--profile=dist"), false, &[&["load"], args].concat())
 }
 
 /// Whether the harness will start nodes from this workspace's binary.

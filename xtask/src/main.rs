@@ -21,7 +21,7 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
-  bench   benchmark a release build: compare [--rounds N] [--seconds S] [--in-flight N,...]
+  bench   benchmark a dist build: compare [--rounds N] [--seconds S] [--in-flight N,...]
           [--keys N,...] [--value-bytes N] [--systems NAME,...] [--workloads put,get] [--idle-seconds S]
           [--json FILE] [--etcd PATH] [--redis PATH]: against baselines, etcd and a Redis cluster;
           scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
@@ -37,7 +37,7 @@ usage: cargo xtask COMMAND
   interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
   jepsen  test real processes under faults: `campaign` for all workloads and faults, or the harness's options,
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
-  load    run a closed-loop workload on a release build: [--seconds S] [--clients N] [--reads PERCENT]
+  load    run a closed-loop workload on a dist build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
   python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests
   sim     run the deterministic simulation: [--voters V], then --seed N [--trace], or --seeds A..B
