@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packs compiled binaries into the release artifacts and the image's build context. `cargo xtask dist` runs this script
-# in the repository root, after it has put the wheel into OUT.
+# in the repository root, after it has put the wheel into OUT and the dependencies' licences into BINARIES.
 set -euo pipefail
 if (($# != 6)); then
     echo "usage: $0 VERSION TARGET BINARIES CA_BUNDLE OUT IMAGE" >&2
@@ -26,7 +26,7 @@ pack() {
 name=annulus-$version-$target
 archive=$stage/$name
 install -D -t "$archive" "${programs[@]}"
-install -m 644 -t "$archive" LICENSE deploy/annulus.service deploy/annulus.toml
+install -m 644 -t "$archive" LICENSE "$binaries/THIRD-PARTY-NOTICES" deploy/annulus.service deploy/annulus.toml
 mkdir "$archive/completions"
 "$binaries/kvctl" completions bash >"$archive/completions/kvctl.bash"
 "$binaries/kvctl" completions zsh >"$archive/completions/_kvctl"
@@ -48,6 +48,7 @@ install -D -m 644 -t "$deb/usr/share/zsh/vendor-completions" "$archive/completio
 install -D -m 644 -t "$deb/usr/share/fish/vendor_completions.d" "$archive/completions/kvctl.fish"
 mkdir -p "$deb/usr/lib/systemd/system"
 sed 's|/usr/local/bin/|/usr/bin/|' deploy/annulus.service >"$deb/usr/lib/systemd/system/annulus.service"
+gzip -9n <"$archive/THIRD-PARTY-NOTICES" >"$doc/THIRD-PARTY-NOTICES.gz"
 gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
 printf 'annulus (%s-1) stable; urgency=medium\n\n  * Release %s; see changelog.gz.\n\n -- %s  %s\n' \
     "$version" "$version" "$(sed -n 's/^Maintainer: //p' deploy/debian/control)" \

@@ -7,10 +7,13 @@
 //! macros cannot be linked statically. Setting `RUSTFLAGS` overrides the flags in `.cargo/config.toml`, so they are
 //! repeated here.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
+use serde_json::Value;
 
 use crate::{python, step};
 
@@ -67,7 +70,13 @@ fn build(profile: &str) -> anyhow::Result<()> {
     step::report(&[version_mismatches(&root, VERSION)?, missing_tools()].concat())?;
     let bundle = CA_BUNDLES.iter().find(|path| Path::new(path).exists());
     let bundle = bundle.context("no CA bundle found; install the package ca-certificates")?;
-    let built = target_directory(&root)?.join(&target).join(profile);
+    let metadata = ["metadata", "--locked", "--format-version=1", "--all-features"];
+    let metadata = cargo_output(&root, &[&metadata[..], &["--filter-platform", &target]].concat())?;
+    let metadata: Value = serde_json::from_str(&metadata)?;
+    // `CARGO_TARGET_DIR` or cargo's configuration can move it.
+    let built = metadata["target_directory"].as_str().context("cargo named no target directory")?;
+    let built = Path::new(built).join(&target).join(profile);
+    let notices = notices(&metadata)?;
 
     for stale in [ARTIFACTS, PARTIAL].map(|dir| root.join(dir)).iter().filter(|dir| dir.exists()) {
         std::fs::remove_dir_all(stale)
@@ -81,6 +90,8 @@ fn build(profile: &str) -> anyhow::Result<()> {
     build.extend(["--features", "annulus/otel"]);
     build.extend(["--bin", "annulus", "--bin", "kvctl", "--bin", "annulus-harness"]);
     step::run_cargo(&root, &build, &[("RUSTFLAGS", RUSTFLAGS)])?;
+
+    std::fs::write(built.join("THIRD-PARTY-NOTICES"), notices)?;
 
     step::timed("deploy/package.sh", || {
         let mut script = Command::new("bash");
@@ -135,12 +146,28 @@ fn host(root: &Path) -> anyhow::Result<String> {
     Ok(host.context("`cargo -vV` did not report a host")?.to_owned())
 }
 
-/// Returns the directory that cargo compiles into, which `CARGO_TARGET_DIR` or cargo's configuration can move.
-fn target_directory(root: &Path) -> anyhow::Result<PathBuf> {
-    let output = cargo_output(root, &["metadata", "--format-version=1", "--no-deps"])?;
-    let metadata: serde_json::Value = serde_json::from_str(&output)?;
-    let directory = metadata["target_directory"].as_str();
-    Ok(directory.context("`cargo metadata` did not report a target directory")?.into())
+/// Collects the licences of all dependencies, most of which must accompany a binary.
+#[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
+fn notices(metadata: &Value) -> anyhow::Result<String> {
+    let mut text =
+        "Annulus is built with the GNU C Library (LGPL-2.1-or-later), Rust's standard library \
+        (MIT OR Apache-2.0)\nand some of the following crates. The others serve its build and its tests.\n"
+            .to_owned();
+    let packages = metadata["packages"].as_array().context("cargo listed no packages")?;
+    for package in packages.iter().filter(|package| !package["source"].is_null()) {
+        let [name, version, licence, manifest] = ["name", "version", "license", "manifest_path"]
+            .map(|field| package[field].as_str().unwrap_or_default());
+        text += &format!("\n======== {name} {version} ({licence})\n");
+        let files = std::fs::read_dir(Path::new(manifest).with_file_name(""))?;
+        let files: BTreeSet<PathBuf> = files.map(|it| Ok(it?.path())).collect::<io::Result<_>>()?;
+        for file in files.iter().filter(|file| file.is_file()) {
+            let name = file.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
+            if ["LICEN", "COPYING", "COPYRIGHT", "NOTICE"].iter().any(|it| name.starts_with(it)) {
+                text += &format!("\n{}", String::from_utf8_lossy(&std::fs::read(file)?));
+            }
+        }
+    }
+    Ok(text)
 }
 
 fn cargo_output(root: &Path, args: &[&str]) -> anyhow::Result<String> {
