@@ -447,7 +447,10 @@ fn merge(held: &RoutingTable, offered: RoutingTable) -> RoutingTable {
         let Some(other) = older.group(route.id) else { continue };
         let age = |route: &GroupRoute| (route.membership_index, route.term);
         if age(other) > age(route) {
-            *route = other.clone();
+            // The manager chooses the home, so only the table's version tells which one is newer.
+            let (home, lane) = (route.home, route.lane);
+            *route = GroupRoute { home, lane, ..other.clone() };
+            route.members.sort_by_key(|member| member.node != home);
         } else if age(other) == age(route) && route.leader.is_none() {
             // A term has at most one leader, so keep the known one.
             route.leader = other.leader;

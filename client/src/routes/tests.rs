@@ -300,6 +300,18 @@ fn newer_routes_are_merged_even_from_a_table_with_an_older_version() {
 }
 
 #[test]
+fn new_home_is_adopted_from_a_node_that_does_not_know_the_latest_term() {
+    let mut cache = RouteCache::default();
+    cache.adopt(table(1, Some(1), 2));
+    let mut rehomed = table(2, Some(2), 1);
+    (rehomed.groups[0].home, rehomed.groups[0].lane) = (NodeId(3), 5);
+    cache.adopt(rehomed);
+    let group = &cache.table().expect("a table is cached").groups[0];
+    assert_eq!((group.home, group.lane, group.members[0].node), (NodeId(3), 5, NodeId(3)));
+    assert_eq!((group.leader, group.term), (Some(NodeId(1)), 2));
+}
+
+#[test]
 fn table_from_another_cluster_is_rejected() {
     let mut cache = cache(Some(1));
     let mut foreign = table(9, Some(2), 9);
