@@ -5,7 +5,7 @@
 //!
 //! The binaries have no runtime dependencies, not even libc. The build passes an explicit `--target`, because proc
 //! macros cannot be linked statically. Setting `RUSTFLAGS` overrides the flags in `.cargo/config.toml`, so they are
-//! repeated here.
+//! repeated here. The linker compiles `deploy/static_resolver.c`; cargo does not notice a change to that file.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::{python, step};
 
-const RUSTFLAGS: &str = "-C target-feature=+crt-static -C strip=symbols --cfg tokio_unstable";
+const RUSTFLAGS: &str = "-C target-feature=+crt-static -C link-arg=deploy/static_resolver.c -C strip=symbols --cfg tokio_unstable";
 
 /// The workspace's version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
