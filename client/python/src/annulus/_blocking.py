@@ -14,6 +14,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 U = TypeVar("U")
 Inner = TypeVar("Inner", bound=AbstractAsyncContextManager[Any, None])
+Outer = TypeVar("Outer", bound="_Resource[Any]")
 
 
 def _adapt(method: Callable[Concatenate[Any, P], T], finish: Callable[[T], U]) -> Callable[Concatenate[Any, P], U]:
@@ -54,7 +55,8 @@ class _Resource(Generic[Inner]):
     def __init__(self, inner: Inner) -> None:
         self._inner = inner
 
-    def __enter__(self: T) -> T:
+    def __enter__(self: Outer) -> Outer:
+        run(self._inner.__aenter__())
         return self
 
     def __exit__(self, *failure: Any) -> None:

@@ -5,6 +5,7 @@ outcome can therefore leave a lock that is renewed but has no holder.
 """
 
 import math
+import threading
 from typing import Any
 
 from . import _pb as pb
@@ -37,6 +38,7 @@ class Lock:
         self.lease_id = lease.id
         self._lease = lease
         self._is_released = False
+        self._entered = threading.Lock()
 
     @property
     def lost(self) -> bool:
@@ -53,6 +55,9 @@ class Lock:
         await self._lease.revoke()
 
     async def __aenter__(self) -> "Lock":
+        if not self._entered.acquire(blocking=False) or self._is_released:
+            raise RuntimeError("this lock has already been used; call client.lock() for each block")
+        _check(self._lease)
         return self
 
     async def __aexit__(self, *failure: Any) -> None:
