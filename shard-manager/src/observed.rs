@@ -114,6 +114,8 @@ pub struct ObservedState {
     /// When a leadership transfer was last sent, by group.
     transfers: BTreeMap<u64, u64>,
     commands: BTreeMap<CommandKey, CommandRecord>,
+    /// The highest revision that any node has reported, even one that has since been lost.
+    pub(crate) highest_revision: u64,
 }
 
 impl ObservedState {
@@ -147,6 +149,7 @@ impl ObservedState {
         latest.requires_tls = request.requires_tls;
         latest.sync_us = request.sync_us;
         latest.has_slow_disk = request.has_slow_disk;
+        self.highest_revision = self.highest_revision.max(request.highest_revision);
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
             self.copies.record(&seen.report, now_ms);

@@ -78,8 +78,7 @@ impl Node {
         if host.stored_replicas().contains(&new) {
             // A retry. The source may be gone by now.
         } else if wanted.source_group == 0 {
-            let (shards, total) = (&wanted.shards, wanted.shards_total);
-            let fill = |batch: &mut Batch| self.shards.recreate(group, shards, total, batch);
+            let fill = |batch: &mut Batch| self.shards.recreate(group, wanted, batch);
             in_place(|| host.rebuild(new, None, fill)).map_err(failed)?;
         } else {
             // An engine without checkpoints may have lost the freeze in a restart.
@@ -89,7 +88,7 @@ impl Node {
             frozen
                 .ok_or_else(|| Error::not_ready(format!("replica {replica} has no state here")))?;
             let machine = self.machines.shard_machine(source, &self.shards).map_err(failed)?;
-            let fill = |batch: &mut Batch| machine.recover_into(group, &wanted.shards, batch);
+            let fill = |batch: &mut Batch| machine.recover_into(group, wanted, batch);
             in_place(|| host.rebuild(new, Some(source), fill)).map_err(failed)?;
         }
         self.open_children(host).await;

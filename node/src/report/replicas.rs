@@ -97,6 +97,7 @@ impl Node {
             requires_tls: self.options.auth.requires_tls,
             sync_us: None,
             has_slow_disk: false,
+            highest_revision: self.shards.highest_revision(),
         }
     }
 

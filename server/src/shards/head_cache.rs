@@ -86,6 +86,10 @@ impl HeadCache {
         Some(CachedHead { head, group_time_ms: records.group_time_ms, sequence })
     }
 
+    pub(super) fn highest_revision(&self) -> u64 {
+        self.records.read().heads.values().map(|head| head.revision.0).max().unwrap_or(0)
+    }
+
     /// Whether `cached` is consistent with the values that were read since it was taken.
     pub(super) fn is_current(&self, cached: &CachedHead) -> bool {
         self.sequence.load(Ordering::SeqCst) == cached.sequence

@@ -35,23 +35,25 @@ impl ShardMachine {
         }
     }
 
-    /// Moves `shards` from this frozen group to group `to`.
+    /// Moves the shards of `rebuild` from this frozen group to group `to`.
     ///
     /// # Errors
     /// If the group lacks one of the shards, or has it at the new epoch or above. Nothing has changed then.
     pub fn recover_into(
         &self,
         to: GroupId,
-        shards: &[v1::RebuiltShard],
+        rebuild: &v1::RebuildGroup,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
+        // This replica may have missed a restore, which advances all shards to the same revision.
+        let floor = rebuild.highest_revision.saturating_add(REVISION_JUMP);
         let mut heads = BTreeMap::new();
-        for wanted in shards {
+        for wanted in &rebuild.shards {
             let (shard, epoch) = (ShardId(wanted.shard), Epoch(wanted.epoch));
             let head = self.applied.lock().states.get(&shard).map(|state| state.head);
             let head = head.filter(|head| head.epoch < epoch).ok_or_else(|| invalid(wanted))?;
-            let revision = Revision(head.revision.0.saturating_add(jump(head.epoch, epoch)));
-            heads.insert(shard, ShardHead { epoch, revision, ..head });
+            let revision = head.revision.0.saturating_add(jump(head.epoch, epoch)).max(floor);
+            heads.insert(shard, ShardHead { epoch, revision: Revision(revision), ..head });
         }
         let removed = self.remove(&heads.keys().copied().collect::<Vec<_>>(), false, batch);
         for ((shard, head), (_, mut state)) in heads.into_iter().zip(removed) {
@@ -90,26 +92,27 @@ impl ShardMachine {
 }
 
 impl Shards {
-    /// Creates `shards` without keys in the new group `to`, because no copy of them survives. The cluster has
-    /// `shards_total` shards.
+    /// The highest revision of any shard on this node. Does not read from the engine.
+    #[must_use]
+    pub fn highest_revision(&self) -> u64 {
+        self.cache.read().values().map(|heads| heads.highest_revision()).max().unwrap_or(0)
+    }
+
+    /// Creates the shards of `rebuild` without keys in the new group `to`, because no copy of them survives.
     ///
     /// # Errors
     /// If a slice is out of range, or the engine fails.
     pub fn recreate(
         &self,
         to: GroupId,
-        shards: &[v1::RebuiltShard],
-        shards_total: u32,
+        rebuild: &v1::RebuildGroup,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         // The lost revisions are unknown. The other shards show how far a restore has advanced them.
-        let mut highest = 0;
-        for shard in self.all() {
-            highest = highest.max(self.head(&shard)?.map_or(0, |head| head.revision.0));
-        }
-        let count = MICRO_SLICES / shards_total.max(1);
-        for wanted in shards {
-            if wanted.slice >= shards_total || count == 0 {
+        let highest = rebuild.highest_revision.max(self.highest_revision());
+        let count = MICRO_SLICES / rebuild.shards_total.max(1);
+        for wanted in &rebuild.shards {
+            if wanted.slice >= rebuild.shards_total || count == 0 {
                 return Err(invalid(wanted));
             }
             let epoch = Epoch(wanted.epoch);

@@ -75,6 +75,7 @@ pub(super) fn choose(
             source_replica: source.map_or(0, |it| it.replica),
             shards,
             shards_total: survey.state.shards_total,
+            highest_revision: 0,
         };
         let incarnation = survey.state.node(node).map_or(0, |it| it.incarnation);
         v1::PendingRebuild { group: 0, node, incarnation, command: Some(command) }

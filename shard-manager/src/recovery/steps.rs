@@ -64,8 +64,13 @@ impl<'a> Round<'a> {
         for v1::PendingRebuild { group, node, command, .. } in survey.rebuilds() {
             if survey.has_leader(*group) {
                 self.propose(Change::Record(*group));
+            } else if let Some(unreported) = survey.unreported_node() {
+                // A new manager leader does not know the highest revision yet.
+                return Some(format!("a heartbeat from node {unreported}"));
             } else {
-                self.call(*node, *group, 0, Command::Rebuild(command.clone().unwrap_or_default()));
+                let mut command = command.clone().unwrap_or_default();
+                command.highest_revision = survey.observed.highest_revision;
+                self.call(*node, *group, 0, Command::Rebuild(command));
             }
             waiting.get_or_insert_with(|| format!("node {node} to rebuild its groups"));
         }

@@ -246,6 +246,23 @@ fn survivor_is_frozen_after_it_rejects_the_lost_nodes_and_rebuilt_one_lease_late
 }
 
 #[test]
+fn rebuilds_carry_the_highest_revision_that_any_node_has_reported() {
+    let mut world = World::new(3, 1, &[1]);
+    let info = Some(node_of(1));
+    let last = v1::HeartbeatRequest { info, highest_revision: 7 << 40, ..Default::default() };
+    world.observed.record_heartbeat(&last, 0);
+    world.rejoin_empty(1);
+    world.recover(&[1], true);
+    world.run();
+    world.assert_recovered();
+    let revisions = world.executed.iter().filter_map(|(_, it)| match &it.command {
+        NodeAction::Rebuild(rebuild) => Some(rebuild.highest_revision),
+        _ => None,
+    });
+    assert_eq!(revisions.collect::<Vec<_>>(), [7 << 40]);
+}
+
+#[test]
 fn lost_directory_is_rejected_but_its_node_may_rejoin_empty() {
     let mut world = World::new(3, 3, &[2, 3]);
     world.recover(&[2, 3], false);

@@ -199,7 +199,8 @@ fn advance_and_recovery_invalidate_all_cursors() {
     assert_eq!(fixture.restarted().history(0, 0).trimmed, Revision(50));
 
     let mut batch = Batch::default();
-    let wanted = [v1::RebuiltShard { shard: SHARD.0, epoch: 1 << 20, slice: 0 }];
+    let wanted =
+        super::split::rebuild(v1::RebuiltShard { shard: SHARD.0, epoch: 1 << 20, slice: 0 }, 0);
     fixture.machine.recover_into(CHILD, &wanted, &mut batch).unwrap();
     fixture.engine.apply(batch).unwrap();
     assert_eq!(fixture.child().history(0, 0).trimmed, Revision(50 + (1 << 40)));

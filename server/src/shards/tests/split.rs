@@ -92,12 +92,17 @@ fn s8_parent_that_replays_its_log_does_not_displace_the_child() {
     assert_eq!(serving(Weakened::by(Weaken::LastGroupServes)), (Some(GroupId(9)), None));
 }
 
+pub(super) fn rebuild(shard: v1::RebuiltShard, highest_revision: u64) -> v1::RebuildGroup {
+    let shards = vec![shard];
+    v1::RebuildGroup { shards, shards_total: 1, highest_revision, ..Default::default() }
+}
+
 #[test]
 fn recovery_keeps_keys_and_ends_writers_and_revisions_jump() {
     let mut frozen = Fixture::new();
     let mutation = with_id(open(&mut frozen), 1, 1, &put("a", "1"));
     frozen.one(mutation.clone());
-    let wanted = |shard, epoch| [v1::RebuiltShard { shard, epoch, slice: 0 }];
+    let wanted = |shard, epoch| rebuild(v1::RebuiltShard { shard, epoch, slice: 0 }, 0);
     let mut batch = Batch::default();
     assert!(frozen.machine.recover_into(CHILD, &wanted(4, 1 << 20), &mut batch).is_err());
     assert!(frozen.machine.recover_into(CHILD, &wanted(SHARD.0, 1), &mut batch).is_err());
@@ -116,9 +121,28 @@ fn recovery_keeps_keys_and_ends_writers_and_revisions_jump() {
 fn shard_without_a_copy_is_recreated_empty_above_all_lost_revisions() {
     let node = Fixture::open(Arc::new(MemoryEngine::default()));
     let mut batch = Batch::default();
-    let wanted = |slice| [v1::RebuiltShard { shard: SHARD.0, epoch: 2 << 20, slice }];
-    assert!(node.shards.recreate(CHILD, &wanted(1), 1, &mut batch).is_err());
-    node.shards.recreate(CHILD, &wanted(0), 1, &mut batch).unwrap();
+    let wanted = |slice| rebuild(v1::RebuiltShard { shard: SHARD.0, epoch: 2 << 20, slice }, 0);
+    assert!(node.shards.recreate(CHILD, &wanted(1), &mut batch).is_err());
+    node.shards.recreate(CHILD, &wanted(0), &mut batch).unwrap();
     node.engine.apply(batch).unwrap();
     assert_eq!(version(&node.child().one(put("a", "1"))), (2 << 40) + 1);
+}
+
+#[test]
+fn rebuilt_shards_pass_a_revision_that_only_other_nodes_have_seen() {
+    let wanted = rebuild(v1::RebuiltShard { shard: SHARD.0, epoch: 1 << 20, slice: 0 }, 7 << 40);
+    for has_copy in [false, true] {
+        let engine = Arc::new(MemoryEngine::default());
+        let node = if has_copy { Fixture::new() } else { Fixture::open(engine) };
+        let mut batch = Batch::default();
+        if has_copy {
+            node.machine.recover_into(CHILD, &wanted, &mut batch).unwrap();
+        } else {
+            node.shards.recreate(CHILD, &wanted, &mut batch).unwrap();
+        }
+        node.engine.apply(batch).unwrap();
+        let mut rebuilt = node.child();
+        assert_eq!(version(&rebuilt.one(put("a", "1"))), (8 << 40) + 1);
+        assert_eq!(rebuilt.shards.highest_revision(), (8 << 40) + 1);
+    }
 }
