@@ -154,6 +154,17 @@ impl Channels {
         })
     }
 
+    /// Creates an empty pool with the same settings.
+    pub(crate) fn separate(&self) -> Arc<Self> {
+        Arc::new(Self {
+            clock: self.clock.clone(),
+            dialer: self.dialer.clone(),
+            tasks: self.tasks.clone(),
+            witnesses: Mutex::new(self.witnesses.lock().clone()),
+            slots: Mutex::default(),
+        })
+    }
+
     /// Sends a unary request of about `bytes` and waits for the reply, connecting first if needed. `send` receives the
     /// remaining time. It is called a second time only if the first request was definitely not sent.
     pub(crate) async fn call<T>(

@@ -11,6 +11,7 @@ mod direct;
 mod discovery;
 mod drive;
 mod exactly_once;
+mod forwarding;
 mod hedge;
 mod measure;
 mod multi_get;

@@ -14,6 +14,7 @@
 
 mod balance;
 mod fallback;
+mod forwarding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,6 +91,8 @@ struct Health {
 pub(crate) struct RouteCache {
     /// The addresses that the client was configured with.
     endpoints: Vec<String>,
+    /// If set, all calls go to the endpoint with this index, which forwards them.
+    current_endpoint: Option<usize>,
     table: Option<Arc<RoutingTable>>,
     /// Leaders learned from replies since each group's route last changed. `None` means that the table's leader is
     /// wrong or unresponsive.
@@ -149,6 +152,9 @@ impl RouteCache {
         last: Option<NodeId>,
         now_us: u64,
     ) -> Option<Target> {
+        if self.is_forwarding() && !matches!(selector, Selector::Node(_)) {
+            return self.endpoint_target(token);
+        }
         let table = self.table.as_ref()?;
         let shard = table.shard_of(token)?;
         let group = table.group(shard.group)?;
@@ -221,6 +227,9 @@ impl RouteCache {
     /// Addresses to fetch a table from, best first: the node that reported a newer version, the previous source, the
     /// endpoints, then the other nodes. Down nodes come last.
     pub(crate) fn sources(&self, now_us: u64) -> Vec<String> {
+        if self.is_forwarding() {
+            return self.endpoints_in_turn().cloned().collect();
+        }
         let nodes = self.table.as_ref().map(|table| table.nodes.as_slice()).unwrap_or_default();
         let newest_from = nodes.iter().filter(|node| Some(node.id) == self.newest_from);
         let mut sources: Vec<&String> = Vec::new();

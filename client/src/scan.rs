@@ -6,6 +6,7 @@
 
 mod count;
 mod forwarded;
+mod forwarding;
 mod merge;
 mod page_token;
 
@@ -254,6 +255,9 @@ impl Scan {
     /// Returns the entries in pages, at least one. The stream ends after an error; continue with the last page's token.
     #[must_use]
     pub fn pages(self) -> BoxStream<'static, Result<ScanPage, Error>> {
+        if self.source.client.is_forwarding() {
+            return self.pages_at_endpoint();
+        }
         let next = |pager: Option<Pager>| async {
             let Some(mut pager) = pager else { return Ok(None) };
             let (entries, next_page_token, receipts) = pager.next_page().await?;

@@ -6,6 +6,7 @@
 //! Invariant: a part is reopened only from the position, and only after everything that it had received was delivered.
 //! No event is therefore lost or repeated.
 
+mod forwarding;
 mod merge;
 mod position;
 #[cfg(test)]
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
+use self::forwarding::EndpointWatch;
 use self::merge::{Delivery, Merge};
 pub use self::position::Position;
 use crate::client::Client;
@@ -95,7 +97,12 @@ impl IntoFuture for Watch {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let (progress, requested) = watch::channel(0);
-            Ok(Watcher { merge: Merge::start(self, requested).await?, progress })
+            let source = if self.client.is_forwarding() {
+                Source::Endpoint(Box::new(EndpointWatch::start(self, requested).await?))
+            } else {
+                Source::Shards(Box::new(Merge::start(self, requested).await?))
+            };
+            Ok(Watcher { source, progress })
         })
     }
 }
@@ -104,8 +111,13 @@ impl IntoFuture for Watch {
 ///
 /// A watcher that is not read buffers a bounded amount, and delays neither other watchers nor other calls.
 pub struct Watcher {
-    merge: Merge,
+    source: Source,
     progress: watch::Sender<u64>,
+}
+
+enum Source {
+    Shards(Box<Merge>),
+    Endpoint(Box<EndpointWatch>),
 }
 
 impl Watcher {
@@ -115,12 +127,16 @@ impl Watcher {
     /// An error is final, and later calls repeat it. After `Compacted` or `HistoryLost` events are missing, so start a
     /// new watch with [`Watch::initial`]. `Forbidden` and `Unauthenticated` mean that read access was lost.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
+        let merge = match &mut self.source {
+            Source::Shards(merge) => merge,
+            Source::Endpoint(watch) => return watch.next().await,
+        };
         loop {
-            match self.merge.pop() {
+            match merge.pop() {
                 Some(Delivery::Event(event)) => return Ok(WatchEvent::Change(Change::new(event))),
                 Some(Delivery::Synced) => return Ok(WatchEvent::Synced),
                 Some(Delivery::Progress(id)) => return Ok(WatchEvent::Progress(id)),
-                None => self.merge.receive().await?,
+                None => merge.receive().await?,
             }
         }
     }
@@ -128,7 +144,10 @@ impl Watcher {
     /// The position just after the last event that [`Watcher::next`] returned. It also advances while `next` waits.
     #[must_use]
     pub fn position(&self) -> Position {
-        self.merge.position().clone()
+        match &self.source {
+            Source::Shards(merge) => merge.position().clone(),
+            Source::Endpoint(watch) => watch.position.clone(),
+        }
     }
 
     /// Asks for a [`WatchEvent::Progress`] with at least the returned number. It follows the events of all writes that

@@ -33,6 +33,7 @@ impl Client {
             network: None,
             address_of: None,
             exactly_once: true,
+            is_forwarding: false,
             tls: None,
             token: None,
             replica_policy: ReplicaPolicy::default(),
@@ -51,6 +52,7 @@ pub struct Builder {
     network: Option<Arc<dyn Network>>,
     address_of: Option<fn(NodeId) -> String>,
     exactly_once: bool,
+    is_forwarding: bool,
     tls: Option<ClientTls>,
     token: Option<TokenSource>,
     replica_policy: ReplicaPolicy,
@@ -152,6 +154,17 @@ impl Builder {
         self
     }
 
+    /// Sends every call to an endpoint, which forwards it, as stock gRPC stubs and the Python client do. This costs an
+    /// extra hop. The client uses the endpoints in the order given, and moves to the next when one fails.
+    ///
+    /// The node merges scans, counts and watches. Each watcher has its own connection, and during an initial listing its
+    /// position advances only once per reply. Calls to a chosen node still go to that node.
+    #[must_use]
+    pub fn forwarding(mut self) -> Self {
+        self.is_forwarding = true;
+        self
+    }
+
     /// Configures the client that a node uses to forward calls. Not part of the stable API. It connects to
     /// `address_of(node)` instead of the advertised address, and never asks another node to forward.
     #[doc(hidden)]
@@ -199,7 +212,9 @@ impl Builder {
         }
         let bearer = self.token.map(|source| Bearer::new(&env.clock, source)).transpose()?;
         let start = env.random.below(u64::from(u16::MAX));
-        let mut routes = RouteCache::new(endpoints).with_addresses(self.address_of);
+        let mut routes = RouteCache::new(endpoints)
+            .with_addresses(self.address_of)
+            .with_forwarding(self.is_forwarding);
         routes.balancer = Balancer::new(self.replica_policy, self.zone, start << 32);
         let inner = Inner {
             channels: Channels::new(&env, self.address_of.is_some(), bearer.unwrap_or_default()),

@@ -221,7 +221,7 @@ impl Inner {
     ) -> Option<Target> {
         let (cache, now_us) = (self.cache.lock(), self.now_us());
         let target = cache.target(token, selector, last.map(|last| last.node), now_us)?;
-        if !cache.is_bypassed(target.node, now_us) {
+        if target.is_detour || !cache.is_bypassed(target.node, now_us) {
             return Some(target);
         }
         if let Selector::Node(node) = selector {
@@ -314,6 +314,9 @@ impl Inner {
     /// Resolves when a call that is forwarded by a node of an older release can be sent directly instead. Such a node
     /// forwards to advertised client addresses, and may spend the whole deadline failing to reach them.
     async fn detour_obsolete(&self, target: &Target) {
+        if self.cache.lock().is_forwarding() {
+            return std::future::pending().await;
+        }
         loop {
             tokio::time::sleep(DETOUR_RECHECK_INTERVAL).await;
             let is_bypassed = self.cache.lock().is_bypassed(target.node, self.now_us());
@@ -336,6 +339,7 @@ impl Inner {
         if target.is_detour {
             // Forget the cached leader, because a directly reachable member may know the current one.
             cache.not_leading(target);
+            cache.endpoint_failed(&target.addr, &failure);
             return (failure, false);
         }
         let repaired = match &failure {

@@ -109,6 +109,9 @@ impl IntoFuture for Count {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
+        if self.source.client.is_forwarding() {
+            return Box::pin(self.source.count_at_endpoint());
+        }
         let is_all = self.source.range.is_all();
         Box::pin(self.run(is_all))
     }

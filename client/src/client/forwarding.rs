@@ -1,0 +1,83 @@
+//! The calls of a [forwarding](super::Builder::forwarding) client that a node runs across shards: scans, counts and
+//! watches. Its other calls take the usual retry loop, with a detour as the target of every attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::convert::Header;
+use annulus_proto::v1;
+use annulus_types::{Error, ErrorKind, limits};
+
+use super::Client;
+use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture};
+use crate::retry::{Access, Failure, Retry, Step};
+
+impl Client {
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.inner.cache.lock().is_forwarding()
+    }
+
+    pub(crate) fn channels(&self) -> &Arc<Channels> {
+        &self.inner.channels
+    }
+
+    /// Moves on to the next endpoint, if `failure` may be the fault of the one at `addr`. Returns whether it may be.
+    pub(crate) fn endpoint_failed(&self, addr: &str, failure: &Failure) -> bool {
+        self.inner.cache.lock().endpoint_failed(addr, failure)
+    }
+
+    /// Sends a read-only request to one endpoint after another, until one replies. Also returns that endpoint.
+    pub(crate) async fn read_at_endpoint<R>(
+        &self,
+        channels: &Arc<Channels>,
+        header: Header,
+        deadline: Option<Duration>,
+        send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
+    ) -> Result<(R, String), Error> {
+        let inner = &*self.inner;
+        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
+        let deadline = Deadline::after(&inner.env.clock, span);
+        let cluster = inner.cache.lock().cluster();
+        let header = v1::RequestHeader::from(&Header { cluster, ..header });
+        let mut retry = Retry::new(Access::Read, false);
+        inner.retry_budget.deposit();
+        while let Some(left) = deadline.left() {
+            let Some(addr) = inner.cache.lock().endpoints_in_turn().next().cloned() else { break };
+            // A large range needs more time than one read, so each attempt gets more than the last.
+            let factor = (retry.attempts() + 1).saturating_pow(2);
+            let limits = deadline.limits(Access::Read.attempt_limit(left).saturating_mul(factor));
+            let send = |channel, limits| send(channel, header.clone(), limits);
+            let failure = match channels.call(Destination::unchecked(&addr), 0, limits, send).await
+            {
+                Ok(reply) => return Ok((reply, addr)),
+                Err(failure) if failure.is_unimplemented() => {
+                    return Err(Error::refused(ErrorKind::Unimplemented));
+                }
+                Err(failure) => failure,
+            };
+            self.endpoint_failed(&addr, &failure);
+            match retry.after(failure, false, inner.env.random.u64()) {
+                Step::Fail(error) => return Err(error),
+                Step::AtOnce => {}
+                Step::After(pause) | Step::NewWriter(pause) => {
+                    inner.pause(pause, &retry, None, &deadline).await;
+                }
+            }
+        }
+        Err(retry.give_up())
+    }
+
+    /// Decodes the receipts of a reply, and records them in the session.
+    pub(crate) fn accept_receipts(
+        &self,
+        receipts: Vec<v1::Receipt>,
+    ) -> Result<Vec<annulus_types::Receipt>, crate::Error> {
+        let accept = |wire| {
+            let receipt = crate::calls::receipt(Some(wire)).map_err(|problem| {
+                Error::refused(ErrorKind::Internal { id: format!("invalid reply: {problem}") })
+            })?;
+            self.observe(&receipt).map(|()| receipt)
+        };
+        receipts.into_iter().map(accept).collect()
+    }
+}
