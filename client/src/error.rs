@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use annulus_types::{ErrorKind, MayHaveApplied};
+use annulus_types::{ErrorKind, Limit, MayHaveApplied};
 
 use crate::op_id::OpIdText;
 
@@ -46,6 +46,12 @@ impl Error {
         annulus_types::Error::refused(self.kind.clone()).is_retryable()
     }
 
+    /// The limit that was hit, if this is [`ErrorKind::Overloaded`]. Nodes up to release 0.1.3 do not name it.
+    #[must_use]
+    pub fn limit(&self) -> Option<Limit> {
+        Limit::of(&self.kind, self.retry_after_ms)
+    }
+
     /// Whether the call needed a lease that has expired or was revoked.
     #[must_use]
     pub fn is_lease_ended(&self) -> bool {
@@ -62,7 +68,10 @@ impl From<annulus_types::Error> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.kind.fmt(f)?;
+        match self.limit() {
+            Some(limit) => limit.fmt(f)?,
+            None => self.kind.fmt(f)?,
+        }
         match &self.op {
             Some(op) => write!(f, " (operation {op})"),
             None => Ok(()),

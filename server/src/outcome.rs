@@ -17,6 +17,8 @@
 //!             12 u8: the writer or lease has another owner
 //!             13 u8: the lease has ended
 //!             14 u8: the lease table is full
+//!             15 u8: the writer table is full, and no writer is idle
+//!             16 u8: the stored outcomes are at their limit, and no writer is idle
 //! point       revision u64 | epoch u64 | shard time ms u64
 //! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
 //!             1 u8: the condition failed
@@ -68,7 +70,7 @@ pub enum MutationStatus {
     NotApplied,
     /// The client acknowledged the outcome, so it is no longer stored.
     Settled,
-    /// The writer (client session) was closed or has expired. The mutation can no longer be applied, but may have been.
+    /// The writer (client session) was closed, expired or evicted. The mutation can no longer be applied, but may have been.
     WriterExpired,
 }
 
@@ -98,8 +100,12 @@ pub enum Outcome {
     WriterExpired,
     /// The sequence number is outside the range that the writer (client session) may currently use.
     OutsideWindow,
-    /// The shard cannot hold more writers (client sessions).
+    /// The shard cannot hold more writers (client sessions). Only up to state machine version 3.
     WritersFull,
+    /// The shard cannot hold more writers, and all that could make room were used too recently.
+    WritersActive,
+    /// The shard cannot store more outcomes, and its writers were used too recently to make room.
+    ResultsFull,
     /// An increment or a purge succeeded.
     Counted {
         /// The sum, or the number of purged keys.
@@ -142,6 +148,8 @@ const FENCED: u8 = 11;
 const FORBIDDEN: u8 = 12;
 const LEASE_ENDED: u8 = 13;
 const LEASES_FULL: u8 = 14;
+const WRITERS_ACTIVE: u8 = 15;
+const RESULTS_FULL: u8 = 16;
 
 const POINT_BYTES: usize = 24;
 
@@ -219,6 +227,8 @@ impl Outcome {
             | Self::WriterExpired
             | Self::OutsideWindow
             | Self::WritersFull
+            | Self::WritersActive
+            | Self::ResultsFull
             | Self::Fenced
             | Self::Forbidden
             | Self::LeaseEnded
@@ -243,6 +253,8 @@ impl Outcome {
             | Self::WriterExpired
             | Self::OutsideWindow
             | Self::WritersFull
+            | Self::WritersActive
+            | Self::ResultsFull
             | Self::Fenced
             | Self::Forbidden
             | Self::LeaseEnded
@@ -271,6 +283,8 @@ impl Outcome {
             Self::WriterExpired => out.put_u8(WRITER_EXPIRED),
             Self::OutsideWindow => out.put_u8(OUTSIDE_WINDOW),
             Self::WritersFull => out.put_u8(WRITERS_FULL),
+            Self::WritersActive => out.put_u8(WRITERS_ACTIVE),
+            Self::ResultsFull => out.put_u8(RESULTS_FULL),
             Self::Fenced => out.put_u8(FENCED),
             Self::Forbidden => out.put_u8(FORBIDDEN),
             Self::LeaseEnded => out.put_u8(LEASE_ENDED),
@@ -314,6 +328,8 @@ impl Outcome {
             WRITER_EXPIRED => Self::WriterExpired,
             OUTSIDE_WINDOW => Self::OutsideWindow,
             WRITERS_FULL => Self::WritersFull,
+            WRITERS_ACTIVE => Self::WritersActive,
+            RESULTS_FULL => Self::ResultsFull,
             FENCED => Self::Fenced,
             FORBIDDEN => Self::Forbidden,
             LEASE_ENDED => Self::LeaseEnded,

@@ -67,6 +67,8 @@ pub(crate) struct Txn<'a> {
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
     pub(crate) shard_time_ms: u64,
+    /// The state machine version of the log entry.
+    pub(crate) version: u16,
     /// The user on whose behalf the operation runs; `None` if ownership does not apply.
     pub(crate) caller: Option<Owner>,
     /// The term and the leader of the log entry.

@@ -14,8 +14,15 @@
 //! in flight can be applied afterwards. If the reply to an open is lost, only an idle writer remains. The first
 //! mutation cannot open the writer implicitly, because its own retry would have no id.
 //!
-//! A writer is removed only when it is closed or has been idle for ten minutes of shard time. A full table rejects
-//! *new* writers, because evicting an old one would fail mutations that its client is still waiting for.
+//! # Limits
+//!
+//! A writer is removed when it is closed or has been idle for ten minutes of shard time. A table is full at
+//! [`SHARD_WRITERS`] writers or [`SHARD_RESULT_BYTES`] of outcomes, and up to state machine version 3 it then rejects
+//! new writers. From [`EVICTION_VERSION`], further writers take places that the group shares. If there is no room there
+//! or for an outcome, the least recently used writer is evicted.
+//!
+//! Eviction is as safe as expiry, but a client that still waits for an outcome could no longer learn it. A writer that
+//! was used within [`WRITER_MIN_IDLE`] is therefore never evicted, and the new writer or mutation is rejected instead.
 //!
 //! # Sequence numbers
 //!
@@ -43,35 +50,27 @@
 //!
 //! # Invariants
 //!
-//! - A mutation is executed at most once. Nothing else touches the table between [`Verdict::Fresh`] and
+//! - A mutation is executed at most once. Nothing else touches its writer between [`Verdict::Fresh`] and
 //!   [`Writers::record`].
 //! - The table is deterministic: it uses shard time (W5), orders by id, and its limits are fixed for a state machine
 //!   version.
 //! - Replays and rejections change only the writer's last-used time.
 //! - A writer has at most [`WRITER_WINDOW`] outcomes and as many blocked numbers.
-//!
-//! # Rows
-//!
-//! Each writer is one row in part 1 of the shard's record, keyed by its id:
-//!
-//! ```text
-//! writer   version u8 = 1 | last used ms u64 | lowest unacked u64 | slots u32 | slot..., ordered by seq
-//!          version u8 = 2 | owner 16 bytes | the fields of version 1
-//! slot     seq u64 | 0 u8: blocked
-//!          seq u64 | 1 u8 | hash 16 bytes | length u8 | outcome
-//! ```
-//!
-//! Integers are big-endian, and outcomes are encoded as in [`crate::outcome`]. An entry writes a writer's row at most
-//! once.
+//! - Each writer is one row, which an entry writes at most once.
+
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_types::limits::{SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_WINDOW};
+use annulus_types::limits::{
+    SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE, WRITER_MIN_IDLE, WRITER_WINDOW,
+};
 use annulus_types::{Owner, Revision};
-use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use bytes::Bytes;
 
+use self::writer::{Slot, Writer};
 use crate::outcome::{Outcome, Undecodable};
-use crate::stored::{may_use, take_owner};
+use crate::stored::may_use;
 use crate::weaken::{Weaken, Weakened};
 
 /// Identifies a mutation within its shard (W3).
@@ -86,14 +85,11 @@ pub struct OpId {
 }
 
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
-
-const ROW_VERSION: u8 = 1;
-const OWNED_ROW_VERSION: u8 = 2;
-const BLOCKED: u8 = 0;
-const RESULT: u8 = 1;
-
-/// The size of a writer's row without its owner and its per-sequence-number slots.
-const ROW_HEADER_BYTES: usize = 21;
+const MIN_IDLE_MS: u64 = WRITER_MIN_IDLE.as_millis() as u64;
+/// The first state machine version in which idle writers make room.
+pub(crate) const EVICTION_VERSION: u16 = 4;
+/// The most writers that one operation evicts to make room for outcomes.
+const MAX_EVICTIONS: usize = 64;
 
 /// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,44 +142,6 @@ pub enum Lookup {
     TooManyBlocked,
 }
 
-/// The stored state of one sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
-    Result { hash: RequestHash, outcome: Outcome },
-    Blocked,
-}
-
-impl Slot {
-    /// The encoded size.
-    fn bytes(&self) -> u64 {
-        match self {
-            Self::Result { outcome, .. } => 26 + outcome.encoded_len() as u64,
-            Self::Blocked => 9,
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Writer {
-    owner: Option<Owner>,
-    last_used_ms: u64,
-    lowest_unacked: u64,
-    slots: BTreeMap<u64, Slot>,
-}
-
-/// The table rejects new writers once it reaches one of these limits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Limits {
-    writers: usize,
-    result_bytes: u64,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { writers: SHARD_WRITERS, result_bytes: SHARD_RESULT_BYTES }
-    }
-}
-
 /// The writers (client sessions) of one shard, with the stored outcomes of their mutations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writers {
@@ -194,25 +152,62 @@ pub struct Writers {
     result_bytes: u64,
     /// Writers whose rows must be written or deleted.
     changed: BTreeSet<Revision>,
-    limits: Limits,
     weakened: Weakened,
 }
 
 impl Writers {
-    /// Opens a writer, whose `id` must be a new revision. Returns `false` if the table is full.
+    /// The number of writers.
     #[must_use]
-    pub fn open(&mut self, id: Revision, now_ms: u64, owner: Option<Owner>) -> bool {
-        let Limits { writers, result_bytes } = self.limits;
-        if self.writers.len() >= writers || self.result_bytes >= result_bytes {
-            return false;
-        }
-        let opened =
-            Writer { owner, last_used_ms: now_ms, lowest_unacked: 1, slots: BTreeMap::new() };
-        let old = self.writers.insert(id, opened);
+    pub fn count(&self) -> usize {
+        self.writers.len()
+    }
+
+    /// Whether the writers or their outcomes have reached the shard's own limit.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.count() >= SHARD_WRITERS || self.result_bytes >= SHARD_RESULT_BYTES
+    }
+
+    /// Opens a writer, whose `id` must be a new revision. The caller checks the limits.
+    pub fn open(&mut self, id: Revision, now_ms: u64, owner: Option<Owner>) {
+        let old = self.writers.insert(id, Writer::new(owner, now_ms));
         assert!(old.is_none(), "writer {id} was opened twice");
         self.by_use.insert((now_ms, id));
         self.changed.insert(id);
-        true
+    }
+
+    /// How long the least recently used writer has been idle.
+    #[must_use]
+    pub fn longest_idle_ms(&self, now_ms: u64) -> u64 {
+        self.by_use.first().map_or(0, |(used, _)| now_ms.saturating_sub(*used))
+    }
+
+    /// Removes the least recently used writer, unless it was used within [`WRITER_MIN_IDLE`]. Returns whether it did.
+    pub fn evict(&mut self, now_ms: u64) -> bool {
+        let Some(&(_, id)) = self.by_use.first() else { return false };
+        self.longest_idle_ms(now_ms) >= MIN_IDLE_MS && self.close(id)
+    }
+
+    /// Evicts writers while the outcomes are at their limit. Returns whether they are below it.
+    pub fn make_result_room(&mut self, now_ms: u64) -> bool {
+        for _ in 0..MAX_EVICTIONS {
+            if self.result_bytes < SHARD_RESULT_BYTES || !self.evict(now_ms) {
+                break;
+            }
+        }
+        self.result_bytes < SHARD_RESULT_BYTES
+    }
+
+    /// Makes room for the outcome or block of `id`, and returns whether there is room. A writer's two lowest
+    /// unacknowledged numbers always have room, so that it can go on and acknowledge what it has stored.
+    pub fn make_slot_room(&mut self, id: &OpId, now_ms: u64) -> bool {
+        let needs_none = |writer: &Writer| {
+            let lowest = writer.lowest_unacked.max(id.lowest_unacked);
+            id.seq.saturating_sub(lowest) < 2 || writer.slot(id.seq).is_some()
+        };
+        self.result_bytes < SHARD_RESULT_BYTES
+            || self.writers.get(&id.writer).is_none_or(needs_none)
+            || self.make_result_room(now_ms)
     }
 
     /// Whether the writer exists and belongs to a user other than `caller`.
@@ -225,7 +220,7 @@ impl Writers {
     pub fn close(&mut self, id: Revision) -> bool {
         let Some(removed) = self.writers.remove(&id) else { return false };
         self.by_use.remove(&(removed.last_used_ms, id));
-        self.result_bytes -= removed.slots.values().map(Slot::bytes).sum::<u64>();
+        self.result_bytes -= removed.slot_bytes();
         self.changed.insert(id);
         true
     }
@@ -249,8 +244,8 @@ impl Writers {
         removed
     }
 
-    /// Decides how to handle a mutation. After [`Verdict::Fresh`], the caller must execute it and record its outcome
-    /// before any other use of the table.
+    /// Decides how to handle a mutation. After [`Verdict::Fresh`], the caller must either reject it, or execute it
+    /// and record its outcome before any other use of the writer.
     pub fn admit(&mut self, id: &OpId, hash: RequestHash, now_ms: u64) -> Verdict {
         let Some(writer) = self.writers.get_mut(&id.writer) else {
             return Verdict::Rejected(Rejection::WriterExpired);
@@ -268,15 +263,10 @@ impl Writers {
     /// Stores the outcome of a mutation that was just executed, and drops the outcomes that it acknowledges.
     pub fn record(&mut self, id: &OpId, hash: RequestHash, outcome: Outcome) {
         let Some(writer) = self.writers.get_mut(&id.writer) else { return };
-        if writer.lowest_unacked < id.lowest_unacked {
-            writer.lowest_unacked = id.lowest_unacked;
-            let slots = writer.slots.split_off(&id.lowest_unacked);
-            let settled = std::mem::replace(&mut writer.slots, slots);
-            self.result_bytes -= settled.values().map(Slot::bytes).sum::<u64>();
-        }
+        self.result_bytes -= writer.settle(id.lowest_unacked);
         let result = Slot::Result { hash, outcome };
         self.result_bytes += result.bytes();
-        if let Some(old) = writer.slots.insert(id.seq, result) {
+        if let Some(old) = writer.set(id.seq, result) {
             self.result_bytes -= old.bytes();
         }
         self.changed.insert(id.writer);
@@ -288,7 +278,7 @@ impl Writers {
         if seq < writer.lowest_unacked {
             return Lookup::Settled;
         }
-        match writer.slots.get(&seq) {
+        match writer.slot(seq) {
             Some(Slot::Result { outcome, .. }) => return Lookup::Executed(*outcome),
             Some(Slot::Blocked) => return Lookup::NotApplied,
             None => {}
@@ -298,7 +288,7 @@ impl Writers {
         }
         let blocked = Slot::Blocked;
         self.result_bytes += blocked.bytes();
-        writer.slots.insert(seq, blocked);
+        writer.set(seq, blocked);
         self.changed.insert(id);
         Lookup::NotApplied
     }
@@ -321,101 +311,21 @@ impl Writers {
             return Err(Undecodable("duplicate writer row"));
         }
         self.by_use.insert((writer.last_used_ms, id));
-        self.result_bytes += writer.slots.values().map(Slot::bytes).sum::<u64>();
+        self.result_bytes += writer.slot_bytes();
         self.writers.insert(id, writer);
         Ok(())
+    }
+
+    /// Pretends that the stored outcomes have reached their limit.
+    #[cfg(test)]
+    pub(crate) fn fill_results(&mut self) {
+        self.result_bytes = SHARD_RESULT_BYTES;
     }
 
     /// Disables a safety rule.
     #[cfg(test)]
     pub(crate) fn weaken(&mut self, rule: Weaken) {
         self.weakened = Weakened::by(rule);
-    }
-}
-
-impl Writer {
-    fn check(&self, id: &OpId, hash: RequestHash) -> Verdict {
-        if id.seq < self.lowest_unacked {
-            return Verdict::Rejected(Rejection::OpIdReused);
-        }
-        match self.slots.get(&id.seq) {
-            Some(Slot::Result { hash: first, outcome }) if *first == hash => {
-                Verdict::Replay(*outcome)
-            }
-            Some(_) => Verdict::Rejected(Rejection::OpIdReused),
-            None => {
-                let lowest = self.lowest_unacked.max(id.lowest_unacked);
-                let is_inside = id.seq >= lowest && id.seq - lowest < WRITER_WINDOW;
-                if is_inside { Verdict::Fresh } else { Verdict::Rejected(Rejection::OutsideWindow) }
-            }
-        }
-    }
-
-    fn blocked_count(&self) -> u64 {
-        self.slots.values().filter(|slot| matches!(slot, Slot::Blocked)).count() as u64
-    }
-
-    fn encode(&self) -> Bytes {
-        let slot_bytes: u64 = self.slots.values().map(Slot::bytes).sum();
-        let header_bytes = ROW_HEADER_BYTES + self.owner.map_or(0, |owner| owner.0.len());
-        let mut out =
-            BytesMut::with_capacity(header_bytes + usize::try_from(slot_bytes).unwrap_or(0));
-        out.put_u8(if self.owner.is_some() { OWNED_ROW_VERSION } else { ROW_VERSION });
-        if let Some(owner) = self.owner {
-            out.put_slice(&owner.0);
-        }
-        out.put_u64(self.last_used_ms);
-        out.put_u64(self.lowest_unacked);
-        // There are at most `2 * WRITER_WINDOW` slots.
-        out.put_u32(u32::try_from(self.slots.len()).unwrap_or(u32::MAX));
-        for (seq, slot) in &self.slots {
-            out.put_u64(*seq);
-            match slot {
-                Slot::Blocked => out.put_u8(BLOCKED),
-                Slot::Result { hash, outcome } => {
-                    out.put_u8(RESULT);
-                    out.put_u128(hash.0);
-                    // The longest outcome has 51 bytes.
-                    out.put_u8(u8::try_from(outcome.encoded_len()).unwrap_or(u8::MAX));
-                    outcome.encode_into(&mut out);
-                }
-            }
-        }
-        out.freeze()
-    }
-
-    fn decode(mut bytes: Bytes) -> Result<Self, Undecodable> {
-        let short = |_: TryGetError| Undecodable("writer");
-        let owner = match bytes.try_get_u8().map_err(short)? {
-            ROW_VERSION => None,
-            OWNED_ROW_VERSION => Some(take_owner(&mut bytes)?),
-            _ => return Err(Undecodable("writer version")),
-        };
-        let last_used_ms = bytes.try_get_u64().map_err(short)?;
-        let lowest_unacked = bytes.try_get_u64().map_err(short)?;
-        let mut slots = BTreeMap::new();
-        for _ in 0..bytes.try_get_u32().map_err(short)? {
-            let seq = bytes.try_get_u64().map_err(short)?;
-            let slot = match bytes.try_get_u8().map_err(short)? {
-                BLOCKED => Slot::Blocked,
-                RESULT => {
-                    let hash = RequestHash(bytes.try_get_u128().map_err(short)?);
-                    let length = usize::from(bytes.try_get_u8().map_err(short)?);
-                    if bytes.len() < length {
-                        return Err(Undecodable("writer"));
-                    }
-                    Slot::Result { hash, outcome: Outcome::decode(bytes.split_to(length))? }
-                }
-                _ => return Err(Undecodable("writer slot kind")),
-            };
-            if slots.insert(seq, slot).is_some() {
-                return Err(Undecodable("duplicate sequence number in a writer row"));
-            }
-        }
-        if bytes.has_remaining() {
-            return Err(Undecodable("writer"));
-        }
-        Ok(Self { owner, last_used_ms, lowest_unacked, slots })
     }
 }
 

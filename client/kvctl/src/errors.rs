@@ -9,7 +9,7 @@
 //! that resolves it.
 
 use annulus_client::Error;
-use annulus_types::{ErrorKind, MayHaveApplied};
+use annulus_types::{ErrorKind, Limit, MayHaveApplied};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -125,7 +125,7 @@ fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
     let what = match &error.kind {
         // The reason already names its subject, such as a node, an address or the routing table.
         ErrorKind::NotReady { reason } => one_line(reason),
-        kind => one_line(&kind.to_string()),
+        _ => one_line(&cause(error)),
     };
     let happened = match error.may_have_applied {
         MayHaveApplied::No => "nothing was applied",
@@ -133,6 +133,11 @@ fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
         MayHaveApplied::Unknown => "the change may have been applied",
     };
     format!("error: {what} ({place}); {happened}; {}\n", advice_for(error, check_hint))
+}
+
+/// Describes the limit that was hit, or else the kind of error.
+fn cause(error: &Error) -> String {
+    error.limit().map_or_else(|| error.kind.to_string(), |limit| limit.to_string())
 }
 
 /// Joins `text` into one line, whatever control characters a node put into it.
@@ -221,13 +226,16 @@ fn document(error: &Error) -> String {
         /// The id to pass to `op status` if the operation may have been applied.
         #[serde(skip_serializing_if = "Option::is_none")]
         op: Option<String>,
+        /// The name of the limit that was hit.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        limit: Option<&'a str>,
         #[serde(flatten)]
         own: Map<String, Value>,
     }
     let message = match &error.kind {
         // The field name is reported separately, in `field`.
         ErrorKind::BadRequest { message, .. } => message.clone(),
-        kind => kind.to_string(),
+        _ => cause(error),
     };
     json_line(&Document {
         kind: error.kind.name(),
@@ -235,6 +243,7 @@ fn document(error: &Error) -> String {
         may_have_applied: error.may_have_applied.as_str(),
         retry_after_ms: error.retry_after_ms,
         op: error.op.map(|op| op.to_string()),
+        limit: error.limit().map(Limit::name),
         own: kind_fields(&error.kind),
     })
 }

@@ -62,7 +62,7 @@ pub enum ErrorKind {
     NoQuorum,
     /// The operation was proposed, but its outcome is unknown.
     OutcomeUnknown,
-    /// A request queue on the node is full.
+    /// A queue, table or rate is at its limit. The error names the [`Limit`](crate::Limit).
     Overloaded,
     /// The replica's data may be staler than the request allows.
     TooStale {
@@ -185,7 +185,7 @@ impl fmt::Display for ErrorKind {
             Self::Moving { .. } => f.write_str("the shard is moving to another group"),
             Self::NoQuorum => f.write_str("no majority of replicas answered in time"),
             Self::OutcomeUnknown => f.write_str("the outcome is not known"),
-            Self::Overloaded => f.write_str("the queue is full"),
+            Self::Overloaded => f.write_str("a queue, table or rate is at its limit"),
             Self::TooStale { limit_us, actual_us: Some(actual) } => {
                 write!(f, "the data may be {actual} us old, but the limit is {limit_us} us")
             }
@@ -225,8 +225,7 @@ impl fmt::Display for ErrorKind {
 }
 
 /// The error of one attempt, as reported to the caller.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{kind}")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub kind: ErrorKind,
     /// Whether this attempt may have changed anything.
@@ -234,6 +233,17 @@ pub struct Error {
     /// The suggested delay before a retry, in milliseconds; 0 means immediately.
     pub retry_after_ms: u32,
 }
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.limit() {
+            Some(limit) => limit.fmt(f),
+            None => self.kind.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
 
 impl Error {
     /// Creates an error for an attempt that was definitely not applied.

@@ -8,6 +8,7 @@ pub mod error;
 pub mod ids;
 pub mod lease;
 pub mod limits;
+mod overload;
 pub mod range;
 pub mod receipt;
 pub mod routes;
@@ -19,6 +20,7 @@ pub use ids::{
     ClusterId, Epoch, GroupId, NamespaceId, NodeId, ReplicaId, Revision, ShardId, TableVersion,
 };
 pub use lease::{Fence, LeaseId, Owner};
+pub use overload::Limit;
 pub use range::KeyRange;
 pub use receipt::{Consistency, Mode, Receipt, Role, ServedBy};
 pub use routes::{GroupRoute, MemberRole, MemberRoute, NodeInfo, RoutingTable, ShardRoute};

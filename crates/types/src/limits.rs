@@ -18,17 +18,24 @@ pub const FRAME_BYTES: usize = 1024 * 1024;
 pub const GROUP_QUEUE_OPERATIONS: usize = 8 * 1024;
 /// The maximum total size of the operations queued for one group.
 pub const GROUP_QUEUE_BYTES: usize = 32 * 1024 * 1024;
+/// The maximum number of running and queued disk reads on a node.
+pub const NODE_QUEUED_READS: usize = 4_096;
 /// The maximum number of operations in a batch (the minimum is one), and also of its guards (preconditions).
 pub const BATCH_ITEMS: usize = 1_000;
 /// The maximum total size of the keys and values in a batch, including its guards.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// Limits how far a writer (client session) may run ahead of its oldest unacknowledged operation:
-/// `seq - lowest_unacked` must be below this (W3). This limit and the next four affect how log entries are applied, so
+/// `seq - lowest_unacked` must be below this (W3). This limit and the next six affect how log entries are applied, so
 /// changing one requires a new state machine version (W8).
 pub const WRITER_WINDOW: u64 = 1_024;
-/// The maximum number of open writers (client sessions) per shard. Further writers are rejected (W3).
+/// The number of writers (client sessions) that a shard can always hold (W3).
 pub const SHARD_WRITERS: usize = 8 * 1024;
-/// The maximum size of the results that a shard keeps to deduplicate retries. Above it, new writers are rejected (W3).
+/// From state machine version 4, the shards of a group share this many places for further writers (W3).
+pub const GROUP_SHARED_WRITERS: usize = 64 * 1024;
+/// From state machine version 4, a writer that has been idle for this long may be evicted to make room (W3). No retry
+/// within [`MAX_DEADLINE`] therefore finds its writer evicted.
+pub const WRITER_MIN_IDLE: Duration = Duration::from_secs(60);
+/// The maximum size of the results that a shard keeps to deduplicate retries (W3).
 pub const SHARD_RESULT_BYTES: u64 = 64 * 1024 * 1024;
 /// A writer (client session) expires after being idle for this long on the shard's replicated clock (W3).
 pub const WRITER_IDLE: Duration = Duration::from_secs(10 * 60);

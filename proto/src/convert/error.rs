@@ -6,7 +6,7 @@
 //! Invariant (W4): an unknown error kind, and a status without a detail (from the transport or a proxy), decode to
 //! [`MayHaveApplied::Unknown`]. A caller may override that if it knows that the request was never sent.
 
-use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, Revision, RoutingTable};
+use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, NodeId, Revision, RoutingTable};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -41,6 +41,8 @@ impl From<&Error> for v1::ErrorDetail {
         Self {
             may_have_applied: v1::MayHaveApplied::from(error.may_have_applied).into(),
             retry_after_ms: error.retry_after_ms,
+            limit: error.limit().map(Limit::name).unwrap_or_default().to_owned(),
+            limit_message: error.limit().map(|limit| limit.to_string()).unwrap_or_default(),
             kind: Some(Kind::from(&error.kind)),
         }
     }
@@ -51,10 +53,13 @@ impl From<v1::ErrorDetail> for Error {
         let Some(kind) = wire.kind else {
             return unreadable("unknown error kind");
         };
-        Self {
-            kind: ErrorKind::from(kind),
-            may_have_applied: applied_of(wire.may_have_applied),
-            retry_after_ms: wire.retry_after_ms,
+        let may_have_applied = applied_of(wire.may_have_applied);
+        match ErrorKind::from(kind) {
+            ErrorKind::Overloaded => {
+                let error = Self::overloaded(Limit::named(&wire.limit), wire.retry_after_ms);
+                Self { may_have_applied, ..error }
+            }
+            kind => Self { kind, may_have_applied, retry_after_ms: wire.retry_after_ms },
         }
     }
 }

@@ -163,6 +163,22 @@ fn errors_round_trip_through_a_grpc_status() {
 }
 
 #[test]
+fn overloaded_error_names_a_limit_only_if_its_sender_did() {
+    for (limit, name) in annulus_types::Limit::ALL {
+        let error = Error::overloaded(*limit, 1_000);
+        for status in [status_of(&error), standard_status_of(&error)] {
+            assert_eq!(status.message(), limit.to_string());
+            assert_eq!(error_of(&status), error);
+        }
+        let wire = v1::ErrorDetail::from(&error);
+        assert_eq!((&*wire.limit, &wire.limit_message), (*name, &limit.to_string()));
+        for limit in [String::new(), "from_a_later_release".to_owned()] {
+            assert_eq!(Error::from(v1::ErrorDetail { limit, ..wire.clone() }).limit(), None);
+        }
+    }
+}
+
+#[test]
 fn errors_map_to_at_most_nine_grpc_codes() {
     let codes: BTreeSet<i32> = every_error_kind()
         .into_iter()
@@ -177,7 +193,7 @@ fn unknown_error_kind_has_an_unknown_outcome() {
     let wire = v1::ErrorDetail {
         may_have_applied: v1::MayHaveApplied::No.into(),
         retry_after_ms: 1,
-        kind: None,
+        ..Default::default()
     };
     let error = Error::from(wire);
     assert!(matches!(error.kind, ErrorKind::Internal { .. }), "{error:?}");

@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use annulus_types::limits::VALUE_BYTES;
-use annulus_types::{Error, ErrorKind};
+use annulus_types::{Error, Limit};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -25,7 +25,7 @@ const FREE_BYTES: usize = 16 * 1024;
 /// A connection may hold `1 / SHARES` of the budget.
 const SHARES: usize = 8;
 const MIN_SHARE_BYTES: usize = 2 * VALUE_BYTES;
-const RETRY_AFTER_MS: u32 = 20;
+pub(super) const RETRY_AFTER_MS: u32 = 20;
 
 /// The reply memory that is available to one connection. Every request carries it as an extension.
 #[derive(Clone, Debug)]
@@ -169,7 +169,7 @@ impl Charge<'_> {
 }
 
 pub(super) fn overloaded() -> Error {
-    Error { retry_after_ms: RETRY_AFTER_MS, ..Error::refused(ErrorKind::Overloaded) }
+    Error::overloaded(Limit::ReplyMemory, RETRY_AFTER_MS)
 }
 
 /// The reservations of messages that are about to be encoded. A response carries it as an extension, and the server

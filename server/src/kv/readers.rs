@@ -15,19 +15,19 @@
 use std::sync::Arc;
 
 use annulus_runtime::Blocking;
-use annulus_types::limits::{MULTI_GET_BYTES, VALUE_BYTES};
-use annulus_types::{Error, ErrorKind};
+use annulus_types::limits::{MULTI_GET_BYTES, NODE_QUEUED_READS, VALUE_BYTES};
+use annulus_types::{Error, ErrorKind, Limit};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::overloaded;
+use super::budget::RETRY_AFTER_MS;
 
 /// The maximum number of threads for reads: enough to saturate a disk, and far below the runtime's limit.
 const MAX_RUNNING: usize = 64;
 /// The number of threads for scans, which need more CPU time than disk time.
 const MAX_RUNNING_SCANS: usize = 4;
 /// The maximum number of running and queued reads.
-const MAX_ADMITTED: usize = 4_096;
+const MAX_ADMITTED: usize = NODE_QUEUED_READS;
 /// A read takes one concurrency slot for each multiple of this size that it may return.
 const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 /// The minimum number of concurrency slots: enough for two of the largest reads.
@@ -69,7 +69,7 @@ impl Readers {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let Ok(admitted) = Arc::clone(&self.admitted).try_acquire_owned() else {
-            return Err(overloaded());
+            return Err(Error::overloaded(Limit::ReadQueue, RETRY_AFTER_MS));
         };
         let slots = (max_bytes / SLOT_BYTES).clamp(1, MIN_SLOTS) as u32;
         let running = Arc::clone(&self.running).acquire_many_owned(slots);
@@ -147,7 +147,7 @@ mod tests {
         let mut second = Box::pin(readers.run(later(), 0, || 2));
         assert!(timeout_at(Instant::now(), &mut second).await.is_err(), "only one read may run");
         let third = readers.run(later(), 0, || 3).await.unwrap_err();
-        assert_eq!(third, overloaded());
+        assert_eq!(third.limit(), Some(Limit::ReadQueue));
 
         // The first read keeps its permit after its caller has gone.
         drop(hanging);

@@ -9,7 +9,7 @@ use annulus_auth::Caller;
 use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
-use annulus_types::{Error, ErrorKind, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
+use annulus_types::{Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
 use bytes::Bytes;
 
 use super::Serving;
@@ -17,7 +17,7 @@ use super::admit::Write;
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 
-/// How long a client should wait before retrying when a shard cannot hold more writers or leases.
+/// How long a client should wait before retrying when a shard cannot hold more writers, results or leases.
 const SHARD_FULL_RETRY_MS: u32 = 1_000;
 
 /// A write that is ready to be proposed.
@@ -150,10 +150,10 @@ impl PendingWrite {
                 None => Error::refused(ErrorKind::Forbidden),
             },
             Outcome::LeaseEnded => Error::lease_ended(),
-            Outcome::WritersFull | Outcome::LeasesFull => {
-                let full = Error::refused(ErrorKind::Overloaded);
-                Error { retry_after_ms: SHARD_FULL_RETRY_MS, ..full }
-            }
+            Outcome::WritersFull => Error::overloaded(Limit::ShardWriters, SHARD_FULL_RETRY_MS),
+            Outcome::WritersActive => Error::overloaded(Limit::ActiveWriters, SHARD_FULL_RETRY_MS),
+            Outcome::ResultsFull => Error::overloaded(Limit::StoredResults, SHARD_FULL_RETRY_MS),
+            Outcome::LeasesFull => Error::overloaded(Limit::Leases, SHARD_FULL_RETRY_MS),
             Outcome::Done { .. }
             | Outcome::Counted { .. }
             | Outcome::OutOfBounds { .. }

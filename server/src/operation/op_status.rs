@@ -13,7 +13,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{MutationStatus, Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
-use crate::writers::Lookup;
+use crate::writers::{EVICTION_VERSION, Lookup, OpId};
 
 pub(super) const KIND: u8 = 8;
 
@@ -82,6 +82,10 @@ impl Operation for OpStatus {
         if txn.writers.forbids(self.writer, txn.caller) {
             return Outcome::Forbidden;
         }
+        let id = OpId { writer: self.writer, seq: self.seq, lowest_unacked: 0 };
+        if txn.version >= EVICTION_VERSION && !txn.writers.make_slot_room(&id, txn.shard_time_ms) {
+            return Outcome::ResultsFull;
+        }
         let status = match txn.writers.status(self.writer, self.seq) {
             Lookup::Executed(outcome) => status_of(outcome),
             Lookup::NotApplied => MutationStatus::NotApplied,
@@ -117,6 +121,8 @@ fn status_of(outcome: Outcome) -> MutationStatus {
         | Outcome::WriterExpired
         | Outcome::OutsideWindow
         | Outcome::WritersFull
+        | Outcome::WritersActive
+        | Outcome::ResultsFull
         | Outcome::Status { .. } => MutationStatus::Failed,
     }
 }

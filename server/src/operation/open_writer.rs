@@ -11,6 +11,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
+use crate::writers::EVICTION_VERSION;
 
 pub(super) const KIND: u8 = 6;
 
@@ -47,10 +48,12 @@ impl Operation for OpenWriter {
     }
 
     fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        if !txn.writers.open(Revision(txn.head.revision.0 + 1), txn.shard_time_ms, txn.caller) {
+        // Later versions have made room before this point, because that takes all shards of the group.
+        if txn.version < EVICTION_VERSION && txn.writers.is_full() {
             return Outcome::WritersFull;
         }
-        txn.advance_revision();
+        let id = txn.advance_revision();
+        txn.writers.open(id, txn.shard_time_ms, txn.caller);
         txn.done(Revision(0))
     }
 }

@@ -314,6 +314,8 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::Forbidden, b"\x0c".to_vec()),
         (Outcome::LeaseEnded, b"\x0d".to_vec()),
         (Outcome::LeasesFull, b"\x0e".to_vec()),
+        (Outcome::WritersActive, b"\x0f".to_vec()),
+        (Outcome::ResultsFull, b"\x10".to_vec()),
         (
             Outcome::Counted { number: -2, at },
             with_point(b"\x07\xff\xff\xff\xff\xff\xff\xff\xfe", b""),
@@ -341,5 +343,5 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         }
         assert_eq!(Outcome::decode(Bytes::from(bytes)), Ok(outcome));
     }
-    assert!(Outcome::decode(Bytes::from_static(b"\x0f")).is_err());
+    assert!(Outcome::decode(Bytes::from_static(b"\x11")).is_err());
 }

@@ -7,7 +7,7 @@
 //!    or twice the number of keys in its operations if that is more. The rest stay visible until a later entry. An
 //!    entry without operations does only these two steps.
 //! 4. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
-//!    id is first checked against the writer table (W3).
+//!    id is first checked against the writer table (W3), and a new writer may first evict an idle one.
 //! 5. Write the changed record rows in the same batch as the data.
 //!
 //! All of this must be deterministic: order comes from the log or from sorting, and time from the entry. An engine
@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
-use annulus_types::limits::PURGE_KEYS;
-use annulus_types::{Owner, Revision, ShardId};
+use annulus_types::limits::{GROUP_SHARED_WRITERS, PURGE_KEYS, SHARD_WRITERS};
+use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
 use super::load::row_keys;
@@ -29,7 +29,7 @@ use crate::history::Allowance;
 use crate::operation::{Create, Identified, Op, Operation as _, Owned};
 use crate::outcome::Outcome;
 use crate::txn::{KeyState, RowKey};
-use crate::writers::RequestHash;
+use crate::writers::{EVICTION_VERSION, RequestHash};
 
 /// The maximum number of keys that the operations of one entry delete because their leases have ended.
 const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
@@ -85,6 +85,7 @@ impl ShardMachine {
         let mut entry = Entry {
             shards: &self.shards,
             group_time_ms: at.group_time_ms,
+            version: at.version,
             leadership: (at.id.term, at.id.leader),
             caller: None,
             is_idle: steps.is_empty(),
@@ -99,6 +100,13 @@ impl ShardMachine {
         let mut replies = Vec::with_capacity(steps.len());
         for DecodedOp { shard, caller, mutation, op, keys } in steps {
             entry.caller = caller;
+            if let Some(Op::OpenWriter(open)) = &op
+                && at.version >= EVICTION_VERSION
+                && let Err(full) = make_writer_room(shards, shard, open.token, at.group_time_ms)
+            {
+                replies.push(full.encode());
+                continue;
+            }
             let outcome = match (op, shards.get_mut(&shard)) {
                 // After a split, a missing shard belongs to another group (S7).
                 (Some(Op::Create(Create { first, count, epoch })), None) if !at.has_split => {
@@ -182,6 +190,35 @@ fn expiry_limit(min: usize, steps: &[DecodedOp]) -> usize {
     let keys: usize =
         steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
     min.max(2 * keys)
+}
+
+/// Makes room for one more writer in `shard`, or returns the outcome that rejects it (W3).
+fn make_writer_room(
+    shards: &mut BTreeMap<ShardId, ShardState>,
+    shard: ShardId,
+    token: Token,
+    group_time_ms: u64,
+) -> Result<(), Outcome> {
+    // A misrouted operation is rejected when it is executed.
+    let Some(own) = shards.get_mut(&shard).filter(|own| own.head.owns(token)) else {
+        return Ok(());
+    };
+    if !own.writers.make_result_room(own.head.shard_time_ms(group_time_ms)) {
+        return Err(Outcome::ResultsFull);
+    }
+    let shared = |state: &ShardState| state.writers.count().saturating_sub(SHARD_WRITERS);
+    if own.writers.count() < SHARD_WRITERS
+        || shards.values().map(shared).sum::<usize>() < GROUP_SHARED_WRITERS
+    {
+        return Ok(());
+    }
+    // Another shard gives up a writer only if that frees a shared place.
+    let candidates = shards.iter_mut().filter(|(id, state)| **id == shard || shared(state) > 0);
+    let idlest = candidates
+        .map(|(_, state)| (state.head.shard_time_ms(group_time_ms), &mut state.writers))
+        .max_by_key(|(now_ms, writers)| writers.longest_idle_ms(*now_ms));
+    let has_evicted = idlest.is_some_and(|(now_ms, writers)| writers.evict(now_ms));
+    if has_evicted { Ok(()) } else { Err(Outcome::WritersActive) }
 }
 
 /// Removes old history, subscriptions and leases. None of this takes a revision.

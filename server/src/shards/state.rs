@@ -19,7 +19,7 @@ use crate::operation::{Op, Scope};
 use crate::outcome::{Outcome, Point};
 use crate::stored::ShardHead;
 use crate::txn::{KeyState, RowKey, Txn};
-use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
+use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
 
 /// The state of a shard after the last applied log entry.
 pub(super) struct ShardState {
@@ -42,6 +42,8 @@ pub(super) struct MutationId {
 pub(super) struct Entry<'a> {
     pub(super) shards: &'a Shards,
     pub(super) group_time_ms: u64,
+    /// The state machine version of the log entry.
+    pub(super) version: u16,
     /// The term and the leader of the log entry.
     pub(super) leadership: (u64, ReplicaId),
     /// The user of the current operation.
@@ -128,6 +130,7 @@ impl ShardState {
             states: &mut entry.key_states,
             batch: &mut *entry.batch,
             shard_time_ms,
+            version: entry.version,
             caller: entry.caller,
             leadership: entry.leadership,
             weakened: entry.shards.weakened(),
@@ -221,6 +224,11 @@ impl ShardState {
                 Verdict::Rejected(Rejection::OpIdReused) => return Ok(Outcome::OpIdReused),
                 Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
                 Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),
+            }
+            if entry.version >= EVICTION_VERSION
+                && !self.writers.make_slot_room(&mutation.id, shard_time_ms)
+            {
+                return Ok(Outcome::ResultsFull);
             }
         }
         keys.extend(self.load_appended_key(&op, &keys, entry)?);

@@ -2,6 +2,7 @@
 
 mod dedup;
 mod dedup_model;
+mod eviction;
 mod expiry;
 mod expiry_model;
 mod fences_and_appends;
@@ -241,7 +242,7 @@ type Files = Vec<(u64, Vec<Row>)>;
 fn files_of(fixture: &Fixture) -> Files {
     let machine = &fixture.machine;
     let copied = machine.files().into_iter().map(|FileSpec { id, ranges }| {
-        let rows = ranges.into_iter().flat_map(|range| fixture.engine.rows(range, 9_999).unwrap());
+        let rows = ranges.into_iter().flat_map(|range| fixture.engine.rows(range, 99_999).unwrap());
         (id, rows.map(|row| machine.export(id, row).unwrap()).collect())
     });
     copied.collect()

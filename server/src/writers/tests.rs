@@ -2,6 +2,7 @@
 
 use annulus_types::Epoch;
 
+use super::writer::ROW_HEADER_BYTES;
 use super::*;
 use crate::outcome::Point;
 
@@ -24,7 +25,7 @@ fn result(revision: u64) -> Outcome {
 /// A table with one writer, opened at time 0.
 fn table() -> Writers {
     let mut writers = Writers::default();
-    assert!(writers.open(WRITER, 0, None));
+    writers.open(WRITER, 0, None);
     writers
 }
 
@@ -130,7 +131,7 @@ fn mutation_from_an_unknown_writer_session_is_rejected() {
     let mut writers = Writers::default();
     let rejected = Verdict::Rejected(Rejection::WriterExpired);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 0), rejected);
-    assert!(writers.open(WRITER, 0, None));
+    writers.open(WRITER, 0, None);
     execute(&mut writers, id(1, 1), "put", 6);
     assert!(writers.close(WRITER));
     assert!(!writers.close(WRITER), "closing twice has no effect");
@@ -160,7 +161,7 @@ fn writer_session_expires_after_ten_idle_minutes() {
 fn writer_sessions_expire_oldest_first_up_to_the_given_limit() {
     let mut writers = Writers::default();
     for (opened, number) in [(30, 1), (10, 2), (20, 3), (10, 4)] {
-        assert!(writers.open(Revision(number), opened, None));
+        writers.open(Revision(number), opened, None);
     }
     let now = 600_020;
     assert_eq!(writers.expire(now, 2), [Revision(2), Revision(4)]);
@@ -169,31 +170,46 @@ fn writer_sessions_expire_oldest_first_up_to_the_given_limit() {
 }
 
 #[test]
-fn full_session_table_rejects_new_writers_and_serves_existing_ones() {
+fn only_the_least_recently_used_writer_is_evicted_and_not_within_a_minute() {
     let mut writers = table();
-    for number in 0..SHARD_WRITERS as u64 - 1 {
-        assert!(writers.open(Revision(10 + number), 0, None));
-    }
-    assert!(!writers.open(Revision(1 << 40), 0, None));
-    execute(&mut writers, id(1, 1), "put", 9_000);
-    assert!(!writers.open(Revision(1 << 40), 0, None), "no writer is evicted");
-    assert!(writers.close(Revision(10)));
-    assert!(writers.open(Revision(1 << 40), 0, None));
+    writers.open(Revision(6), 10, None);
+    assert_eq!(writers.admit(&id(1, 1), hash("put"), 20), Verdict::Fresh);
+    assert!(!writers.evict(60_009));
+    assert!(writers.evict(60_010));
+    assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
+    assert!(!writers.evict(60_019));
+    assert_eq!(writers.count(), 1);
 }
 
 #[test]
-fn session_table_rejects_new_writers_at_its_byte_limit() {
+fn at_the_byte_limit_writers_go_on_in_order_until_an_idle_one_makes_room() {
     let mut writers = table();
-    assert_eq!(writers.limits, Limits { writers: 8_192, result_bytes: 64 << 20 });
-    writers.limits.result_bytes = 200;
-    let mut seq = 0;
-    while writers.open(Revision(100 + seq), 0, None) {
-        seq += 1;
-        execute(&mut writers, id(seq, 1), "put", 9_000 + seq);
+    writers.open(Revision(6), 0, None);
+    execute(&mut writers, OpId { writer: Revision(6), ..id(1, 1) }, "idle", 7);
+    execute(&mut writers, id(9, 1), "put", 8);
+    assert!(!writers.is_full());
+    writers.fill_results();
+    assert!(writers.is_full() && !writers.make_result_room(59_999));
+    for (id, has_room) in [(id(2, 1), true), (id(3, 1), false), (id(3, 2), true), (id(9, 1), true)]
+    {
+        assert_eq!(writers.make_slot_room(&id, 59_999), has_room, "{id:?}");
     }
-    assert!(writers.result_bytes >= 200 && writers.result_bytes < 300);
-    execute(&mut writers, id(seq + 1, seq + 1), "put", 9_999);
-    assert!(writers.open(Revision(1 << 40), 0, None), "acknowledging outcomes frees space");
+    assert_eq!(writers.admit(&id(3, 1), hash("put"), 60_000), Verdict::Fresh);
+    assert!(writers.make_slot_room(&id(3, 1), 60_000));
+    assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
+    assert_eq!(writers.status(WRITER, 9), Lookup::Executed(result(8)));
+}
+
+#[test]
+fn writer_keeps_memory_only_for_the_outcomes_that_it_stores() {
+    let mut writers = table();
+    execute(&mut writers, id(1, 1), "put", 6);
+    assert_eq!(writers.writers[&WRITER].slots.capacity(), 1);
+    for seq in 2..=WRITER_WINDOW {
+        execute(&mut writers, id(seq, 1), "put", 6);
+    }
+    execute(&mut writers, id(2_000, 2_000), "put", 7);
+    assert!(writers.writers[&WRITER].slots.capacity() <= 4);
 }
 
 #[test]
@@ -262,7 +278,7 @@ fn row_encoding_is_stable_and_restores_the_session_table() {
 #[test]
 fn only_rows_that_changed_are_stored() {
     let mut writers = table();
-    assert!(writers.open(Revision(6), 0, None));
+    writers.open(Revision(6), 0, None);
     assert_eq!(writers.take_changed().len(), 2);
     assert!(writers.take_changed().is_empty());
     execute(&mut writers, id(1, 1), "put", 7);
@@ -296,7 +312,7 @@ fn retry_is_executed_again_if_deduplication_is_disabled() {
 #[test]
 fn owned_writer_has_its_own_row_version() {
     let mut writers = Writers::default();
-    assert!(writers.open(WRITER, 7, Some(Owner(*b"0123456789abcdef"))));
+    writers.open(WRITER, 7, Some(Owner(*b"0123456789abcdef")));
     let (_, row) = writers.rows().next().unwrap();
     assert_eq!(row.as_ref(), b"\x020123456789abcdef\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01\0\0\0\0");
     assert!(restored(&writers).forbids(WRITER, Some(Owner([0; 16]))));

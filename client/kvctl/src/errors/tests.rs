@@ -145,11 +145,16 @@ fn message_states_whether_the_change_was_applied() {
         "error: no majority of replicas answered in time (NoQuorum, endpoints n:1); the change may have \
          been applied; read the key before retrying, and see `kvctl status` for the cause\n"
     );
-    let overloaded = Error { retry_after_ms: 20, ..Error::refused(ErrorKind::Overloaded) };
+    let overloaded = Error::from(annulus_types::Error::overloaded(Limit::WriteQueue, 20));
     assert_eq!(
         printed(&overloaded),
-        "error: the queue is full (Overloaded, endpoints n:1); nothing was applied; wait 20 ms, \
-         then try again\n"
+        "error: the group's write queue is at its limit of 8192 operations or 32 MiB; keep fewer writes in flight, or \
+         add nodes (Overloaded, endpoints n:1); nothing was applied; wait 22 ms, then try again\n"
+    );
+    let json = document(&overloaded);
+    assert!(
+        json.contains(r#""limit":"write_queue""#) && json.contains("8192 operations"),
+        "{json}"
     );
     let two_lines = Error::bad_request("key", "first\r\nsecond");
     assert_eq!(

@@ -125,6 +125,7 @@ async fn rate_limit_is_shared_by_a_users_connections_and_survives_other_changes(
     let caller = named(&authority, "root");
     let error = caller.throttle("get", 1).unwrap_err();
     assert_eq!((error.kind.name(), error.retry_after_ms), ("Overloaded", 101));
+    assert_eq!(error.limit(), Some(annulus_types::Limit::Rate));
     assert_eq!(outcome(authority.node().on_behalf_of("root").unwrap().throttle("get", 1)), "ok");
     tokio::time::advance(Duration::from_millis(101)).await;
     assert_eq!([(); 2].map(|()| outcome(caller.throttle("get", 1))), ["ok", "Overloaded"]);

@@ -12,7 +12,7 @@
 
 use std::sync::atomic::Ordering;
 
-use annulus_types::{Error, ErrorKind, NodeId};
+use annulus_types::{Error, ErrorKind, Limit, NodeId};
 
 use crate::group::Group;
 use crate::host::Host;
@@ -73,8 +73,7 @@ impl Group {
             return Err(Error::refused(ErrorKind::DiskFull));
         }
         if self.replica.disk_limits.rejects_entries() {
-            let full = Error::refused(ErrorKind::Overloaded);
-            return Err(Error { retry_after_ms: TRANSFER_RETRY_MS, ..full });
+            return Err(Error::overloaded(Limit::LeaderDisk, TRANSFER_RETRY_MS));
         }
         Ok(())
     }

@@ -1,0 +1,189 @@
+//! Names the limit behind an [`ErrorKind::Overloaded`].
+//!
+//! Callers match and construct the error types field by field, so these cannot grow. In memory, the limit therefore
+//! travels in `retry_after_ms`: the delay is rounded up until its remainder modulo 20 is the limit's number, and a
+//! multiple of 20 names no limit. The wire has a field of its own, which alone decides the limit of a received error.
+
+use std::fmt;
+
+use crate::limits::{
+    GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS, GROUP_SHARED_WRITERS, NODE_QUEUED_READS,
+    PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES, SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE,
+    WRITER_MIN_IDLE,
+};
+use crate::{Error, ErrorKind};
+
+const DELAY_STEP_MS: u32 = 20;
+
+/// A limit that makes a node reject a call as [`ErrorKind::Overloaded`]. It displays with its value and a remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Limit {
+    /// The user's calls per second.
+    Rate = 1,
+    /// The writes that are queued for one group.
+    WriteQueue,
+    /// The disk reads that are queued on one node.
+    ReadQueue,
+    /// The memory for unsent replies.
+    ReplyMemory,
+    /// The pending calls of one pipeline.
+    Pipeline,
+    /// The memory for calls that a node forwards.
+    ForwardingMemory,
+    /// The disk space of a group's leader.
+    LeaderDisk,
+    /// The watches of one node.
+    Watches,
+    /// The leases of one shard.
+    Leases,
+    /// The writers (client sessions) of one shard and their results, up to state machine version 3.
+    ShardWriters,
+    /// The recently used writers of one shard and its group.
+    ActiveWriters,
+    /// The results that one shard stores for recently used writers.
+    StoredResults,
+}
+
+impl Limit {
+    /// Every limit, with its name on the wire and in JSON.
+    pub const ALL: &[(Self, &str)] = &[
+        (Self::Rate, "rate"),
+        (Self::WriteQueue, "write_queue"),
+        (Self::ReadQueue, "read_queue"),
+        (Self::ReplyMemory, "reply_memory"),
+        (Self::Pipeline, "pipeline"),
+        (Self::ForwardingMemory, "forwarding_memory"),
+        (Self::LeaderDisk, "leader_disk"),
+        (Self::Watches, "watches"),
+        (Self::Leases, "leases"),
+        (Self::ShardWriters, "shard_writers"),
+        (Self::ActiveWriters, "active_writers"),
+        (Self::StoredResults, "stored_results"),
+    ];
+
+    /// Returns the name used on the wire and in JSON.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize - 1].1
+    }
+
+    /// Returns the limit with this name, if this release knows it.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, known)| *known == name).map(|(limit, _)| *limit)
+    }
+
+    /// Returns the limit of an error with these fields.
+    #[must_use]
+    pub fn of(kind: &ErrorKind, retry_after_ms: u32) -> Option<Self> {
+        let index = (retry_after_ms % DELAY_STEP_MS).checked_sub(1)?;
+        Self::ALL.get(index as usize).filter(|_| *kind == ErrorKind::Overloaded).map(|it| it.0)
+    }
+}
+
+impl fmt::Display for Limit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (results_mib, min_idle_s) = (SHARD_RESULT_BYTES >> 20, WRITER_MIN_IDLE.as_secs());
+        match self {
+            Self::Rate => f.write_str(
+                "the user's limit of calls per second, shown by `kvctl auth user list`, is reached; send fewer \
+                 calls, or raise it with `kvctl auth user limit`",
+            ),
+            Self::WriteQueue => write!(
+                f,
+                "the group's write queue is at its limit of {GROUP_QUEUE_OPERATIONS} operations or {} MiB; keep \
+                 fewer writes in flight, or add nodes",
+                GROUP_QUEUE_BYTES >> 20
+            ),
+            Self::ReadQueue => write!(
+                f,
+                "the node is at its limit of {NODE_QUEUED_READS} queued disk reads; keep fewer reads in flight, or \
+                 raise `memory`"
+            ),
+            Self::ReplyMemory => f.write_str(
+                "unsent replies are at their limit of 1/8 of `memory` per node, or 1/64 per connection; read \
+                 replies sooner, request fewer values at once, or raise `memory`",
+            ),
+            Self::Pipeline => write!(
+                f,
+                "the pipeline is at its limit of {PIPELINE_CALLS} pending calls or {} MiB; keep fewer calls in flight",
+                PIPELINE_BYTES >> 20
+            ),
+            Self::ForwardingMemory => f.write_str(
+                "the calls that the node forwards are at their limit of 1/8 of `memory`; keep fewer calls in flight, \
+                 spread them over the nodes, or raise `memory`",
+            ),
+            Self::LeaderDisk => f.write_str(
+                "the leader's free disk space is below its reserve, so it is transferring leadership; free space on \
+                 that node",
+            ),
+            Self::Watches => f.write_str(
+                "the node is at its limit of about 60000 watches of one shard, or fewer of many shards; close \
+                 unused watches, or add nodes",
+            ),
+            Self::Leases => write!(
+                f,
+                "the shard is at its limit of {SHARD_LEASES} leases; revoke unused leases, or share one among many \
+                 keys"
+            ),
+            Self::ShardWriters => write!(
+                f,
+                "the shard is at its limit of {SHARD_WRITERS} writers or {results_mib} MiB of stored results, and a \
+                 client that is not closed keeps its writer for {} minutes; reuse and close clients, or run `kvctl \
+                 upgrade finish` so that idle writers make room",
+                WRITER_IDLE.as_secs() / 60
+            ),
+            Self::ActiveWriters => write!(
+                f,
+                "the shard is at its limit of {SHARD_WRITERS} writers used in the last {min_idle_s} s, and its group \
+                 at the limit of {GROUP_SHARED_WRITERS} more; reuse one client for many writes, and close it"
+            ),
+            Self::StoredResults => write!(
+                f,
+                "the shard is at its limit of {results_mib} MiB of unacknowledged results from the last {min_idle_s} \
+                 s; keep fewer writes in flight, and close clients"
+            ),
+        }
+    }
+}
+
+impl Error {
+    /// Creates the error for an attempt that was rejected at `limit`, or at an unknown limit for `None`. The delay is
+    /// rounded up by less than 20 ms.
+    #[must_use]
+    pub fn overloaded(limit: impl Into<Option<Limit>>, retry_after_ms: u32) -> Self {
+        let number = limit.into().map_or(0, |limit| limit as u32);
+        let wanted_ms = retry_after_ms.min(u32::MAX - DELAY_STEP_MS);
+        let extra_ms = (number + DELAY_STEP_MS - wanted_ms % DELAY_STEP_MS) % DELAY_STEP_MS;
+        Self { retry_after_ms: wanted_ms + extra_ms, ..Self::refused(ErrorKind::Overloaded) }
+    }
+
+    /// Returns the limit that was hit, if this is [`ErrorKind::Overloaded`] and the node named it.
+    #[must_use]
+    pub fn limit(&self) -> Option<Limit> {
+        Limit::of(&self.kind, self.retry_after_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_names_its_limit_and_delays_a_retry_by_less_than_one_more_step() {
+        let named = Limit::ALL.iter().map(|(limit, _)| Some(*limit));
+        for limit in named.chain([None]) {
+            for wanted_ms in (0..50).chain([1_000, u32::MAX - DELAY_STEP_MS]) {
+                let error = Error::overloaded(limit, wanted_ms);
+                assert_eq!(error.limit(), limit);
+                assert!(error.retry_after_ms - wanted_ms < DELAY_STEP_MS);
+                assert_eq!(Error { kind: ErrorKind::NoQuorum, ..error }.limit(), None);
+            }
+            assert_eq!(Error::overloaded(limit, u32::MAX).limit(), limit);
+            assert_eq!(limit.and_then(|limit| Limit::named(limit.name())), limit);
+        }
+        let text = Error::overloaded(Limit::Leases, 0).to_string();
+        assert!(text.contains("limit of 8192 leases; revoke"), "{text}");
+    }
+}
