@@ -144,8 +144,38 @@ async fn leases_belong_to_their_creator(fixture: &Fixture, node: u16, editor: &S
     assert!(renewed.alive && renewed.owner.is_empty(), "{renewed:?}");
 
     let admin = fixture.stub(Role::Boss, node).await;
+    for (user, owners) in [(editor, &["editor"][..]), (&admin, &["editor"]), (other, &[])] {
+        let listed = list_leases(user, "").await.unwrap().leases;
+        let found: Vec<_> =
+            listed.iter().filter(|it| it.lease == lease).map(|it| &it.owner).collect();
+        assert_eq!(found, owners);
+    }
+    for user in [editor, &admin] {
+        assert_eq!(list_leases(user, &lease).await.unwrap().keys, ["{app}/leased"]);
+    }
+    assert_forbidden(list_leases(other, &grant(editor).await).await);
+    let writer = fixture.stub(Role::Writer, node).await;
+    let unreadable = v1::PutRequest { lease: grant(&writer).await, ..leased("{app}/unreadable") };
+    writer.kv::<()>("Put", unreadable.clone()).await.unwrap();
+    assert_forbidden(list_leases(&writer, &unreadable.lease).await);
+    let delete = v1::DeleteRequest { key: unreadable.key, ..Default::default() };
+    writer.kv::<()>("Delete", delete).await.unwrap();
+
     admin.kv::<()>("RevokeLease", request.clone()).await.unwrap();
     assert!(!editor.kv::<v1::LeaseReply>("InspectLease", request).await.unwrap().alive);
+}
+
+/// Joins all pages of a listing.
+async fn list_leases(user: &Stub, keys_of: &str) -> Result<v1::ListLeasesReply, Error> {
+    let mut all = v1::ListLeasesReply { next: Some(Default::default()), ..Default::default() };
+    while let cursor @ Some(_) = all.next.take() {
+        let request = v1::ListLeasesRequest { header: None, cursor, keys_of: keys_of.to_owned() };
+        let page: v1::ListLeasesReply = user.kv("ListLeases", request).await?;
+        all.leases.extend(page.leases);
+        all.keys.extend(page.keys);
+        all.next = page.next;
+    }
+    Ok(all)
 }
 
 async fn only_http_paths_with_data_need_a_credential(fixture: &Fixture) {

@@ -61,6 +61,7 @@ mod batch;
 mod forwarded;
 mod incr;
 pub(crate) mod lease;
+mod lease_lookup;
 mod multi;
 mod read;
 mod scan_slices;
@@ -71,6 +72,7 @@ mod writer;
 pub use append::{Append, Appended};
 pub use batch::{Batch, BatchWritten};
 pub use incr::{Counted, Incr};
+pub use lease_lookup::ListedLease;
 pub use multi::{KeyError, MultiGet};
 pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
@@ -90,6 +92,8 @@ pub(crate) trait Call: Sync {
 
     /// Whether a healthy node can need longer than a normal attempt allows. Each retry then gets more time.
     const MAY_BE_SLOW: bool = false;
+    /// Whether the call is another caller's, who must learn of an unknown outcome even if no key can have changed.
+    const IS_FORWARDED: bool = false;
 
     /// Rejects a call that cannot be sent.
     fn check(&self) -> Result<(), Error> {
@@ -129,6 +133,10 @@ impl<'a, C: Call> Prepared<'a, C> {
     pub(crate) fn new(call: &'a C) -> Self {
         let message = call.message();
         let access = match (message.spec().effect.is_mutation(), call.op()) {
+            // Such a call is safe to retry, like a mutation with an id.
+            (false, _) if C::IS_FORWARDED && message.spec().effect.uses_log() => {
+                Access::WriteWithId
+            }
             (false, _) => Access::Read,
             (true, None) => Access::Write,
             (true, Some(_)) => Access::WriteWithId,
@@ -172,6 +180,8 @@ impl<'a, C: Call> Prepared<'a, C> {
             | Message::KeepAlive(_)
             | Message::InspectLease(_)
             | Message::RevokeLease(_)
+            | Message::ListLeases(_)
+            | Message::GetKeyLease(_)
             | Message::OpStatus(_) => return None,
         };
         self.call.decode(answer, attempts).ok()

@@ -59,6 +59,10 @@ macro_rules! for_each_call {
                 { Read, Leader, 3, lease }
             revoke_lease(RevokeLeaseRequest) -> LeaseReply, RevokeLease -> Lease
                 { Control, Leader, 3, lease }
+            list_leases(ListLeasesRequest) -> ListLeasesReply, ListLeases -> LeasesListed
+                { Read, Leader, 3, cursor }
+            get_key_lease(GetKeyLeaseRequest) -> GetKeyLeaseReply, GetKeyLease -> KeyLease
+                { Read, Leader, 3, key }
             ;
             multi_get(MultiGetRequest) -> MultiGetReply
                 { Read, Consistency, 1, keys }
@@ -198,6 +202,16 @@ impl KeyField for u32 {
     }
 }
 
+impl KeyField for Option<v1::LeaseCursor> {
+    fn keys(&self) -> &[Bytes] {
+        &[]
+    }
+
+    fn token(&self) -> Token {
+        Token(self.as_ref().map_or(0, |cursor| cursor.token))
+    }
+}
+
 /// A lease id. A malformed one is rejected wherever it is routed.
 impl KeyField for String {
     fn keys(&self) -> &[Bytes] {
@@ -320,6 +334,8 @@ impl Answer {
             Self::WriterClosed(reply) => reply.receipt.as_ref(),
             Self::OpStatus(reply) => reply.receipt.as_ref(),
             Self::Lease(reply) => reply.receipt.as_ref(),
+            Self::LeasesListed(reply) => reply.receipt.as_ref(),
+            Self::KeyLease(reply) => reply.receipt.as_ref(),
             Self::Error(_) => None,
         }
     }

@@ -19,7 +19,7 @@
 //! - Readers see the in-memory tables while an entry is being applied. The entry is committed, so that state is final.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, PREFIX_BYTES, Prefix, TABLE_HEADER, Table};
@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 
 use crate::outcome::Undecodable;
 pub use crate::stored::LeaseKey;
-use crate::stored::{ShardHead, take_owner, unreadable};
+use crate::stored::{ShardHead, may_use, take_owner, unreadable};
 
 /// How far a grant or an extension puts the limit beyond the lease's TTL.
 pub const LIMIT_SLACK_MS: u64 = 60_000;
@@ -301,6 +301,20 @@ impl ShardLeases {
     #[must_use]
     pub fn get(&self, lease: LeaseKey) -> Option<Option<Lease>> {
         self.read(|tables| tables.leases.get(&lease).copied())
+    }
+
+    /// The first `limit` leases after `after` that `caller` may use.
+    pub(crate) fn page(
+        &self,
+        after: LeaseKey,
+        caller: Option<Owner>,
+        limit: usize,
+    ) -> Option<Vec<(LeaseKey, Lease)>> {
+        self.read(|tables| {
+            let rest = tables.leases.range((Bound::Excluded(after), Bound::Unbounded));
+            let visible = rest.filter(|(_, lease)| may_use(lease.owner, caller));
+            visible.take(limit).map(|(id, lease)| (*id, *lease)).collect()
+        })
     }
 
     /// Whether keys of this shard are attached to the lease.

@@ -35,12 +35,12 @@ use tokio::time::Instant;
 pub use self::driver::run;
 use self::timers::{Now, Timers, Verdict};
 use crate::kv::Serving;
-use crate::lease_table::LeaseKey;
+use crate::lease_table::{Lease, LeaseKey, ShardLeases};
 use crate::operation::{EndLease, ExtendLease, Op};
 use crate::shards::{ReadFrom, ReadResult, Shard};
 
 /// The first state machine version that has leases.
-const MIN_VERSION: u16 = 3;
+pub(crate) const MIN_VERSION: u16 = 3;
 /// A call needs at most one proposal, unless the leadership or the lease changes meanwhile.
 const MAX_ROUNDS: usize = 3;
 
@@ -136,11 +136,9 @@ fn evaluate(
     query: Query,
     requester: Requester,
 ) -> Result<Step, Error> {
-    let deposed = || Error::refused(ErrorKind::NotLeader { leader: None });
     let (id, cluster) = (query.lease(), serving.host.options().own.cluster);
     let (lease, renews) = (LeaseKey::from(id), matches!(query, Query::KeepAlive(_)));
-    let table = serving.shards.leases(shard).ok_or_else(|| serving.stale_route())?;
-    let shard_ms = table.shard_time_ms(group.clock_ms().ok_or_else(deposed)?);
+    let (table, shard_ms) = table_of(serving, shard, group)?;
     let mut reply = v1::LeaseReply {
         receipt: Some((&receipt(serving, shard, group, grant, shard_ms)).into()),
         lease: id.to_string(),
@@ -187,7 +185,50 @@ fn evaluate(
     })
 }
 
-fn receipt(
+/// A stored lease with the time that it has left.
+pub(crate) struct Listed {
+    pub lease: LeaseKey,
+    pub stored: Lease,
+    /// 0 if the lease is due, but its end has not been applied yet.
+    pub remaining_ms: u64,
+}
+
+/// Adds the remaining times to the leases that `select` reads from the shard's table. Needs a read grant of `term`.
+pub(crate) fn list(
+    serving: &Serving,
+    shard: &Shard,
+    term: u64,
+    shard_ms: u64,
+    select: impl FnOnce() -> Option<Vec<(LeaseKey, Lease)>>,
+) -> Result<Vec<Listed>, Error> {
+    // The table is read under the lock, as in `evaluate`.
+    let mut homes = serving.leases.homes.lock();
+    let now = Now { local_ms: local_ms(serving), shard_ms };
+    let leadership = homes.entry((shard.group, shard.id)).or_default();
+    let timers = leadership.timers(term, now.local_ms).ok_or_else(deposed)?;
+    let listed = |(lease, stored)| match timers.inspect(lease, stored, now) {
+        Verdict::Alive { remaining_ms } => Listed { lease, stored, remaining_ms },
+        Verdict::NeedsExtension | Verdict::Due => Listed { lease, stored, remaining_ms: 0 },
+    };
+    Ok(select().ok_or_else(|| serving.stale_route())?.into_iter().map(listed).collect())
+}
+
+/// The leases of a shard that this node leads, and the shard's time.
+pub(crate) fn table_of(
+    serving: &Serving,
+    shard: &Shard,
+    group: &Group,
+) -> Result<(ShardLeases, u64), Error> {
+    let table = serving.shards.leases(shard).ok_or_else(|| serving.stale_route())?;
+    let shard_ms = table.shard_time_ms(group.clock_ms().ok_or_else(deposed)?);
+    Ok((table, shard_ms))
+}
+
+fn deposed() -> Error {
+    Error::refused(ErrorKind::NotLeader { leader: None })
+}
+
+pub(crate) fn receipt(
     serving: &Serving,
     shard: &Shard,
     group: &Group,

@@ -28,6 +28,7 @@ mod extend_lease;
 mod fenced;
 mod fields;
 pub(crate) mod get;
+mod get_key_lease;
 mod grant_lease;
 mod identified;
 mod incr;
@@ -35,6 +36,7 @@ mod incr_with_ttl;
 mod inspect_lease;
 mod keep_alive;
 mod leased;
+pub(crate) mod list_leases;
 pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
@@ -264,7 +266,7 @@ pub(crate) type BuildAnswer = Box<dyn FnOnce(Outcome, v1::Receipt) -> Option<Ans
 /// The work that a valid call requires.
 pub(crate) enum Work {
     Read(Bytes),
-    Scan(Box<scan_slices::SliceScan>),
+    Scan(Box<Scan>),
     /// Reports the state of a lease, after restarting its TTL if `renew` is set. The id may be of another cluster.
     Lease {
         lease: LeaseId,
@@ -276,6 +278,13 @@ pub(crate) enum Work {
         shard: Option<ShardId>,
         answer: BuildAnswer,
     },
+}
+
+/// A read of one shard that can be slow or have a large reply, and therefore runs as a task of its own.
+#[derive(Clone, Debug)]
+pub(crate) enum Scan {
+    Slices(scan_slices::SliceScan),
+    Leases(list_leases::LeaseLookup),
 }
 
 impl Work {

@@ -25,6 +25,7 @@ mod apply;
 mod gc;
 mod head_cache;
 mod key_cache;
+mod leased_keys;
 mod live;
 mod load;
 mod records;
@@ -73,6 +74,12 @@ impl Shard {
     #[must_use]
     pub fn first_token(&self) -> Token {
         Token::of_micro_slice(self.first)
+    }
+
+    /// The lowest key hash of the next shard, or `None` for the last shard.
+    pub(crate) fn next_token(&self) -> Option<Token> {
+        let next = self.first + self.count;
+        (u32::from(next) < annulus_types::token::MICRO_SLICES).then(|| Token::of_micro_slice(next))
     }
 
     /// Whether the key hash `token` is in the shard's range. Reads check this again against the stored metadata.

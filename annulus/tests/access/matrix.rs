@@ -26,14 +26,14 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
     const USERS: &[Role] =
         &[Reader, Writer, Editor, Other, Auditor, Monitor, Operator, Boss, Admin, Node];
     match (service, method) {
-        ("Kv", "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices")
+        ("Kv", "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "GetKeyLease")
         | ("Watch", "Watch" | "WatchShards") => &[Reader, Editor, Auditor, Boss, Admin, Node],
         ("Kv", "Put" | "Delete" | "Batch" | "Pipeline") => &[Writer, Editor, Boss, Admin, Node],
         ("Kv", "Cas" | "Append" | "Incr" | "IncrWithTtl" | "Purge" | "DeleteRange") => {
             &[Editor, Boss, Admin, Node]
         }
         ("Kv", "OpenWriter" | "CloseWriter" | "OpStatus")
-        | ("Kv", "GrantLease" | "KeepAlive" | "InspectLease" | "RevokeLease") => {
+        | ("Kv", "GrantLease" | "KeepAlive" | "InspectLease" | "RevokeLease" | "ListLeases") => {
             &[Writer, Editor, Other, Boss, Admin, Node]
         }
         ("Kv", "Advance") | ("Admin", "GetAuth" | "ChangeAuth" | "ExportManager") => {
@@ -78,6 +78,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
             "Kv",
             "Get" | "MultiGet" | "Put" | "Delete" | "Cas" | "Incr" | "IncrWithTtl" | "Purge",
         )
+        | ("Kv", "GetKeyLease")
         | ("Watch", "Watch") => request!(GetRequest { key }),
         ("Kv", "Scan" | "Count" | "DeleteRange") => request!(ScanRequest { range }),
         ("Kv", "ScanSlices") => request!(ScanSlicesRequest { token, range, slices: 1 }),

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_types::{Error, ErrorKind, KeyRange, Owner};
+use annulus_types::{Error, ErrorKind, KeyRange, Limit, Owner};
 
 use crate::audit::Record;
 use crate::authority::{Authority, Refusal};
@@ -152,7 +152,8 @@ impl Caller {
         limiter.take(calls).map_err(|wait| {
             let why = || format!("over the limit of {} calls per second", limiter.per_second);
             let retry_after_ms = u32::try_from(wait.as_millis() + 1).unwrap_or(u32::MAX);
-            Error { retry_after_ms, ..self.refuse(Refusal::RateLimited, call, why) }
+            self.refuse(Refusal::RateLimited, call, why);
+            Error::overloaded(Limit::Rate, retry_after_ms)
         })
     }
 
@@ -167,6 +168,18 @@ impl Caller {
         let name = self.name(&policy).unwrap_or(ANONYMOUS);
         let owner = || policy.users.get(name).map_or_else(|| owner_of(name), |user| user.owner);
         policy.is_enabled().then(owner)
+    }
+
+    /// The name of the user behind `owner`, if that is the caller, a user of the policy or an admin certificate.
+    #[must_use]
+    pub fn name_of(&self, owner: Owner) -> Option<String> {
+        let policy = self.0.authority.policy.load();
+        if let Some((name, _)) = policy.users.iter().find(|(_, user)| user.owner == owner) {
+            return Some(name.clone());
+        }
+        let admins = self.0.authority.options.admin_names.iter().map(String::as_str);
+        let name = admins.chain(self.name(&policy)).find(|name| owner_of(name) == owner)?;
+        Some(name.trim_ascii().to_owned())
     }
 
     /// Whether the caller is a node or has the admin role, even if access control is off.

@@ -77,11 +77,10 @@ pub fn requirement(path: &str) -> Option<Requirement> {
 fn kv(method: &str) -> Option<Requirement> {
     Some(match method {
         "Put" | "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "Delete" | "Cas"
-        | "Incr" | "IncrWithTtl" | "Append" | "Batch" | "DeleteRange" | "Purge" | "Pipeline" => {
-            Requirement::Keys
-        }
+        | "Incr" | "IncrWithTtl" | "Append" | "Batch" | "DeleteRange" | "Purge" | "Pipeline"
+        | "GetKeyLease" => Requirement::Keys,
         "OpenWriter" | "CloseWriter" | "OpStatus" | "GrantLease" | "KeepAlive" | "InspectLease"
-        | "RevokeLease" => Requirement::AnyWrite,
+        | "RevokeLease" | "ListLeases" => Requirement::AnyWrite,
         // A shard's revision is shared by all of its keys.
         "Advance" => Requirement::WriteAll,
         _ => return None,

@@ -6,6 +6,7 @@
 //! - A call is refused as a whole if one of its keys is not permitted, and nothing is applied (W4).
 //! - A write whose result depends on the stored state also needs read access.
 //! - A range must be permitted entirely. Page tokens and `next_key` stay within the range, so they need no check.
+//! - The keys of a lease are not known before they are read, so `lease_lookup` checks them.
 
 use annulus_auth::{Access, Caller, Requirement};
 use annulus_proto::calls::KvRequest;
@@ -27,6 +28,7 @@ impl Restricted for Call {
         let keys = |access, keys: &[Bytes]| keys.iter().try_for_each(|one| key(access, one));
         match self {
             Self::Get(get) => key(Access::Read, &get.key),
+            Self::GetKeyLease(get) => key(Access::Read, &get.key),
             Self::ScanSlices(scan) => check_range(caller, name, Access::Read, &scan.range),
             Self::Put(put) => key(Access::Write, &put.key),
             Self::Delete(delete) => match delete.expected_version {
@@ -53,6 +55,7 @@ impl Restricted for Call {
             | Self::GrantLease(_)
             | Self::KeepAlive(_)
             | Self::InspectLease(_)
+            | Self::ListLeases(_)
             | Self::RevokeLease(_) => caller.check(name, Requirement::AnyWrite),
         }
     }

@@ -22,8 +22,7 @@ use tokio::time::Instant;
 use super::access::Restricted;
 use crate::deadline::working_limit;
 use crate::leases::Query;
-use crate::operation::scan_slices::SliceScan;
-use crate::operation::{self, BuildAnswer, Work};
+use crate::operation::{self, BuildAnswer, Scan, Work};
 use crate::writers::OpId;
 
 /// The header, caller and deadline of a call.
@@ -75,7 +74,7 @@ pub(super) fn deadline_for(now: Instant, timeout: Option<Duration>) -> Instant {
 /// A call that has passed validation.
 pub(super) enum Admitted {
     Read(Bytes),
-    Scan(Box<SliceScan>),
+    Scan(Box<Scan>),
     Lease(Query),
     Write(Write),
 }

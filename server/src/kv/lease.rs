@@ -58,6 +58,18 @@ impl Serving {
         .await
         .map_err(|error| audited(context, error))
     }
+
+    /// Checks that no other user owns `lease`. A lease that has ended has no owner.
+    pub(super) async fn check_lease_owner(
+        &self,
+        context: &Context,
+        lease: LeaseId,
+    ) -> Result<(), Error> {
+        match leases::check_put(self, lease, context.lease_owner(), context.deadline).await {
+            Err(error) if !error.kind.is_lease_ended() => Err(audited(context, error)),
+            _ => Ok(()),
+        }
+    }
 }
 
 fn audited(context: &Context, error: Error) -> Error {

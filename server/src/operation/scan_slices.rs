@@ -6,7 +6,7 @@ use annulus_types::limits::{SCAN_REPLY_BYTES, SCAN_SLICES};
 use annulus_types::{Error, KeyRange, NamespaceId, Token};
 use bytes::Bytes;
 
-use super::{Origin, Work};
+use super::{Origin, Scan, Work};
 
 /// A valid `ScanSlicesRequest`.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub(crate) fn validate(
         let message = format!("must be at most {SCAN_SLICES}, got {}", request.slices);
         Error::bad_request("slices", message)
     })?;
-    Ok(Work::Scan(Box::new(SliceScan {
+    Ok(Work::Scan(Box::new(Scan::Slices(SliceScan {
         namespace,
         token: Token(request.token),
         slices,
@@ -44,5 +44,5 @@ pub(crate) fn validate(
         delimiter: request.delimiter,
         limit: if request.limit == 0 { u64::MAX } else { request.limit.into() },
         max_bytes: SCAN_REPLY_BYTES.min(request.max_bytes as usize),
-    })))
+    }))))
 }

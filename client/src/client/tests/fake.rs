@@ -443,6 +443,8 @@ impl Kv for Node {
         keep_alive(KeepAliveRequest) -> LeaseReply,
         inspect_lease(InspectLeaseRequest) -> LeaseReply,
         revoke_lease(RevokeLeaseRequest) -> LeaseReply,
+        list_leases(ListLeasesRequest) -> ListLeasesReply,
+        get_key_lease(GetKeyLeaseRequest) -> GetKeyLeaseReply,
     }
 
     async fn open_writer(&self, _: Request<v1::OpenWriterRequest>) -> Answer<v1::OpenWriterReply> {
