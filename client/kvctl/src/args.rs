@@ -14,7 +14,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::commands::incr::Incr;
 use crate::commands::{
     append, backup, doctor, elect, export, hot, import, lease, lock, recover, restore, scan,
-    upgrade, watch, what_if,
+    unlock, upgrade, watch, what_if,
 };
 use crate::credentials::Credentials;
 use crate::output::Format;
@@ -211,9 +211,12 @@ Example: transfer money between two accounts, unless either has changed since yo
     /// Manage leases, whose keys are deleted when their owner stops renewing them
     #[command(after_help = lease::HELP)]
     Lease(lease::Lease),
-    /// Run a command while holding a lock
+    /// Run a command while holding a lock, or show its holder and queue
     #[command(after_help = lock::HELP)]
     Lock(lock::Lock),
+    /// Take a lock or a leadership away from its holder
+    #[command(after_help = unlock::HELP)]
+    Unlock(unlock::Unlock),
     /// Take part in a leader election, or observe it
     #[command(after_help = elect::HELP)]
     Elect(elect::Elect),

@@ -29,6 +29,7 @@ pub mod incr;
 pub mod input;
 pub mod lease;
 pub mod lock;
+pub mod lock_status;
 pub mod op;
 pub mod plan;
 pub mod recover;
@@ -37,6 +38,7 @@ pub mod ring;
 pub mod scan;
 pub mod session;
 pub mod status;
+pub mod unlock;
 pub mod upgrade;
 pub mod verify;
 pub mod wait;
@@ -77,6 +79,7 @@ pub async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Erro
         Action::Watch(args) => Box::pin(watch::watch(context, args)).await,
         Action::Lease(args) => Box::pin(lease::lease(context, args)).await,
         Action::Lock(args) => Box::pin(lock::lock(context, args)).await,
+        Action::Unlock(args) => Box::pin(unlock::unlock(context, args)).await,
         Action::Elect(args) => Box::pin(elect::elect(context, args)).await,
         Action::Auth(args) => auth::auth(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,

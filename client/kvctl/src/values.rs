@@ -87,6 +87,15 @@ impl Encoding {
             (Self::Base64, _) => (BASE64_STANDARD.encode(bytes), false),
         }
     }
+
+    /// Like [`Self::show`], but marks the fallback to base64, and keeps the text on one line so that it cannot pass for
+    /// another row.
+    #[must_use]
+    pub fn cell(self, bytes: &[u8]) -> (String, bool) {
+        let (text, is_base64) = self.show(bytes);
+        let marker = if is_base64 { "base64:" } else { "" };
+        (format!("{marker}{}", text.replace('\n', "\\n").replace('\r', "\\r")), is_base64)
+    }
 }
 
 /// Returns `bytes` as text if it is UTF-8 without control characters other than tab, LF and CRLF.

@@ -91,6 +91,11 @@ impl Action {
             Self::Lease(_) | Self::Lock(_) | Self::Elect(_) => {
                 Properties { mutates: true, has_value: true, ..bulk("check `kvctl status`") }
             }
+            Self::Unlock(args) => Properties {
+                has_value: true,
+                is_bounded: false,
+                ..admin(Some(&args.consent), "check `kvctl lock K --status`")
+            },
             Self::Auth(args) => Properties {
                 has_value: args.creates_token(),
                 is_bounded: args.consent().is_none(),

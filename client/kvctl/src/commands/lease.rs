@@ -1,22 +1,27 @@
-//! `lease`: grants, renews, inspects and revokes leases.
+//! `lease`: grants, renews, lists, inspects and revokes leases.
 //!
 //! A lease that has ended is a result, not an error. The exit code is then 1, except for `revoke`.
 
 use std::time::Duration;
 
-use annulus_client::{Error, LeaseId, LeaseStatus};
+use annulus_client::{Client, Error, LeaseId, LeaseStatus, ListedLease};
+use bytes::Bytes;
 use clap::{Args, Subcommand};
+use futures_util::TryStreamExt as _;
 use serde::Serialize;
 
 use crate::args::parse_duration;
 use crate::commands::Context;
 use crate::errors::exit;
-use crate::output::{Answer, Format, pairs};
+use crate::output::{Answer, Format, Table, numbers, or_dash, pairs, words};
+use crate::values::{Encoding, json_forms};
 
 pub const HELP: &str = r#"Examples:
   LEASE=$(kvctl lease grant --ttl 10s -o value)
   kvctl put services/web/1 10.0.0.7 --lease "$LEASE"
   kvctl lease keep-alive "$LEASE" &
+  kvctl lease list
+  kvctl lease inspect "$LEASE" --keys
   kvctl lease revoke "$LEASE"
 
 Exit codes:
@@ -45,8 +50,16 @@ enum LeaseCommand {
         #[arg(long)]
         once: bool,
     },
+    /// List the leases with their TTL, remaining time and owner
+    List,
     /// Show how long a lease has left
-    Inspect(LeaseArg),
+    Inspect {
+        #[command(flatten)]
+        lease: LeaseArg,
+        /// Also list the keys that are attached to it
+        #[arg(long)]
+        keys: bool,
+    },
     /// End a lease and delete its keys
     Revoke(LeaseArg),
 }
@@ -79,19 +92,56 @@ struct LeaseView {
     alive: bool,
     ttl_ms: u128,
     remaining_ms: u128,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<KeyView>>,
+}
+
+/// JSON output of `lease list`.
+#[derive(Debug, Serialize)]
+struct ListedView {
+    lease: String,
+    ttl_ms: u128,
+    remaining_ms: u128,
+    owner: Option<String>,
+}
+
+/// A key in JSON output.
+#[derive(Debug, Serialize)]
+pub struct KeyView {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+}
+
+impl KeyView {
+    pub fn new(key: &Bytes) -> Self {
+        let (key, key_base64) = json_forms(key);
+        Self { key, key_base64 }
+    }
 }
 
 pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
     let client = context.connect_for_bulk();
+    let mut keys = None;
     let status = match &args.command {
         LeaseCommand::Grant { ttl } => client.await?.grant_lease(*ttl).await?,
-        LeaseCommand::Inspect(lease) => {
+        LeaseCommand::List => {
+            let leases: Vec<_> = client.await?.list_leases().try_collect().await?;
+            return Ok(list_answer(context.format, &leases));
+        }
+        LeaseCommand::Inspect { lease, keys: with_keys } => {
             let id = lease.parse()?;
-            client.await?.inspect_lease(id).await?
+            let client = client.await?;
+            // The keys are read first, so that a lease that is reported alive cannot have lost any by ending.
+            if *with_keys {
+                keys = Some(sorted_keys(&client, id).await?);
+            }
+            client.inspect_lease(id).await?
         }
         LeaseCommand::Revoke(lease) => {
             let id = lease.parse()?;
-            return Ok(status_answer(context.format, &client.await?.revoke_lease(id).await?));
+            return Ok(status_answer(context, &client.await?.revoke_lease(id).await?, None));
         }
         LeaseCommand::KeepAlive { lease, once } => {
             let id = lease.parse()?;
@@ -100,7 +150,7 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
             if status.alive && !once {
                 let lease = client.hold_lease(id).await?;
                 // The lease must be renewed even if nobody reads the output.
-                let _ = status_answer(context.format, &status).deliver();
+                let _ = status_answer(context, &status, None).deliver();
                 let loss = lease.lost().await;
                 lease.detach();
                 return Ok(failure(exit::UNKNOWN, &loss.to_string()));
@@ -109,25 +159,64 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
         }
     };
     let code = if status.alive { exit::DONE } else { exit::NO };
-    Ok(Answer { code, ..status_answer(context.format, &status) })
+    Ok(Answer { code, ..status_answer(context, &status, keys.as_deref()) })
 }
 
-fn status_answer(format: Format, status: &LeaseStatus) -> Answer {
+/// The keys of a lease in byte order.
+pub async fn sorted_keys(client: &Client, lease: LeaseId) -> Result<Vec<Bytes>, Error> {
+    let mut keys: Vec<_> = client.lease_keys(lease).try_collect().await?;
+    keys.sort();
+    Ok(keys)
+}
+
+pub fn show_time(span: Duration) -> String {
+    humantime::format_duration(span).to_string()
+}
+
+fn list_answer(format: Format, leases: &[ListedLease]) -> Answer {
+    let view = |lease: &ListedLease| ListedView {
+        lease: lease.id.to_string(),
+        ttl_ms: lease.ttl.as_millis(),
+        remaining_ms: lease.remaining.as_millis(),
+        owner: lease.owner.clone(),
+    };
+    Answer::list(format, &leases.iter().map(view).collect::<Vec<_>>(), |views| {
+        if format == Format::Value {
+            return views.iter().flat_map(|view| [&view.lease, "\n"]).collect();
+        }
+        let mut table =
+            Table::new([words("lease"), numbers("ttl"), numbers("remaining"), words("owner")]);
+        for ListedLease { id, ttl, remaining, owner, .. } in leases {
+            let owner = owner.as_ref().map(|name| Encoding::Text.cell(name.as_bytes()).0);
+            table.row([id.to_string(), show_time(*ttl), show_time(*remaining), or_dash(owner)]);
+        }
+        table.to_string()
+    })
+}
+
+fn status_answer(context: &Context, status: &LeaseStatus, keys: Option<&[Bytes]>) -> Answer {
     let view = LeaseView {
         lease: status.id.to_string(),
         alive: status.alive,
         ttl_ms: status.ttl.as_millis(),
         remaining_ms: status.remaining.as_millis(),
+        keys: keys.map(|keys| keys.iter().map(KeyView::new).collect()),
     };
-    let show = |span| humantime::format_duration(span).to_string();
-    Answer::one(format, &view, |view| match (format, view.alive) {
+    let shown = keys.into_iter().flatten().map(|key| context.encoding.cell(key).0);
+    Answer::one(context.format, &view, |view| match (context.format, view.alive) {
+        (Format::Value, _) if keys.is_some() => shown.map(|key| key + "\n").collect(),
         (Format::Value, _) => format!("{}\n", view.lease),
         (_, false) => format!("lease {} has ended\n", view.lease),
-        (_, true) => pairs(&[
-            ("lease", view.lease.clone()),
-            ("ttl", show(status.ttl)),
-            ("remaining", show(status.remaining)),
-        ]),
+        (_, true) => {
+            let mut lines = vec![
+                ("lease", view.lease.clone()),
+                ("ttl", show_time(status.ttl)),
+                ("remaining", show_time(status.remaining)),
+            ];
+            lines.extend(keys.map(|keys| ("keys", keys.len().to_string())));
+            lines.extend(shown.map(|key| ("", key)));
+            pairs(&lines)
+        }
     })
 }
 

@@ -240,12 +240,10 @@ impl Printer {
         out
     }
 
-    /// Keeps a key or value on one line, so that it cannot pass for another row.
     fn cell(&mut self, bytes: &[u8]) -> String {
-        let (text, is_base64) = self.encoding.show(bytes);
+        let (text, is_base64) = self.encoding.cell(bytes);
         self.has_base64 |= is_base64;
-        let marker = if is_base64 { "base64:" } else { "" };
-        format!("{marker}{}", text.replace('\n', "\\n").replace('\r', "\\r"))
+        text
     }
 
     /// Ends the output. Everything that is not an entry goes to standard error.

@@ -60,6 +60,8 @@ fn redis_and_etcd_commands_get_their_kvctl_equivalent_as_a_suggestion() {
         ("kvctl put greeting hello world", "quote a value"),
         ("kvctl put greeting", "standard input"),
         ("kvctl del a b", "batch"),
+        ("kvctl lease timetolive 7 --keys", "expected one of: grant, keep-alive, list, inspect"),
+        ("kvctl leases", "`kvctl lease list`"),
         ("kvctl member list", "kvctl nodes"),
         ("kvctl node list", "to list nodes, use `kvctl nodes`"),
         (

@@ -12,6 +12,8 @@ pub(super) const COMMANDS: Suggestions = &[
         "`kvctl watch --prefix P` prints changes as they happen",
     ),
     (&["setnx"], "use `kvctl put K V --if-absent --ttl 30s`, which succeeds for only one caller"),
+    (&["leases"], "`kvctl lease list` lists the leases"),
+    (&["locks"], "`kvctl lock K --status` shows a lock's holder and queue"),
     (&["setex", "psetex"], "use `kvctl put K V --ttl 10s`"),
     (
         &["getset", "getdel", "getex"],
