@@ -6,12 +6,15 @@
 //!   time. The rest allows for clocks that run at different rates.
 //! - The loss follows from the local clock alone, so it is reported even while a call hangs. It is final.
 //! - A lost lease is not revoked until its handle is dropped, so the holder has the remaining time to stop its work.
+//!   The exception is the lease of a lock whose key has changed: the lock is gone, and its ticket must not block others.
 
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_runtime::{BootTime, OnEnd};
-use annulus_types::LeaseId;
+use annulus_types::{LeaseId, Revision};
+use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
@@ -67,7 +70,7 @@ impl Client {
         }
         let LeaseStatus { id, ttl, .. } = status;
         let validity = watch::Sender::new(Validity::Until(valid_until(sent, ttl)));
-        let holder = Holder { client: self.clone(), id, ttl, validity };
+        let holder = Holder { client: self.clone(), id, ttl, validity, lock: Arc::default() };
         let (detach, detached) = oneshot::channel();
         env.tasks.spawn("lease", OnEnd::Ignore, holder.clone().run(sent, detached));
         Ok(Lease { holder, detach })
@@ -78,7 +81,8 @@ impl Client {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaseLoss {
-    /// The cluster reported that the lease has expired or was revoked.
+    /// The cluster reported that the lease has expired or was revoked, or that the lock's key was deleted or
+    /// overwritten.
     Ended,
     /// No keep-alive was confirmed in time. The lease has ended or is about to.
     Unconfirmed,
@@ -139,6 +143,11 @@ impl Lease {
         }
     }
 
+    /// Ends the lease at the first renewal that finds `key` at another version than `token`.
+    pub(crate) fn tie_to_lock(&self, key: Bytes, token: Revision) {
+        self.holder.lock.set((key, token)).expect("a lease acquires at most one lock");
+    }
+
     /// Ends the lease, which deletes its keys.
     ///
     /// # Errors
@@ -188,6 +197,8 @@ struct Holder {
     id: LeaseId,
     ttl: Duration,
     validity: watch::Sender<Validity>,
+    /// The key and token of the lock that this lease holds.
+    lock: Arc<OnceLock<(Bytes, Revision)>>,
 }
 
 impl Holder {
@@ -230,12 +241,12 @@ impl Holder {
                 sleep(next.since(clock.boot()).min(MAX_SLEEP * 10)).await;
             }
             let sent = clock.boot();
-            let news = match self.client.keep_alive(self.id).deadline(self.time_left()?).await {
-                Ok(status) if status.alive => {
+            let news = match Box::pin(self.confirm(self.time_left()?)).await {
+                Ok(true) => {
                     next = renewal_time(sent, self.ttl);
                     Validity::Until(valid_until(sent, self.ttl))
                 }
-                Ok(_) => Validity::Lost(LeaseLoss::Ended),
+                Ok(false) => Validity::Lost(LeaseLoss::Ended),
                 Err(error) => {
                     tracing::debug!(lease = %self.id, %error, "failed to renew lease");
                     next = clock.boot().plus((self.ttl / 32).min(MAX_SLEEP));
@@ -244,6 +255,21 @@ impl Holder {
             };
             self.advance(Some(news))?;
         }
+    }
+
+    /// Renews the lease once. Returns false if it has ended.
+    async fn confirm(&self, deadline: Duration) -> Result<bool, Error> {
+        // The key is read first, so that a holder that cannot read it does not keep its place in the queue.
+        if let Some((key, token)) = self.lock.get()
+            && self.client.get(key.clone()).deadline(deadline).await?.version != *token
+        {
+            // The holder must know before the next waiter does.
+            let _ = self.advance(Some(Validity::Lost(LeaseLoss::Ended)));
+            self.client.revoke_lease(self.id).await?;
+            return Ok(false);
+        }
+        let Ok(deadline) = self.time_left() else { return Ok(false) };
+        Ok(self.client.keep_alive(self.id).deadline(deadline).await?.alive)
     }
 }
 

@@ -1,16 +1,18 @@
 //! Locks with fencing tokens. `docs/leases.md` specifies the recipe for other languages, and this module must follow it.
 //!
 //! A lock is a leased key that is created by a compare-and-swap, and its version is the fencing token. Waiters put
-//! leased *tickets* next to it, and take turns in the order of their versions. Tickets provide only fairness; mutual
-//! exclusion depends on the compare-and-swap alone.
+//! leased *tickets* next to it, and take turns in the order of their versions. Each watches only the ticket before its
+//! own, so a handover wakes one waiter. Tickets provide only fairness; mutual exclusion depends on the compare-and-swap
+//! alone. A holder reads its key with every renewal, and so notices if somebody deletes or overwrites it.
 //!
 //! Invariant: every attempt has its own lease in the lock's shard, and ends by revoking it unless it succeeds. That
 //! removes its ticket and its lock in one step, and the shard refuses its delayed writes. No cancellation or unknown
 //! outcome can therefore leave a lock that is renewed but has no holder.
 
 mod election;
+mod inspect;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use futures_util::{FutureExt as _, TryStreamExt as _};
 use tokio::time::sleep;
 
 pub use self::election::{Election, Leader, Observer};
+pub use self::inspect::{LockHolder, LockStatus, LockWaiter};
 use crate::client::Client;
 use crate::error::Error;
 use crate::lease::{Lease, LeaseLoss};
@@ -55,8 +58,8 @@ impl Client {
 /// A request for a lock, created by [`Client::lock`] or [`Election::campaign`].
 ///
 /// Awaiting it waits without a limit. It fails if the cluster is unavailable at the start, but waits through later
-/// outages. A waiter that loses its lease goes to the end of the line. Dropping the future leaves the line, and
-/// releases the lock if it had just been acquired.
+/// outages. A waiter that loses its lease or ticket goes to the end of the line. Dropping the future leaves the line,
+/// and releases the lock if it had just been acquired.
 #[derive(Clone, Debug)]
 #[must_use = "a lock is not acquired until this is awaited"]
 #[non_exhaustive]
@@ -163,6 +166,7 @@ impl Acquire {
     ) -> Result<Option<Lock>, Error> {
         let result = match taken {
             Ok(Some(token)) if !lease.is_lost() => {
+                lease.tie_to_lock(self.key.clone(), token);
                 return Ok(Some(Lock(Arc::new(Held { key: self.key.clone(), token, lease }))));
             }
             Ok(Some(_)) => Err(lease_ended()),
@@ -181,11 +185,17 @@ impl Acquire {
         let ticket = Bytes::from([&tickets[..], lease.to_string().as_bytes()].concat());
         let put = || self.client.put(ticket.clone(), Bytes::new()).lease(lease).into_future();
         let place = retry(put).await?.version;
-        retry(|| self.wait_for_turn(tickets, place)).await?;
+        let mut line = retry(|| self.list_by_watch(tickets)).await?;
+        while let Some((ahead, version)) = predecessor(&line, &ticket, place)? {
+            line.clear();
+            retry(|| self.wait_while(&ahead, |found| found == version)).await?;
+            // The predecessor may have given up while others are still ahead.
+            line = retry(|| self.list_by_scan(tickets)).await?;
+        }
         loop {
             match self.take(lease).await {
                 Ok(Some(token)) => return Ok(token),
-                Ok(None) => retry(|| self.wait_until_free()).await?,
+                Ok(None) => retry(|| self.wait_while(&self.key, |_| true)).await?,
                 // After an unknown outcome, this lease may hold the lock, and a retry would wait for itself.
                 Err(error)
                     if is_transient(&error) && error.may_have_applied == MayHaveApplied::No =>
@@ -216,30 +226,57 @@ impl Acquire {
         }
     }
 
-    /// Waits until no ticket is older than `place`.
-    async fn wait_for_turn(&self, tickets: &Bytes, place: Revision) -> Result<(), Error> {
+    /// Lists the tickets. The watch subscribes the shard to their prefix, so that the watches of single tickets need no
+    /// subscriptions of their own.
+    async fn list_by_watch(&self, tickets: &Bytes) -> Result<Line, Error> {
         let mut watcher = self.client.watch_prefix(tickets.clone()).initial().await?;
-        let (mut ahead, mut is_listed) = (BTreeSet::new(), false);
-        while !(is_listed && ahead.is_empty()) {
+        let mut line = Line::new();
+        loop {
             match watcher.next().await? {
-                WatchEvent::Change(it) if it.kind == ChangeKind::Put && it.version < place => {
-                    ahead.insert(it.key);
+                WatchEvent::Change(it) if it.kind == ChangeKind::Put => {
+                    line.insert(it.key, it.version);
                 }
                 WatchEvent::Change(change) => {
-                    ahead.remove(&change.key);
+                    line.remove(&change.key);
                 }
-                WatchEvent::Synced => is_listed = true,
+                WatchEvent::Synced => return Ok(line),
                 WatchEvent::Progress(_) => {}
             }
         }
-        Ok(())
     }
 
-    async fn wait_until_free(&self) -> Result<(), Error> {
-        let mut observer = self.client.election(self.key.clone()).observe();
-        while observer.next().await?.is_some() {}
+    async fn list_by_scan(&self, tickets: &Bytes) -> Result<Line, Error> {
+        let entries = self.client.scan(KeyRange::prefix(tickets.clone())).keys_only().stream();
+        entries.map_ok(|entry| (entry.key, entry.version)).try_collect().await
+    }
+
+    /// Waits while `key` exists with a version that `blocks`.
+    async fn wait_while(
+        &self,
+        key: &Bytes,
+        blocks: impl Fn(Revision) -> bool,
+    ) -> Result<(), Error> {
+        let mut observer = self.client.election(key.clone()).observe();
+        while observer.next().await?.is_some_and(|found| blocks(found.token)) {}
         Ok(())
     }
+}
+
+/// The key and version of each ticket.
+type Line = BTreeMap<Bytes, Revision>;
+
+/// The ticket just before `ticket`. If `ticket` has lost its `place`, the error makes its waiter start over.
+fn predecessor(
+    line: &Line,
+    ticket: &Bytes,
+    place: Revision,
+) -> Result<Option<(Bytes, Revision)>, Error> {
+    if line.get(ticket) != Some(&place) {
+        return Err(lease_ended());
+    }
+    let ahead = line.iter().filter(|(_, version)| **version < place);
+    // The copy does not keep the whole listing's buffer alive.
+    Ok(ahead.max_by_key(|it| it.1).map(|(key, version)| (Bytes::copy_from_slice(key), *version)))
 }
 
 /// A lock that is held. Its lease is renewed in the background.
@@ -282,7 +319,8 @@ impl Lock {
         self.0.lease.id()
     }
 
-    /// See [`Lease::is_lost`].
+    /// Whether the lock can no longer be relied on. A revocation by someone else, and a deletion or change of the lock's
+    /// key, are noticed at the next renewal.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.0.lease.is_lost()
@@ -318,7 +356,7 @@ impl Lock {
 
 /// The prefix of a lock's tickets. It starts with the lock's key, so that one grant covers both, and has the same
 /// routing key.
-fn ticket_prefix(key: &[u8]) -> Result<Bytes, Error> {
+pub(crate) fn ticket_prefix(key: &[u8]) -> Result<Bytes, Error> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         let message = format!("must be 1 to {MAX_KEY_BYTES} bytes for a lock, got {}", key.len());
         return Err(Error::bad_request("key", message));
