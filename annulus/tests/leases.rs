@@ -1,5 +1,9 @@
 //! Leases, locks and elections on real processes, through the client library, `kvctl` and plain gRPC stubs.
 
+#[cfg(target_os = "linux")]
+mod command;
+mod queue;
+
 use std::process::{Output, Stdio};
 use std::time::Duration;
 

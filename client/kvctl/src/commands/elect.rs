@@ -3,13 +3,13 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use annulus_client::{Error, Revision};
+use annulus_client::{Error, LeaseLoss, Revision};
 use clap::Args;
 use serde::Serialize;
 
 use crate::commands::Context;
 use crate::commands::lease::{failure, parse_ttl};
-use crate::commands::lock::{Signals, wait_for};
+use crate::commands::lock::{Signals, code_of_signal, explain};
 use crate::errors::exit;
 use crate::output::{Answer, Format};
 use crate::values::json_forms;
@@ -73,15 +73,20 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
     };
     let mut signals = Signals::listen().await?;
     let campaign = election.campaign(value.clone()).ttl(args.ttl);
-    let leadership = match wait_for(campaign, None, &mut signals).await? {
-        Ok(leadership) => leadership,
-        Err(code) => return Ok(Answer { code, ..Answer::default() }),
+    let mut code = exit::NO;
+    let give_up = async { code = code_of_signal(signals.next().await.as_raw()) };
+    let Some(leadership) = Box::pin(campaign.acquire_until(give_up)).await? else {
+        return Ok(Answer { code, ..Answer::default() });
     };
     // The leadership does not depend on anybody reading the output.
     let _ = leader_answer(context, Some((&value, leadership.token()))).deliver();
     tokio::select! {
         loss = leadership.lost() => {
-            return Ok(failure(exit::UNKNOWN, &format!("lost the leadership: {loss}")));
+            if loss == LeaseLoss::Ended {
+                // Exiting could cancel the revocation, and the ticket would then block others until it expires.
+                let _ = leadership.resign().await;
+            }
+            return Ok(failure(exit::UNKNOWN, &format!("lost the leadership: {}", explain(loss))));
         }
         _ = signals.next() => {}
     }

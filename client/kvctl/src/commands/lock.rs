@@ -1,27 +1,34 @@
 //! `lock`: runs a command while holding a lock.
 //!
-//! Standard output belongs to the command, and its exit code becomes that of `kvctl`. If the lock is lost, the command
-//! is stopped before the lock is released, and the exit code is 4.
+//! Standard output belongs to the command, and its exit code becomes that of `kvctl`. The lock is held until every
+//! process that the command started has exited. If the lock is lost, they are all stopped, and the exit code is 4.
 
 mod process;
+mod signals;
+mod supervisor;
 
 use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::pin::pin;
+use std::process::Command;
 use std::time::Duration;
 
-use annulus_client::{Acquire, Client, Error, LeaseId, Revision};
+use annulus_client::{Acquire, Error, LeaseId, LeaseLoss, Revision};
 use bytes::Bytes;
 use clap::Args;
-use tokio::process::Command;
 
-use self::process::Running;
-pub use self::process::Signals;
+use self::process::{Running, cannot_run};
+pub use self::signals::{Signals, code_of_signal};
+use self::supervisor::{Event, PIPE_VARIABLE, Parent};
 use crate::args::parse_duration;
 use crate::commands::Context;
 use crate::commands::lease::{failure, parse_ttl};
 use crate::errors::exit;
 use crate::output::Answer;
 
-pub const HELP: &str = r#"The command gets these environment variables:
+pub const HELP: &str = r#"The lock is held until the command and every process that it started have exited.
+
+The command gets these environment variables:
   ANNULUS_FENCE       KEY@TOKEN, for the --fence option of writes
   ANNULUS_LOCK_KEY    the lock's key
   ANNULUS_LOCK_TOKEN  the fencing token
@@ -58,51 +65,62 @@ pub struct Lock {
     /// Exit with 1 if the lock is still taken after this time [default: wait without a limit]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
+    /// Show the holder and the queue instead of taking the lock; exits with 1 if there is no holder
+    #[arg(long, conflicts_with_all = ["ttl", "is_try", "wait", "command"])]
+    status: bool,
     /// Command to run, with its arguments
-    #[arg(value_name = "CMD", last = true, required = true)]
+    #[arg(value_name = "CMD", last = true, required_unless_present = "status")]
     command: Vec<OsString>,
 }
 
 pub async fn lock(context: &Context, args: &Lock) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
-    let client = context.connect_for_bulk().await?;
-    let mut signals = Signals::listen().await?;
-    if let Some((token, lease)) = inherited(&client, &key).await? {
-        // The enclosing `kvctl lock` renews the lock, and stops this process with the rest of its command.
-        return Ok(match Running::start(command(args, &key, token, lease), false) {
-            Ok(mut running) => running.wait(&mut signals).await,
-            Err(answer) => answer,
-        });
+    if args.status {
+        return super::lock_status::status(context, key).await;
     }
+    if let Some(parent) = Parent::open(args.ttl).await? {
+        return Box::pin(supervise(context, args, key, parent)).await;
+    }
+    let Some((token, lease)) = inherited(context, &key).await? else {
+        return supervisor::run(args.ttl).await;
+    };
+    // The enclosing `kvctl lock` renews the lock, and treats this process like the rest of its command.
+    let mut command = command(args, &key, token, lease);
+    let error = command.exec();
+    Ok(cannot_run(&command, &error))
+}
+
+/// Acquires the lock, runs the command and releases the lock.
+async fn supervise(
+    context: &Context,
+    args: &Lock,
+    key: Bytes,
+    mut parent: Parent,
+) -> Result<Answer, Error> {
+    let mut connect = pin!(context.connect_for_bulk());
+    let client = loop {
+        tokio::select! {
+            client = &mut connect => break client?,
+            event = parent.next() => if let Some(code) = code_of_event(event) {
+                return Ok(Answer { code, ..Answer::default() });
+            },
+        }
+    };
     let request = client.lock(key.clone()).ttl(args.ttl);
     let acquired = if args.is_try {
         request.try_acquire().await?.ok_or(exit::NO)
     } else {
-        wait_for(request, args.wait, &mut signals).await?
+        wait_for(request, args.wait, &mut parent).await?
     };
     let lock = match acquired {
         Ok(lock) => lock,
         Err(code) => return Ok(failure(code, &format!("the lock {:?} is taken", args.key))),
     };
-    let mut answer = match Running::start(command(args, &key, lock.token(), lock.lease()), true) {
-        Ok(mut running) => {
-            let ended = tokio::select! {
-                biased;
-                loss = lock.lost() => Err(loss),
-                answer = running.wait(&mut signals) => Ok(answer),
-            };
-            match ended {
-                Ok(answer) => answer,
-                Err(loss) => {
-                    // A lock that could not be renewed has a quarter of its TTL left.
-                    running.stop((args.ttl / 8).min(MAX_GRACE)).await;
-                    let message =
-                        format!("lost the lock {:?} and stopped the command: {loss}", args.key);
-                    failure(exit::UNKNOWN, &message)
-                }
-            }
-        }
-        Err(answer) => answer,
+    parent.resist_job_control().await?;
+    let mut command = command(args, &key, lock.token(), lock.lease());
+    let mut answer = match Running::start(&mut command) {
+        Ok(running) => attend(args, &lock, running, &mut parent).await,
+        Err(error) => cannot_run(&command, &error),
     };
     if let Err(error) = lock.release().await {
         answer.err += &format!("kvctl: could not release the lock, which will expire: {error}\n");
@@ -111,28 +129,86 @@ pub async fn lock(context: &Context, args: &Lock) -> Result<Answer, Error> {
 }
 
 /// Waits for a lock until `limit` has passed or a signal arrives. The inner error is the exit code in those cases.
-pub async fn wait_for(
+async fn wait_for(
     request: Acquire,
     limit: Option<Duration>,
-    signals: &mut Signals,
+    parent: &mut Parent,
 ) -> Result<Result<annulus_client::Lock, u8>, Error> {
-    let mut code = exit::NO;
-    let give_up = async {
-        let limit = limit.unwrap_or(Duration::MAX);
-        if let Ok(signal) = tokio::time::timeout(limit, signals.next()).await {
-            code = process::code_of_signal(signal.as_raw());
+    let mut expired = pin!(tokio::time::sleep(limit.unwrap_or(Duration::MAX)));
+    let mut event = Some(Event::Resumed);
+    loop {
+        let is_paused = event == Some(Event::Paused);
+        let give_up = async {
+            event = tokio::select! {
+                () = &mut expired => None,
+                event = parent.next() => Some(event),
+            };
+        };
+        // A paused waiter leaves the queue, and joins it again when it is resumed.
+        if is_paused {
+            give_up.await;
+        } else if let Some(lock) = Box::pin(request.clone().acquire_until(give_up)).await? {
+            return Ok(Ok(lock));
+        }
+        if let Some(code) = event.map_or(Some(exit::NO), code_of_event) {
+            return Ok(Err(code));
+        }
+    }
+}
+
+/// The exit code, if this event ends a wait.
+fn code_of_event(event: Event) -> Option<u8> {
+    match event {
+        Event::Relayed(signal) | Event::Direct(signal) => Some(code_of_signal(signal.as_raw())),
+        Event::Killed => Some(exit::NO),
+        Event::Paused | Event::Resumed => None,
+    }
+}
+
+/// Passes signals on until the command's processes have exited, or stops them if the lock cannot be kept.
+async fn attend(
+    args: &Lock,
+    lock: &annulus_client::Lock,
+    mut running: Running,
+    parent: &mut Parent,
+) -> Answer {
+    let reason = loop {
+        tokio::select! {
+            biased;
+            loss = lock.lost() => break explain(loss),
+            code = running.wait() => return Answer { code, ..Answer::default() },
+            event = parent.next() => match event {
+                Event::Relayed(signal) => running.pass_on(signal, false),
+                Event::Direct(signal) => running.pass_on(signal, true),
+                Event::Paused => break "kvctl was paused for most of the TTL".to_owned(),
+                Event::Killed => break "kvctl was killed".to_owned(),
+                Event::Resumed => {}
+            },
         }
     };
-    let lock = Box::pin(request.acquire_until(give_up)).await?;
-    Ok(lock.ok_or(code))
+    // A lock that could not be renewed has a quarter of its TTL left.
+    let is_stopped = running.stop((args.ttl / 8).min(MAX_GRACE)).await
+        || tokio::select! {
+            _ = lock.lost() => false,
+            _ = running.wait() => true,
+        };
+    let outcome = if is_stopped { "stopped the command" } else { "could not stop the command" };
+    failure(exit::UNKNOWN, &format!("lost the lock {:?} and {outcome}: {reason}", args.key))
+}
+
+/// Says why a lock was lost.
+pub fn explain(loss: LeaseLoss) -> String {
+    let other_cause = ", or the key was deleted or overwritten";
+    format!("{loss}{}", if loss == LeaseLoss::Ended { other_cause } else { "" })
 }
 
 /// The token and lease with which an enclosing `kvctl lock` holds this lock, if one does.
-async fn inherited(client: &Client, key: &Bytes) -> Result<Option<(Revision, LeaseId)>, Error> {
+async fn inherited(context: &Context, key: &Bytes) -> Result<Option<(Revision, LeaseId)>, Error> {
     let held = std::env::var(HELD_VARIABLE).unwrap_or_default();
     let Some((token, lease)) = find_held(&held, key) else { return Ok(None) };
-    // A background process can outlive the command that held the lock.
-    Ok((client.get(key.clone()).await?.version == token).then_some((token, lease)))
+    // The variable can outlive the lock, for example in a saved environment.
+    let found = context.connect_for_bulk().await?.get(key.clone()).await?;
+    Ok((found.version == token).then_some((token, lease)))
 }
 
 fn find_held(held: &str, key: &[u8]) -> Option<(Revision, LeaseId)> {
@@ -148,6 +224,7 @@ fn command(args: &Lock, key: &[u8], token: Revision, lease: LeaseId) -> Command 
     let outer = std::env::var(HELD_VARIABLE).unwrap_or_default();
     command
         .args(words)
+        .env_remove(PIPE_VARIABLE)
         .env("ANNULUS_FENCE", format!("{}@{token}", args.key))
         .env("ANNULUS_LOCK_KEY", &args.key)
         .env("ANNULUS_LOCK_TOKEN", token.to_string())

@@ -1,172 +1,174 @@
-//! Runs the command of `kvctl lock`, passes signals on to it, and stops it with its children.
+//! Runs the command of `kvctl lock`, signals its processes, and waits until the last of them has exited.
 //!
-//! The command normally gets a process group of its own, so that one signal reaches all its processes. A background
-//! group cannot read the terminal, so with a terminal as input it stays in our group, and `ps` lists its descendants.
+//! With a terminal, the command stays in our process group, so that it is part of the shell's job. Otherwise it gets a
+//! group of its own, and a signal to ours reaches it only once.
+//!
+//! On Linux this process adopts the command's orphans, so all its processes remain our descendants, whatever their
+//! group or session. Other systems cannot do that. There we rely on a pipe that the processes inherit, like the file of
+//! `flock`, and can signal an orphan only through the command's group.
 
-use std::future::poll_fn;
-use std::io::{ErrorKind, IsTerminal as _};
-use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
-use std::task::Poll;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::time::Duration;
 
-use annulus_client::Error;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use tokio::process::{Child, Command};
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process, kill_process_group, wait,
+};
+use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
 use tokio::signal::unix::{self, SignalKind};
+use tokio::time::timeout;
 
+use super::signals::code_of_signal;
+use super::supervisor::{PIPE_VARIABLE, has_terminal};
 use crate::commands::lease::failure;
 use crate::errors::exit;
 use crate::output::Answer;
-use crate::values::read_file;
 
 /// The exit codes that shells use for these cases.
 const CANNOT_START: u8 = 126;
 const NOT_FOUND: u8 = 127;
+/// SIGKILL is repeated for processes that were forked meanwhile, but those of another user cannot be killed.
+const KILL_ROUNDS: u32 = 50;
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
+/// A user at a terminal is told after this time why `kvctl` outlives the command.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// The exit code with which shells report a signal.
-pub fn code_of_signal(number: i32) -> u8 {
-    u8::try_from(128 + number).unwrap_or(u8::MAX)
+/// The answer for a command that could not be started.
+pub fn cannot_run(command: &Command, error: &io::Error) -> Answer {
+    let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_START };
+    failure(code, &format!("cannot run {:?}: {error}", command.get_program()))
 }
 
-/// Receives the signals that would otherwise end `kvctl` without releasing its lock.
-#[derive(Debug)]
-pub struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    pub async fn listen() -> Result<Self, Error> {
-        let ignored = ignored_signals().await.unwrap_or(0);
-        let mut streams = Vec::new();
-        for signal in
-            [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2]
-        {
-            // A handler would undo `nohup`, also for the command.
-            if ignored & (1 << (signal.as_raw() - 1)) == 0 {
-                let stream =
-                    unix::signal(SignalKind::from_raw(signal.as_raw())).map_err(|error| {
-                        annulus_types::Error::not_ready(format!("cannot handle signals: {error}"))
-                    })?;
-                streams.push((signal, stream));
-            }
-        }
-        Ok(Self(streams))
-    }
-
-    /// Waits for the next signal. Cancel-safe.
-    pub async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            let mut streams = self.0.iter_mut();
-            let ready = streams.find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0));
-            ready.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
-}
-
-/// The mask of the signals that this process ignores. Only Linux reports it.
-async fn ignored_signals() -> Option<u64> {
-    let status = read_file("status", Path::new("/proc/self/status"), 1 << 20).await.ok()?;
-    let status = String::from_utf8_lossy(&status);
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok()
-}
-
-/// A command that has been started.
+/// A command that has been started. It must be the only child of this process.
 #[derive(Debug)]
 pub struct Running {
-    child: Child,
     pid: Pid,
     has_group: bool,
+    /// The command's exit code, once it has exited.
+    code: Option<u8>,
+    exits: unix::Signal,
+    /// Ends when no process has the inherited end open any more.
+    inherited: Receiver,
+    needs_notice: bool,
 }
 
 impl Running {
-    /// Starts the command, in a process group of its own if `wants_group` is set and the input is not a terminal.
-    pub fn start(mut command: Command, wants_group: bool) -> Result<Self, Answer> {
-        let has_group = wants_group && !std::io::stdin().is_terminal();
+    pub fn start(command: &mut Command) -> io::Result<Self> {
+        #[cfg(target_os = "linux")]
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
+        let exits = unix::signal(SignalKind::child())?;
+        let (reader, writer) = io::pipe()?;
+        fcntl_setfd(&writer, FdFlags::empty())?;
+        let inherited = Receiver::from_owned_fd(reader.into())?;
+        let has_group = !has_terminal();
         if has_group {
             command.process_group(0);
         }
-        let child = command.spawn().map_err(|error| {
-            let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_START };
-            failure(code, &format!("cannot run {:?}: {error}", command.as_std().get_program()))
-        })?;
-        let pid = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-        Ok(Self { child, pid: pid.expect("a child has an id until it is awaited"), has_group })
+        let pid = Pid::from_child(&command.spawn()?);
+        let needs_notice = io::stderr().is_terminal();
+        Ok(Self { pid, has_group, code: None, exits, inherited, needs_notice })
     }
 
-    /// Waits for the command's exit, and passes signals on meanwhile. Cancel-safe.
-    pub async fn wait(&mut self, signals: &mut Signals) -> Answer {
-        let status = loop {
-            let signal = tokio::select! {
-                status = self.child.wait() => break status,
-                signal = signals.next() => signal,
-            };
-            // The terminal sends these to our whole group, so the command has got them already.
-            let is_from_keyboard = signal == Signal::INT || signal == Signal::QUIT;
-            if self.has_group || !is_from_keyboard || !std::io::stdin().is_terminal() {
-                self.send(signal, &[self.pid]);
+    /// Waits until all processes have exited, and returns the exit code of the command itself. Cancel-safe.
+    pub async fn wait(&mut self) -> u8 {
+        // This ends with `ECHILD`.
+        while let Ok(exited) = wait(WaitOptions::NOHANG) {
+            match exited {
+                Some((pid, status)) if pid == self.pid && self.code.is_none() => {
+                    let code = status.exit_status().and_then(|code| u8::try_from(code).ok());
+                    self.code = code.or(status.terminating_signal().map(code_of_signal));
+                }
+                Some(_) => {}
+                None if self.code.is_some() && self.needs_notice => {
+                    if timeout(NOTICE_DELAY, self.exits.recv()).await.is_err() {
+                        self.needs_notice = false;
+                        let notice =
+                            "holding the lock until the command's background processes exit";
+                        let _ = writeln!(io::stderr(), "kvctl: {notice}");
+                    }
+                }
+                None => _ = self.exits.recv().await,
             }
-        };
-        match status {
-            Ok(status) => {
-                let code = status.code().and_then(|code| u8::try_from(code).ok());
-                let code = code.or(status.signal().map(code_of_signal)).unwrap_or(exit::UNKNOWN);
-                Answer { code, ..Answer::default() }
-            }
-            Err(error) => failure(exit::UNKNOWN, &format!("cannot wait for the command: {error}")),
         }
+        while self.inherited.read_u8().await.is_ok() {}
+        self.code.unwrap_or(exit::UNKNOWN)
     }
 
-    /// Sends SIGTERM to the command and its children, and SIGKILL once the command has exited or `grace` has passed.
-    pub async fn stop(&mut self, grace: Duration) {
-        let mut family = vec![self.pid];
-        if !self.has_group
-            && let Ok(listed) =
-                Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid="]).output().await
-        {
-            family = family_of(self.pid, &String::from_utf8_lossy(&listed.stdout));
-        }
-        self.send(Signal::TERM, &family);
-        let _ = tokio::time::timeout(grace, self.child.wait()).await;
-        self.send(Signal::KILL, &family);
-        // The wait is bounded, because a command of another user cannot be killed.
-        let _ = tokio::time::timeout(grace, self.child.wait()).await;
+    /// Passes a signal on to the command's process group. SIGTERM, and any signal after the command's exit, goes to
+    /// all processes. `is_direct` means that the signal was not sent to our parent alone.
+    pub fn pass_on(&self, signal: Signal, is_direct: bool) {
+        // The terminal and the shell send these to the whole job.
+        let job_has_it = is_direct && [Signal::HUP, Signal::INT, Signal::QUIT].contains(&signal);
+        let is_for_all = signal == Signal::TERM || self.code.is_some();
+        let commands_group = getpgid(Some(self.pid)).ok();
+        self.send(signal, |group| {
+            (is_for_all || Some(group) == commands_group) && !(job_has_it && group == getpgrp())
+        });
     }
 
-    /// Signals the command's group if it has one, and otherwise these processes. They may have exited already.
-    fn send(&self, signal: Signal, processes: &[Pid]) {
-        if self.has_group {
-            let _ = kill_process_group(self.pid, signal);
-        } else {
-            for pid in processes {
-                let _ = kill_process(*pid, signal);
+    /// Sends SIGTERM to all processes, and SIGKILL after `grace`. Returns whether they have all exited.
+    pub async fn stop(&mut self, grace: Duration) -> bool {
+        self.needs_notice = false;
+        self.send(Signal::TERM, |_| true);
+        self.send(Signal::CONT, |_| true);
+        let mut limit = grace;
+        for _ in 0..=KILL_ROUNDS {
+            if timeout(limit, self.wait()).await.is_ok() {
+                return true;
             }
+            self.send(Signal::KILL, |_| true);
+            limit = KILL_INTERVAL;
+        }
+        false
+    }
+
+    /// Signals the command's processes in the process groups that `is_wanted`. They may have exited already.
+    fn send(&self, signal: Signal, is_wanted: impl Fn(Pid) -> bool) {
+        let mut groups = BTreeSet::new();
+        if self.has_group && cfg!(not(target_os = "linux")) {
+            groups.insert(self.pid.as_raw_pid());
+        }
+        for pid in descendants(signal == Signal::KILL || signal == Signal::CONT) {
+            match getpgid(Some(pid)) {
+                Ok(group) if !is_wanted(group) => {}
+                // Our own group has other members, such as the rest of a pipeline.
+                Ok(group) if group == getpgrp() => _ = kill_process(pid, signal),
+                Ok(group) => _ = groups.insert(group.as_raw_pid()),
+                Err(_) => {}
+            }
+        }
+        for group in groups.into_iter().filter_map(Pid::from_raw) {
+            let _ = kill_process_group(group, signal);
         }
     }
 }
 
-/// Returns `root` and its descendants, given lines with a process id and its parent's id.
-fn family_of(root: Pid, listing: &str) -> Vec<Pid> {
-    let pair = |line: &str| {
-        let mut ids = line.split_whitespace().map(|id| Pid::from_raw(id.parse().ok()?));
-        Some((ids.next()??, ids.next()??))
+/// The descendants of this process. A nested `kvctl lock` passes signals on by itself, so its supervisor and command
+/// are listed only `with_nested`.
+fn descendants(with_nested: bool) -> Vec<Pid> {
+    let (mut system, basics) = (System::new(), ProcessRefreshKind::nothing().without_tasks());
+    system.refresh_processes_specifics(ProcessesToUpdate::All, true, basics);
+    let mut others: Vec<_> =
+        system.processes().iter().filter_map(|(pid, it)| Some((*pid, it.parent()?))).collect();
+    let mut is_supervisor = |pid| {
+        let details = basics.with_environ(UpdateKind::Always);
+        system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, details);
+        let variables = system.process(pid).map(sysinfo::Process::environ).unwrap_or_default();
+        variables.iter().any(|it| it.as_encoded_bytes().starts_with(PIPE_VARIABLE.as_bytes()))
     };
-    let mut others: Vec<(Pid, Pid)> = listing.lines().filter_map(pair).collect();
-    let mut family = vec![root];
-    while let Some(index) = others.iter().position(|(_, parent)| family.contains(parent)) {
-        family.push(others.remove(index).0);
+    let (mut parents, mut found) = (vec![sysinfo::Pid::from_u32(std::process::id())], Vec::new());
+    while let Some(parent) = parents.pop() {
+        for (pid, _) in others.extract_if(.., |(_, its_parent)| *its_parent == parent) {
+            if with_nested || !is_supervisor(pid) {
+                parents.push(pid);
+                found.extend(Pid::from_raw(pid.as_u32().cast_signed()));
+            }
+        }
     }
-    family
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn family_has_all_descendants_and_no_other_process() {
-        let pid = |id| Pid::from_raw(id).unwrap();
-        let listing = "  1  0\n  5  30\n 10  1\n 20  10\n 21  10\n 30  20\nnoise\n";
-        assert_eq!(family_of(pid(20), listing), [20, 30, 5].map(pid));
-    }
+    found
 }

@@ -1,0 +1,134 @@
+//! The cost of a lock's queue, and its recovery from changes to its keys.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::time::Duration;
+
+use annulus_client::{Client, KeyRange, LeaseLoss, Lock};
+use annulus_harness::cluster::{Cluster, READY};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use tokio::time::{Instant, timeout};
+
+use super::{HOUR, SECOND, start, wait_for_count};
+use crate::support::{connect, program};
+
+#[tokio::test]
+async fn queue_wakes_one_waiter_and_survives_changes_to_its_keys() {
+    let cluster = Cluster::start(program(), 1, "lock-queue").await.unwrap();
+    let client = connect(&cluster).await;
+    Box::pin(handovers_do_not_wake_the_last_waiter(&client)).await;
+    Box::pin(changed_key_ends_the_lock_and_frees_its_ticket(&client)).await;
+    Box::pin(waiter_without_a_ticket_starts_over(&client)).await;
+}
+
+/// A waiter that counts how often it is polled.
+fn waiter(client: &Client, key: &str, polls: Rc<Cell<u64>>) -> impl Future<Output = Lock> + use<> {
+    let mut acquire = client.lock(key.to_owned()).ttl(HOUR).into_future();
+    poll_fn(move |context| {
+        polls.set(polls.get() + 1);
+        acquire.poll_unpin(context).map(Result::unwrap)
+    })
+}
+
+/// Drives `waiters`, none of which may get the lock `key`, until it has this many tickets.
+async fn queue_up(client: &Client, key: &str, tickets: usize, waiters: impl Future) {
+    let prefix = format!("{key}/waiters/");
+    tokio::select! {
+        _ = waiters => panic!("the lock is taken"),
+        () = wait_for_count(client, &prefix, tickets, READY) => {}
+    }
+}
+
+async fn handovers_do_not_wake_the_last_waiter(client: &Client) {
+    const HANDOVERS: usize = 50;
+    let (key, polls) = ("{herd}", Rc::new(Cell::new(0)));
+    let mut holder = client.lock(key).ttl(HOUR).await.unwrap();
+    let mut line: FuturesUnordered<_> =
+        (0..=HANDOVERS).map(|_| waiter(client, key, Rc::default())).collect();
+    queue_up(client, key, HANDOVERS + 1, line.next()).await;
+    line.push(waiter(client, key, Rc::clone(&polls)));
+    queue_up(client, key, HANDOVERS + 2, line.next()).await;
+    let started = Instant::now();
+    polls.set(0);
+    for _ in 0..HANDOVERS {
+        holder = pass_on(holder, &mut line).await;
+    }
+    // The waiter may still have been starting its watches. It also wakes for its lease and for idle replies.
+    let limit = 15 + 2 * started.elapsed().as_secs();
+    assert!(polls.get() <= limit, "{} wake-ups, expected at most {limit}", polls.get());
+}
+
+async fn pass_on(holder: Lock, line: &mut FuturesUnordered<impl Future<Output = Lock>>) -> Lock {
+    let (released, next) = tokio::join!(holder.release(), timeout(READY, line.next()));
+    released.unwrap();
+    next.unwrap().unwrap()
+}
+
+async fn changed_key_ends_the_lock_and_frees_its_ticket(client: &Client) {
+    let key = "{changed}";
+    let first = client.lock(key).ttl(4 * SECOND).await.unwrap();
+    let mut second = client.lock(key).ttl(4 * SECOND).into_future();
+    queue_up(client, key, 1, &mut second).await;
+    client.put(key, "overwritten").await.unwrap();
+    assert_eq!(timeout(READY, first.lost()).await, Ok(LeaseLoss::Ended));
+    client.delete(key).await.unwrap();
+    let second = timeout(READY, second).await.unwrap().unwrap();
+
+    // This holder has a ticket, and keeps its handle after the loss.
+    client.delete(key).await.unwrap();
+    let third = client.lock(key).acquire_within(READY).await.unwrap().unwrap();
+    assert!(second.is_lost() && third.token() > second.token());
+}
+
+async fn waiter_without_a_ticket_starts_over(client: &Client) {
+    let key = "{ticket}";
+    let holder = client.lock(key).ttl(HOUR).await.unwrap();
+    let mut first = Box::pin(waiter(client, key, Rc::default()));
+    queue_up(client, key, 1, &mut first).await;
+    let mut second = Box::pin(waiter(client, key, Rc::default()));
+    queue_up(client, key, 2, &mut second).await;
+    let tickets = client.scan(KeyRange::prefix("{ticket}/waiters/")).stream();
+    let tickets: Vec<_> = tickets.try_collect().await.unwrap();
+    let last = tickets.into_iter().max_by_key(|ticket| ticket.version).unwrap();
+    client.delete(last.key).await.unwrap();
+    drop(first);
+    wait_for_count(client, "{ticket}/waiters/", 0, READY).await;
+    queue_up(client, key, 1, &mut second).await;
+    holder.release().await.unwrap();
+    timeout(READY, second).await.unwrap().release().await.unwrap();
+}
+
+/// Prints the time from a release until the next holder has the lock. Each holder is replaced by a new waiter.
+#[tokio::test]
+#[ignore = "a benchmark, for a release build"]
+async fn handover_cost() {
+    const HANDOVERS: u32 = 200;
+    let (_cluster, client) = start("lock-handover").await;
+    for (round, waiters) in [10, 1_000, 10, 1_000].into_iter().enumerate() {
+        let key = format!("{{{round}}}");
+        let new_waiter = || waiter(&client, &key, Rc::default());
+        let (mut holder, mut line) = (new_waiter().await, FuturesUnordered::new());
+        let mut times = Vec::new();
+        while times.len() < HANDOVERS as usize {
+            // Joining the queue is not timed.
+            while line.len() < waiters {
+                line.extend((0..10.min(waiters - line.len())).map(|_| new_waiter()));
+                queue_up(&client, &key, line.len() + usize::from(!times.is_empty()), line.next())
+                    .await;
+            }
+            assert!(timeout(SECOND / 20, line.next()).await.is_err());
+            for _ in 0..5 {
+                let started = Instant::now();
+                holder = pass_on(holder, &mut line).await;
+                times.push(started.elapsed());
+            }
+        }
+        times.sort();
+        let mean = times.iter().sum::<Duration>() / HANDOVERS;
+        println!("{waiters} waiters: median {:.2?}, mean {mean:.2?}", times[times.len() / 2]);
+        drop((line, holder));
+        wait_for_count(&client, &key, 0, READY).await;
+    }
+}

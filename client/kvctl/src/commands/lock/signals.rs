@@ -1,0 +1,78 @@
+//! Receives the signals that would otherwise end `kvctl` without releasing its lock.
+//!
+//! Invariant: a signal that was ignored at the start gets no handler, which would undo `nohup` for the command too.
+
+use std::future::poll_fn;
+use std::path::Path;
+use std::task::Poll;
+
+use annulus_client::Error;
+use rustix::process::Signal;
+use tokio::process::Command;
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::values::read_file;
+
+/// The signals that end a wait, and are passed on to a command.
+const PASSED_ON: [Signal; 6] =
+    [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+
+/// The exit code with which shells report a signal.
+pub fn code_of_signal(number: i32) -> u8 {
+    u8::try_from(128 + number).unwrap_or(u8::MAX)
+}
+
+/// The error for a system call that failed before the command was started.
+pub fn setup_failed(error: impl std::fmt::Display) -> Error {
+    annulus_types::Error::not_ready(format!("cannot set up processes and signals: {error}")).into()
+}
+
+/// A set of signals that are handled.
+#[derive(Debug)]
+pub struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    pub async fn listen() -> Result<Self, Error> {
+        let mut streams = Vec::new();
+        for signal in PASSED_ON {
+            if !is_ignored(signal).await {
+                let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
+                streams.push((signal, stream.map_err(setup_failed)?));
+            }
+        }
+        Ok(Self(streams))
+    }
+
+    pub fn handles(&self, number: i32) -> bool {
+        self.0.iter().any(|(signal, _)| signal.as_raw() == number)
+    }
+
+    /// Waits for the next signal. Cancel-safe.
+    pub async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut streams = self.0.iter_mut();
+            let ready = streams.find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0));
+            ready.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// Whether this process ignores `signal`. Without `/proc`, only SIGHUP and SIGINT are checked.
+pub async fn is_ignored(signal: Signal) -> bool {
+    if let Some(mask) = ignored_mask().await {
+        return mask & (1 << (signal.as_raw() - 1)) != 0;
+    }
+    // A child inherits the setting, and survives the signal only if it is ignored.
+    let mut probe = Command::new("/bin/sh");
+    probe.args(["-c", &format!("kill -{} $$", signal.as_raw())]);
+    [Signal::HUP, Signal::INT].contains(&signal)
+        && probe.status().await.is_ok_and(|it| it.success())
+}
+
+async fn ignored_mask() -> Option<u64> {
+    let status = read_file("status", Path::new("/proc/self/status"), 1 << 20).await.ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}
