@@ -13,7 +13,10 @@ use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFut
 use crate::retry::{Access, Failure, Retry, Step};
 
 impl Client {
-    pub(crate) fn is_forwarding(&self) -> bool {
+    /// Whether the client was built with [`forwarding`](crate::Builder::forwarding). Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_forwarding(&self) -> bool {
         self.inner.cache.lock().is_forwarding()
     }
 

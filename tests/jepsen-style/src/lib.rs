@@ -16,7 +16,8 @@
 //!   condition.
 //! - Every run keeps its history and report, and a failed one also its data and logs.
 //!
-//! The harness treats nodes as black boxes. It uses only the client library, the command line and the operating system.
+//! The harness treats nodes as black boxes. It uses only the client libraries, the command line and the operating
+//! system.
 
 pub mod checkers;
 mod client_tasks;
@@ -30,6 +31,7 @@ pub mod nemesis;
 pub mod owners;
 pub mod process;
 pub mod proxy;
+pub mod python;
 pub mod report;
 pub mod run;
 pub mod scenarios;

@@ -1,7 +1,7 @@
 //! Nemeses inject faults. Each step injects one fault, heals it, and waits for the cluster to recover.
 //!
 //! - This file: SIGKILL of one node or all nodes, SIGTERM and SIGSTOP.
-//! - `nemesis/partition.rs`: network partitions at the proxy.
+//! - `nemesis/partition.rs`: network partitions and delays at the proxy.
 //! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
 //!
 //! Invariants:
@@ -44,6 +44,8 @@ pub enum Nemesis {
     Isolate,
     /// Blocks either all outgoing or all incoming peer traffic of one node.
     OneWay,
+    /// Delays the peer traffic of one node, or of all.
+    Delay,
     /// Drains a node, then undoes the drain.
     Drain,
     AddNode,
@@ -53,7 +55,7 @@ pub enum Nemesis {
 
 impl Nemesis {
     /// Every nemesis with its command-line name.
-    pub const NAMES: [(&'static str, Self); 11] = [
+    pub const NAMES: [(&'static str, Self); 12] = [
         ("none", Self::None),
         ("kill", Self::Kill),
         ("kill-all", Self::KillAll),
@@ -62,6 +64,7 @@ impl Nemesis {
         ("halves", Self::Halves),
         ("isolate", Self::Isolate),
         ("one-way", Self::OneWay),
+        ("delay", Self::Delay),
         ("drain", Self::Drain),
         ("add-node", Self::AddNode),
         ("weight", Self::Weight),
@@ -94,7 +97,7 @@ impl Nemesis {
     /// Returns whether this nemesis needs a proxy between the nodes.
     #[must_use]
     pub fn needs_proxy(self) -> bool {
-        matches!(self, Self::Halves | Self::Isolate | Self::OneWay)
+        matches!(self, Self::Halves | Self::Isolate | Self::OneWay | Self::Delay)
     }
 }
 
@@ -180,7 +183,7 @@ pub(crate) async fn inject(
             context.cluster.resume(victim)?;
             Step::Installed(format!("node {victim} for {duration:?}"))
         }
-        Nemesis::Halves | Nemesis::Isolate | Nemesis::OneWay => {
+        Nemesis::Halves | Nemesis::Isolate | Nemesis::OneWay | Nemesis::Delay => {
             Box::pin(partition::step(nemesis, context)).await?
         }
         Nemesis::Drain => Box::pin(moves::drain(context)).await?,

@@ -1,4 +1,4 @@
-//! A TCP proxy between the nodes, used to inject network partitions.
+//! A TCP proxy between the nodes, used to inject network partitions and delays.
 //!
 //! Each node advertises the address of its listener on the proxy, which forwards connections to the node's real
 //! address. The function passed to [`Proxy::new`] identifies the calling node once per connection. Every connection
@@ -9,14 +9,17 @@
 //! - [`Cut::Hold`]: neither data nor EOF passes in that direction, but connections stay open. Up to [`BUFFER_BYTES`]
 //!   per direction, plus the kernel's buffers, are delivered after the heal, which also tests late frames.
 //! - [`Cut::Reset`]: established connections of the pair are closed on both sides.
+//! - [`Cut::Delay`]: each read waits this long before it is passed on. Bytes that arrive meanwhile form the next read,
+//!   so they take up to twice as long, and the link carries at most [`BUFFER_BYTES`] per delay.
 //!
-//! New connections of a pair are not forwarded while either direction is cut. During a hold, a new connection stays
-//! open and silent, like a black hole, and is closed at the heal. During a reset, it is closed immediately.
+//! New connections of a pair are not forwarded while either direction is held or reset. During a hold, a new
+//! connection stays open and silent, like a black hole, and is closed at the heal. During a reset, it is closed
+//! immediately.
 //!
 //! # Invariants
 //!
-//! - No byte passes after [`Proxy::cut`] returns. Every write holds a read lock on the cuts, and changing them waits
-//!   for those locks.
+//! - No byte passes a hold or a reset after [`Proxy::cut`] returns. Every write holds a read lock on the cuts, and
+//!   changing them waits for those locks.
 //! - A connection from an unidentified caller is not forwarded, because it might belong to a partitioned pair.
 //! - Buffers are bounded, and at most [`MAX_WAITING`] connections per node wait behind a hold.
 //!
@@ -51,13 +54,15 @@ pub type Identify = Arc<dyn Fn(SocketAddr, SocketAddr) -> Option<u16> + Send + S
 /// A directed link between two nodes: `(from, to)`.
 pub type DirectedLink = (u16, u16);
 
-/// How a partition affects established connections.
+/// How a fault affects established connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
     /// Traffic in the blocked direction is held back until the partition heals.
     Hold,
     /// Connections between the two nodes are closed.
     Reset,
+    /// Traffic in that direction arrives late, and in order.
+    Delay(Duration),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -65,6 +70,7 @@ struct Cuts {
     held: BTreeSet<DirectedLink>,
     /// The links whose connections are reset. Each is listed in both directions.
     reset: BTreeSet<DirectedLink>,
+    delays: BTreeMap<DirectedLink, Duration>,
 }
 
 impl Cuts {
@@ -139,16 +145,17 @@ impl Proxy {
         Ok(addr)
     }
 
-    /// Blocks `links`, in addition to those already blocked. A reset affects both directions. No byte passes once this
-    /// returns, but closing the connections takes a moment ([`Proxy::connections`]).
+    /// Cuts `links`, in addition to those already cut. A reset affects both directions. No byte passes a hold or a reset
+    /// once this returns, but closing the connections takes a moment ([`Proxy::connections`]).
     pub fn cut(&self, links: &[DirectedLink], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
             Cut::Hold => cuts.held.extend(links.iter().copied()),
             Cut::Reset => cuts.reset.extend(links.iter().flat_map(|link| [*link, reverse(*link)])),
+            Cut::Delay(delay) => cuts.delays.extend(links.iter().map(|link| (*link, delay))),
         });
     }
 
-    /// Ends all partitions.
+    /// Ends all partitions and delays.
     pub fn heal(&self) {
         self.shared.cuts.send_replace(Cuts::default());
     }
@@ -259,6 +266,11 @@ where
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let length = from.read(&mut buffer).await?;
+        let delay = cuts.borrow().delays.get(&link).copied();
+        if let Some(delay) = delay {
+            let healed = until(&mut cuts, |cuts| !cuts.delays.contains_key(&link));
+            drop(tokio::time::timeout(delay, healed).await);
+        }
         if length == 0 {
             until(&mut cuts, |cuts| cuts.passes(link)).await;
             return to.shutdown().await;

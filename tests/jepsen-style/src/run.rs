@@ -1,7 +1,8 @@
 //! Runs workloads together under faults, checks their histories and writes a [`Report`].
 //!
 //! The cluster is either started here, with nemeses that inject the faults (`run/local.rs`), or belongs to the user, who injects
-//! the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`).
+//! the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`), which use the Rust or the Python
+//! library (`run/via.rs`).
 //!
 //! Invariants:
 //! - Every run writes a report, even if it never reached the cluster.
@@ -13,6 +14,7 @@ mod interrupts;
 mod local;
 mod probes;
 mod session;
+mod via;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -24,12 +26,14 @@ use anyhow::{Context, Result};
 pub use self::external::External;
 pub use self::interrupts::Interrupts;
 pub use self::local::Local;
+pub use self::via::{Credentials, Via};
 use crate::report::Report;
 use crate::workloads::{Kind, Shape};
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub target: Target,
+    pub via: Via,
     pub workloads: Vec<Kind>,
     pub shape: Shape,
     /// The longest pause between two operations of the workloads that [`Shape::max_pause`] does not cover.
@@ -66,8 +70,13 @@ pub async fn run(options: &Options, interrupts: &mut Interrupts) -> Result<Repor
     let mut report = Report { dir, ..Report::default() };
     let Shape { clients, keys, .. } = options.shape;
     let load = format!("{clients} clients, {keys} keys, pauses up to {:?}", options.think);
-    report.settings =
-        vec![("Started", started), ("Load", load), ("Seed", options.seed.to_string())];
+    report.settings = vec![
+        ("Started", started),
+        ("Via", options.via.to_string()),
+        ("Load", load),
+        ("Seed", options.seed.to_string()),
+    ];
+    eprintln!("via {}", options.via);
     let result = match &options.target {
         Target::Local(local) => Box::pin(local.run(options, &mut report, interrupts)).await,
         Target::External(own) => Box::pin(own.run(options, &name, &mut report, interrupts)).await,

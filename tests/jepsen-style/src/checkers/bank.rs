@@ -1,10 +1,10 @@
 //! Bank checker: atomic transfers between accounts must conserve the total balance.
 //!
-//! All accounts share a routing key, so they live in one shard and transfers are atomic batches. A read of all accounts
-//! is a *snapshot read* if every account was read at the same shard revision.
+//! All accounts share a routing key, so they live in one shard and transfers are atomic batches. One multi-get reads all
+//! accounts, and the keys of one shard come from one state, so every read must be a *snapshot read*.
 //!
-//! - Every snapshot read sums to the opening total, even if the read was allowed to be stale.
-//! - Snapshot reads at the same revision are equal, whichever replicas served them.
+//! - Every read has all accounts at one revision and sums to the opening total, even if it was allowed to be stale.
+//! - Reads at the same revision are equal, whichever replicas served them.
 //! - No read shows a negative balance.
 //! - A linearizable read sees at least the revision of every transfer and linearizable read that completed before it
 //!   began.
@@ -104,13 +104,13 @@ impl Checker<'_> {
         }
         let is_linearizable = entry.call == Call::Read { is_linearizable: true };
         let Some(revision) = revisions.first() else { return };
-        let is_snapshot = revisions.iter().all(|other| other == revision);
-        let is_before_opening = balances.iter().all(Option::is_none) && !is_linearizable;
-        if balances.contains(&None) && (is_linearizable || is_snapshot) && !is_before_opening {
-            self.violations.push(format!("{shown}: an account is missing"));
+        if revisions.iter().any(|other| other != revision) {
+            self.violations.push(format!("{shown}: one multi-get read a shard in several states"));
             return;
         }
-        if !is_snapshot {
+        let is_before_opening = balances.iter().all(Option::is_none) && !is_linearizable;
+        if balances.contains(&None) && !is_before_opening {
+            self.violations.push(format!("{shown}: an account is missing"));
             return;
         }
         self.snapshot_reads += 1;
@@ -271,11 +271,19 @@ mod tests {
         let more = vec![
             read(false, [1, 1], [None, None], 30),
             read(false, [3, 3], [Some(100), Some(100)], 30),
-            // Not a snapshot read: a transfer was applied between the reads of the two accounts.
-            read(true, [4, 5], [Some(100), Some(130)], 12),
             read(true, [4, 4], [Some(70), Some(130)], 30),
         ];
         assert_eq!(run_checker(more, FINAL), Ok(4));
+    }
+
+    #[test]
+    fn multi_get_from_two_states_is_a_violation_even_if_its_total_is_right() {
+        for balances in [[Some(100), Some(130)], [Some(100), Some(100)]] {
+            for is_linearizable in [true, false] {
+                let torn = read(is_linearizable, [3, 4], balances, 12);
+                assert_bad(vec![torn], FINAL, "several states");
+            }
+        }
     }
 
     #[test]
@@ -287,7 +295,7 @@ mod tests {
         assert_bad(vec![read(true, [5, 5], below, 30)], FINAL, "below zero");
         let half = [Some(100), None];
         assert_bad(vec![read(false, [2, 2], half, 30)], FINAL, "missing");
-        assert_bad(vec![read(true, [4, 5], half, 30)], FINAL, "missing");
+        assert_bad(vec![read(true, [4, 4], [None, None], 30)], FINAL, "missing");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! got version V was therefore applied too late if the lock was acquired with a token between T and V. Each write has
 //! its own key, so the final state also shows the writes whose outcome was unknown (W4).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 
 use serde::Serialize;
 
@@ -15,6 +15,10 @@ use crate::journal::{Completion, Entry};
 #[serde(rename_all = "snake_case")]
 pub enum Call {
     Acquire {
+        lock: u64,
+    },
+    /// Enters a lock object that has been entered before. It must refuse, or acquire the lock with a new token.
+    EnterAgain {
         lock: u64,
     },
     /// Asks the client library whether the holder may still rely on the lock.
@@ -46,6 +50,8 @@ pub struct Summary {
     pub acquisitions: u64,
     pub applied: u64,
     pub fenced: u64,
+    /// Attempts to enter a lock object again.
+    pub reuses: u64,
 }
 
 /// Checks a history in invocation order. `stored` has the version of each write in the final state, by id.
@@ -57,11 +63,20 @@ pub fn check(
     // The invocation and response times of each acquisition, by lock and token.
     let mut tokens = BTreeMap::new();
     for op in history {
-        if let (Call::Acquire { lock }, Some((&Response::Token(token), at_us))) =
-            (op.call, op.response())
-            && tokens.insert((lock, token), (op.invoked_us, at_us)).is_some()
-        {
-            violations.push(format!("lock {lock} was acquired twice with token {token}"));
+        let (Call::Acquire { lock } | Call::EnterAgain { lock }) = op.call else { continue };
+        let is_reuse = op.call == Call::EnterAgain { lock };
+        summary.reuses += u64::from(is_reuse);
+        let Some((&Response::Token(token), at_us)) = op.response() else { continue };
+        match tokens.entry((lock, token)) {
+            btree_map::Entry::Vacant(first) => {
+first.insert((op.invoked_us, at_us));
+}
+            btree_map::Entry::Occupied(_) if is_reuse => violations.push(format!(
+                "a reused object of lock {lock} ran a block without acquiring it, under the old token {token}"
+            )),
+            btree_map::Entry::Occupied(_) => {
+                violations.push(format!("lock {lock} was acquired twice with token {token}"));
+            }
         }
     }
     summary.acquisitions = tokens.len() as u64;
@@ -143,5 +158,15 @@ mod tests {
         assert!(verdict(held(10), None).contains("was held by"));
         assert!(verdict(acquired(15), None).contains("after a higher one"));
         assert!(verdict(acquired(20), None).contains("twice"));
+    }
+
+    #[test]
+    fn reused_lock_object_must_refuse_or_acquire_again() {
+        let again = |response| (Call::EnterAgain { lock: 0 }, Completion::Ok(response));
+        assert_eq!(verdict(again(Response::Busy), None), "");
+        assert_eq!(verdict(again(Response::Token(30)), None), "");
+        for old in [10, 20] {
+            assert!(verdict(again(Response::Token(old)), None).contains("without acquiring it"));
+        }
     }
 }

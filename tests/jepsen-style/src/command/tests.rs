@@ -6,7 +6,7 @@ use clap::CommandFactory as _;
 
 use super::*;
 use crate::nemesis::Nemesis;
-use crate::run::Target;
+use crate::run::{Target, Via};
 use crate::workloads::Kind;
 
 /// Splits a command line. `BINARY` stands for an existing executable.
@@ -47,6 +47,10 @@ fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
         assert_eq!((run.workloads, run.think), (vec![Kind::Register], Duration::ZERO));
         assert!(matches!(run.target, Target::Local(local) if local.nemeses == [Nemesis::Kill]));
     }
+    assert!(matches!(campaign.via, Via::Routed));
+    let all = options("run --program BINARY --via forwarded --nemesis all");
+    assert!(matches!(all.via, Via::Forwarded));
+    assert!(matches!(all.target, Target::Local(all) if all.nemeses.contains(&Nemesis::Delay)));
     let own = options("run --endpoints a:1,b:2");
     assert_eq!(own.workloads.len(), Kind::NAMES.len());
     assert!(matches!(own.target, Target::External(own) if own.endpoints == ["a:1", "b:2"]));
@@ -93,6 +97,11 @@ fn errors_name_the_flag_and_the_remedy() {
         ("run --minutes NaN", "above 0"),
         ("run --clients 0", "1..=1000"),
         ("run --program /", "executable file"),
+        ("run --via go", "forwarded"),
+        ("run --python python3", "--via python"),
+        ("run --via python --python /missing", "cannot run /missing"),
+        ("run --via python --python false", "pip install"),
+        ("run --via python --clients 65", "at most 64"),
         ("run --secnds 1", "--secnds"),
         ("run --prefix a/", "--endpoints"),
         ("run --endpoints db", "host:port"),

@@ -5,13 +5,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_client::{Builder, Client, ClientTls};
-use anyhow::{Context as _, Result};
-use clap::{Args, value_parser};
+use annulus_client::{Client, ClientTls};
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::error::ErrorKind;
+use clap::{Args, ValueEnum, value_parser};
+use serde_json::{Map, json};
 
 use super::program::Program;
 use crate::nemesis::Nemesis;
-use crate::run::{External, Local, Options, Target};
+use crate::python::{Interpreter, instance};
+use crate::run::{Credentials, External, Local, Options, Target, Via};
 use crate::workloads::{Kind, Shape};
 
 pub(super) const HELP: &str = "\
@@ -19,7 +22,7 @@ Workloads:
   register  Reads, writes and compare-and-swaps are linearizable
   set       No acknowledged write is lost
   counter   Increments apply exactly once
-  bank      Batches are atomic
+  bank      Batches are atomic, and a multi-get reads one state of a shard
   modes     Session, bounded and `any` reads keep their guarantees
   watch     Watchers receive every change once and in order
   lease     Leases do not end early, and their keys disappear
@@ -30,19 +33,23 @@ Faults:
   kill, stop, pause          SIGKILL, SIGTERM or SIGSTOP to one node
   kill-all                   SIGKILL to all nodes
   halves, isolate, one-way   Network partitions, on Linux; `partition` is all three
+  delay                      Slow links between nodes, on Linux
   drain, weight, add-node    Replica moves; `moves` is all three
-  none                       No fault
+  all, none                  Every fault, or no fault
 
 Examples:
   annulus-harness campaign --minutes 10
   annulus-harness run --workload bank,lock --nemesis kill,partition --seconds 30
+  annulus-harness campaign --via python --python .venv/bin/python
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move.
 const CAMPAIGN_FAULTS: &str =
-    "kill,halves,pause,add-node,one-way,stop,drain,isolate,kill-all,weight";
+    "kill,halves,pause,add-node,one-way,stop,delay,drain,isolate,kill-all,weight";
 const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
 const MAX_PREFIX_BYTES: usize = 256;
+/// Each Python client is a process.
+const MAX_PYTHON_CLIENTS: u64 = 64;
 const LOCAL: &str = "Local cluster";
 const OWN: &str = "Your own cluster";
 
@@ -52,12 +59,28 @@ pub(super) enum Preset {
     Campaign,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum ViaName {
+    /// The Rust client, which sends each call to the node that serves it
+    Routed,
+    /// The Rust client without a routing table, which calls one node as stock stubs do
+    Forwarded,
+    /// The Python package, with its blocking and its asyncio API
+    Python,
+}
+
 #[derive(Debug, Args)]
 #[command(about = None, long_about = None)]
 pub(super) struct RunArgs {
     /// Workloads to run together, or `all` [default: all; register for `run` on a local cluster]
     #[arg(long, value_name = "NAME,...", value_parser = workloads)]
     workload: Option<Box<[Kind]>>,
+    /// How the clients reach the cluster
+    #[arg(long, value_name = "WAY", value_enum, default_value_t = ViaName::Routed)]
+    via: ViaName,
+    /// The interpreter for `--via python`, with the annulus package installed [default: python3]
+    #[arg(long, value_name = "PATH")]
+    python: Option<PathBuf>,
     /// Length of the run. Every fault gets a turn, so a local run can take longer [default: 60; 120 for `campaign`]
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(..=MAX_SECONDS))]
     seconds: Option<u64>,
@@ -121,6 +144,8 @@ pub(super) struct RunArgs {
 
 impl RunArgs {
     pub(super) fn into_options(self, preset: Preset, reports: &Path) -> Result<Options> {
+        let usage = |error| clap::Error::raw(ErrorKind::ValueValidation, format!("{error:#}\n"));
+        let via = self.via().map_err(usage)?;
         let is_campaign = preset == Preset::Campaign;
         let is_mixed = is_campaign || !self.endpoints.is_empty();
         let target = if self.endpoints.is_empty() {
@@ -135,7 +160,7 @@ impl RunArgs {
             })
         } else {
             Target::External(Box::new(External {
-                builder: self.builder()?,
+                credentials: self.credentials()?,
                 endpoints: self.endpoints,
                 prefix: self.prefix,
                 keeps_keys: self.keep_keys,
@@ -145,6 +170,7 @@ impl RunArgs {
         let seconds = self.seconds.or(self.minutes).unwrap_or(if is_campaign { 120 } else { 60 });
         Ok(Options {
             target,
+            via,
             workloads: self.workload.map_or(default_workloads, Vec::from),
             shape: Shape {
                 clients: self.clients,
@@ -161,25 +187,48 @@ impl RunArgs {
         })
     }
 
-    /// Reads the credentials into a client builder.
-    fn builder(&self) -> Result<Builder> {
-        let Some(ca) = &self.ca else { return Ok(Client::builder()) };
+    fn via(&self) -> Result<Via> {
+        match (self.via, self.python.as_deref()) {
+            (ViaName::Python, program) => {
+                ensure!(
+                    self.clients <= MAX_PYTHON_CLIENTS,
+                    "--clients must be at most {MAX_PYTHON_CLIENTS} with --via python, which starts a process for each"
+                );
+                Interpreter::find(program.unwrap_or(Path::new("python3"))).map(Via::Python)
+            }
+            (_, Some(_)) => bail!("--python needs --via python"),
+            (ViaName::Routed, None) => Ok(Via::Routed),
+            (ViaName::Forwarded, None) => Ok(Via::Forwarded),
+        }
+    }
+
+    fn credentials(&self) -> Result<Credentials> {
+        let Some(ca) = &self.ca else { return Ok(Credentials::default()) };
         let mut tls = ClientTls::from_ca_file(ca).context("--ca")?;
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
             tls = tls.identity_files(cert, key).context("--cert and --key")?;
         }
         let builder = Client::builder().tls(tls);
-        let Some(path) = &self.token_file else { return Ok(builder) };
+        let files = [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)];
+        let argument = |(name, path): (&str, &Option<PathBuf>)| {
+            (name.to_owned(), json!(path.as_deref().map(Path::to_string_lossy)))
+        };
+        let mut python = Map::from_iter(files.map(argument));
+        let Some(path) = &self.token_file else { return Ok(Credentials { builder, python }) };
         // The error omits the path, which may be the token itself by mistake.
         let text = std::fs::read_to_string(path).context("--token-file: cannot read the file")?;
         // `kvctl auth token create` prints JSON when its output is redirected.
         let json: serde_json::Value =
             serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
-        Ok(match json["token"].as_str() {
-            Some(token) => builder.token(token),
-            None if path.is_file() => builder.token_file(path),
-            None => builder.token(text),
-        })
+        let (builder, token) = match json["token"].as_str() {
+            Some(token) => (builder.token(token), json!(token)),
+            None if path.is_file() => {
+                (builder.token_file(path), instance("TokenFile", &json!([path.to_string_lossy()])))
+            }
+            None => (builder.token(&text), json!(text)),
+        };
+        python.insert("token".to_owned(), token);
+        Ok(Credentials { builder, python })
     }
 }
 
@@ -207,8 +256,9 @@ fn workloads(list: &str) -> Result<Box<[Kind]>, String> {
 
 fn nemeses(list: &str) -> Result<Box<[Nemesis]>, String> {
     let names = Nemesis::NAMES.map(|(name, _)| name).join(", ");
-    let parsed = Nemesis::parse_list(list).map(Box::from);
-    parsed.ok_or_else(|| format!("expected a list of {names}, partition, moves"))
+    let parsed =
+        Nemesis::parse_list(if list == "all" { CAMPAIGN_FAULTS } else { list }).map(Box::from);
+    parsed.ok_or_else(|| format!("expected all or a list of {names}, partition, moves"))
 }
 
 /// Converts minutes to whole seconds.

@@ -1,7 +1,8 @@
-//! Network partition nemeses, which temporarily cut links between nodes at the proxy.
+//! Network nemeses, which temporarily cut or delay links between nodes at the proxy.
 //!
 //! A two-way partition either holds all traffic or resets and refuses connections, chosen at random for each step. A
-//! one-way partition always holds traffic, so bytes flow in one direction only.
+//! one-way partition always holds traffic, so bytes flow in one direction only. A delay slows down either one node's
+//! links or all links, in both directions.
 //!
 //! A partition counts as installed if the affected nodes were connected through the proxy beforehand and no connection
 //! bypasses the proxy. The proxy itself guarantees that no byte passes after the cut. Victims are random, so leaders
@@ -21,7 +22,10 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for reset connections to close. It normally takes milliseconds.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The links that a partition cuts, and whether their traffic is held or their connections are reset.
+/// From a slow network to one in which leases and elections time out.
+const DELAY_MS: std::ops::Range<u64> = 20..600;
+
+/// The links that a fault affects, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Plan {
     links: Vec<DirectedLink>,
@@ -63,7 +67,12 @@ async fn hold(
     }
     context.cluster.ensure_no_bypass()?;
     let timer = tokio::time::sleep(context.random_duration());
-    context.wait_for_progress().await?;
+    if let Cut::Delay(delay) = plan.cut {
+        // A few round trips. Hundreds of operations over slow links would take minutes.
+        tokio::time::sleep(8 * delay).await;
+    } else {
+        context.wait_for_progress().await?;
+    }
     timer.await;
     context.cluster.ensure_no_bypass()
 }
@@ -86,6 +95,16 @@ fn random_plan(nemesis: Nemesis, nodes: u16, random: &Random) -> Plan {
         let what = if is_outgoing { "no traffic from" } else { "no traffic to" };
         let links = if is_outgoing { out.clone() } else { back.collect() };
         return Plan { links, cut: Cut::Hold, description: format!("{what} nodes {cut_off:?}") };
+    }
+    if nemesis == Nemesis::Delay {
+        let delay =
+            Duration::from_millis(DELAY_MS.start + random.below(DELAY_MS.end - DELAY_MS.start));
+        let slow = if random.below(2) == 0 { cut_off } else { &all };
+        let pairs = all.iter().flat_map(|from| all.iter().map(move |to| (*from, *to)));
+        let links =
+            pairs.filter(|(from, to)| from != to && (slow.contains(from) || slow.contains(to)));
+        let description = format!("{delay:?} on the links of nodes {slow:?}");
+        return Plan { links: links.collect(), cut: Cut::Delay(delay), description };
     }
     let cut = if random.below(2) == 0 { Cut::Hold } else { Cut::Reset };
     let links = out.iter().copied().chain(back).collect();
@@ -124,6 +143,14 @@ mod tests {
             victims.insert(victim);
         }
         assert_eq!(victims, BTreeSet::from([1, 2, 3]), "every node should be chosen at least once");
+    }
+
+    #[test]
+    fn delay_affects_the_links_of_one_node_or_all_links() {
+        let plans = plans(Nemesis::Delay, 3);
+        assert!(plans.iter().all(|plan| matches!(plan.cut, Cut::Delay(_))));
+        let sizes: BTreeSet<usize> = plans.iter().map(|plan| plan.links.len()).collect();
+        assert_eq!(sizes, BTreeSet::from([4, 6]));
     }
 
     #[test]

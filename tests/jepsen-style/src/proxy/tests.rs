@@ -101,6 +101,26 @@ async fn proxy_forwards_data_and_eof_in_both_directions() {
 }
 
 #[tokio::test]
+async fn delayed_traffic_arrives_in_order_after_the_delay_or_at_the_heal() {
+    let front = Front::new().await;
+    front.proxy.cut(&[(1, 2)], Cut::Delay(SILENCE));
+    let (mut caller, mut callee) = front.pair(1).await;
+    let sent = tokio::time::Instant::now();
+    send(&mut caller, "one").await;
+    send(&mut caller, "two").await;
+    expect(&mut callee, "onetwo").await;
+    assert!(sent.elapsed() >= SILENCE);
+
+    front.proxy.cut(&[(1, 2)], Cut::Delay(10 * TIMEOUT));
+    send(&mut caller, "there").await;
+    send(&mut callee, "back").await;
+    expect(&mut caller, "back").await;
+    assert!(is_silent(&mut callee).await);
+    front.proxy.heal();
+    expect(&mut callee, "there").await;
+}
+
+#[tokio::test]
 async fn held_traffic_is_delivered_when_the_partition_heals() {
     let front = Front::new().await;
     let (mut caller, mut callee) = front.pair(1).await;

@@ -9,17 +9,18 @@
 
 use std::time::Duration;
 
-use annulus_client::{Builder, Client, Error, ErrorKind, KeyRange};
+use annulus_client::{Client, Error, ErrorKind, KeyRange};
 use annulus_runtime::Clock;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::TryStreamExt as _;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, interval_at, sleep, timeout};
 
 use super::Options;
 use super::interrupts::Interrupts;
 use super::session::Session;
+use super::via::{Callers, Credentials};
 use crate::report::{Fault, Report};
 
 /// The pause between two contacts with an endpoint, and the time that it gets to answer.
@@ -31,8 +32,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct External {
-    /// Holds the credentials.
-    pub builder: Builder,
+    pub credentials: Credentials,
     pub endpoints: Vec<String>,
     /// The run's own prefix is this one, followed by the name of the run.
     pub prefix: String,
@@ -52,16 +52,16 @@ impl External {
             .settings
             .extend([("Cluster", self.endpoints.join(", ")), ("Key prefix", prefix.clone())]);
         report.are_faults_observed = true;
-        let connecting = Box::pin(self.connect(options.shape.clients, &prefix));
-        let (own, clients) = interrupts.guard(connecting).await?;
+        let connecting = Box::pin(self.connect(options, &prefix));
+        let (own, callers) = interrupts.guard(connecting).await?;
         let mut session = Session::open(options, own.clone(), &prefix, &report.dir)?;
-        let result =
-            Box::pin(self.drive(options, &mut session, &clients, report, interrupts)).await;
+        let driving = Box::pin(self.drive(options, &mut session, &callers, report, interrupts));
+        let result = callers.guard(driving).await;
         session.evaluate(report);
 
         let remedy =
             format!("Delete them with `kvctl delete --prefix '{}'`", prefix.replace('\'', r"'\''"));
-        let cleaning = Box::pin(self.clean_up(&own, &clients, &prefix));
+        let cleaning = Box::pin(self.clean_up(&own, &callers, &prefix));
         report.notes.push(match interrupts.guard(cleaning).await {
             Ok(Some(count)) => format!("The run's {count} keys were deleted"),
             Ok(None) => format!("The run's keys were kept. {remedy}"),
@@ -71,9 +71,9 @@ impl External {
     }
 
     /// Connects the clients, and confirms that the prefix is unused and accessible.
-    async fn connect(&self, count: u64, prefix: &str) -> Result<(Client, Vec<Client>)> {
-        let connect = || Box::pin(self.builder.clone().endpoints(&self.endpoints).connect());
-        let own = connect().await.map_err(|error| self.explain(error))?;
+    async fn connect(&self, options: &Options, prefix: &str) -> Result<(Client, Callers)> {
+        let builder = self.credentials.builder.clone().endpoints(&self.endpoints);
+        let own = Box::pin(builder.connect()).await.map_err(|error| self.explain(error))?;
         let mut keys = own
             .scan(KeyRange::prefix(prefix.to_owned()))
             .limit(1)
@@ -83,8 +83,8 @@ impl External {
         ensure!(first.is_none(), "the prefix {prefix} already has keys; start another run");
         // This delete finds nothing, but needs write access.
         own.delete(format!("{prefix}probe-0")).await.map_err(|error| self.explain(error))?;
-        let clients = try_join_all((0..count).map(|_| connect())).await;
-        Ok((own, clients.map_err(|error| self.explain(error))?))
+        let callers = Callers::connect(options, &self.endpoints, &self.credentials, &own).await?;
+        Ok((own, callers))
     }
 
     /// Adds the remedy to an error of the first contact.
@@ -111,11 +111,11 @@ impl External {
         &self,
         options: &Options,
         session: &mut Session<'_>,
-        clients: &[Client],
+        callers: &Callers,
         report: &mut Report,
         interrupts: &mut Interrupts,
     ) -> Result<()> {
-        interrupts.guard(Box::pin(session.start(clients))).await?;
+        interrupts.guard(Box::pin(session.start(callers))).await?;
         eprintln!(
             "running for {:?}; inject your faults now, or press Ctrl-C to end early",
             options.length
@@ -145,7 +145,8 @@ impl External {
 
     /// Records the periods in which `endpoint` does not answer a new client. Never returns.
     async fn contact(&self, endpoint: &str, clock: &Clock, faults: &Mutex<Vec<Fault>>) {
-        let builder = self.builder.clone().endpoints([endpoint]).deadline(CONTACT_TIMEOUT);
+        let builder = self.credentials.builder.clone();
+        let builder = builder.endpoints([endpoint]).deadline(CONTACT_TIMEOUT);
         let mut open: Option<usize> = None;
         loop {
             let sent_us = clock.monotonic_us();
@@ -169,13 +170,8 @@ impl External {
     }
 
     /// Closes the writers and deletes the run's keys. Returns their number, or `None` if they are to be kept.
-    async fn clean_up(
-        &self,
-        own: &Client,
-        clients: &[Client],
-        prefix: &str,
-    ) -> Result<Option<u64>> {
-        join_all(clients.iter().chain([own]).map(|client| Box::pin(client.close()))).await;
+    async fn clean_up(&self, own: &Client, callers: &Callers, prefix: &str) -> Result<Option<u64>> {
+        tokio::join!(callers.close(), Box::pin(own.close()));
         if self.keeps_keys {
             return Ok(None);
         }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::Options;
 use super::interrupts::{Interrupted, Interrupts};
 use super::session::Session;
+use super::via::{Callers, Credentials};
 use crate::cluster::{Cluster, Layout};
 use crate::nemesis::{self, Nemesis, Step, StepContext};
 use crate::report::{Fault, Report};
@@ -44,9 +45,13 @@ impl Local {
         let layout = Layout { nodes, proxied, ..Layout::default() };
         let starting = Box::pin(Cluster::start_with_layout(&self.program, "jepsen", &layout));
         let mut cluster = interrupts.guard(starting).await.context("cannot start the cluster")?;
-        let mut session = Session::open(options, cluster.client().await?, "", &report.dir)?;
-        let driving = Box::pin(self.drive(options, &mut cluster, &mut session, report));
-        let result = interrupts.guard(driving).await;
+        let (own, endpoints) = (cluster.client().await?, cluster.endpoints());
+        let credentials = Credentials::default();
+        let connecting = Box::pin(Callers::connect(options, &endpoints, &credentials, &own));
+        let callers = interrupts.guard(connecting).await?;
+        let mut session = Session::open(options, own, "", &report.dir)?;
+        let driving = Box::pin(self.drive(options, &mut cluster, &mut session, &callers, report));
+        let result = interrupts.guard(callers.guard(driving)).await;
         session.evaluate(report);
         let is_interrupted = result.as_ref().is_err_and(anyhow::Error::is::<Interrupted>);
         if report.has_violation() || !is_interrupted && (result.is_err() || !report.has_passed()) {
@@ -63,13 +68,10 @@ impl Local {
         options: &Options,
         cluster: &mut Cluster,
         session: &mut Session<'_>,
+        callers: &Callers,
         report: &mut Report,
     ) -> Result<()> {
-        let mut clients = Vec::new();
-        for _ in 0..options.shape.clients {
-            clients.push(cluster.client().await?);
-        }
-        session.start(&clients).await?;
+        session.start(callers).await?;
         let missing =
             Box::pin(self.inject_faults(options.length, cluster, session, report)).await?;
         // Use a new client, which knows about any nodes that were added during the run.

@@ -14,6 +14,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use super::probes::Probes;
+use super::via::Callers;
 use super::{Options, history_file};
 use crate::client_tasks::ClientTasks;
 use crate::journal::Completion;
@@ -50,7 +51,8 @@ impl<'a> Session<'a> {
         }
         let run = Arc::new(Run::under(prefix, options.think));
         let random = Random::seeded(options.seed);
-        let own = ClientContext { process: shape.clients, client, random, shape, run };
+        let own =
+            ClientContext { process: shape.clients, client, python: None, random, shape, run };
         let closed = workloads.iter().map(|_| None).collect();
         Ok(Self {
             options,
@@ -65,15 +67,15 @@ impl<'a> Session<'a> {
     }
 
     /// Sets up the workloads, and starts each of them on every client.
-    pub(super) async fn start(&mut self, clients: &[Client]) -> Result<()> {
+    pub(super) async fn start(&mut self, callers: &Callers) -> Result<()> {
         self.probes = Some(Probes::spawn(&self.own.client, &self.own.run, &self.clock).await?);
         for workload in &self.workloads {
             workload.open(self.own.clone()).await.context("cannot set up the workload")?;
         }
         let tasks = self.clients.insert(ClientTasks::new(&Tasks::new()));
-        for (process, client) in (0..).zip(clients.iter().cloned()) {
+        for (process, (client, python)) in (0..).zip(callers.clients.iter().cloned()) {
             let random = Random::seeded(self.options.seed.wrapping_add(process + 1));
-            let context = ClientContext { process, client, random, ..self.own.clone() };
+            let context = ClientContext { process, client, python, random, ..self.own.clone() };
             for workload in &self.workloads {
                 tasks.add(workload.client(context.clone()));
             }

@@ -3,10 +3,12 @@
 use std::io::Write;
 use std::sync::Arc;
 
+use annulus_client::Error;
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde_json::json;
 
 use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
@@ -38,9 +40,7 @@ impl Workload for Appends {
             while rounds.next(&ctx).await {
                 let (collection, element) =
                     (prefix_of(ctx.random.below(LOGS)), ctx.run.fresh_value());
-                let append = ctx.client.append(ctx.run.key(&collection), element.to_string());
-                let appending =
-                    Box::pin(async { Ok(append.deadline(ctx.shape.deadline).await?.number) });
+                let appending = Box::pin(append(&ctx, ctx.run.key(&collection), element));
                 let number = ctx.record(&journal, Add { collection, element }, appending).await;
                 rounds.has_succeeded |= number.is_some();
             }
@@ -70,6 +70,14 @@ impl Workload for Appends {
         let values: usize = logs.values().map(|log| log.len()).sum();
         ensure!(values > 0, "the run proves nothing: no append was applied");
         Ok(format!("every append was applied at most once and in order: {values} values"))
+    }
+}
+
+async fn append(ctx: &ClientContext, prefix: String, element: u64) -> Result<u64, Error> {
+    let value = element.to_string();
+    match &ctx.python {
+        Some(python) => python.call("append", json!({"prefix": prefix, "value": value})).await,
+        None => Ok(ctx.client.append(prefix, value).deadline(ctx.shape.deadline).await?.number),
     }
 }
 

@@ -6,15 +6,18 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use annulus_client::{Consistency, Found};
+use annulus_client::{Consistency, Error, Revision};
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde_json::json;
 
+use super::calls::Stored;
 use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
 use crate::checkers::bank::{self, AccountBalances, Call, Response};
 use crate::journal::{Completion, Journal, Timing};
+use crate::python::{self, instance};
 
 /// The initial balance of every account.
 const OPENING: i64 = 100;
@@ -105,16 +108,49 @@ async fn read(
 ) -> Completion<Response> {
     let is_linearizable = consistency == Consistency::Linearizable;
     let ticket = journal.invoke(ctx.process, Call::Read { is_linearizable });
-    let request = ctx.client.multi_get(keys(ctx)).consistency(consistency);
-    let end = match request.deadline(ctx.shape.deadline).await {
+    let end = match multi_get(ctx, &keys(ctx), consistency).await {
         Ok(found) => Completion::Ok(Response::Balances {
-            revisions: found.iter().map(|found| found.receipt.revision.0).collect(),
-            balances: found.iter().map(number_of::<i64>).collect(),
+            revisions: found.iter().map(|(_, revision)| *revision).collect(),
+            balances: found.iter().map(|(account, _)| account.number()).collect(),
         }),
-        Err(error) => completion_of(&error.into()),
+        Err(error) => completion_of(&error),
     };
     journal.complete(ticket, end.clone());
     end
+}
+
+/// Reads accounts in one call, each with the revision of the state that it comes from.
+async fn multi_get(
+    ctx: &ClientContext,
+    keys: &[String],
+    consistency: Consistency,
+) -> Result<Vec<(Stored, u64)>, Error> {
+    let Some(python) = &ctx.python else {
+        let request = ctx.client.multi_get(keys.to_vec()).consistency(consistency);
+        let found = request.deadline(ctx.shape.deadline).await?;
+        return Ok(found.iter().map(|it| (Stored::from(it), it.receipt.revision.0)).collect());
+    };
+    let arguments = json!({"keys": keys, "consistency": python::consistency(&consistency)});
+    let found: Vec<Option<Stored>> = python.call("multi_get", arguments).await?;
+    // Python has no receipts. The newest version is the revision of the last transfer, and so identifies the state.
+    let revision = found.iter().flatten().map(|it| it.version).max().unwrap_or(0);
+    Ok(found.into_iter().map(|it| (it.unwrap_or_default(), revision)).collect())
+}
+
+/// Atomically sets the balances of accounts, given as key, expected version and balance. Returns the new revision.
+async fn set_balances(ctx: &ClientContext, changes: [(String, u64, i64); 2]) -> Result<u64, Error> {
+    if let Some(python) = &ctx.python {
+        let items = changes.map(|(key, version, balance)| {
+            let put = instance("Put", &json!([key, balance.to_string()]));
+            [instance("Expect", &json!([key, version])), put]
+        });
+        return python.call("batch", json!({"items": items.as_flattened()})).await;
+    }
+    let mut batch = ctx.client.batch().deadline(ctx.shape.deadline);
+    for (key, version, balance) in changes {
+        batch = batch.expect_version(key.clone(), Revision(version)).put(key, balance.to_string());
+    }
+    Ok(batch.await?.receipt.revision.0)
 }
 
 /// Attempts one random transfer. Returns `None` if the source account is empty.
@@ -126,12 +162,12 @@ async fn transfer(
     let from = ctx.random.below(accounts);
     let to = (from + 1 + ctx.random.below(accounts - 1)) % accounts;
     let keys = [key_of(ctx, from), key_of(ctx, to)];
-    let request = ctx.client.multi_get(keys.clone()).deadline(ctx.shape.deadline).await;
+    let request = multi_get(ctx, &keys, Consistency::Linearizable).await;
     let Ok(found) = request else { return Some(Completion::Failed) };
-    let Ok([source, target]) = <[Found; 2]>::try_from(found) else {
+    let Ok([(source, _), (target, _)]) = <[_; 2]>::try_from(found) else {
         return Some(Completion::Failed);
     };
-    let (source_balance, target_balance): (i64, i64) = (number_of(&source)?, number_of(&target)?);
+    let (source_balance, target_balance): (i64, i64) = (source.number()?, target.number()?);
     let wanted = i64::try_from(1 + ctx.random.below(MAX_AMOUNT)).unwrap_or(1);
     let amount = wanted.min(source_balance);
     if amount <= 0 {
@@ -141,15 +177,12 @@ async fn transfer(
     let call = Call::Transfer { from: index(from), to: index(to), amount };
     let ticket = journal.invoke(ctx.process, call);
     let [source_key, target_key] = keys;
-    let batch = ctx
-        .client
-        .batch()
-        .expect_version(source_key.clone(), source.version)
-        .expect_version(target_key.clone(), target.version)
-        .put(source_key, (source_balance - amount).to_string())
-        .put(target_key, (target_balance + amount).to_string());
-    let end = match batch.deadline(ctx.shape.deadline).await {
-        Ok(written) => Completion::Ok(Response::Moved { revision: written.receipt.revision.0 }),
+    let changes = [
+        (source_key, source.version, source_balance - amount),
+        (target_key, target.version, target_balance + amount),
+    ];
+    let end = match set_balances(ctx, changes).await {
+        Ok(revision) => Completion::Ok(Response::Moved { revision }),
         Err(error) => completion_of(&error),
     };
     journal.complete(ticket, end.clone());

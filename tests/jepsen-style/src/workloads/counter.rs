@@ -7,12 +7,15 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 
+use annulus_client::Error;
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde_json::json;
 
-use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
+use super::calls::Stored;
+use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of};
 use crate::checkers::counter::{self, Call, Response};
 use crate::journal::{Completion, Journal, Timing};
 
@@ -41,8 +44,8 @@ impl Workload for Counter {
             for number in 0..ctx.shape.keys {
                 let key = key_of(number);
                 let found = ctx.client.get(ctx.run.key(&key)).deadline(SETUP_DEADLINE).await?;
-                let value =
-                    value_of(&found).with_context(|| format!("{key} does not hold a number"))?;
+                let value = value_of(&Stored::from(&found))
+                    .with_context(|| format!("{key} does not hold a number"))?;
                 last.lock().insert(key, value);
             }
             Ok(())
@@ -71,17 +74,24 @@ fn key_of(number: u64) -> String {
 }
 
 /// Parses a counter's value. An absent key counts as 0.
-fn value_of(found: &annulus_client::Found) -> Response {
-    if found.value.is_none() { Some(0) } else { number_of(found) }
+fn value_of(found: &Stored) -> Response {
+    if found.value.is_none() { Some(0) } else { found.number() }
+}
+
+async fn add(ctx: &ClientContext, name: &str, amount: i64) -> Result<Response, Error> {
+    let key = ctx.run.key(name);
+    match &ctx.python {
+        Some(python) => python.call("incr", json!({"key": key, "delta": amount})).await,
+        None => Ok(ctx.client.incr(key, amount).deadline(ctx.shape.deadline).await?.sum()),
+    }
 }
 
 async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
-    let deadline = ctx.shape.deadline;
     while ctx.proceeds().await {
         let key = key_of(ctx.random.below(ctx.shape.keys));
         let end = if ctx.random.below(3) == 0 {
             let ticket = journal.invoke(ctx.process, Call::Read { key: key.clone() });
-            let end = match ctx.client.get(ctx.run.key(key)).deadline(deadline).await {
+            let end = match ctx.get(&key).await {
                 Ok(found) => Completion::Ok(value_of(&found)),
                 Err(error) => completion_of(&error),
             };
@@ -90,8 +100,8 @@ async fn work(ctx: ClientContext, journal: Journal<Call, Response>) {
         } else {
             let amount = i64::try_from(1 + ctx.random.below(MAX_AMOUNT)).unwrap_or(1);
             let ticket = journal.invoke(ctx.process, Call::Add { key: key.clone(), amount });
-            let end = match ctx.client.incr(ctx.run.key(key), amount).deadline(deadline).await {
-                Ok(counted) => Completion::Ok(counted.sum()),
+            let end = match add(&ctx, &key, amount).await {
+                Ok(sum) => Completion::Ok(sum),
                 Err(error) => completion_of(&error),
             };
             journal.complete(ticket, end.clone());

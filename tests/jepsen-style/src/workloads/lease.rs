@@ -3,6 +3,9 @@
 //!
 //! The client then revokes the lease, or stops renewing it like a dead owner. It also writes one more key, which races
 //! with the end of the lease and must disappear too.
+//!
+//! The Python package renews a lease until it is revoked. A Python client therefore takes the leases that it will
+//! abandon by their id, and renews them only with its own keep-alives.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -14,12 +17,15 @@ use annulus_types::LeaseId;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::calls::lease_id;
 use super::paced::Rounds;
 use super::{ClientContext, SETUP_DEADLINE, Workload};
 use crate::checkers::lease::{self, Action, Call, Response, Summary};
 use crate::journal::{Journal, Timing};
+use crate::python::Object;
 
 /// The start of every leased key.
 pub const PREFIX: &str = "leased/";
@@ -94,20 +100,22 @@ async fn run_lease(
     let promise = Response::Promised { ms: ttl_ms * 3 / 4 };
     let mut granted = None;
     let grant = Box::pin(async {
-        granted = Some(ctx.client.lease(ttl).await?);
+        granted = Some(Handle::grant(ctx, ttl, revokes).await?);
         Ok(promise)
     });
     ctx.record(journal, Call { lease: number, action: Action::Grant }, grant).await;
-    let handle = granted?;
-    let owner = Owner { ctx, journal, number, id: handle.id(), promise };
+    let (id, handle) = granted?;
+    let mut owner = Owner { ctx, journal, number, id, handle, promise };
     let mut written = None;
     for key in 0..KEYS {
         if owner.perform(Action::Put { key }).await == Some(Response::Done) {
             written = Some(key);
         }
     }
-    owner.hold(&handle, Duration::from_millis(ctx.random.below(2 * ttl_ms))).await;
-    handle.detach();
+    owner.hold(Duration::from_millis(ctx.random.below(2 * ttl_ms))).await;
+    if let Some(Handle::Rust(lease)) = owner.handle.take_if(|it| matches!(it, Handle::Rust(_))) {
+        lease.detach();
+    }
     owner.perform(if revokes { Action::Revoke } else { Action::KeepAlive }).await;
     owner.perform(Action::Put { key: KEYS }).await;
     let (key, deadline) = (written?, Instant::now() + 3 * ttl);
@@ -120,20 +128,55 @@ async fn run_lease(
     None
 }
 
+/// A lease that a client library renews.
+enum Handle {
+    Rust(Lease),
+    Python(Object),
+}
+
+impl Handle {
+    async fn grant(
+        ctx: &ClientContext,
+        ttl: Duration,
+        revokes: bool,
+    ) -> Result<(LeaseId, Option<Self>), Error> {
+        let arguments = json!({"ttl": ttl.as_secs_f64()});
+        match &ctx.python {
+            None => ctx.client.lease(ttl).await.map(|lease| (lease.id(), Some(Self::Rust(lease)))),
+            Some(python) if revokes => {
+                let lease = python.open("lease", arguments).await?;
+                Ok((lease_id(&lease.ask::<String>("id").await?)?, Some(Self::Python(lease))))
+            }
+            Some(python) => {
+                Ok((lease_id(&python.call::<String>("grant_lease", arguments).await?)?, None))
+            }
+        }
+    }
+
+    async fn ask(&self) -> Response {
+        let is_lost = match self {
+            Self::Rust(lease) => lease.is_lost(),
+            Self::Python(lease) => lease.ask("lost").await.unwrap_or(true),
+        };
+        if is_lost { Response::Done } else { Response::Promised { ms: 0 } }
+    }
+}
+
 struct Owner<'a> {
     ctx: &'a ClientContext,
     journal: &'a Journal<Call, Response>,
     number: u64,
     id: LeaseId,
+    handle: Option<Handle>,
     /// The promise of a confirmed keep-alive.
     promise: Response,
 }
 
 impl Owner<'_> {
     /// Observes the lease for `span`, or until the client library reports it lost.
-    async fn hold(&self, handle: &Lease, span: Duration) {
+    async fn hold(&self, span: Duration) {
         let (ctx, started) = (self.ctx, Instant::now());
-        while started.elapsed() < span && !handle.is_lost() && !ctx.run.is_over() {
+        while started.elapsed() < span && !ctx.run.is_over() {
             ctx.think().await;
             let action = match ctx.random.below(4) {
                 0 => Action::Inspect,
@@ -142,9 +185,11 @@ impl Owner<'_> {
             };
             self.perform(action).await;
             let call = Call { lease: self.number, action: Action::AskHandle };
-            ctx.record_local(self.journal, call, || {
-                if handle.is_lost() { Response::Done } else { Response::Promised { ms: 0 } }
-            });
+            if let Some(handle) = &self.handle
+                && ctx.record_local(self.journal, call, handle.ask()).await == Response::Done
+            {
+                return;
+            }
         }
     }
 
@@ -155,28 +200,39 @@ impl Owner<'_> {
 
     async fn send(&self, action: Action) -> Result<Response, Error> {
         let (client, deadline) = (&self.ctx.client, self.ctx.shape.deadline);
-        let name = |key| self.ctx.run.key(format_args!("{PREFIX}{}/{key}", self.number));
+        let name = |key| format!("{PREFIX}{}/{key}", self.number);
         let if_alive = |is_alive, response| if is_alive { response } else { Response::Ended };
-        Ok(match action {
-            Action::Put { key } => {
-                match client.put(name(key), "").lease(self.id).deadline(deadline).await {
+        let lease = json!({"lease": self.id.to_string()});
+        Ok(match (action, &self.ctx.python) {
+            (Action::Put { key }, _) => {
+                match self.ctx.put_under(&name(key), String::new(), Some(self.id), None).await {
                     Err(error) if error.is_lease_ended() => Response::Ended,
                     written => written.map(|_| Response::Done)?,
                 }
             }
-            Action::Get { key } => {
-                let found = client.get(name(key)).deadline(deadline).await?;
-                found.value.map_or(Response::Absent, |_| Response::Done)
+            (Action::Get { key }, _) => {
+                self.ctx.get(&name(key)).await?.value.map_or(Response::Absent, |_| Response::Done)
             }
-            Action::KeepAlive => {
+            (Action::KeepAlive, None) => {
                 if_alive(client.keep_alive(self.id).deadline(deadline).await?.alive, self.promise)
             }
-            Action::Revoke => {
-                client.revoke_lease(self.id).deadline(deadline).await.map(|_| Response::Done)?
+            (Action::KeepAlive, Some(python)) => {
+                if_alive(python.call("keep_alive", lease).await?, self.promise)
             }
-            Action::Inspect | Action::Grant | Action::AskHandle => {
+            (Action::Revoke, _) => {
+                match &self.handle {
+                    Some(Handle::Python(lease)) => lease.ask::<()>("revoke").await?,
+                    _ => client.revoke_lease(self.id).deadline(deadline).await.map(drop)?,
+                }
+                Response::Done
+            }
+            (Action::Inspect | Action::Grant | Action::AskHandle, None) => {
                 let status = client.inspect_lease(self.id).deadline(deadline).await?;
                 if_alive(status.alive, Response::Done)
+            }
+            (Action::Inspect | Action::Grant | Action::AskHandle, Some(python)) => {
+                let remaining: Option<f64> = python.call("inspect_lease", lease).await?;
+                if_alive(remaining.is_some(), Response::Done)
             }
         })
     }

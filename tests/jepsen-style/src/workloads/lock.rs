@@ -3,23 +3,30 @@
 //! Some holders pause past their TTL. The client library never stops renewing a lock, so these take it with the calls
 //! that the library uses, a lease and a compare-and-swap. Such a holder writes once around the moment of expiry, and
 //! again after a successor has acquired the lock.
+//!
+//! A Python client works inside the lock's `with` block. It sometimes enters the same lock object again, after the
+//! block or from another thread or task during it.
 
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_client::{ErrorKind, Lock, Revision};
+use annulus_client::{Error, ErrorKind, Lock, Revision};
 use annulus_runtime::Clock;
 use annulus_types::Fence;
 use anyhow::{Context, Result, ensure};
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, join};
 use parking_lot::Mutex;
+use serde_json::json;
 
+use super::calls::lease_id;
 use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
 use crate::checkers::lock::{self, Call, Response, Summary};
 use crate::journal::{Journal, Timing};
+use crate::python::Object;
 
 const TTL: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(5);
@@ -80,9 +87,13 @@ impl Workload for Locks {
 
     fn check(&self) -> Result<String> {
         let history = self.journal.entries().context("the history is incomplete")?;
-        let Summary { acquisitions, applied, fenced } = lock::check(&history, &self.stored.lock())?;
-        let summary =
-            format!("{acquisitions} acquisitions, {applied} writes applied, {fenced} fenced");
+        let Summary { acquisitions, applied, fenced, reuses } =
+            lock::check(&history, &self.stored.lock())?;
+        let reuses =
+            if reuses > 0 { format!(", {reuses} lock objects reused") } else { String::new() };
+        let summary = format!(
+            "{acquisitions} acquisitions, {applied} writes applied, {fenced} fenced{reuses}"
+        );
         ensure!(applied.min(fenced) > 0, "the run proves nothing: {summary}");
         Ok(format!("tokens increased, and no superseded holder wrote: {summary}"))
     }
@@ -96,6 +107,30 @@ fn data_prefix(lock: u64) -> String {
     format!("{{lock-{lock}}}/data/")
 }
 
+enum Held {
+    Rust(Lock),
+    /// A lock object, and a `with` block of it that is running.
+    Python {
+        lock: Object,
+        block: Block,
+    },
+}
+
+/// A running `with` block of a Python lock.
+struct Block {
+    object: Object,
+    /// The token of the lock's fence, as read inside the block.
+    token: u64,
+}
+
+impl Block {
+    /// Enters `lock` in a new thread or task. Returns `None` if it refuses.
+    async fn enter(lock: &Object) -> Result<Option<Self>, Error> {
+        let object = lock.open("enter", json!({})).await?;
+        Ok(object.ask::<Option<u64>>("token").await?.map(|token| Self { object, token }))
+    }
+}
+
 struct Contender<'a> {
     ctx: &'a ClientContext,
     journal: &'a Journal<Call, Response>,
@@ -104,45 +139,107 @@ struct Contender<'a> {
 }
 
 impl Contender<'_> {
-    fn key(&self) -> String {
-        self.ctx.run.key(format_args!("{{lock-{}}}/lock", self.lock))
+    fn name(&self) -> String {
+        format!("{{lock-{}}}/lock", self.lock)
     }
 
-    async fn acquire(&self, waits: bool) -> Option<Lock> {
+    fn key(&self) -> String {
+        self.ctx.run.key(self.name())
+    }
+
+    async fn acquire(&self, waits: bool) -> Option<Held> {
         let mut held = None;
         let acquiring = Box::pin(async {
-            let acquire = self.ctx.client.lock(self.key()).ttl(TTL);
-            held = if waits {
-                acquire.acquire_within(MAX_WAIT).await?
-            } else {
-                acquire.try_acquire().await?
-            };
-            Ok(held.as_ref().map_or(Response::Busy, |held| Response::Token(held.token().0)))
+            held = self.take(waits).await?;
+            Ok(match &held {
+                Some(Held::Rust(lock)) => Response::Token(lock.token().0),
+                Some(Held::Python { block, .. }) => Response::Token(block.token),
+                None => Response::Busy,
+            })
         });
         self.ctx.record(self.journal, Call::Acquire { lock: self.lock }, acquiring).await;
         held
     }
 
-    /// Writes under the lock, even if it is lost meanwhile, and releases it.
-    async fn work(&self, held: Lock) {
-        let (ctx, token) = (self.ctx, held.token().0);
+    async fn take(&self, waits: bool) -> Result<Option<Held>, Error> {
+        let Some(python) = &self.ctx.python else {
+            let acquire = self.ctx.client.lock(self.key()).ttl(TTL);
+            let lock = if waits {
+                acquire.acquire_within(MAX_WAIT).await?
+            } else {
+                acquire.try_acquire().await?
+            };
+            return Ok(lock.map(Held::Rust));
+        };
+        let wait = if waits { MAX_WAIT.as_secs() } else { 0 };
+        let arguments = json!({"key": self.key(), "ttl": TTL.as_secs(), "wait": wait});
+        let lock = match python.open("lock", arguments).await {
+            Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => return Ok(None),
+            lock => lock?,
+        };
+        let Some(block) = Block::enter(&lock).await? else {
+            return lock.ask::<()>("release").await.map(|()| None);
+        };
+        Ok(Some(Held::Python { lock, block }))
+    }
+
+    /// Writes under the lock, even if it is lost meanwhile, and releases it. After a failed release, it expires.
+    async fn work(&self, held: Held) {
+        match held {
+            Held::Rust(lock) => {
+                self.write_some(lock.token().0, || async { lock.is_lost() }).await;
+                drop(Box::pin(lock.release()).await);
+            }
+            Held::Python { lock, block } => {
+                let first = Box::pin(self.run_block(&lock, block));
+                let second = Box::pin(self.enter_again(&lock));
+                match self.ctx.random.below(4) {
+                    0 => first.then(|()| second).await,
+                    1 => join(first, second).map(|_| ()).await,
+                    _ => first.await,
+                }
+            }
+        }
+    }
+
+    async fn run_block(&self, lock: &Object, block: Block) {
+        self.write_some(block.token, || async { lock.ask("lost").await.unwrap_or(true) }).await;
+        drop(block.object.ask::<()>("leave").await);
+    }
+
+    async fn enter_again(&self, lock: &Object) {
+        let mut block = None;
+        let entering = Box::pin(async {
+            block = Block::enter(lock).await?;
+            Ok(block.as_ref().map_or(Response::Busy, |block| Response::Token(block.token)))
+        });
+        self.ctx.record(self.journal, Call::EnterAgain { lock: self.lock }, entering).await;
+        if let Some(block) = block {
+            self.run_block(lock, block).await;
+        }
+    }
+
+    async fn write_some<F: Future<Output = bool>>(&self, token: u64, is_lost: impl Fn() -> F) {
+        let ctx = self.ctx;
         for _ in 0..=ctx.random.below(MAX_WRITES) {
             self.write(token).await;
             ctx.think().await;
             let call = Call::AskHandle { lock: self.lock, token };
-            ctx.record_local(self.journal, call, || Response::Held(!held.is_lost()));
+            ctx.record_local(self.journal, call, is_lost().map(|it| Response::Held(!it))).await;
         }
-        // After a failed release, the lock expires.
-        drop(Box::pin(held.release()).await);
     }
 
     /// Returns `None` unless the paused holder got an answer to a write after it was superseded.
     async fn pause_past_ttl(&self) -> Option<Response> {
         let (ctx, deadline) = (self.ctx, self.ctx.shape.deadline);
         let acquiring = Box::pin(async {
-            let lease = ctx.client.grant_lease(TTL).near(self.key()).deadline(deadline).await?;
-            let cas = ctx.client.cas(self.key(), None, "").lease(lease.id);
-            Ok(Response::Token(cas.deadline(deadline).await?.version.0))
+            let lease = if let Some(python) = &ctx.python {
+                let grant = python.call::<String>("grant_lease", json!({"ttl": TTL.as_secs()}));
+                lease_id(&grant.await?)?
+            } else {
+                ctx.client.grant_lease(TTL).near(self.key()).deadline(deadline).await?.id
+            };
+            Ok(Response::Token(ctx.cas(&self.name(), None, String::new(), Some(lease)).await?))
         });
         let acquired = ctx.record(self.journal, Call::Acquire { lock: self.lock }, acquiring).await;
         let Response::Token(token) = acquired? else { return None };
@@ -159,12 +256,10 @@ impl Contender<'_> {
 
     async fn write(&self, token: u64) -> Option<Response> {
         let (ctx, lock, id) = (self.ctx, self.lock, self.ctx.run.fresh_value());
-        let key = ctx.run.key(format_args!("{}{id}", data_prefix(lock)));
-        let put = ctx.client.put(key, "").deadline(ctx.shape.deadline);
-        let put =
-            if self.uses_fences { put.fence(Fence::new(self.key(), Revision(token))) } else { put };
+        let name = format!("{}{id}", data_prefix(lock));
+        let fence = self.uses_fences.then(|| Fence::new(self.key(), Revision(token)));
         let writing = Box::pin(async {
-            match put.await {
+            match ctx.put_under(&name, String::new(), None, fence).await {
                 Err(error) if matches!(error.kind, ErrorKind::Fenced { .. }) => {
                     Ok(Response::Fenced)
                 }

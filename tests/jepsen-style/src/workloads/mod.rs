@@ -18,6 +18,7 @@
 
 pub mod append;
 pub mod bank;
+mod calls;
 pub mod counter;
 pub mod lease;
 pub mod lock;
@@ -39,6 +40,7 @@ use anyhow::{Context, Result};
 use futures_util::future::BoxFuture;
 
 use crate::journal::{Completion, Timing};
+use crate::python::Object;
 
 /// Deadline for the setup and the final reads, which run without faults and must succeed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
@@ -121,6 +123,8 @@ pub struct ClientContext {
     /// The client's number, starting at 0. The setup and the final reads use `shape.clients`.
     pub process: u64,
     pub client: Client,
+    /// The Python client that makes the workloads' calls instead of `client`.
+    pub python: Option<Arc<Object>>,
     pub random: Random,
     pub shape: Shape,
     pub run: Arc<Run>,

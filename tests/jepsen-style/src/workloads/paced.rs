@@ -58,14 +58,16 @@ impl ClientContext {
     }
 
     /// Records a question to the client library. It does not count as progress, because it needs no cluster.
-    pub(super) fn record_local<C: Clone + Serialize, A: Clone + Serialize>(
+    pub(super) async fn record_local<C: Clone + Serialize, A: Clone + Serialize>(
         &self,
         journal: &Journal<C, A>,
         call: C,
-        answer: impl FnOnce() -> A,
-    ) {
+        answer: impl Future<Output = A>,
+    ) -> A {
         let ticket = journal.invoke(self.process, call);
-        journal.complete(ticket, Completion::Ok(answer()));
+        let answer = answer.await;
+        journal.complete(ticket, Completion::Ok(answer.clone()));
+        answer
     }
 
     /// Reads all keys of the run that have a prefix, after the faults have ended.

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_client::{Error, ErrorKind, MayHaveApplied, NodeId, Revision, Role};
+use annulus_client::{Error, ErrorKind, MayHaveApplied, NodeId, Role};
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 
-use super::{ClientContext, NO_NUMBER, Workload, completion_of, seen_in};
+use super::calls::{Stored, get_in_python};
+use super::{ClientContext, NO_NUMBER, Workload, completion_of};
 use crate::checkers::Violations;
 use crate::checkers::linearizable::{self, STEP_LIMIT};
 use crate::history::{Call, Operation, Outcome, Recorder, Value};
@@ -54,6 +55,9 @@ impl Workload for Register {
     fn check(&self) -> Result<String> {
         check(&self.recorder)?;
         let at_followers = self.at_followers.load(Ordering::Relaxed);
+        if at_followers == 0 {
+            return Ok("linearizable".to_owned());
+        }
         Ok(format!("linearizable, with {at_followers} strict reads served by followers"))
     }
 }
@@ -83,7 +87,7 @@ struct Worker {
     recorder: Recorder,
     at_followers: Arc<AtomicU64>,
     /// The last value and version seen for each key, used for compare-and-swap.
-    seen: Vec<Option<(u64, Revision)>>,
+    seen: Vec<Option<(u64, u64)>>,
 }
 
 impl Worker {
@@ -114,17 +118,13 @@ impl Worker {
 
     async fn read(&mut self, key: String, index: usize, one: Option<NodeId>) -> Outcome {
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Read);
-        let read = self.ctx.client.get(self.ctx.run.key(key)).deadline(self.ctx.shape.deadline);
         let found = match one {
-            Some(node) => read.strict(true).from_node(node).deadline(PINNED_READ_DEADLINE).await,
-            None => read.await,
+            Some(node) => self.read_strictly(&key, node).await,
+            None => self.ctx.get(&key).await,
         };
         let outcome = match found {
             Ok(found) => {
-                if one.is_some() && found.receipt.role == Role::Follower {
-                    self.at_followers.fetch_add(1, Ordering::Relaxed);
-                }
-                let value = seen_in(&found);
+                let value = found.seen();
                 self.seen[index] = value.map(|value| (value, found.version));
                 Outcome::Ok(Value::Read(value))
             }
@@ -134,13 +134,27 @@ impl Worker {
         outcome
     }
 
-    async fn swap(&mut self, key: String, index: usize, from: u64, version: Revision) -> Outcome {
+    /// Reads at `node`. A client without a routing table reads at its endpoint instead.
+    async fn read_strictly(&self, name: &str, node: NodeId) -> Result<Stored, Error> {
+        let key = self.ctx.run.key(name);
+        if let Some(python) = &self.ctx.python {
+            return get_in_python(python, key, "strict".into()).await;
+        }
+        let read = self.ctx.client.get(key).strict(true);
+        let read = if self.ctx.client.is_forwarding() { read } else { read.from_node(node) };
+        let found = read.deadline(PINNED_READ_DEADLINE).await?;
+        if found.receipt.role == Role::Follower {
+            self.at_followers.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(Stored::from(&found))
+    }
+
+    async fn swap(&mut self, key: String, index: usize, from: u64, version: u64) -> Outcome {
         let to = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
-        let swap = self.ctx.client.cas(self.ctx.run.key(key), Some(version), to.to_string());
-        let outcome = match swap.deadline(self.ctx.shape.deadline).await {
-            Ok(written) => {
-                self.seen[index] = Some((to, written.version));
+        let outcome = match self.ctx.cas(&key, Some(version), to.to_string(), None).await {
+            Ok(version) => {
+                self.seen[index] = Some((to, version));
                 Outcome::Ok(Value::Swapped(true))
             }
             Err(Error {
@@ -159,10 +173,8 @@ impl Worker {
 
     async fn delete(&self, key: String) -> Outcome {
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Delete);
-        let delete =
-            self.ctx.client.delete(self.ctx.run.key(key)).deadline(self.ctx.shape.deadline);
-        let outcome = match delete.await {
-            Ok(_) => Outcome::Ok(Value::Done),
+        let outcome = match self.ctx.delete(&key, None).await {
+            Ok(()) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),
         };
         self.recorder.complete(operation, outcome);
@@ -172,12 +184,7 @@ impl Worker {
     async fn write(&self, key: String) -> Outcome {
         let value = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Write(value));
-        let put = self
-            .ctx
-            .client
-            .put(self.ctx.run.key(key), value.to_string())
-            .deadline(self.ctx.shape.deadline);
-        let outcome = match put.await {
+        let outcome = match self.ctx.put(&key, value.to_string()).await {
             Ok(_) => Outcome::Ok(Value::Done),
             Err(error) => outcome_of(&error),
         };

@@ -167,8 +167,7 @@ impl Worker {
         let element = self.ctx.run.fresh_value();
         let call = Add { collection: KEYS.to_owned(), element };
         let ticket = self.journal.invoke(self.ctx.process, call);
-        let put = self.ctx.client.put(self.ctx.run.key(key_of(element)), element.to_string());
-        let end = match put.deadline(self.ctx.shape.deadline).await {
+        let end = match self.ctx.put(&key_of(element), element.to_string()).await {
             Ok(_) => Completion::Ok(()),
             Err(error) => completion_of(&error),
         };
@@ -181,13 +180,9 @@ impl Worker {
         let row = self.ctx.random.below(ROWS);
         let number = self.lists.get_mut(usize::try_from(row).ok()?)?;
         let key = list(row, *number);
-        let deadline = self.ctx.shape.deadline;
-        let found = match self.ctx.client.get(self.ctx.run.key(&key)).deadline(deadline).await {
-            Ok(found) => found,
-            Err(_) => return Some(Completion::Failed),
-        };
-        // Leave a non-UTF-8 value untouched, so that the final read reports it.
-        let text = text_of(&found).ok()?.unwrap_or_default();
+        let Ok(found) = self.ctx.get(&key).await else { return Some(Completion::Failed) };
+        // A corrupt value stays part of the list, so the final read reports it.
+        let text = found.value.as_deref().unwrap_or_default();
         if text.len() >= LIST_BYTES {
             *number += 1;
             self.newest.fetch_max(*number, Ordering::Relaxed);
@@ -197,8 +192,7 @@ impl Worker {
         let version = found.value.is_some().then_some(found.version);
         let call = Add { collection: key.clone(), element };
         let ticket = self.journal.invoke(self.ctx.process, call);
-        let swap = self.ctx.client.cas(self.ctx.run.key(key), version, format!("{text} {element}"));
-        let end = match swap.deadline(deadline).await {
+        let end = match self.ctx.cas(&key, version, format!("{text} {element}"), None).await {
             Ok(_) => Completion::Ok(()),
             Err(error) => completion_of(&error),
         };

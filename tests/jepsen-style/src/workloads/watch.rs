@@ -3,6 +3,8 @@
 //! A watch starts from now or with a listing. It is dropped at random points, even inside the listing, and resumed from
 //! the text form of its position after a pause. It ends with a request for progress, which exposes missing last events.
 
+mod python;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
@@ -11,12 +13,14 @@ use annulus_client::{ChangeKind, Error, ErrorKind, Position, WatchEvent, Watcher
 use annulus_runtime::Clock;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
+use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
 use super::paced::{Rounds, last_number};
 use super::{ClientContext, Workload};
 use crate::checkers::watch::{self, Call, Event, Response, Summary, TAGS};
 use crate::journal::{Journal, Timing};
+use crate::python::Object;
 
 const PREFIX: &str = "watched/";
 /// The maximum number of times that one watch is resumed.
@@ -66,20 +70,17 @@ async fn write(ctx: &ClientContext, journal: &Journal<Call, Response>) {
     let (mut rounds, mut versions) = (Rounds::default(), BTreeMap::new());
     while rounds.next(ctx).await {
         let key = ctx.random.below(ctx.shape.keys);
-        let name = ctx.run.key(format_args!("{PREFIX}{{watch-{}}}/{key}", key % TAGS));
+        let name = format!("{PREFIX}{{watch-{}}}/{key}", key % TAGS);
         if let Some(version) = versions.remove(&key).filter(|_| ctx.random.below(3) == 0) {
-            let delete = ctx.client.delete(name).if_version(version).deadline(ctx.shape.deadline);
-            let call = Call::Delete { key, version: version.0 };
-            ctx.record(journal, call, Box::pin(async { delete.await.map(|_| Response::Done) }))
-                .await;
+            let delete = async { ctx.delete(&name, Some(version)).await.map(|()| Response::Done) };
+            ctx.record(journal, Call::Delete { key, version }, Box::pin(delete)).await;
             continue;
         }
         let value = ctx.run.fresh_value();
         let put = Box::pin(async {
-            let written =
-                ctx.client.put(name, value.to_string()).deadline(ctx.shape.deadline).await?;
-            versions.insert(key, written.version);
-            Ok(Response::Version(written.version.0))
+            let version = ctx.put(&name, value.to_string()).await?;
+            versions.insert(key, version);
+            Ok(Response::Version(version))
         });
         rounds.has_succeeded |= ctx.record(journal, Call::Put { key, value }, put).await.is_some();
     }
@@ -99,25 +100,26 @@ async fn run_watch(
     journal: &Journal<Call, Response>,
     initial: bool,
 ) -> Option<()> {
-    let builder = || ctx.client.watch_prefix(ctx.run.key(PREFIX)).deadline(ctx.shape.deadline);
     let mut started = None;
     let open = Box::pin(async {
-        started = Some(if initial { builder().initial() } else { builder() }.await?);
+        started = Some(AnyWatch::open(ctx, initial, None).await?);
         Ok(Response::Done)
     });
     ctx.record(journal, Call::Open { initial }, open).await?;
     let mut is_listing = initial;
     for _ in 0..=ctx.random.below(MAX_RESUMPTIONS) {
         let mut watcher = started.take()?;
-        let events =
-            Box::pin(follow(&mut watcher, 1 + ctx.random.below(MAX_EVENTS), &mut is_listing));
-        ctx.record(journal, Call::Follow, events).await;
-        let position = watcher.position().to_string();
-        drop(watcher);
+        let limit = 1 + ctx.random.below(MAX_EVENTS);
+        let following = Box::pin(async {
+            let events = watcher.follow(limit, is_listing && ctx.client.is_forwarding()).await;
+            is_listing &= !events.contains(&Event::Synced);
+            Ok(Response::Events(events))
+        });
+        ctx.record(journal, Call::Follow, following).await;
+        let position = watcher.close().await.ok()?;
         ctx.pause_up_to(MAX_ABSENCE).await;
         let resume = Box::pin(async {
-            let resumed = async { builder().resume(position.parse::<Position>()?).await };
-            match resumed.await {
+            match AnyWatch::open(ctx, false, Some(&position)).await {
                 Ok(watcher) => started = Some(watcher),
                 Err(error) if is_violation(&error) => {
                     return Ok(Response::Events(vec![event_of(Err(error))]));
@@ -132,32 +134,85 @@ async fn run_watch(
         }
     }
     let mut watcher = started?;
-    let last =
-        ctx.record(journal, Call::Follow, Box::pin(catch_up(&mut watcher, is_listing))).await;
+    let catching_up = async { Ok(Response::Events(watcher.catch_up(ctx, is_listing).await)) };
+    let last = ctx.record(journal, Call::Follow, Box::pin(catching_up)).await;
+    drop(watcher.close().await);
     matches!(last?, Response::Events(events) if events.last() == Some(&Event::Progress))
         .then_some(())
 }
 
-/// Receives up to `limit` events.
-async fn follow(
-    watcher: &mut Watcher,
-    limit: u64,
-    is_listing: &mut bool,
-) -> Result<Response, Error> {
-    let (deadline, mut events) = (Instant::now() + FOLLOW_TIME, Vec::new());
-    for _ in 0..limit {
+enum AnyWatch {
+    Rust(Box<Watcher>),
+    Python(Object),
+}
+
+impl AnyWatch {
+    async fn open(
+        ctx: &ClientContext,
+        initial: bool,
+        position: Option<&str>,
+    ) -> Result<Self, Error> {
+        let prefix = ctx.run.key(PREFIX);
+        if let Some(python) = &ctx.python {
+            let arguments =
+                json!({"key": prefix, "prefix": true, "initial": initial, "position": position});
+            return python.open("watch", arguments).await.map(Self::Python);
+        }
+        let mut builder = ctx.client.watch_prefix(prefix).deadline(ctx.shape.deadline);
+        if let Some(position) = position {
+            builder = builder.resume(position.parse::<Position>()?);
+        }
+        Ok(Self::Rust(Box::new(if initial { builder.initial() } else { builder }.await?)))
+    }
+
+    async fn follow(&mut self, limit: u64, is_forwarded_listing: bool) -> Vec<Event> {
+        match self {
+            Self::Rust(watcher) => follow(watcher, limit, is_forwarded_listing).await,
+            Self::Python(watch) => python::follow(watch, limit).await,
+        }
+    }
+
+    async fn catch_up(&mut self, ctx: &ClientContext, is_listing: bool) -> Vec<Event> {
+        match self {
+            Self::Rust(watcher) => catch_up(watcher, is_listing).await,
+            Self::Python(watch) => python::catch_up(ctx, watch, is_listing).await,
+        }
+    }
+
+    /// Ends the watch, and returns its position.
+    async fn close(self) -> Result<String, Error> {
+        match self {
+            Self::Rust(watcher) => Ok(watcher.position().to_string()),
+            Self::Python(watch) => {
+                let position = watch.ask("position").await;
+                watch.ask::<()>("close").await.and(position)
+            }
+        }
+    }
+}
+
+/// Receives up to `limit` events. The position of a forwarded listing is exact only between two replies, so the rest
+/// of such a reply is received too.
+async fn follow(watcher: &mut Watcher, limit: u64, is_forwarded_listing: bool) -> Vec<Event> {
+    let (mut deadline, mut events) = (Instant::now() + FOLLOW_TIME, Vec::new());
+    while !matches!(events.last(), Some(Event::Unexpected(_))) {
+        if events.len() as u64 >= limit {
+            if !is_forwarded_listing || events.contains(&Event::Synced) {
+                break;
+            }
+            deadline = deadline.min(Instant::now());
+        }
         match timeout_at(deadline, watcher.next()).await {
             Ok(Ok(WatchEvent::Progress(_))) => {}
             Ok(event) => events.push(event_of(event)),
             Err(_) => break,
         }
     }
-    *is_listing &= !events.contains(&Event::Synced);
-    Ok(Response::Events(events))
+    events
 }
 
 /// Receives the rest of the listing, and then events up to the answer to a request for progress.
-async fn catch_up(watcher: &mut Watcher, is_listing: bool) -> Result<Response, Error> {
+async fn catch_up(watcher: &mut Watcher, is_listing: bool) -> Vec<Event> {
     let (deadline, mut events) = (Instant::now() + PROGRESS_TIMEOUT, Vec::new());
     let mut request = (!is_listing).then(|| watcher.request_progress());
     while let Ok(event) = timeout_at(deadline, watcher.next()).await {
@@ -171,7 +226,7 @@ async fn catch_up(watcher: &mut Watcher, is_listing: bool) -> Result<Response, E
             break;
         }
     }
-    Ok(Response::Events(events))
+    events
 }
 
 /// Whether a position was refused, although history is kept for longer than any pause of this workload.

@@ -1,0 +1,125 @@
+//! The calls that several workloads make, through the client library that the run tests.
+//!
+//! They take a key's name within the run, and have the run's deadline.
+
+use annulus_client::{Consistency, Error, Fence, Found, LeaseId, Revision};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{ClientContext, NO_NUMBER};
+use crate::python::{self, Object};
+
+/// The result of a read. An absent key has no value, and version 0.
+#[derive(Default, Deserialize)]
+pub(super) struct Stored {
+    /// Bytes that are not UTF-8 are replaced, which leaves a value that no workload writes.
+    pub(super) value: Option<String>,
+    pub(super) version: u64,
+}
+
+impl From<&Found> for Stored {
+    fn from(found: &Found) -> Self {
+        let value = found.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
+        Self { value, version: found.version.0 }
+    }
+}
+
+impl Stored {
+    /// Returns `None` if the key is absent or the value is not numeric.
+    pub(super) fn number<N: std::str::FromStr>(&self) -> Option<N> {
+        self.value.as_ref()?.parse().ok()
+    }
+
+    /// Returns the number, [`NO_NUMBER`] for a non-numeric value, or `None` if the key is absent.
+    pub(super) fn seen(&self) -> Option<u64> {
+        self.value.as_ref().map(|_| self.number().unwrap_or(NO_NUMBER))
+    }
+}
+
+/// Reads a key through a Python client or session.
+pub(super) async fn get_in_python(
+    reader: &Object,
+    key: String,
+    consistency: serde_json::Value,
+) -> Result<Stored, Error> {
+    let entry = reader.call::<Option<_>>("get", json!({"key": key, "consistency": consistency}));
+    Ok(entry.await?.unwrap_or_default())
+}
+
+/// Parses the id of a lease that a Python client has returned.
+pub(super) fn lease_id(text: &str) -> Result<LeaseId, Error> {
+    text.parse().map_err(|_| Error::bad_request("lease", format!("{text:?} is not a lease id")))
+}
+
+impl ClientContext {
+    pub(super) async fn get(&self, name: &str) -> Result<Stored, Error> {
+        let key = self.run.key(name);
+        if let Some(python) = &self.python {
+            return get_in_python(python, key, python::consistency(&Consistency::Linearizable))
+                .await;
+        }
+        Ok(Stored::from(&self.client.get(key).deadline(self.shape.deadline).await?))
+    }
+
+    /// Returns the new version.
+    pub(super) async fn put(&self, name: &str, value: String) -> Result<u64, Error> {
+        self.put_under(name, value, None, None).await
+    }
+
+    /// Like [`ClientContext::put`], under a lease or a fence.
+    pub(super) async fn put_under(
+        &self,
+        name: &str,
+        value: String,
+        lease: Option<LeaseId>,
+        fence: Option<Fence>,
+    ) -> Result<u64, Error> {
+        let key = self.run.key(name);
+        if let Some(python) = &self.python {
+            let lease = lease.map(|lease| lease.to_string());
+            let fence = fence.map(|Fence { key, token, .. }| {
+                python::instance("Fence", &json!([String::from_utf8_lossy(&key), token.0]))
+            });
+            let arguments = json!({"key": key, "value": value, "lease": lease, "fence": fence});
+            return python.call("put", arguments).await;
+        }
+        let mut put = self.client.put(key, value).deadline(self.shape.deadline);
+        if let Some(lease) = lease {
+            put = put.lease(lease);
+        }
+        if let Some(fence) = fence {
+            put = put.fence(fence);
+        }
+        Ok(put.await?.version.0)
+    }
+
+    /// Writes a key that has `version`, or is absent if that is `None`. Returns the new version.
+    pub(super) async fn cas(
+        &self,
+        name: &str,
+        version: Option<u64>,
+        value: String,
+        lease: Option<LeaseId>,
+    ) -> Result<u64, Error> {
+        let key = self.run.key(name);
+        if let Some(python) = &self.python {
+            let lease = lease.map(|lease| lease.to_string());
+            let arguments = json!({"key": key, "value": value, "version": version, "lease": lease});
+            return python.call("cas", arguments).await;
+        }
+        let cas = self.client.cas(key, version.map(Revision), value).deadline(self.shape.deadline);
+        Ok(if let Some(lease) = lease { cas.lease(lease) } else { cas }.await?.version.0)
+    }
+
+    /// Deletes a key, if it has `version` or that is `None`.
+    pub(super) async fn delete(&self, name: &str, version: Option<u64>) -> Result<(), Error> {
+        let key = self.run.key(name);
+        if let Some(python) = &self.python {
+            return python.call("delete", json!({"key": key, "version": version})).await;
+        }
+        let delete = self.client.delete(key).deadline(self.shape.deadline);
+        if let Some(version) = version { delete.if_version(Revision(version)) } else { delete }
+            .await
+            .map(drop)
+    }
+}
