@@ -1,7 +1,7 @@
 //! Shows a lock's holder and queue, and ends an acquisition by force.
 //!
-//! A forced unlock revokes the holder's lease instead of deleting the lock's key. That also removes the holder's ticket,
-//! and the holder learns of it at its next renewal. Every acquisition has its own lease, so a late revocation cannot
+//! A forced unlock revokes the holder's lease instead of deleting the lock's key. That also removes its ticket,
+//! and the holder learns of it by its next renewal. Every acquisition has its own lease, so a late revocation cannot
 //! hit a successor.
 
 use std::time::Duration;
@@ -56,8 +56,8 @@ pub struct LockWaiter {
 }
 
 impl LockStatus {
-    /// The lease that [`Client::force_unlock`] revokes, and its ticket if it has one. This is the holder's lease, or the
-    /// first waiter's if there is no holder: a holder whose key was deleted can still have the first ticket.
+    /// The lease that [`Client::force_unlock`] revokes, and its ticket if it has one. This is the holder's lease, or
+    /// the first waiter's if there is no holder: a holder whose key was deleted can still have the first ticket.
     #[must_use]
     pub fn blocker(&self) -> Option<(LeaseId, Option<&Bytes>)> {
         match &self.holder {
@@ -106,8 +106,8 @@ impl Client {
         Ok(LockStatus { key, holder: Some(holder), queue })
     }
 
-    /// Ends the acquisition that `seen` shows by revoking the lease of its [blocker](LockStatus::blocker), which deletes
-    /// all keys of that lease. If the lock has no holder, the first waiter gets 2 s to take it before that.
+    /// Ends the acquisition that `seen` shows by revoking the lease of its [blocker](LockStatus::blocker), which
+    /// deletes all keys of that lease. If the lock has no holder, the first waiter gets 2 s to take it before that.
     ///
     /// Returns `true` once the lock's key and the ticket are gone, so that fenced writes fail. Returns `false`, and
     /// changes nothing, if there is no blocker or the lock has changed hands.

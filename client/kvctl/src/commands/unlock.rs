@@ -15,7 +15,8 @@ use crate::errors::exit;
 use crate::output::{Answer, Format};
 use crate::values::Encoding;
 
-pub const HELP: &str = "The command revokes the holder's lease, which also deletes the lease's other keys. The holder's fenced writes
+pub const HELP: &str = "\
+The command revokes the holder's lease, which also deletes the lease's other keys. The holder's fenced writes
 fail at once, and the next waiter gets the lock. The holder itself notices within a third of its TTL.
 If the lock's key was deleted and the first ticket blocks the queue, the command revokes that ticket's lease.
 
