@@ -92,8 +92,8 @@ impl fmt::Display for Limit {
             ),
             Self::WriteQueue => write!(
                 f,
-                "the group's write queue is at its limit of {GROUP_QUEUE_OPERATIONS} operations or {} MiB; keep \
-                 fewer writes in flight, or add nodes",
+                "the group's write queue is at its limit of {GROUP_QUEUE_OPERATIONS} operations, {} MiB, or its \
+                 share of 1/8 of `memory`; keep fewer writes in flight, or add nodes",
                 GROUP_QUEUE_BYTES >> 20
             ),
             Self::ReadQueue => write!(
@@ -115,8 +115,8 @@ impl fmt::Display for Limit {
                  spread them over the nodes, or raise `memory`",
             ),
             Self::LeaderDisk => f.write_str(
-                "the leader's free disk space is below its reserve, so it is transferring leadership; free space on \
-                 that node",
+                "the leader's free disk space is below a quarter of its reserve, so it is transferring leadership; \
+                 free space on that node",
             ),
             Self::Watches => f.write_str(
                 "the node is at its limit of about 60000 watches of one shard, or fewer of many shards; close \
