@@ -13,6 +13,8 @@ from typing import Any
 
 import grpc
 
+from annulus import _pb as pb
+
 PATIENCE = 60
 
 
@@ -81,7 +83,10 @@ class Proxy(grpc.GenericRpcHandler):
         self.endpoint = ""
         self.rules: dict[str, Callable[[Forward], bytes]] = {}
         self.calls: list[str] = []
+        self.watches: list[pb.WatchRequest] = []
+        self.streams: list[Any] = []
         self.mutes_watches = False
+        self.keeps_watches_idle = False
         self._channel = channel
 
     def service(self, details: Any) -> Any:
@@ -107,8 +112,14 @@ class Proxy(grpc.GenericRpcHandler):
             stub: Any = self._channel.unary_stream(details.method)
             replies = stub(request)
             context.add_callback(replies.cancel)
+            self.watches.append(pb.WatchRequest.FromString(request))
+            self.streams.append(replies)
+            idle = b""
             with suppress(grpc.RpcError):
-                yield from (reply for reply in replies if not self.mutes_watches)
+                for reply in replies:
+                    idle = idle or reply
+                    if not self.mutes_watches:
+                        yield idle if self.keeps_watches_idle else reply
 
         if name == "Watch":
             return grpc.unary_stream_rpc_method_handler(watch)

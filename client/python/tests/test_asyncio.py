@@ -10,7 +10,7 @@ import annulus
 
 
 def test_both_clients_have_the_same_methods() -> None:
-    for name in ["Client", "Session", "Watch", "Lease", "Lock"]:
+    for name in ["Client", "Session", "Watch", "Lease", "Lock", "Election", "Observer"]:
         blocking, asynchronous = (dir(getattr(module, name)) for module in [annulus, annulus.aio])
         assert [it for it in blocking if it[0] != "_"] == [it for it in asynchronous if it[0] != "_"]
 
@@ -41,6 +41,17 @@ def test_a_cancelled_waiter_leaves_the_line(cluster: Cluster) -> None:
                 await asyncio.wait([waiter])
             assert waiter.cancelled() and await client.count("{c}/waiters/") == 0
             assert not await lock.wait_lost(2)
+
+    asyncio.run(main())
+
+
+def test_tasks_that_share_an_opening_close_their_own_resource(cluster: Cluster) -> None:
+    async def main() -> None:
+        async with annulus.aio.connect(cluster.endpoints) as client:
+            opening = client.lease(60)
+            async with opening as own:
+                other = await asyncio.create_task(opening.__aenter__())
+            assert own.lost and not other.lost
 
     asyncio.run(main())
 

@@ -1,7 +1,10 @@
 """Watches, leases and locks."""
 
+import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request, wait_until
@@ -35,6 +38,47 @@ def test_a_silent_watch_moves_to_another_node(cluster: Cluster, proxy: Proxy, mo
         proxy.mutes_watches = True
         client.put("silent", "1")
         assert take(watch, 1) == [("put", b"silent", b"1")]
+
+
+def test_a_watch_leaves_a_cut_off_node_that_sends_idle_replies(cluster: Cluster, client: Client, proxy: Proxy) -> None:
+    with annulus.connect([proxy.endpoint, cluster.endpoints[1]]) as cut_off, cut_off.watch("cut-off") as watch:
+        proxy.keeps_watches_idle, proxy.rules["Get"] = True, lose_request
+        client.put("cut-off", "1")
+        assert take(watch, 1) == [("put", b"cut-off", b"1")] and "Get" in proxy.calls
+
+
+def test_a_watch_reads_ahead_up_to_a_limit(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("annulus._watch._MAX_BUFFER_BYTES", 25_000)
+    with client.watch("ahead") as watch:
+        assert (stream := watch._inner._stream)
+        for n in range(1, 7):
+            client.put("ahead", bytes(10_000))
+            wait_until(lambda: sum(len(it.events) for it, _ in list(stream._replies)) == min(n, 3))  # noqa: B023
+        assert all(watch.next(0) for _ in range(3)) and len(take(watch, 3)) == 3
+
+
+def test_a_dropped_watch_and_client_free_everything(proxy: Proxy) -> None:
+    client = annulus.connect(proxy.endpoint)
+    client.put("dropped-watch", "1")
+    for _ in client.watch("dropped-watch", initial=True):
+        break
+    wait_until(proxy.streams[0].done)
+    channel = weakref.ref(client._inner._cluster._channels[0])
+    del client
+    wait_until(lambda: gc.collect() >= 0 and channel() is None)
+    assert "CloseWriter" in proxy.calls
+
+
+def test_durations_can_be_timedeltas(client: Client) -> None:
+    minute = timedelta(minutes=1)
+    client.batch([Put("timedelta", "1", ttl=minute)], timeout=minute)
+    assert client.get("timedelta/absent", consistency=annulus.Bounded(minute)) is None
+    entry = client.get("timedelta")
+    assert entry and entry.expires_in and 0 < entry.expires_in <= 60
+    with client.lease(minute) as lease, client.watch("timedelta") as watch:
+        assert not lease.wait_lost(timedelta(0)) and watch.next(timedelta(0)) is None
+    with pytest.raises(annulus.BadRequest, match="^ttl"):
+        client.put("timedelta", "1", ttl=-minute)
 
 
 def test_closing_a_client_ends_its_watches_and_locks(cluster: Cluster, client: Client) -> None:

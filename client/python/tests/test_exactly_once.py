@@ -7,7 +7,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from annulus._runtime import run
+from annulus._errors import from_detail
+from annulus._runtime import now, run
 from annulus._types import token_of
 from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_request, wait_until
 
@@ -91,6 +92,37 @@ def test_an_expired_writer_is_replaced_only_if_no_attempt_is_in_doubt(proxy: Pro
     with pytest.raises(annulus.OutcomeUnknown):
         proxied.incr("expired")
     assert proxied.incr("expired") == 4
+
+
+def test_an_idle_writer_is_replaced_before_it_can_be_evicted(
+    proxy: Proxy, proxied: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxied.incr("evicted")
+    close_writer(proxied)
+    proxy.calls.clear()
+    monkeypatch.setattr("annulus._writers.now", lambda: now() + 60)
+    proxy.rules["Incr"] = first(lose_request)
+    assert proxied.incr("evicted", timeout=2 * PATIENCE) == 2
+    wait_until(lambda: "CloseWriter" in proxy.calls)
+
+
+def test_an_error_names_the_limit() -> None:
+    detail = pb.ErrorDetail(may_have_applied=pb.MAY_HAVE_APPLIED_NO, limit="leases", limit_message="8192 leases")
+    detail.overloaded.SetInParent()
+    error = from_detail(detail)
+    assert isinstance(error, annulus.Overloaded) and (error.limit, str(error)) == ("leases", "8192 leases")
+
+
+def test_a_multi_get_keeps_a_tag_in_one_request(proxy: Proxy, proxied: Client) -> None:
+    sizes = []
+
+    def measure(forward: Forward) -> bytes:
+        sizes.append(len(pb.MultiGetReply.FromString(reply := forward()).results))
+        return reply
+
+    proxy.rules["MultiGet"] = measure
+    assert proxied.multi_get([f"{{{tag}}}{n}" for n in range(600) for tag in "xy"]) == [None] * 1200
+    assert sizes == [600, 600]
 
 
 def test_later_writes_do_not_acknowledge_one_in_flight(proxy: Proxy, proxied: Client) -> None:

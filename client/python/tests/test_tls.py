@@ -1,6 +1,9 @@
 """TLS, client certificates and tokens."""
 
 import asyncio
+import socket
+import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -51,3 +54,20 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
             session = other.session().token
         with annulus.connect(secure.endpoints, ca=ca, cert=cert, key=key) as admin, pytest.raises(annulus.WrongCluster):
             admin.session(session)
+
+
+def test_a_refused_handshake_names_the_usual_cause(tmp_path: Path, cluster: Cluster) -> None:
+    def refuse() -> None:
+        """Answers like a node with an Ed25519 key: with the alert `handshake_failure`."""
+        with suppress(OSError):
+            while True:
+                with server.accept()[0] as connection:
+                    connection.recv(1 << 16)
+                    connection.sendall(bytes.fromhex("15030300020228"))
+
+    cluster.run("certs", "ca", "--dir", str(tmp_path))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=refuse, daemon=True).start()
+        with pytest.raises(annulus.Unavailable, match="Ed25519"):
+            annulus.connect(f"127.0.0.1:{server.getsockname()[1]}", ca=tmp_path / "ca.pem", timeout=1)
+        server.shutdown(socket.SHUT_RDWR)

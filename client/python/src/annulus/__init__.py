@@ -7,7 +7,7 @@ with annulus.connect("localhost:7400") as client:
 import pkgutil
 
 from . import aio
-from ._blocking import Client, Keys, Lease, Lock, Session, Watch, connect
+from ._blocking import Client, Election, Keys, Lease, Lock, Observer, Session, Watch, connect
 from ._errors import (
     BadRequest,
     ChecksumMismatch,
@@ -31,7 +31,21 @@ from ._errors import (
     Unimplemented,
     WrongCluster,
 )
-from ._types import Bounded, Consistency, Data, Delete, Entry, Event, Exists, Expect, Fence, OpStatus, Put
+from ._types import (
+    Bounded,
+    Consistency,
+    Data,
+    Delete,
+    Duration,
+    Entry,
+    Event,
+    Exists,
+    Expect,
+    Fence,
+    Leader,
+    OpStatus,
+    Put,
+)
 
 # Stubs that a program generates itself are in `annulus.v1`, which this package would otherwise hide.
 __path__ = pkgutil.extend_path(__path__, __name__)
@@ -47,6 +61,8 @@ __all__ = [
     "Data",
     "Delete",
     "DiskFull",
+    "Duration",
+    "Election",
     "Entry",
     "Error",
     "Event",
@@ -57,11 +73,13 @@ __all__ = [
     "Forbidden",
     "HistoryLost",
     "Keys",
+    "Leader",
     "Lease",
     "LeaseEnded",
     "Lock",
     "LockBusy",
     "NotANumber",
+    "Observer",
     "OpStatus",
     "OutOfBounds",
     "OutcomeUnknown",

@@ -8,7 +8,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 from . import aio
 from ._cluster import Cluster, File, Token, credentials, parse_endpoints
 from ._runtime import Threads, run
-from ._types import Event
+from ._types import Duration, Event, Fence, Leader
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -79,7 +79,7 @@ class Watch(_Resource[aio.Watch]):
 
 
 class Lease(_Resource[aio.Lease]):
-    """A lease that a thread renews three times per TTL, until it is revoked or lost, or its client is closed."""
+    """A lease that is renewed three times per TTL, until it is revoked, lost or dropped, or its client is closed."""
 
     wait_lost = _blocking(aio.Lease.wait_lost)
     revoke = _blocking(aio.Lease.revoke)
@@ -95,20 +95,51 @@ class Lease(_Resource[aio.Lease]):
 
 
 class Lock(_Resource[aio.Lock]):
-    """A lock that is held. Leaving its `with` block releases it, and raises `LeaseEnded` if it was lost meanwhile."""
+    """A lock. Each `with` block holds it, and raises `LeaseEnded` at its end if the lock was lost meanwhile."""
 
+    acquire = _blocking(aio.Lock.acquire)
+    locked = _blocking(aio.Lock.locked)
     wait_lost = _blocking(aio.Lock.wait_lost)
     release = _blocking(aio.Lock.release)
+    resign = release
 
-    def __init__(self, inner: aio.Lock) -> None:
-        super().__init__(inner)
-        self.fence = inner.fence
-        self.lease_id = inner.lease_id
+    @property
+    def fence(self) -> Fence:
+        """The condition for writes that must fail once this acquisition has ended."""
+        return self._inner.fence
+
+    @property
+    def lease_id(self) -> str:
+        """The lease of this acquisition, for keys that should end with it."""
+        return self._inner.lease_id
 
     @property
     def lost(self) -> bool:
-        """Whether the lock can no longer be relied on."""
+        """Whether the lock can no longer be relied on. A deletion of its key shows at the next renewal."""
         return self._inner.lost
+
+
+class Observer(_Resource[aio.Observer]):
+    """Yields the current leader and then each change. `None` means no leader. Iteration ends when it is closed."""
+
+    close = _blocking(aio.Observer.close)
+
+    def __iter__(self) -> "Observer":
+        return self
+
+    def __next__(self) -> Leader | None:
+        return next(_iterate(self._inner))
+
+
+class Election:
+    """An election, which is shared with the Rust client and `kvctl elect`."""
+
+    campaign = _opening(aio.Election.campaign, Lock)
+    leader = _blocking(aio.Election.leader)
+    observe = _adapt(aio.Election.observe, Observer)
+
+    def __init__(self, inner: aio.Election) -> None:
+        self._inner = inner
 
 
 class Keys:
@@ -147,6 +178,7 @@ class Client(Keys, _Resource[aio.Client]):
     watch = _opening(aio.Client.watch, Watch)
     lease = _opening(aio.Client.lease, Lease)
     lock = _opening(aio.Client.lock, Lock)
+    election = _adapt(aio.Client.election, Election)
     grant_lease = _blocking(aio.Client.grant_lease)
     keep_alive = _blocking(aio.Client.keep_alive)
     inspect_lease = _blocking(aio.Client.inspect_lease)
@@ -157,7 +189,7 @@ class Client(Keys, _Resource[aio.Client]):
 def connect(
     endpoints: str | Iterable[str],
     *,
-    timeout: float = 10.0,
+    timeout: Duration = 10.0,
     ca: File | None = None,
     cert: File | None = None,
     key: File | None = None,

@@ -6,10 +6,12 @@ Invariant (W4): once an attempt of a write may have been applied, a later refusa
 """
 
 import asyncio
+import functools
 import math
 import os
 import random
 import re
+import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,16 +19,28 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 
+from . import _fork
 from . import _pb as pb
-from ._errors import Closed, Error, OutcomeUnknown, PreconditionFailed, Unavailable, WriterExpired, from_rpc, invalid
-from ._runtime import Runtime, now
-from ._types import seconds
+from ._errors import (
+    Closed,
+    Error,
+    OutcomeUnknown,
+    Overloaded,
+    PreconditionFailed,
+    Unavailable,
+    WriterExpired,
+    from_rpc,
+    invalid,
+)
+from ._runtime import Runtime, Work, now
+from ._types import Duration, seconds
 
 Reply = TypeVar("Reply", bound=Message)
 File = str | os.PathLike[str]
 Token = str | Callable[[], str]
 
 _BOM = "\ufeff"
+_PROBE_INTERVAL_S = 4.0
 _OPTIONS = [
     # Nodes of the first two releases ignore the limit that a multi-get asks for.
     ("grpc.max_receive_message_length", 16 << 20),
@@ -80,6 +94,11 @@ def credentials(
     )
 
 
+def _channel(endpoint: str, tls: grpc.ChannelCredentials | None, module: Any) -> Any:
+    target = f"dns:///{endpoint}"
+    return module.secure_channel(target, tls, _OPTIONS) if tls else module.insecure_channel(target, _OPTIONS)
+
+
 class Cluster:
     """The state that all calls of a client share."""
 
@@ -87,10 +106,11 @@ class Cluster:
         self,
         runtime: Runtime,
         endpoints: list[str],
-        timeout: float,
+        timeout: Duration,
         tls: grpc.ChannelCredentials | None,
         token: Token | None,
     ) -> None:
+        _fork.check()
         self.runtime = runtime
         self.endpoints = endpoints
         self.timeout = seconds("timeout", timeout)
@@ -105,11 +125,19 @@ class Cluster:
         self._is_closed = False
         self._token = token
         self._process = os.getpid()
-        grpc_module = runtime.channels
-        self._channels = [
-            grpc_module.secure_channel(it, tls, _OPTIONS) if tls else grpc_module.insecure_channel(it, _OPTIONS)
-            for it in (f"dns:///{endpoint}" for endpoint in endpoints)
-        ]
+        self._probes: dict[int, tuple[float, bool]] = {}
+        self._channels = [runtime.open(functools.partial(_channel, it, tls)) for it in endpoints]
+
+    @property
+    def is_inherited(self) -> bool:
+        return os.getpid() != self._process
+
+    def when_dropped(self, owner: object, work: Work) -> "weakref.finalize[Any, Any]":
+        """Runs `work` in the background once `owner` is garbage, but neither at exit nor in a forked child."""
+        runtime, process = self.runtime, self._process
+        finalizer = weakref.finalize(owner, lambda: runtime.spawn_soon(work) if os.getpid() == process else None)
+        finalizer.atexit = False
+        return finalizer
 
     async def connect(self) -> None:
         table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, self.retry(None))
@@ -118,10 +146,12 @@ class Cluster:
     async def close(self) -> None:
         self._is_closed = True
         self.closed.set()
-        for channel in self._channels:
-            await self.runtime.result(channel.close())
+        # A closed channel of asyncio would still keep a thread of gRPC running.
+        channels, self._channels = self._channels, []
+        for channel in channels:
+            await self.runtime.close(channel)
 
-    def retry(self, timeout: float | None, *, attempts: int = 3) -> "Retry":
+    def retry(self, timeout: Duration | None, *, attempts: int = 3) -> "Retry":
         """Starts the clock of a call, which has time for at least `attempts` attempts that hang."""
         timeout = self.timeout if timeout is None else seconds("timeout", timeout)
         timeout = min(timeout, max(self.closes_at - now(), 0))
@@ -131,15 +161,35 @@ class Cluster:
         if self.current == node:
             self.current = (node + 1) % len(self.endpoints)
 
-    def check_open(self) -> None:
-        if self._is_closed:
-            raise Closed("the client is closed")
+    def check_process(self) -> None:
         # A child would use the same operation ids as its parent, and its writes would pass for retries.
-        if os.getpid() != self._process:
+        if self.is_inherited:
             raise Closed("the client belongs to the parent process; connect after the fork")
 
-    def start(self, node: int, kind: str, method: str, request: Any, reply: type[Message], limit: float | None) -> Any:
-        """Starts one attempt. `kind` is the channel's method for this kind of RPC."""
+    def check_open(self) -> None:
+        self.check_process()
+        if self._is_closed:
+            raise Closed("the client is closed")
+
+    def check_not_closing(self) -> None:
+        self.check_open()
+        if self.closes_at < math.inf:
+            raise Closed("the client is closed")
+
+    async def is_cut_off(self, node: int, key: bytes) -> bool:
+        """Whether a node fails to read a key. The result is shared for a few seconds."""
+        at, result = self._probes.get(node, (-math.inf, False))
+        if len(self.endpoints) > 1 and now() > at + _PROBE_INTERVAL_S:
+            self._probes[node], result = (now(), False), False
+            try:
+                await self._attempt(node, "Kv/Get", pb.GetRequest(key=key), pb.GetReply, self.retry(None))
+            except Exception as error:
+                result = is_transient(error) and not isinstance(error, Overloaded)
+            self._probes[node] = now(), result
+        return result
+
+    def prepare(self, node: int, kind: str, method: str, request: Any, reply: type[Message]) -> tuple[Any, Any]:
+        """The stub and metadata of one attempt. `kind` is the channel's method for this kind of RPC."""
         metadata = []
         if self._token is not None:
             token = (self._token() if callable(self._token) else self._token).removeprefix(_BOM).strip()
@@ -147,9 +197,10 @@ class Cluster:
                 raise invalid("token", "must be 1 to 8192 ASCII characters without spaces")
             metadata.append(("authorization", f"Bearer {token}"))
         request.header.cluster_id = self.id
-        create = getattr(self._channels[node], kind)
-        stub = create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
-        return stub(request, timeout=limit, metadata=metadata)
+        if not (channels := self._channels):
+            raise Closed("the client is closed")
+        create = getattr(channels[node], kind)
+        return create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString), metadata
 
     async def call(
         self, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
@@ -158,7 +209,8 @@ class Cluster:
         is_in_doubt = False
         while True:
             try:
-                answer: Reply = await self._attempt(method, request, reply, retry)
+                retry.node = self.current
+                answer: Reply = await self._attempt(retry.node, method, request, reply, retry)
                 return answer
             except Exception as error:
                 is_in_doubt |= isinstance(error, OutcomeUnknown)
@@ -171,11 +223,11 @@ class Cluster:
                     raise Unavailable(str(error)) from None
                 raise
 
-    async def _attempt(self, method: str, request: Any, reply: type[Message], retry: "Retry") -> Any:
+    async def _attempt(self, node: int, method: str, request: Any, reply: type[Message], retry: "Retry") -> Any:
         self.check_open()
-        node = retry.node = self.current
         try:
-            return await self.runtime.result(self.start(node, "unary_unary", method, request, reply, retry.limit()))
+            stub, metadata = self.prepare(node, "unary_unary", method, request, reply)
+            return await self.runtime.call(stub, request, timeout=retry.limit(), metadata=metadata)
         except grpc.RpcError as error:
             raise from_rpc(error, self.endpoints[node]) from None
         except (asyncio.CancelledError, ValueError):

@@ -29,7 +29,10 @@ class Unavailable(Error):
 
 
 class Overloaded(Unavailable):
-    """A queue was full, or the user's rate limit was reached."""
+    """A limit was reached. The message has its value and a remedy."""
+
+    limit: str = ""
+    """The limit's name, such as "leases". It is empty if the node is of 0.1.3 or older."""
 
 
 class TooStale(Unavailable):
@@ -145,7 +148,7 @@ def invalid(field: str, problem: str) -> BadRequest:
 def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
     """The error of one attempt."""
     kind = detail.WhichOneof("kind") or "unknown error"
-    text = text or kind.replace("_", " ")
+    text = text or detail.limit_message or kind.replace("_", " ")
     error: Error
     if detail.may_have_applied != pb.MAY_HAVE_APPLIED_NO:
         error = OutcomeUnknown(text)
@@ -156,6 +159,8 @@ def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
         error = LeaseEnded(text) if field == "lease" else BadRequest(text, field)
     else:
         error = _KINDS.get(kind, Error)(text)
+    if isinstance(error, Overloaded):
+        error.limit = detail.limit
     error.retry_after = detail.retry_after_ms / 1000
     return error
 
@@ -163,6 +168,8 @@ def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
 def from_rpc(error: Any, endpoint: str) -> Error:
     """The error of one attempt. A failure that the node did not describe may have been applied."""
     text = f"{error.details()} (at {endpoint})"
+    if "ALERT_HANDSHAKE_FAILURE" in text or "NO_COMMON_SIGNATURE_ALGORITHMS" in text:
+        text += "; grpcio cannot use Ed25519 keys, so check that the node and the client have ECDSA or RSA keys"
     for name, value in error.trailing_metadata() or ():
         if name == "grpc-status-details-bin":
             with suppress(message.DecodeError):

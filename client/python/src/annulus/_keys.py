@@ -14,11 +14,13 @@ from ._types import (
     Consistency,
     Data,
     Delete,
+    Duration,
     Entry,
     Exists,
     Expect,
     Fence,
     Put,
+    routing_key,
     seconds,
     to_bytes,
     token_of,
@@ -40,7 +42,7 @@ class Keys:
         self._session = session
 
     async def get(
-        self, key: Data, *, consistency: Consistency | None = None, timeout: float | None = None
+        self, key: Data, *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> Entry | None:
         """Reads a key, and returns `None` if it does not exist."""
         request = pb.GetRequest(header=self._header(consistency), key=to_bytes("key", key))
@@ -51,17 +53,17 @@ class Keys:
         return _entry(request.key, reply.value, reply.value_crc32, reply.version, reply.deadline_ms, reply.receipt)
 
     async def multi_get(
-        self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: float | None = None
+        self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> list[Entry | None]:
         """Reads any number of keys, and returns the results in the same order. This is not a snapshot."""
         if isinstance(keys, Data):
             raise TypeError("keys must be a list of keys, not a single key")
         wanted = [to_bytes("key", key) for key in keys]
-        pending = list(dict.fromkeys(wanted))
+        pending = sorted(dict.fromkeys(wanted), key=routing_key)
         found: dict[bytes, Entry] = {}
         retry = self._cluster.retry(timeout)
         while pending:
-            asked, again, failure = pending[:_MAX_KEYS], [], None
+            asked, again, failure = _whole_tags(pending), [], None
             request = pb.MultiGetRequest(header=self._header(consistency), keys=asked, max_reply_bytes=_MAX_REPLY_BYTES)
             reply = await self._cluster.call("Kv/MultiGet", request, pb.MultiGetReply, retry)
             self._observe(reply.receipts)
@@ -75,7 +77,7 @@ class Keys:
                         failure = from_detail(reply.errors[place])
             if failure and not await retry.again(failure):
                 raise Unavailable(str(failure)) if isinstance(failure, OutcomeUnknown) else failure
-            pending[:_MAX_KEYS] = again
+            pending[: len(asked)] = again
         return [found.get(key) for key in wanted]
 
     async def scan(
@@ -90,7 +92,7 @@ class Keys:
         keys_only: bool = False,
         delimiter: Data = b"",
         consistency: Consistency | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[Entry]:
         """Yields the keys with `prefix`, from `start` up to but excluding `end`. `timeout` applies to each page."""
         if limit is not None and limit < 0:
@@ -117,7 +119,7 @@ class Keys:
         start: Data = b"",
         end: Data = b"",
         consistency: Consistency | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Counts the keys that `scan` would yield."""
         return (await self._count(_range(prefix, start, end), consistency, timeout)).count
@@ -127,10 +129,10 @@ class Keys:
         key: Data,
         value: Data,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         lease: str | None = None,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Sets a key, and returns its version. Without a `ttl` or the id of a `lease`, it never expires."""
         request = pb.PutRequest(key=to_bytes("key", key), **_stored(value, ttl, lease))
@@ -142,17 +144,17 @@ class Keys:
         value: Data,
         *,
         version: int | None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         lease: str | None = None,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Like `put`, but raises `PreconditionFailed` unless the key has `version`, or is absent if that is `None`."""
         request = pb.CasRequest(key=to_bytes("key", key), expected_version=version, **_stored(value, ttl, lease))
         return (await self._write("Kv/Cas", request, pb.WriteReply, request.key, fence, timeout)).version
 
     async def delete(
-        self, key: Data, *, version: int | None = None, fence: Fence | None = None, timeout: float | None = None
+        self, key: Data, *, version: int | None = None, fence: Fence | None = None, timeout: Duration | None = None
     ) -> None:
         """Deletes a key if it exists. With a `version`, raises `PreconditionFailed` unless the key has it."""
         request = pb.DeleteRequest(key=to_bytes("key", key), expected_version=version)
@@ -165,9 +167,9 @@ class Keys:
         *,
         min: int | None = None,
         max: int | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Adds to a counter, and returns the sum. `ttl` applies only if the key has neither a TTL nor a lease."""
         key = to_bytes("key", key)
@@ -183,9 +185,9 @@ class Keys:
         prefix: Data,
         value: Data,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Stores a value under `prefix` plus the next number in 20 digits, and returns that number."""
         prefix = to_bytes("prefix", prefix)
@@ -197,7 +199,7 @@ class Keys:
         items: Iterable[Put | Delete | Expect | Exists],
         *,
         fence: Fence | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Atomically changes keys that share a `{tag}`, if all conditions hold. Returns the version of the puts."""
         request = pb.BatchRequest()
@@ -226,7 +228,13 @@ class Keys:
         return (await self._write("Kv/Batch", request, pb.BatchReply, request.keys[0], fence, timeout)).receipt.revision
 
     async def delete_range(
-        self, prefix: Data = b"", *, start: Data = b"", end: Data = b"", all: bool = False, timeout: float | None = None
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        all: bool = False,
+        timeout: Duration | None = None,
     ) -> int:
         """Deletes the keys that `scan` would yield, except those written meanwhile. Deleting every key needs `all`.
 
@@ -246,14 +254,16 @@ class Keys:
             await self._count(keys, "linearizable", timeout)
         return reply.deleted
 
-    async def _count(self, keys: pb.KeyRange, consistency: Consistency | None, timeout: float | None) -> pb.CountReply:
+    async def _count(
+        self, keys: pb.KeyRange, consistency: Consistency | None, timeout: Duration | None
+    ) -> pb.CountReply:
         request = pb.CountRequest(header=self._header(consistency), range=keys)
         reply = await self._cluster.call("Kv/Count", request, pb.CountReply, self._cluster.retry(timeout, attempts=1))
         self._observe(reply.receipts)
         return reply
 
     async def _write(
-        self, method: str, request: Any, reply: type[Reply], key: bytes, fence: Fence | None, timeout: float | None
+        self, method: str, request: Any, reply: type[Reply], key: bytes, fence: Fence | None, timeout: Duration | None
     ) -> Reply:
         if fence is not None:
             request.header.fence.CopyFrom(pb.Fence(key=to_bytes("fence", fence.key), token=fence.token))
@@ -280,12 +290,20 @@ class Keys:
         raise invalid("consistency", f"must be {modes}, got {consistency!r}")
 
 
+def _whole_tags(keys: list[bytes]) -> list[bytes]:
+    """The keys of the next request. It divides a `{tag}` only if that is too large, so it shows no partial batch."""
+    if len(keys) <= _MAX_KEYS:
+        return keys[:]
+    divided = routing_key(keys[_MAX_KEYS])
+    return [it for it in keys[:_MAX_KEYS] if routing_key(it) != divided] or keys[:_MAX_KEYS]
+
+
 def _range(prefix: Data, start: Data, end: Data) -> pb.KeyRange:
     bounds = {"prefix": to_bytes("prefix", prefix), "from": to_bytes("start", start), "to": to_bytes("end", end)}
     return pb.KeyRange(**bounds)
 
 
-def _stored(value: Data, ttl: float | None, lease: str | None) -> dict[str, Any]:
+def _stored(value: Data, ttl: Duration | None, lease: str | None) -> dict[str, Any]:
     """The fields that describe a new value."""
     value = to_bytes("value", value)
     fields = {"value": value, "value_crc32": zlib.crc32(value), "ttl_ms": ttl_ms(ttl)}

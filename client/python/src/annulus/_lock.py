@@ -1,152 +1,205 @@
-"""Locks, following the recipe in `docs/leases.md`.
+"""Lock objects, which threads or tasks can share and reuse.
 
-Invariant: every attempt has its own lease, and ends by revoking it unless it succeeds. No cancellation or unknown
-outcome can therefore leave a lock that is renewed but has no holder.
+Invariants:
+- Every block and every successful `acquire` has its own `_Hold`. The first takes over the one of `client.lock()`.
+- A caller acts on its own hold, so a holder that has lost the lock neither releases nor fences with its successor's.
 """
 
-import math
 import threading
+import warnings
+from collections.abc import Coroutine, Generator
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
-from . import _pb as pb
-from ._errors import (
-    Compacted,
-    HistoryLost,
-    LeaseEnded,
-    LockBusy,
-    OutcomeUnknown,
-    PreconditionFailed,
-    Unavailable,
-    invalid,
-)
+from ._acquisition import Acquisition
+from ._errors import LeaseEnded, LockBusy, invalid
 from ._keys import Keys
 from ._lease import Lease
-from ._runtime import now
-from ._types import Fence, routing_key, token_of
-from ._watch import Watch
+from ._types import Duration, Fence, deadline_in
 
-_MAX_KEY_BYTES = 2000
-_RETRY_DELAY_S = 0.1
-_LEASE_CHECK_INTERVAL_S = 1.0
+_contender: ContextVar[object] = ContextVar("annulus_contender", default=None)
+"""The thread or task that last asked for a lock. The tasks that it starts, such as by `shield`, act for it."""
+
+
+@dataclass(eq=False)
+class _Hold:
+    """One acquisition."""
+
+    lease: Lease
+    fence: Fence
+    owner: object = None
+    is_public: bool = False
+    """Whether any thread or task may release it, because no other has asked this object for the lock."""
+    is_in_block: bool = False
+    was_lost: bool | None = None
+    """Set by the release."""
+
+    def settle(self) -> bool:
+        if self.was_lost is None:
+            self.was_lost = self.lease.lost
+        return self.was_lost
 
 
 class Lock:
-    """A lock that is held. Leaving its `with` block releases it, and raises `LeaseEnded` if it was lost meanwhile."""
+    """A lock. Each `with` block holds it, and raises `LeaseEnded` at its end if the lock was lost meanwhile."""
 
-    def __init__(self, lease: Lease, fence: Fence) -> None:
-        self.fence = fence
-        self.lease_id = lease.id
-        self._lease = lease
-        self._is_released = False
-        self._entered = threading.Lock()
+    def __init__(self, keys: Keys, key: bytes, value: bytes, ttl: Duration, wait: Duration | None) -> None:
+        self._keys, self._key, self._value, self._ttl, self._wait = keys, key, value, ttl, wait
+        self._cluster = keys._cluster
+        self._mutex = threading.Lock()
+        self._holds: tuple[_Hold, ...] = ()
+        """Oldest first. There are several only while one that was lost or released is still in use."""
+        self._latest: _Hold | None = None
+        self._requests = 0
+
+    @property
+    def fence(self) -> Fence:
+        """The condition for writes that must fail once this acquisition has ended."""
+        return self._current().fence
+
+    @property
+    def lease_id(self) -> str:
+        """The lease of this acquisition, for keys that should end with it."""
+        return self._current().lease.id
 
     @property
     def lost(self) -> bool:
-        """Whether the lock can no longer be relied on."""
-        return self._lease.lost
+        """Whether the lock can no longer be relied on. A deletion of its key shows at the next renewal."""
+        return self._latest is None or self._current().lease.lost
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost, for at most `timeout` seconds, and returns `lost`."""
-        return await self._lease.wait_lost(timeout)
+        return await self._current().lease.wait_lost(timeout)
+
+    async def locked(self) -> bool:
+        """Whether anyone in any process holds the lock."""
+        return await self._keys.get(self._key) is not None
+
+    def acquire(self, blocking: bool = True, timeout: Duration | None = None) -> Coroutine[Any, Any, bool]:
+        """Acquires the lock, or returns false after `timeout` seconds. The default is its `wait`; -1 waits forever."""
+        if not blocking and timeout not in (None, -1):
+            raise invalid("timeout", "cannot be combined with blocking=False")
+        wait = 0 if not blocking else self._wait if timeout is None else None if timeout == -1 else timeout
+        deadline_in("timeout", wait, at_least=0)
+        # `wait_for` may run the coroutine in another task, so the caller is noted at once.
+        return self._acquire(self._contender(), wait)
 
     async def release(self) -> None:
-        """Releases the lock. If this fails, the lock expires."""
-        self._is_released = True
-        await self._lease.revoke()
+        """Releases the lock. If this fails, the lock expires. After `acquire`, raises `LeaseEnded` if it was lost."""
+        self._cluster.check_process()
+        hold = self._current()
+        is_first = hold.was_lost is None
+        if is_first and not hold.is_public and not self._is_own(hold):
+            raise RuntimeError(f"the lock {self._key!r} was acquired by another thread or task")
+        was_lost = hold.settle()
+        if not hold.is_in_block:
+            self._forget(hold)
+            if is_first and was_lost and hold.owner:
+                await hold.lease._close()
+                raise LeaseEnded(f"the lock {self._key!r} was lost before it was released")
+        await hold.lease.revoke()
+
+    resign = release
+
+    def _contender(self) -> object:
+        caller = self._cluster.runtime.caller()
+        _contender.set(caller)
+        return caller
+
+    async def _acquire(self, caller: object, wait: Duration | None) -> bool:
+        try:
+            hold = await self._hold(caller, wait)
+        except LockBusy:
+            return False
+        # A block that released the lock and acquires it again ends with the new hold.
+        if old := next((it for it in self._holds if it.owner is caller and it.is_in_block), None):
+            self._forget(old)
+            hold.is_in_block = True
+        return True
+
+    async def _hold(self, caller: object, wait: Duration | None) -> _Hold:
+        self._cluster.check_not_closing()
+        with self._mutex:
+            if unowned := next((it for it in self._holds if it.owner is None), None):
+                unowned.owner = caller
+        if unowned and unowned.lease.lost:
+            self._forget(unowned)
+            await unowned.lease._close()
+            raise LeaseEnded(f"the lock {self._key!r} was lost before it was used")
+        if unowned:
+            return unowned
+        if any(it.owner is caller and it.was_lost is None for it in self._holds):
+            problem = f"this thread or task already holds the lock {self._key!r}, which is not reentrant"
+            raise LockBusy(problem) if wait == 0 else RuntimeError(problem)
+        for it in self._holds:
+            it.is_public = False
+        with self._mutex:
+            self._requests += 1
+        lease, fence = await Acquisition(self._keys, self._key, self._value, wait).run(self._ttl)
+        hold = _Hold(lease, fence, caller, is_public=self._requests == 1)
+        with self._mutex:
+            self._holds, self._latest = (*self._holds, hold), hold
+        return hold
+
+    def _forget(self, hold: _Hold) -> None:
+        with self._mutex:
+            self._holds = tuple(it for it in self._holds if it is not hold)
+
+    def _own(self, holds: tuple[_Hold, ...]) -> _Hold | None:
+        """The caller's hold. Other callers get the oldest, because a fence that is too old fails safely."""
+        return next(filter(self._is_own, reversed(holds)), holds[0] if holds else None)
+
+    def _is_own(self, hold: _Hold) -> bool:
+        return hold.owner in (self._cluster.runtime.caller(), _contender.get())
+
+    def _current(self) -> _Hold:
+        if hold := self._own(self._holds) or self._latest:
+            return hold
+        raise RuntimeError(f"the lock {self._key!r} has not been acquired; is an `await` or `acquire()` missing?")
 
     async def __aenter__(self) -> "Lock":
-        if not self._entered.acquire(blocking=False) or self._is_released:
-            raise RuntimeError("this lock has already been used; call client.lock() for each block")
-        _check(self._lease)
+        (await self._hold(self._contender(), self._wait)).is_in_block = True
         return self
 
     async def __aexit__(self, *failure: Any) -> None:
-        was_lost = self.lost and not self._is_released
-        await self._lease._close()
+        hold = self._own(tuple(it for it in self._holds if it.is_in_block)) or self._current()
+        was_lost = hold.settle()
+        if not self._cluster.is_inherited:
+            self._forget(hold)
+        await hold.lease._close()
         if was_lost and failure[0] is None:
-            raise LeaseEnded(f"the lock {self.fence.key!r} was lost before its block ended")
+            raise LeaseEnded(f"the lock {self._key!r} was lost before its block ended")
 
 
-class Acquisition:
-    """One caller's wait for a lock."""
+class PendingLock(Lock):
+    """The result of the asyncio `client.lock()`. It is not held yet; awaiting it returns a `Lock` that is."""
 
-    def __init__(self, keys: Keys, key: bytes, value: bytes, wait: float | None) -> None:
-        if wait is not None and not wait >= 0:
-            raise invalid("wait", f"must be at least 0 seconds, got {wait}")
-        self._keys = keys
-        self._cluster = keys._cluster
-        self._key = key
-        self._value = value
-        self._tickets = _ticket_prefix(key)
-        self._deadline = math.inf if wait is None else now() + wait
+    def __init__(
+        self, keys: Keys, key: bytes, value: bytes, ttl: Duration, wait: Duration | None, acquire: bool
+    ) -> None:
+        self._is_used = not acquire
+        self._acquires = acquire
+        super().__init__(keys, key, value, ttl, wait)
 
-    async def run(self, ttl: float) -> Lock:
-        has_started = False
-        while True:
-            try:
-                lease = await Lease._grant(self._cluster, ttl, token_of(self._key))
-                has_started = True
-                try:
-                    token = await self._attempt(lease)
-                    _check(lease)
-                    return Lock(lease, Fence(self._key, token))
-                except BaseException:
-                    await lease._close()
-                    raise
-            except (Unavailable, OutcomeUnknown, LeaseEnded, Compacted, HistoryLost) as error:
-                if not has_started or now() >= self._deadline:
-                    raise Unavailable(f"failed to acquire the lock {self._key!r}: {error}") from None
-            await self._cluster.closed.wait(_RETRY_DELAY_S)
+    def __await__(self) -> Generator[Any, None, Lock]:
+        return self._open().__await__()
 
-    async def _attempt(self, lease: Lease) -> int:
-        waiters = [it async for it in self._keys.scan(self._tickets, limit=1)]
-        if not waiters and (token := await self._take(lease)):
-            return token
-        self._check_deadline()
-        place = await self._keys.put(self._tickets + lease.id.encode(), b"", lease=lease.id)
-        await self._wait_until_gone(pb.WatchRequest(key=self._tickets, prefix=True, initial=True), place, lease)
-        while not (token := await self._take(lease)):
-            await self._wait_until_gone(pb.WatchRequest(key=self._key, initial=True), math.inf, lease)
-        return token
+    async def _open(self) -> Lock:
+        self._is_used = True
+        lock = Lock(self._keys, self._key, self._value, self._ttl, self._wait)
+        if self._acquires:
+            await lock._hold(None, self._wait)
+        return lock
 
-    async def _take(self, lease: Lease) -> int | None:
-        try:
-            return await self._keys.cas(self._key, self._value, version=None, lease=lease.id)
-        except PreconditionFailed:
-            return None
+    async def _hold(self, caller: object, wait: Duration | None) -> _Hold:
+        self._is_used = True
+        return await super()._hold(caller, wait)
 
-    async def _wait_until_gone(self, request: pb.WatchRequest, before: float, lease: Lease) -> None:
-        """Waits until none of the watched keys has a version below `before`."""
-        ahead: set[bytes] = set()
-        is_listed = False
-        async with await Watch._open(self._cluster, request) as watch:
-            while ahead or not is_listed:
-                _check(lease)
-                self._check_deadline()
-                event = await watch.next(min(self._deadline - now(), _LEASE_CHECK_INTERVAL_S))
-                if event is None:
-                    continue
-                is_listed |= event.kind == "synced"
-                if event.kind == "put" and event.version < before:
-                    ahead.add(event.key)
-                else:
-                    ahead.discard(event.key)
+    async def locked(self) -> bool:
+        self._is_used = True
+        return await super().locked()
 
-    def _check_deadline(self) -> None:
-        if now() >= self._deadline:
-            raise LockBusy(f"the lock {self._key!r} is taken")
-
-
-def _check(lease: Lease) -> None:
-    if lease.lost:
-        raise LeaseEnded("the lease was lost while waiting")
-
-
-def _ticket_prefix(key: bytes) -> bytes:
-    if not 0 < len(key) <= _MAX_KEY_BYTES:
-        raise invalid("key", f"must be 1 to {_MAX_KEY_BYTES} bytes for a lock, got {len(key)}")
-    if routing_key(key) != key:
-        return key + b"/waiters/"
-    if b"{" in key or b"}" in key:
-        raise invalid("key", "has a brace but no complete {tag}; complete the tag or remove the brace")
-    return key + b"/waiters{" + key + b"}/"
+    def __del__(self) -> None:
+        if not self._is_used:
+            warnings.warn(f"the lock {self._key!r} was never awaited or acquired", RuntimeWarning, stacklevel=2)

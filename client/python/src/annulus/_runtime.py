@@ -4,18 +4,27 @@ All other code is written once, as coroutines that wait only through a `Runtime`
 so `run` completes them on the caller's thread without an event loop.
 """
 
+import _thread
 import asyncio
+import importlib
 import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 import grpc
 
+from . import _fork
+from ._errors import Error
+
 T = TypeVar("T")
 Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any, None])
+Work = Callable[[], Coroutine[Any, Any, None]]
+
+_MAX_CANCEL_DELAY_S = 1.0
+_GEVENT_THREADS = 1000
 
 
 def now() -> float:
@@ -45,15 +54,29 @@ class Signal(Protocol):
 
 
 class Runtime(Protocol):
-    channels: Any
-    """The gRPC module that creates channels."""
+    def open(self, create: Callable[[Any], T]) -> T:
+        """Opens a channel. `create` gets the gRPC module to use."""
+
+    async def close(self, channel: Any) -> None: ...
 
     def signal(self) -> Signal: ...
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
 
-    async def result(self, returned: Any) -> Any:
-        """The result of a method of a channel."""
+    def spawn_soon(self, work: Work) -> None:
+        """Like `spawn`, but safe in a finalizer, which can interrupt any code in any thread."""
+
+    async def finish(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        """Runs to the end even if the caller is cancelled."""
+
+    def caller(self) -> object:
+        """The current thread or task."""
+
+    async def call(self, stub: Any, request: Any, **options: Any) -> Any:
+        """Makes a unary call."""
+
+    def stream(self, stub: Any, request: Any, interrupt: Callable[[], None], **options: Any) -> Any:
+        """Starts a streaming call. A fork calls `interrupt`, which must cancel it."""
 
     async def read(self, stream: Any) -> Any:
         """The next message of a stream, or `None` at its end."""
@@ -67,20 +90,108 @@ class _ThreadSignal:
         self._event.set()
 
     async def wait(self, timeout: float) -> bool:
-        return self._event.wait(timeout)
+        return self._event.wait(min(timeout, threading.TIMEOUT_MAX / 2))
+
+
+def _is_patched(module: str, test: str, name: str) -> bool:
+    return module in sys.modules and bool(getattr(sys.modules[module], test)(name))
+
+
+def _has_gevent() -> bool:
+    return _is_patched("gevent.monkey", "is_module_patched", "threading")
 
 
 class Threads:
-    channels: Any = grpc
+    """Native threads, or the greenlets of gevent."""
+
+    def __init__(self) -> None:
+        self._is_green = _has_gevent()
+        if self._is_green:
+            # gRPC then waits in gevent's thread pool, where each busy channel occupies one thread.
+            importlib.import_module("grpc.experimental.gevent").init_gevent()
+            pool = sys.modules["gevent"].get_hub().threadpool
+            pool.maxsize = max(pool.maxsize, _GEVENT_THREADS)
 
     def signal(self) -> Signal:
         return _ThreadSignal()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        threading.Thread(target=run, args=[work], name="annulus", daemon=True).start()
+        if self._is_green:
+            # A greenlet survives a fork, and would fail there when it ends as a `Thread`.
+            _thread.start_new_thread(run, (work,))
+        else:
+            threading.Thread(target=run, args=[work], name="annulus", daemon=True).start()
 
-    async def result(self, returned: Any) -> Any:
-        return returned
+    def spawn_soon(self, work: Work) -> None:
+        # `Thread.start` takes locks that the interrupted code may hold.
+        def start() -> None:
+            # No thread can start once the interpreter exits.
+            with suppress(RuntimeError):
+                threading.Thread(target=lambda: run(work()), name="annulus", daemon=True).start()
+
+        with suppress(RuntimeError):
+            _thread.start_new_thread(start, ())
+
+    async def finish(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        await cleanup
+
+    def caller(self) -> object:
+        return threading.current_thread()
+
+    def open(self, create: Callable[[Any], T]) -> T:
+        channel = create(grpc)
+        _fork.register(channel, is_asyncio=False)
+        self._count_channel("decrement")
+        return channel
+
+    async def close(self, channel: Any) -> None:
+        self._count_channel("increment")
+        channel.close()
+
+    def _count_channel(self, change: str) -> None:
+        # While gRPC counts a channel under gevent, a thread waits for callbacks that this client never makes. A forked
+        # child would wait for that thread forever when it exits.
+        if self._is_green:
+            with suppress(AttributeError, KeyError):
+                getattr(sys.modules["grpc._cython.cygrpc"], f"gevent_{change}_channel_count")()
+
+    async def call(self, stub: Any, request: Any, **options: Any) -> Any:
+        call = object()
+        try:
+            _fork.begin(call)
+            if not self._is_green:
+                return stub(request, **options)
+            # A greenlet can be killed at any time, so it must not be the one that polls gRPC.
+            future = stub.future(request, **options)
+            try:
+                return future.result()
+            finally:
+                future.cancel()
+        except grpc.FutureCancelledError:
+            raise asyncio.CancelledError from None
+        finally:
+            _fork.end(call)
+
+    def stream(self, stub: Any, request: Any, interrupt: Callable[[], None], **options: Any) -> Any:
+        if _is_patched("eventlet.patcher", "is_monkey_patched", "thread"):
+            raise Error("gRPC cannot watch or wait for a lock under eventlet; use gevent, threads or asyncio")
+        if _has_gevent() and not self._is_green:
+            raise Error("this client cannot watch or wait for a lock; connect after gevent's monkey.patch_all()")
+        call = object()
+        try:
+            _fork.begin(call, interrupt)
+            stream = stub(request, **options)
+            if not stream.add_callback(lambda: _fork.end(call)):
+                _fork.end(call)
+        except BaseException:
+            _fork.end(call)
+            raise
+        # gRPC wakes a reader ten times a second to handle signals, which only the main thread needs. It has no
+        # option for this, and a thousand waiting watches would keep a core busy.
+        with suppress(AttributeError):
+            condition = stream._state.condition
+            condition.wait = lambda timeout=None, wait=condition.wait: wait()
+        return stream
 
     async def read(self, stream: Any) -> Any:
         return next(stream, None)
@@ -95,14 +206,16 @@ class _AsyncSignal:
             self._future.set_result(None)
 
     async def wait(self, timeout: float) -> bool:
-        await asyncio.wait([self._future], timeout=timeout)
+        await asyncio.wait([self._future], timeout=min(timeout, 1e9))
         return self._future.done()
 
 
 class Asyncio:
-    channels: Any = grpc.aio
-
     def __init__(self) -> None:
+        try:
+            self._loop = asyncio.get_running_loop()
+        except RuntimeError:
+            raise Error("annulus.aio needs asyncio; with trio, call the blocking client in a thread") from None
         # The event loop holds only weak references to tasks.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -110,12 +223,53 @@ class Asyncio:
         return _AsyncSignal()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._start(work)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
-    async def result(self, returned: Any) -> Any:
-        return await returned
+    def spawn_soon(self, work: Work) -> None:
+        # The loop may be closed.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(lambda: self.spawn(work()))
+
+    async def finish(self, cleanup: Coroutine[Any, Any, None]) -> None:
+        # anyio cancels every await in a cancelled scope. The caller still waits a little, as its loop may end next.
+        task = self._start(cleanup)
+        cancelled: asyncio.CancelledError | None = None
+        deadline = None
+        while not task.done() and (deadline is None or now() < deadline):
+            try:
+                await asyncio.wait([task], timeout=deadline and deadline - now())
+            except asyncio.CancelledError as error:
+                cancelled, deadline = error, deadline or now() + _MAX_CANCEL_DELAY_S
+        if cancelled:
+            task.add_done_callback(lambda it: it.cancelled() or it.exception())
+            raise cancelled
+        task.result()
+
+    def caller(self) -> object:
+        try:
+            return asyncio.current_task() or self
+        except RuntimeError:
+            return self
+
+    async def call(self, stub: Any, request: Any, **options: Any) -> Any:
+        return await stub(request, **options)
+
+    def stream(self, stub: Any, request: Any, interrupt: Callable[[], None], **options: Any) -> Any:
+        return stub(request, **options)
+
+    def open(self, create: Callable[[Any], T]) -> T:
+        channel = create(grpc.aio)
+        _fork.register(channel, is_asyncio=True)
+        return channel
+
+    async def close(self, channel: Any) -> None:
+        await channel.close()
 
     async def read(self, stream: Any) -> Any:
         return await stream.read() or None
@@ -126,13 +280,17 @@ class Opening(Generic[Resource]):
 
     def __init__(self, open: Callable[[], Awaitable[Resource]]) -> None:
         self._open = open
+        self._entered: list[tuple[object, Resource]] = []
 
     def __await__(self) -> Generator[Any, None, Resource]:
         return self._open().__await__()
 
     async def __aenter__(self) -> Resource:
-        self._resource = await self._open()
-        return self._resource
+        resource = await self._open()
+        self._entered.append((asyncio.current_task(), resource))
+        return resource
 
     async def __aexit__(self, *failure: Any) -> None:
-        await self._resource.__aexit__(*failure)
+        # Several tasks may be inside, and a block may end in another task than it began.
+        own = [n for n, (task, _) in enumerate(self._entered) if task is asyncio.current_task()]
+        await self._entered.pop(own[-1] if own else 0)[1].__aexit__(*failure)

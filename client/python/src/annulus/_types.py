@@ -3,21 +3,25 @@
 import math
 import zlib
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Literal
 
 import mmh3
 
 from ._errors import ChecksumMismatch, invalid
+from ._runtime import now
 
 Data = str | bytes | bytearray | memoryview
 """A key or a value. Text is encoded as UTF-8."""
+Duration = float | timedelta
+"""A number is in seconds."""
 
 
 @dataclass(frozen=True)
 class Bounded:
     """A read that includes every write that was acknowledged more than `seconds` ago."""
 
-    seconds: float
+    seconds: Duration
 
 
 Consistency = Literal["linearizable", "strict", "session", "any"] | Bounded
@@ -31,7 +35,7 @@ class Entry:
     value: bytes = field(repr=False)
     version: int
     expires_in: float | None = None
-    """The remaining TTL in seconds. After a get in an idle shard, it can be up to 10 s too high."""
+    """The remaining TTL in seconds."""
     staleness: float | None = None
     """An upper bound on the age of a get's result in seconds, if it is known."""
     is_prefix: bool = False
@@ -73,12 +77,20 @@ class Fence:
 
 
 @dataclass(frozen=True)
+class Leader:
+    """The leader of an election: the value that it campaigned with, and its fencing token."""
+
+    value: bytes
+    token: int
+
+
+@dataclass(frozen=True)
 class Put:
     """Sets a key in a batch."""
 
     key: Data
     value: Data = field(repr=False)
-    ttl: float | None = None
+    ttl: Duration | None = None
 
 
 @dataclass(frozen=True)
@@ -109,13 +121,22 @@ def to_bytes(name: str, data: Data) -> bytes:
     return data.encode() if isinstance(data, str) else bytes(data)
 
 
-def seconds(name: str, value: float) -> float:
+def deadline_in(name: str, wait: Duration | None, *, at_least: float = -math.inf) -> float:
+    """The end of a wait. `None` waits forever."""
+    wait = math.inf if wait is None else wait.total_seconds() if isinstance(wait, timedelta) else wait
+    if not wait >= at_least:
+        raise invalid(name, f"must be at least 0 seconds, got {wait}")
+    return now() + wait
+
+
+def seconds(name: str, value: Duration) -> float:
+    value = value.total_seconds() if isinstance(value, timedelta) else value
     if not 0 < value < 1e10:
         raise invalid(name, f"must be a number of seconds above 0 and below 1e10, got {value}")
     return value
 
 
-def ttl_ms(ttl: float | None) -> int | None:
+def ttl_ms(ttl: Duration | None) -> int | None:
     """Rounds up, so that nothing expires early."""
     return None if ttl is None else math.ceil(seconds("ttl", ttl) * 1000)
 

@@ -1,6 +1,11 @@
-"""Watches. After a broken or silent stream, a watch resumes from its last position at the next endpoint."""
+"""Watches. After a broken or silent stream, a watch resumes from its last position at the next endpoint.
 
+Only the program refers to a `Watch`, so dropping it ends its stream.
+"""
+
+import copy
 import math
+import weakref
 from collections import deque
 from dataclasses import replace
 from typing import Any, Literal
@@ -10,11 +15,14 @@ import grpc
 from . import _pb as pb
 from ._cluster import Cluster, is_transient
 from ._errors import Closed, Error, Unavailable, from_rpc
-from ._runtime import Signal, now
-from ._types import Event, verified
+from ._runtime import now
+from ._types import Duration, Event, deadline_in, verified
 
 # Nodes send a message every 5 s.
 _MAX_SILENCE_S = 8.0
+# A stream is read ahead by this much, and one further message.
+_MAX_BUFFER_BYTES = 1 << 20
+_MESSAGE_OVERHEAD_BYTES = 512
 _KINDS: dict[int, Literal["put", "delete", "expire"]] = {
     pb.WATCH_EVENT_KIND_PUT: "put",
     pb.WATCH_EVENT_KIND_DELETE: "delete",
@@ -22,47 +30,90 @@ _KINDS: dict[int, Literal["put", "delete", "expire"]] = {
 }
 
 
-class _Stream:
-    """One call. It reads in the background, so that a wait can end without losing a message."""
+class _Interrupted(Unavailable):
+    """This process cancelled the stream."""
 
-    def __init__(self, cluster: Cluster, request: pb.WatchRequest, first_reply_limit: float) -> None:
+
+class _Stream:
+    """One call. It reads ahead in the background, so that a wait can end without losing a message.
+
+    Each side replaces its signal before it looks at the buffer, so it misses no wake-up.
+    """
+
+    def __init__(self, cluster: Cluster, request: pb.WatchRequest) -> None:
         self.node = cluster.current
         self._cluster = cluster
+        self._replies: deque[tuple[pb.WatchReply, int]] = deque()
+        self._bytes_in = self._bytes_out = 0
+        self._arrived, self._taken = cluster.runtime.signal(), cluster.runtime.signal()
+        self._silent_at = now() + cluster.timeout / 3
+        self._error: Error | None = None
+        self._call = None
         # A single request followed by the end of the stream is the same on the wire as a unary request.
-        self._call = cluster.start(self.node, "unary_stream", "Watch/Watch", request, pb.WatchReply, None)
-        self._patience = first_reply_limit
-        self._arrived: Signal | None = None
-        self._result: pb.WatchReply | Error
+        stub, metadata = cluster.prepare(self.node, "unary_stream", "Watch/Watch", request, pb.WatchReply)
+        self._call = cluster.runtime.stream(stub, request, self.cancel, metadata=metadata)
+        cluster.resources.add(self.close)
+        cluster.runtime.spawn(self._fetch(request.key or b"\0"))
 
-    async def read(self, timeout: float) -> pb.WatchReply | None:
-        if self._arrived is None:
-            self._arrived = self._cluster.runtime.signal()
-            self._cluster.runtime.spawn(self._fetch(self._arrived))
-        started = now()
-        try:
-            has_arrived = await self._arrived.wait(min(timeout, self._patience))
-        finally:
-            self._patience -= now() - started
-        if not has_arrived:
-            if self._patience <= 0:
+    async def read(self, deadline: float) -> pb.WatchReply | None:
+        while not self._replies:
+            arrived = self._arrived = self._cluster.runtime.signal()
+            if not self._replies and not self._error:
+                await arrived.wait(min(min(deadline, self._silent_at) - now(), _MAX_SILENCE_S))
+            error = self._error
+            if self._replies:
+                break
+            if error:
+                # The traceback of a stored error would keep the watch alive.
+                raise copy.copy(error)
+            if now() >= self._silent_at:
                 raise Unavailable(f"the watch got no reply from {self._cluster.endpoints[self.node]}")
-            return None
-        self._arrived, self._patience = None, _MAX_SILENCE_S
-        if isinstance(self._result, Error):
-            raise self._result
-        return self._result
+            if now() >= deadline:
+                return None
+        reply, size = self._replies.popleft()
+        self._bytes_out += size
+        self._taken.set()
+        return reply
 
-    async def _fetch(self, arrived: Signal) -> None:
-        self._result = Unavailable("the watch's stream has ended")
+    async def _fetch(self, key: bytes) -> None:
+        cluster, endpoint = self._cluster, self._cluster.endpoints[self.node]
+        error: Error = Unavailable("the watch's stream has ended")
         try:
-            self._result = await self._cluster.runtime.read(self._call) or self._result
-        except grpc.RpcError as error:
-            self._result = from_rpc(error, self._cluster.endpoints[self.node])
+            while not self._error and (reply := await cluster.runtime.read(self._call)):
+                is_idle = self._bytes_in and not reply.events and not reply.synced
+                size = reply.ByteSize() + _MESSAGE_OVERHEAD_BYTES
+                self._silent_at = math.inf
+                self._bytes_in += size
+                self._replies.append((reply, size))
+                self._arrived.set()
+                # Nodes of 0.1.3 keep sending idle replies while they are cut off from their peers.
+                if is_idle and await cluster.is_cut_off(self.node, key):
+                    error = Unavailable(f"{endpoint} cannot reach the leader of the watched keys")
+                    break
+                while self._is_full():
+                    taken = self._taken = cluster.runtime.signal()
+                    if self._is_full():
+                        await taken.wait(math.inf)
+                self._silent_at = now() + _MAX_SILENCE_S
+        except grpc.RpcError as failure:
+            error = from_rpc(failure, endpoint)
         finally:
-            arrived.set()
+            self._error = self._error or error
+            cluster.resources.discard(self.close)
+            self.cancel()
+
+    def _is_full(self) -> bool:
+        return self._bytes_in - self._bytes_out >= _MAX_BUFFER_BYTES and not self._error
 
     def cancel(self) -> None:
-        self._call.cancel()
+        if self._call is not None and not self._cluster.is_inherited:
+            self._error = self._error or _Interrupted("the watch was interrupted")
+            self._call.cancel()
+            self._arrived.set()
+            self._taken.set()
+
+    async def close(self) -> None:
+        self.cancel()
 
 
 class Watch:
@@ -74,18 +125,18 @@ class Watch:
         self._position = request.position
         self._events: deque[Event] = deque()
         self._stream: _Stream | None = None
+        self._finalizer: weakref.finalize[Any, Any] | None = None
         self._retry = cluster.retry(None)
         self._reopen_at = 0.0
-        self._failure: Error = Unavailable("the watch did not start in time")
+        self._failure = "the watch did not start in time"
         self._is_closed = False
 
     @classmethod
     async def _open(cls, cluster: Cluster, request: pb.WatchRequest) -> "Watch":
         watch = cls(cluster, request)
-        cluster.resources.add(watch.close)
         try:
             if not await watch._receive(now() + cluster.timeout):
-                raise Unavailable(str(watch._failure))
+                raise Unavailable(watch._failure)
         except BaseException:
             await watch.close()
             raise
@@ -96,9 +147,10 @@ class Watch:
         """A position from which a new watch loses no event. It may repeat those since the last `Event.position`."""
         return self._position
 
-    async def next(self, timeout: float | None = None) -> Event | None:
+    async def next(self, timeout: Duration | None = None) -> Event | None:
         """Returns the next event, or `None` after `timeout` seconds. It waits through outages, and is cancel-safe."""
-        deadline = math.inf if timeout is None else now() + timeout
+        deadline = deadline_in("timeout", timeout)
+        self._cluster.check_not_closing()
         while self._is_closed or not self._events:
             if not await self._receive(deadline):
                 return None
@@ -108,10 +160,17 @@ class Watch:
 
     async def close(self) -> None:
         """Ends the watch."""
+        self._stop()
+
+    def _stop(self) -> None:
         self._is_closed = True
-        self._cluster.resources.discard(self.close)
+        self._end_stream()
+
+    def _end_stream(self) -> None:
         if stream := self._stream:
             stream.cancel()
+        if self._finalizer:
+            self._finalizer.detach()
 
     async def _receive(self, deadline: float) -> bool:
         """Waits for one message, and returns false at the deadline."""
@@ -120,11 +179,12 @@ class Watch:
                 # Another thread may have closed the watch while this one opened a stream.
                 await self.close()
                 raise Closed("the watch is closed")
-            self._cluster.check_open()
+            self._cluster.check_not_closing()
             if self._stream is None and now() < self._reopen_at:
                 await self._cluster.closed.wait(min(self._reopen_at, deadline) - now())
             elif self._stream is None:
-                self._stream = _Stream(self._cluster, self._request, self._cluster.timeout / 3)
+                self._stream = _Stream(self._cluster, self._request)
+                self._finalizer = self._cluster.when_dropped(self, self._stream.close)
                 continue
             elif reply := await self._read(self._stream, deadline):
                 self._accept(reply)
@@ -134,15 +194,15 @@ class Watch:
 
     async def _read(self, stream: _Stream, deadline: float) -> pb.WatchReply | None:
         try:
-            return await stream.read(deadline - now())
+            return await stream.read(deadline)
         except Error as error:
-            stream.cancel()
+            self._end_stream()
             self._stream = None
             if not is_transient(error):
                 raise
-            if not self._is_closed:
+            if not self._is_closed and not isinstance(error, _Interrupted):
                 self._retry.node = stream.node
-                self._failure, self._reopen_at = error, now() + self._retry.backoff(error)
+                self._failure, self._reopen_at = str(error), now() + self._retry.backoff(error)
             return None
 
     def _accept(self, reply: pb.WatchReply) -> None:
@@ -150,7 +210,7 @@ class Watch:
             events = [_event(it) for it in reply.events] + [Event("synced")] * reply.synced
         except Error:
             # Reading on would skip this message.
-            self._is_closed = True
+            self._stop()
             raise
         if events:
             events[-1] = replace(events[-1], position=reply.position)
@@ -166,6 +226,7 @@ class Watch:
         try:
             event = await self.next()
         except Closed:
+            self._cluster.check_process()
             raise StopAsyncIteration from None
         assert event
         return event

@@ -8,6 +8,7 @@ Invariants:
 - A cancelled write is acknowledged, because nobody has its id. The shard rejects it if it arrives after that.
 """
 
+import functools
 import re
 import threading
 import zlib
@@ -17,13 +18,14 @@ from typing import Any
 
 from . import _pb as pb
 from ._cluster import Cluster, Reply, Retry
-from ._errors import Error, OutcomeUnknown, Unavailable, WriterExpired, WrongCluster, invalid
+from ._errors import OutcomeUnknown, Unavailable, WriterExpired, WrongCluster, invalid
 from ._runtime import Signal, now
+from ._types import Duration
 
 _WINDOW = 1024
 _MAX_REQUEST_BYTES = 15 << 20
-# Shards drop a writer after ten idle minutes, and then cannot resolve an attempt that was lost.
-_MAX_IDLE_S = 300
+# A crowded shard evicts a writer after an idle minute, and then cannot resolve an attempt that was lost.
+_MAX_IDLE_S = 45
 
 
 @dataclass
@@ -71,8 +73,9 @@ class Writers:
         self._mutex = threading.Lock()
         self._writers: dict[int, _Writer] = {}
         self._opening: dict[int, Signal] = {}
+        self._finalizer = cluster.when_dropped(self, functools.partial(_close, cluster, self._writers))
 
-    async def write(self, method: str, request: Any, reply: type[Reply], token: int, timeout: float | None) -> Reply:
+    async def write(self, method: str, request: Any, reply: type[Reply], token: int, timeout: Duration | None) -> Reply:
         # A larger message fails in gRPC, which does not say that it was not applied.
         if request.ByteSize() > _MAX_REQUEST_BYTES:
             raise invalid("value", "must be at most 1 MiB, and a batch at most 8 MiB")
@@ -109,7 +112,7 @@ class Writers:
                     with self._mutex:
                         del writer.unacked[op.seq]
 
-    async def _status(self, query: pb.OpStatusRequest, timeout: float) -> pb.OpStatusReply:
+    async def _status(self, query: pb.OpStatusRequest, timeout: Duration) -> pb.OpStatusReply:
         try:
             retry = self._cluster.retry(timeout, attempts=1)
             return await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, retry)
@@ -136,6 +139,8 @@ class Writers:
                     opened = await self._cluster.call("Kv/OpenWriter", request, pb.OpenWriterReply, retry)
                     with self._mutex:
                         self._writers[index] = _Writer(opened.writer, opened.receipt.shard, token, now())
+                    if writer and not writer.unacked:
+                        self._cluster.runtime.spawn(_close(self._cluster, {index: writer}))
                 finally:
                     with self._mutex:
                         del self._opening[index]
@@ -144,15 +149,21 @@ class Writers:
                 raise Unavailable("timed out while opening a writer in the key's shard")
 
     async def close(self) -> None:
-        """Closes the idle writers, to free their places in the shards. Any others expire."""
+        self._finalizer.detach()
         with self._mutex:
-            idle = [it for it in self._writers.values() if not it.unacked]
+            writers = self._writers.copy()
             self._writers.clear()
-        retry = self._cluster.retry(None)
-        with suppress(Error):
-            for writer in idle:
+        await _close(self._cluster, writers)
+
+
+async def _close(cluster: Cluster, writers: dict[int, _Writer]) -> None:
+    """Closes the idle writers, to free their places in the shards. Any others expire."""
+    retry = cluster.retry(None)
+    with suppress(Exception):
+        for writer in writers.values():
+            if not writer.unacked:
                 request = pb.CloseWriterRequest(token=writer.token, writer=writer.id)
-                await self._cluster.call("Kv/CloseWriter", request, pb.CloseWriterReply, retry)
+                await cluster.call("Kv/CloseWriter", request, pb.CloseWriterReply, retry)
 
 
 def _recover(reply: type[Reply], status: pb.OpStatusReply) -> Reply:

@@ -9,16 +9,17 @@ from typing import Any
 
 from . import _pb as pb
 from ._cluster import Cluster, File, Token, credentials, parse_endpoints
+from ._election import Election, Observer
 from ._keys import Keys
 from ._lease import Lease, lease_call
-from ._lock import Acquisition, Lock
+from ._lock import Lock, PendingLock
 from ._runtime import Asyncio, Opening, now
 from ._session import Revisions
-from ._types import Data, OpStatus, to_bytes, ttl_ms
+from ._types import Data, Duration, OpStatus, to_bytes, ttl_ms
 from ._watch import Watch
 from ._writers import Writers, parse_op_id
 
-__all__ = ["Client", "Keys", "Lease", "Lock", "Session", "Watch", "connect"]
+__all__ = ["Client", "Election", "Keys", "Lease", "Lock", "Observer", "Session", "Watch", "connect"]
 
 _CLOSE_TIMEOUT_S = 3
 _OP_STATES: dict[int, Any] = {
@@ -33,7 +34,7 @@ _OP_STATES: dict[int, Any] = {
 def connect(
     endpoints: str | Iterable[str],
     *,
-    timeout: float = 10.0,
+    timeout: Duration = 10.0,
     ca: File | None = None,
     cert: File | None = None,
     key: File | None = None,
@@ -63,7 +64,7 @@ class Client(Keys):
         try:
             await cluster.connect()
         except BaseException:
-            await cluster.close()
+            await cluster.runtime.finish(cluster.close())
             raise
         return cls(cluster, Writers(cluster))
 
@@ -71,8 +72,11 @@ class Client(Keys):
         """Starts a session, or continues the one with this token."""
         return Session(self._cluster, self._writers, Revisions(self._cluster.id, token))
 
-    async def op_status(self, op_id: str, *, timeout: float | None = None) -> OpStatus:
-        """Resolves an `OutcomeUnknown` within ten minutes. A write that has not been applied then never will be."""
+    async def op_status(self, op_id: str, *, timeout: Duration | None = None) -> OpStatus:
+        """Resolves an `OutcomeUnknown`. A write that has not been applied then never will be.
+
+        An id resolves for ten minutes, or for at least one minute in a shard with more than 8,192 writers.
+        """
         query = parse_op_id(self._cluster.id, op_id)
         reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, self._cluster.retry(timeout))
         return OpStatus(_OP_STATES[reply.state], reply.version, reply.value if reply.HasField("value") else None)
@@ -85,33 +89,46 @@ class Client(Keys):
         request = pb.WatchRequest(key=to_bytes("key", key), prefix=prefix, initial=initial, position=position)
         return Opening(lambda: Watch._open(self._cluster, request))
 
-    def lease(self, ttl: float) -> Opening[Lease]:
+    def lease(self, ttl: Duration) -> Opening[Lease]:
         """Creates a lease with a TTL of 1 s to one day, and renews it in the background."""
         return Opening(lambda: Lease._grant(self._cluster, ttl))
 
-    def lock(self, key: Data, *, ttl: float = 30.0, wait: float | None = None, value: Data = b"") -> Opening[Lock]:
-        """Acquires a lock in the order of arrival. Raises `LockBusy` after `wait` seconds, which may be 0."""
-        return Opening(lambda: Acquisition(self, to_bytes("key", key), to_bytes("value", value), wait).run(ttl))
+    def lock(
+        self, key: Data, *, ttl: Duration = 30.0, wait: Duration | None = None, value: Data = b"", acquire: bool = True
+    ) -> PendingLock:
+        """Acquires a lock in the order of arrival. Raises `LockBusy` after `wait` seconds, which may be 0.
 
-    async def grant_lease(self, ttl: float, *, timeout: float | None = None) -> str:
+        With `acquire=False`, the lock is returned without being held, like a new `threading.Lock`.
+        """
+        return PendingLock(self, to_bytes("key", key), to_bytes("value", value), ttl, wait, acquire)
+
+    def election(self, key: Data) -> Election:
+        """Returns the election that uses the lock `key`."""
+        return Election(self, to_bytes("key", key))
+
+    async def grant_lease(self, ttl: Duration, *, timeout: Duration | None = None) -> str:
         """Creates a lease without renewing it, and returns its id."""
         return (await lease_call(self._cluster, "GrantLease", pb.GrantLeaseRequest(ttl_ms=ttl_ms(ttl)), timeout)).lease
 
-    async def keep_alive(self, lease: str, *, timeout: float | None = None) -> bool:
+    async def keep_alive(self, lease: str, *, timeout: Duration | None = None) -> bool:
         """Restarts the TTL of a lease, and returns false if it has ended."""
         return (await lease_call(self._cluster, "KeepAlive", pb.KeepAliveRequest(lease=lease), timeout)).alive
 
-    async def inspect_lease(self, lease: str, *, timeout: float | None = None) -> float | None:
+    async def inspect_lease(self, lease: str, *, timeout: Duration | None = None) -> float | None:
         """Returns the remaining seconds of a lease, or `None` if it has ended."""
         reply = await lease_call(self._cluster, "InspectLease", pb.InspectLeaseRequest(lease=lease), timeout)
         return reply.remaining_ms / 1000 if reply.alive else None
 
-    async def revoke_lease(self, lease: str, *, timeout: float | None = None) -> None:
+    async def revoke_lease(self, lease: str, *, timeout: Duration | None = None) -> None:
         """Ends a lease, which deletes its keys."""
         await lease_call(self._cluster, "RevokeLease", pb.RevokeLeaseRequest(lease=lease), timeout)
 
     async def close(self) -> None:
         """Ends the client's watches, releases its locks and leases, and disconnects. Takes at most 3 s."""
+        if not self._cluster.is_inherited:
+            await self._cluster.runtime.finish(self._close())
+
+    async def _close(self) -> None:
         self._cluster.closes_at = now() + min(self._cluster.timeout, _CLOSE_TIMEOUT_S)
         try:
             for close in self._cluster.resources.copy():
