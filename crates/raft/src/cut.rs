@@ -106,9 +106,11 @@ impl Hold {
     /// # Errors
     /// `DeadlineExceeded` if the hold has lapsed; `NotReady` if a leadership has changed or a replica has failed.
     pub async fn cut(self) -> Result<Cut, Error> {
+        let times_ms = self.groups.iter().map(|held| held.group.estimated_time_ms()).collect();
         let captures = self.groups.into_iter().map(|held| Box::pin(held.cut()));
         let (views, pauses): (_, Vec<_>) = try_join_all(captures).await?.into_iter().unzip();
-        Ok(Cut { store: self.store, views, pause: pauses.into_iter().max().unwrap_or_default() })
+        let pause = pauses.into_iter().max().unwrap_or_default();
+        Ok(Cut { store: self.store, views, times_ms, pause })
     }
 }
 
@@ -169,6 +171,8 @@ impl HeldGroup {
 pub struct Cut {
     store: Arc<SnapshotStore>,
     views: Vec<Arc<SnapshotView>>,
+    /// The clock of each view's group. In an idle group, it is ahead of the last entry.
+    times_ms: Vec<u64>,
     pause: Duration,
 }
 
@@ -190,11 +194,11 @@ impl Cut {
 
     /// Reads the first row of every file that has one, without waiting for the export.
     pub async fn starts(&self) -> io::Result<Vec<FileStart>> {
-        let views = self.views.clone();
+        let (views, times_ms) = (self.views.clone(), self.times_ms.clone());
         let read = move || {
             let mut starts = Vec::new();
-            for view in views {
-                let group_time_ms = view.state().group_time_ms;
+            for (view, time_ms) in views.into_iter().zip(times_ms) {
+                let group_time_ms = view.state().group_time_ms.max(time_ms);
                 let start = |(file, first_row)| FileStart { file, first_row, group_time_ms };
                 starts.extend(view.first_rows().map_err(io::Error::other)?.into_iter().map(start));
             }

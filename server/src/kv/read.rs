@@ -7,8 +7,8 @@
 //! | bounded | replica is caught up | staleness is within the limit (R4) |
 //! | any | replica is caught up (E6) | |
 //!
-//! The keys of a shard are read from one state together with its revision and time, so the receipt describes exactly
-//! that state (R3).
+//! The keys of a shard are read from one state together with its revision, so the receipt describes exactly that state
+//! (R3). Only the receipt's time runs on after the last entry, so that remaining TTLs keep falling in an idle shard.
 //!
 //! # Staleness (R4)
 //!
@@ -345,7 +345,7 @@ impl ReadScope<'_> {
             term: proof.term,
             revision: head.revision,
             staleness_bound_us: proof.age_us(group),
-            shard_time_ms,
+            shard_time_ms: shard_time_ms.max(head.shard_time_ms(group.estimated_time_ms())),
             table_version: self.serving.tables.version(),
         };
         Ok(ShardValues { receipt, values })

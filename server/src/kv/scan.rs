@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_types::{Consistency, Error, Receipt};
 use tokio::sync::Mutex;
 
@@ -15,12 +16,27 @@ use super::budget::Charge;
 use super::fetch::ShardKeys;
 use super::read::{GroupRead, MissingResult, ReadScope};
 use super::{KvService, freshness};
+use crate::operation::Scan;
 use crate::operation::scan_slices::SliceScan;
 use crate::shards::Scanned;
 use crate::weaken::Weakened;
 
 impl KvService {
-    pub(super) async fn read_slices(
+    pub(super) async fn run_scan(
+        &self,
+        context: &Context,
+        scan: Scan,
+        charge: &Charge<'_>,
+    ) -> Result<Answer, Error> {
+        match scan {
+            Scan::Slices(scan) => {
+                self.read_slices(context, scan, charge).await.map(Answer::Scanned)
+            }
+            Scan::Leases(lookup) => Box::pin(self.look_up_leases(context, lookup, charge)).await,
+        }
+    }
+
+    async fn read_slices(
         &self,
         context: &Context,
         scan: SliceScan,
@@ -45,7 +61,7 @@ impl KvService {
             serving.internal_error("scan failed", &error)
         })?;
         let Scanned { head, shard_time_ms, reply } =
-            scanned.ok_or_else(|| serving.stale_route())?;
+            scanned.ok_or_else(|| serving.stale_route())?.at(group.estimated_time_ms());
         charge.add(reply.size())?;
 
         let staleness_bound_us =

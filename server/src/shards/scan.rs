@@ -31,6 +31,18 @@ pub(crate) struct Scanned {
     pub(crate) reply: v1::ScanSlicesReply,
 }
 
+impl Scanned {
+    /// Moves the time and the remaining TTLs forward from the last entry to `group_time_ms`.
+    pub(crate) fn at(mut self, group_time_ms: u64) -> Self {
+        let passed_ms = self.head.shard_time_ms(group_time_ms).saturating_sub(self.shard_time_ms);
+        self.shard_time_ms += passed_ms;
+        for entry in self.reply.entries.iter_mut().filter(|entry| entry.expires_in_ms != 0) {
+            entry.expires_in_ms = entry.expires_in_ms.saturating_sub(passed_ms).max(1);
+        }
+        self
+    }
+}
+
 /// The position of a scan in one micro-slice.
 struct Cursor<'a> {
     slice: u16,

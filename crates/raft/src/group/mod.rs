@@ -414,6 +414,14 @@ impl Group {
         self.replica.progress.applied().group_time_ms
     }
 
+    /// The group's replicated clock now, for reporting remaining TTLs. Nothing may expire by it (W5).
+    ///
+    /// It is the time of the last applied entry plus the interval since, up to the step that a new leader would take.
+    #[must_use]
+    pub fn estimated_time_ms(&self) -> u64 {
+        self.replica.estimated_time_ms()
+    }
+
     /// The time that the next log entry would get on the group's replicated clock. `None` unless this replica leads and
     /// has applied an entry of its term.
     #[must_use]

@@ -36,6 +36,9 @@ use promises::Promises;
 pub(crate) use retries::FailedAt;
 use retries::SnapshotRetries;
 
+/// The largest step of the group's clock at a leader change. The stored limits of leases allow for it.
+pub(crate) const MAX_TIME_STEP_MS: u64 = 10_000;
+
 /// How often log retention for a snapshot receiver is renewed. Must be shorter than its grace period.
 const RETENTION_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -67,6 +70,8 @@ pub(crate) struct ReplicaState {
     promise_duration: Duration,
     /// A moment on the monotonic clock that is no earlier than the stamping of any applied entry of operations or time.
     timed_at_us: AtomicU64,
+    /// The group time of that entry minus the monotonic clock at that moment. Wraps around.
+    time_offset_ms: AtomicU64,
     /// The indexes of the entries sent to each replica.
     #[cfg(test)]
     sent: parking_lot::Mutex<BTreeMap<ReplicaId, Vec<u64>>>,
@@ -87,6 +92,7 @@ impl ReplicaState {
             me,
             promises: Promises::new(clock.clone(), quarantine),
             timed_at_us: AtomicU64::new(clock.monotonic_us()),
+            time_offset_ms: AtomicU64::new((clock.monotonic_us() / 1000).wrapping_neg()),
             clock,
             lease,
             members: Members::default(),
@@ -179,8 +185,18 @@ impl ReplicaState {
     }
 
     /// Call this before publishing a group time that comes from a leader's clock, a snapshot or the engine (W5).
-    pub(crate) fn note_group_time(&self) {
-        self.timed_at_us.store(self.clock.monotonic_us(), Ordering::SeqCst);
+    pub(crate) fn note_group_time(&self, time_ms: u64) {
+        let now_us = self.clock.monotonic_us();
+        self.timed_at_us.store(now_us, Ordering::SeqCst);
+        self.time_offset_ms.store(time_ms.wrapping_sub(now_us / 1000), Ordering::SeqCst);
+    }
+
+    /// See [`Group::estimated_time_ms`](crate::Group::estimated_time_ms).
+    pub(crate) fn estimated_time_ms(&self) -> u64 {
+        let applied_ms = self.progress.applied().group_time_ms;
+        let offset_ms = self.time_offset_ms.load(Ordering::SeqCst);
+        let running_ms = (self.clock.monotonic_us() / 1000).wrapping_add(offset_ms);
+        running_ms.clamp(applied_ms, applied_ms + MAX_TIME_STEP_MS)
     }
 
     /// A lower bound on the age of the applied group time. Read that time first.

@@ -125,7 +125,7 @@ impl StateMachine {
         children: Arc<Children>,
     ) -> Result<Self, EngineError> {
         let state = GroupState::load(engine.as_ref(), replica.group)?;
-        replica.note_group_time();
+        replica.note_group_time(state.group_time_ms);
         if let Some(applied) = &state.applied {
             replica.entry_applied(AppliedAt {
                 id: entry_id(applied),
@@ -195,7 +195,7 @@ impl StateMachine {
 
     fn operate(&mut self, id: LogId, body: EntryBody, batch: &mut Batch) -> io::Result<Vec<Bytes>> {
         self.state.group_time_ms = self.state.group_time_ms.max(body.group_time_ms);
-        self.replica.note_group_time();
+        self.replica.note_group_time(self.state.group_time_ms);
         let at = ApplyContext {
             group: self.replica.group,
             id: entry_id(&id),

@@ -40,6 +40,22 @@ async fn idle_group_proposes_nothing_if_no_key_has_a_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn every_replica_estimates_the_time_between_entries_up_to_the_step_of_a_new_leader() {
+    let cluster = Box::pin(TestCluster::new(3, 310, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+    let applied_ms = cluster.group(1).group_time_ms();
+    for (wait_ms, expected_ms) in [(3_000, 3_000..3_500), (60_000, 10_000..10_001)] {
+        pass(ms(wait_ms)).await;
+        for node in 1..=3 {
+            let estimate_ms = cluster.group(node).estimated_time_ms();
+            assert!(expected_ms.contains(&(estimate_ms - applied_ms)), "{node}: {estimate_ms}");
+            assert!(Some(estimate_ms) <= cluster.group(1).clock_ms().map(|now_ms| now_ms + 1));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn idle_group_needs_only_a_few_empty_log_entries_to_expire_a_key() {
     let cluster = Box::pin(TestCluster::new(3, 302, Weakened::default())).await;
     let started = expire_after(&cluster, 25_000).await;

@@ -10,10 +10,8 @@
 use annulus_wal::Vote;
 
 use super::Batcher;
+use crate::replica::MAX_TIME_STEP_MS;
 use crate::weaken::Weaken;
-
-/// The largest step of the clock at a leader change. The stored limits of leases allow for it.
-const MAX_STEP_MS: u64 = 10_000;
 
 /// The clock of one leadership.
 pub(super) struct GroupClock {
@@ -30,7 +28,8 @@ impl Batcher {
         let clock = current.get_or_insert_with(|| {
             let applied_ms = self.replica.progress.applied().group_time_ms;
             let stops = self.weaken.is(Weaken::ClockStopsBetweenLeaders);
-            let step_ms = if stops { 0 } else { self.replica.group_time_age_ms().min(MAX_STEP_MS) };
+            let step_ms =
+                if stops { 0 } else { self.replica.group_time_age_ms().min(MAX_TIME_STEP_MS) };
             let started_us = self.env.clock.monotonic_us();
             GroupClock { vote, base_ms: applied_ms + step_ms, started_us }
         });

@@ -90,7 +90,7 @@ async fn log_entry_is_timestamped_after_its_operations_are_dequeued() {
 async fn new_leader_adds_the_age_of_the_applied_time_up_to_a_limit() {
     let batcher = batcher();
     for (term, age_ms, expected_ms) in [(1, 3_000, 3_000), (2, 3_600_000, 10_000)] {
-        batcher.replica.note_group_time();
+        batcher.replica.note_group_time(0);
         tokio::time::advance(Duration::from_millis(age_ms)).await;
         assert_eq!(batcher.group_time(Vote { term, leader: ME, committed: true }), expected_ms);
     }

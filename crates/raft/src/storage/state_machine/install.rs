@@ -48,7 +48,7 @@ impl StateMachine {
         self.replica.progress.set_caught_up(state.caught_up);
         self.replica.splits.lock().clone_from(&state.splits);
         self.state = state;
-        self.replica.note_group_time();
+        self.replica.note_group_time(self.state.group_time_ms);
         self.publish_applied(entry_id(&last));
         if !self.engine.is_crash_safe() {
             self.replica.checkpoints.advance(last.index);
