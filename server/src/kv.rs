@@ -21,6 +21,7 @@ mod forward;
 mod freshness;
 mod hot;
 mod lease;
+mod lease_lookup;
 mod metrics;
 mod multi;
 mod observer;
@@ -172,7 +173,17 @@ impl Serving {
             .ok_or_else(|| self.not_ready_yet(token).unwrap_or_else(|| self.stale_route()))
     }
 
+    /// The error for a shard that is not on this node. It has no routing table, because one message can cause thousands
+    /// of these errors. The code that sends them replaces one with [`Self::stale_route_with_table`].
+    #[expect(
+        clippy::unused_self,
+        reason = "it describes this node, like its counterpart with a table"
+    )]
     pub(crate) fn stale_route(&self) -> Error {
+        Error::refused(ErrorKind::StaleRoute { routes: None })
+    }
+
+    pub(crate) fn stale_route_with_table(&self) -> Error {
         let routes = self.tables.annotated(&self.host).map(Box::new);
         Error::refused(ErrorKind::StaleRoute { routes })
     }

@@ -10,6 +10,7 @@
 //! - Writes with the same routing key in one message reach their group in order. If the node rejects one, it also
 //!   rejects the later ones.
 //! - Unsent answers hold at most [`MAX_UNSENT_BYTES`] plus the output of one read job.
+//! - At most one unsent answer has a routing table. A client that misses it fetches the table itself.
 //! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
@@ -31,7 +32,7 @@ use annulus_raft::{Group, Proposal};
 use annulus_types::limits::{
     PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
 };
-use annulus_types::{Error, ErrorKind, Token};
+use annulus_types::{Error, ErrorKind, Limit, Token};
 use futures_util::Stream;
 use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
@@ -41,7 +42,7 @@ use self::leases::{HeldWrite, LeaseJobs, LeaseResult};
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
 use super::admit::{self, Admitted, Context, Write};
-use super::budget::{ReplyBudget, Reservation, Unsent, overloaded};
+use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
 use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
@@ -101,6 +102,9 @@ pub struct Pipeline {
     /// The unsent replies. The last reply of a read job carries the memory reservation for all of the job's values.
     answers: VecDeque<(v1::PipelineAnswer, Option<Reservation>)>,
     answers_bytes: usize,
+    /// The number of unsent replies up to the one that has a routing table, or 0 if none has.
+    answers_to_table: usize,
+    budget: ReplyBudget,
     unsent: Unsent,
     keepalive: Pin<Box<Sleep>>,
     last_sent: Instant,
@@ -123,12 +127,14 @@ impl Pipeline {
             failure: None,
             outbox: Arc::default(),
             writes: Slab::new(),
-            reads: Reads::new(service.clone(), budget),
+            reads: Reads::new(service.clone(), budget.clone()),
             leases: LeaseJobs::new(),
             open_calls: 0,
             open_bytes: 0,
             answers: VecDeque::new(),
             answers_bytes: 0,
+            answers_to_table: 0,
+            budget,
             unsent,
             keepalive: Box::pin(sleep(PIPELINE_KEEPALIVE_INTERVAL)),
             last_sent: Instant::now(),
@@ -180,10 +186,7 @@ impl Pipeline {
         let (mut reads, mut read_deadline) = ((Vec::new(), Vec::new()), now);
         for v1::PipelineCall { id, limit_ms, op, call } in section.calls {
             let Some(mut call) = call else {
-                self.push_answer(
-                    id,
-                    Answer::Error((&Error::refused(ErrorKind::Unimplemented)).into()),
-                );
+                self.push_answer(id, refusal(&Error::refused(ErrorKind::Unimplemented)), None);
                 continue;
             };
             if let Ok((serving, _)) = &shared {
@@ -199,7 +202,11 @@ impl Pipeline {
             // Use the call's own operation id for a write, and the one in the shared header for a read.
             let token = spec.effect.uses_log().then(|| call.token());
             let op = if token.is_some() { op } else { header.and_then(|header| header.op) };
-            let room = if is_full { Err(overloaded()) } else { batch.check_order(token) };
+            let room = if is_full {
+                Err(Error::overloaded(Limit::Pipeline, RETRY_AFTER_MS))
+            } else {
+                batch.check_order(token)
+            };
             let started = room.and_then(|()| {
                 let (serving, context) = shared.as_mut().map_err(|error| error.clone())?;
                 let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
@@ -270,16 +277,32 @@ impl Pipeline {
             self.open_calls -= 1;
             self.open_bytes -= call.bytes;
             self.service.observer.finish(&call.timer, result.as_ref().err(), &self.trace, now);
-            self.push_answer(
-                call.id,
-                result.unwrap_or_else(|error| Answer::Error((&error).into())),
-            );
+            let (answer, held) = match result {
+                Ok(answer) => (answer, None),
+                Err(error) => {
+                    self.answer_with_table(&error).unwrap_or_else(|| (refusal(&error), None))
+                }
+            };
+            self.push_answer(call.id, answer, held);
         }
     }
 
-    fn push_answer(&mut self, id: u64, answer: Answer) {
+    /// Adds the routing table to a `StaleRoute` error, if no unsent reply has one and it fits the memory budget.
+    fn answer_with_table(&mut self, error: &Error) -> Option<(Answer, Option<Reservation>)> {
+        if !matches!(error.kind, ErrorKind::StaleRoute { .. }) || self.answers_to_table > 0 {
+            return None;
+        }
+        // Set this even if the table does not fit, so that it is not built again for each call.
+        self.answers_to_table = self.answers.len() + 1;
+        let answer = refusal(&self.service.serving.peek()?.stale_route_with_table());
+        let charge = self.budget.charge();
+        charge.add(approximate_size(&answer)).ok()?;
+        Some((answer, charge.finish()))
+    }
+
+    fn push_answer(&mut self, id: u64, answer: Answer, held: Option<Reservation>) {
         self.answers_bytes += approximate_size(&answer);
-        self.answers.push_back((v1::PipelineAnswer { id, answer: Some(answer) }, None));
+        self.answers.push_back((v1::PipelineAnswer { id, answer: Some(answer) }, held));
     }
 
     fn next_reply(&mut self) -> Option<v1::PipelineReply> {
@@ -297,6 +320,7 @@ impl Pipeline {
             }
         }
         self.answers_bytes -= bytes;
+        self.answers_to_table = self.answers_to_table.saturating_sub(answers.len());
         Some(v1::PipelineReply { answers })
     }
 
@@ -341,7 +365,7 @@ impl Pipeline {
             && let Poll::Ready(Some((results, held))) = self.reads.poll_next(cx)
         {
             self.finish(results);
-            if let Some((_, slot @ None)) = self.answers.back_mut() {
+            if let Some((_, slot)) = self.answers.iter_mut().rfind(|(_, slot)| slot.is_none()) {
                 *slot = held;
             }
         }
@@ -384,10 +408,16 @@ impl Stream for Pipeline {
     }
 }
 
+fn refusal(error: &Error) -> Answer {
+    Answer::Error(error.into())
+}
+
 fn approximate_size(answer: &Answer) -> usize {
     let variable = match answer {
         Answer::Found(found) => found.value.len(),
         Answer::Scanned(read) => read.size(),
+        Answer::LeasesListed(page) => prost::Message::encoded_len(page),
+        Answer::KeyLease(found) => found.value.len(),
         Answer::BatchWritten(written) => 9 * written.versions.len(),
         // An error may carry a routing table.
         Answer::Error(error) => prost::Message::encoded_len(error),
