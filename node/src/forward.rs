@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_peers::PEER_FORWARDING;
-use annulus_proto::convert::range_of;
+use annulus_proto::convert::{Items, range_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -20,9 +20,9 @@ use annulus_runtime::{Env, Listener, Network, Stream, Tasks};
 use annulus_server::Tables;
 use annulus_server::kv::{Forward, Updates};
 use annulus_types::limits::DEFAULT_DEADLINE;
-use annulus_types::{Error, ErrorKind, NodeId};
+use annulus_types::{Error, ErrorKind, Limit, NodeId};
 use futures_util::future::{BoxFuture, OptionFuture};
-use tokio::sync::{OnceCell, Semaphore, watch};
+use tokio::sync::{OnceCell, Semaphore, SemaphorePermit, watch};
 
 use crate::relay;
 
@@ -64,14 +64,31 @@ impl Network for ByNodeId {
     }
 }
 
+/// Limits the size of the calls in flight. One permit is 1 KiB.
+struct RequestBudget {
+    permits: Semaphore,
+    max_kib: usize,
+}
+
+impl RequestBudget {
+    fn new(max_bytes: usize) -> Self {
+        Self { permits: Semaphore::new(max_bytes / 1_024), max_kib: max_bytes / 1_024 }
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Error> {
+        let kib = u32::try_from((bytes / 1_024 + 1).min(self.max_kib)).unwrap_or(u32::MAX);
+        let full = |_| Error::overloaded(Limit::ForwardingMemory, 20);
+        self.permits.try_acquire_many(kib).map_err(full)
+    }
+}
+
 /// Forwards the calls of clients that have no routing table.
 pub(crate) struct Forwarder {
     env: Env,
     host: Weak<Host>,
     tables: Arc<Tables>,
     client: OnceCell<Client>,
-    /// Limits the size of the calls in flight. One permit is 1 KiB.
-    permits: Semaphore,
+    in_flight: RequestBudget,
     /// Limit the scans in progress. Those of one shard have their own permits, so that they do not wait behind slow ones.
     tag_scans: Semaphore,
     wide_scans: Semaphore,
@@ -82,13 +99,12 @@ impl Forwarder {
         let network = Arc::new(ByNodeId { env: env.clone(), host: Arc::downgrade(host) });
         // Shutdown does not need to wait for the client's connection tasks.
         let env = Env { tasks: Tasks::new(), network, ..env.clone() };
-        let permits = Semaphore::new(max_bytes / 1_024);
         Self {
             env,
             host: Arc::downgrade(host),
             tables: Arc::clone(tables),
             client: OnceCell::new(),
-            permits,
+            in_flight: RequestBudget::new(max_bytes),
             tag_scans: Semaphore::new((max_bytes / TAG_SCAN_BYTES).max(1)),
             wide_scans: Semaphore::new((max_bytes / WIDE_SCAN_BYTES).max(1)),
         }
@@ -151,13 +167,21 @@ fn without_op(error: annulus_client::Error) -> Error {
 impl Forward for Forwarder {
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(async move {
-            let kib = u32::try_from(call.encoded_len() / 1_024 + 1).unwrap_or(u32::MAX);
-            let Ok(_permit) = self.permits.try_acquire_many(kib) else {
-                let full = Error::refused(ErrorKind::Overloaded);
-                return Err(Error { retry_after_ms: 20, ..full });
-            };
+            let _permit = self.in_flight.reserve(call.encoded_len())?;
             let forwarded = async { self.client(limit).await?.forward(call, limit).await };
             forwarded.await.map_err(without_op)
+        })
+    }
+
+    fn multi_get(
+        &self,
+        request: v1::MultiGetRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Items, Error>> {
+        Box::pin(async move {
+            let _permit = self.in_flight.reserve(request.keys.iter().map(|key| key.len()).sum())?;
+            let read = async { self.client(limit).await?.forward_multi_get(request, limit).await };
+            read.await.map_err(without_op)
         })
     }
 
@@ -203,10 +227,11 @@ impl Forward for Forwarder {
         &self,
         request: v1::WatchRequest,
         progress: watch::Receiver<u64>,
+        reserve: annulus_server::watch::Reserve,
     ) -> BoxFuture<'_, Result<Updates<v1::WatchReply>, Error>> {
         Box::pin(async move {
             let client = self.client(DEFAULT_DEADLINE).await.map_err(without_op)?;
-            client.forward_watch(request, progress).await
+            client.forward_watch(request, progress, reserve).await
         })
     }
 
@@ -214,10 +239,25 @@ impl Forward for Forwarder {
         &self,
         part: v1::WatchPart,
         progress: watch::Receiver<u64>,
+        reserve: annulus_server::watch::Reserve,
     ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>> {
         Box::pin(async move {
             let client = self.client(DEFAULT_DEADLINE).await.map_err(without_op)?;
-            client.forward_watch_part(part, progress).await
+            client.forward_watch_part(part, progress, reserve).await
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_that_exceeds_the_whole_budget_is_forwarded_alone() {
+        let budget = RequestBudget::new(8 << 20);
+        let largest = budget.reserve(9 << 20).unwrap();
+        assert_eq!(budget.reserve(1).unwrap_err().kind, ErrorKind::Overloaded);
+        drop(largest);
+        assert!(budget.reserve(1).is_ok());
     }
 }

@@ -44,6 +44,8 @@ struct Forwarded {
 impl Call for Forwarded {
     type Output = (Answer, Receipt);
 
+    const IS_FORWARDED: bool = true;
+
     fn selector(&self, turn: usize) -> Selector {
         selector_for(&self.header.consistency, turn)
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use annulus_proto::convert::Header;
+use annulus_proto::convert::{Header, Items, shared_header_of};
 use annulus_proto::v1;
 use annulus_types::Consistency;
 use bytes::Bytes;
@@ -22,8 +22,9 @@ use crate::wire::kv;
 impl Client {
     /// Reads several keys, with one request per node, and returns the results in the order of `keys`.
     ///
-    /// Keys of one shard that fit in one reply are read from the same state. There is no snapshot across shards. If any
-    /// key cannot be read before the deadline, the call fails with a [`KeyError`] that names it.
+    /// The keys of one shard are read from the same state, up to 1,000 keys and 8 MiB. Beyond that, the same holds for
+    /// the keys of each `{tag}`. There is no snapshot across shards. If any key cannot be read before the deadline, the
+    /// call fails with a [`KeyError`] that names it.
     pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
     where
         I: IntoIterator<Item = K>,
@@ -31,7 +32,23 @@ impl Client {
     {
         let keys = keys.into_iter().map(Into::into).collect();
         let consistency = self.default_consistency();
-        MultiGet { client: self.clone(), deadline: None, keys, consistency }
+        MultiGet { client: self.clone(), deadline: None, keys, consistency, forwarded: None }
+    }
+
+    /// Reads keys for another caller, until their values reach `max_reply_bytes`. Each shard succeeds or fails by
+    /// itself.
+    /// Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_multi_get(
+        &self,
+        request: v1::MultiGetRequest,
+        deadline: Duration,
+    ) -> Result<Items, Error> {
+        let header = shared_header_of(request.header.as_ref())?;
+        let call = self.multi_get(request.keys).consistency(header.consistency.clone());
+        let call = MultiGet { forwarded: Some(Box::new(header)), ..call };
+        let room = request.max_reply_bytes as usize;
+        Ok(self.read_items(&call, Some(deadline), Some(room)).await?.0)
     }
 }
 
@@ -77,6 +94,8 @@ pub struct MultiGet {
     deadline: Option<Duration>,
     keys: Vec<Bytes>,
     consistency: Consistency,
+    /// The header of the caller for whom a node reads the keys.
+    forwarded: Option<Box<Header>>,
 }
 
 impl MultiGet {
@@ -111,6 +130,10 @@ impl MultiGet {
     }
 
     pub(crate) fn header(&self, header: Header) -> Header {
+        if let Some(forwarded) = &self.forwarded {
+            let Header { cluster, table_version, .. } = header;
+            return Header { cluster, table_version, ..Header::clone(forwarded) };
+        }
         let session = self.client.session_for(&self.consistency);
         Header { consistency: self.consistency.clone(), session, ..header }
     }
@@ -118,11 +141,9 @@ impl MultiGet {
     /// Sends one request for a subset of the keys.
     pub(crate) fn send(
         channel: Channel,
-        header: v1::RequestHeader,
-        keys: Vec<Bytes>,
+        message: v1::MultiGetRequest,
         limit: Limits,
     ) -> ReplyFuture<v1::MultiGetReply> {
-        let message = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 0 };
         let mut kv = kv(channel);
         Box::pin(async move { kv.multi_get(timed(message, limit)).await })
     }

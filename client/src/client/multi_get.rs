@@ -4,30 +4,39 @@
 //! without a result go into the next round, each with its own retry state. A rejected key is redirected or retried
 //! after a backoff. A key that did not fit in the reply needs no backoff.
 //!
+//! A node that forwards a multi-get runs the same loop, with two differences. A failed key does not end the call. And
+//! the call stops once the node's own reply is full: to bound the memory, the requests of a round share the room in
+//! that reply, except for one that repeats omitted keys.
+//!
 //! Invariants:
+//! - The keys of a shard share a request and are retried together, so they are read from one state. A shard that
+//!   exceeds the limits of a request or reply is cut between tokens if possible.
 //! - Results are matched to keys by their position in the request.
-//! - The call returns either a result for every key or the failure of one key.
+//! - The client's own call returns either a result for every key or the failure of one key.
 //! - A reply that omits every key is an error, so omitted keys cannot loop forever.
 
+mod round;
+
 use std::collections::BTreeMap;
-use std::mem;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{iter, mem};
 
 use annulus_proto::convert::{Item, Items};
 use annulus_proto::v1;
 use annulus_types::{
-    Error as AttemptError, ErrorKind, GroupId, NodeId, Receipt, Revision, Token, limits, token_of,
+    Error as AttemptError, ErrorKind, GroupId, NodeId, Receipt, Revision, Token, limits,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use self::round::Round;
 use super::drive::should_try_next_replica;
 use super::{Client, Inner};
 use crate::calls::{Found, KeyError, MultiGet, expires_in};
 use crate::channels::Deadline;
 use crate::error::Error;
-use crate::retry::{Access, Failure, Retry, Step};
+use crate::retry::{Access, Failure, Retry};
 use crate::routes::{Selector, Target};
 
 /// A key that has no result yet.
@@ -40,6 +49,8 @@ struct PendingKey {
     last: Option<Target>,
     /// The number of requests sent, for statistics.
     sent: u32,
+    /// Whether the key did not fit in the last reply.
+    is_left_out: bool,
 }
 
 type RoutedKey = (PendingKey, Target);
@@ -56,18 +67,8 @@ struct BatchOutcome {
     batch: Vec<RoutedKey>,
     outcome: Result<Items, Failure>,
     limit: Duration,
-}
-
-/// The backoff before a round, and the index of the key that needs it.
-type Pause = (Duration, usize);
-
-/// The progress of a multi-get.
-struct Round<'a> {
-    call: &'a MultiGet,
-    answers: Vec<Option<Found>>,
-    /// Keys that did not fit in a reply.
-    left_out: Vec<PendingKey>,
-    failures: Vec<FailedKey>,
+    /// The `max_reply_bytes` of the request.
+    share: u32,
 }
 
 fn invalid_reply(node: NodeId, problem: &str) -> AttemptError {
@@ -98,36 +99,84 @@ impl Client {
         call: &MultiGet,
         deadline: Option<Duration>,
     ) -> Result<Vec<Found>, KeyError> {
+        let (Items { receipts, errors, items }, attempts) =
+            self.read_items(call, deadline, None).await?;
+        for (index, item) in items.iter().enumerate() {
+            if let Item::Failed { error } = item {
+                return Err(key_error(call, index, errors[*error].clone().into()));
+            }
+        }
+        let found = items.into_iter().zip(attempts).enumerate().map(|(index, (item, attempts))| {
+            let (value, version, deadline_ms, receipt) = match item {
+                Item::Found { receipt, version, crc, value, deadline_ms } => {
+                    let arrived = crc32fast::hash(&value);
+                    if arrived != crc {
+                        let problem = format!(
+                            "value_crc32s: checksum mismatch: stored {crc:08x}, computed {arrived:08x}"
+                        );
+                        let error = invalid_reply(receipts[receipt].node, &problem);
+                        return Err(key_error(call, index, error.into()));
+                    }
+                    (Some(value), version, deadline_ms, receipt)
+                }
+                Item::Absent { receipt } => (None, Revision(0), 0, receipt),
+                Item::Failed { .. } | Item::LeftOut => unreachable!("no key has failed, so all were read"),
+            };
+            let receipt = receipts[receipt].clone();
+            let expires_in = expires_in(deadline_ms, &receipt);
+            Ok(Found { value, version, expires_in, receipt, attempts })
+        });
+        found.collect()
+    }
+
+    /// Returns an item and the number of attempts for each key. With `room`, stops once the values fill that many
+    /// bytes, and otherwise at the first key that fails.
+    pub(crate) async fn read_items(
+        &self,
+        call: &MultiGet,
+        deadline: Option<Duration>,
+        room: Option<usize>,
+    ) -> Result<(Items, Vec<u32>), KeyError> {
         call.check()?;
-        let Some(first) = call.keys().first() else { return Ok(Vec::new()) };
-        self.check_session()
-            .map_err(|error| KeyError { key: first.clone(), error: Box::new(error) })?;
+        let keys = call.keys().len();
+        if keys == 0 {
+            return Ok(Default::default());
+        }
+        self.check_session().map_err(|error| key_error(call, 0, error))?;
         let inner = &*self.inner;
-        inner.counters.begin(call.keys().len());
+        inner.counters.begin(keys);
         inner.retry_budget.deposit();
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
         let selector = call.selector(inner.turn.fetch_add(1, Ordering::Relaxed));
         let mut round = Round {
             call,
-            answers: vec![None; call.keys().len()],
+            items: Items::left_out(keys),
+            attempts: vec![0; keys],
+            room,
             left_out: Vec::new(),
             failures: Vec::new(),
         };
         let mut pending = round.all_keys();
         while !pending.is_empty() {
             if deadline.left().is_none() {
-                return Err(round.timeout_error(&pending));
+                round.time_out(&pending);
+                break;
             }
             let batches = inner
                 .group_by_node(mem::take(&mut pending), selector, &deadline, &mut round.failures)
                 .await;
-            let requests =
-                batches.into_iter().map(|batch| inner.send_batch(call, batch, selector, &deadline));
+            let shares = round.shares(&batches);
+            let requests = batches.into_iter().zip(shares);
+            let requests = requests
+                .map(|(batch, share)| inner.send_batch(call, batch, share, selector, &deadline));
             for received in join_all(requests).await {
                 self.record_reply(received, selector, &mut round)?;
             }
-            let (again, pause) = round.next(inner.env.random.u64())?;
+            let (again, pause) = round.next(inner.env.random.u64());
+            if round.room.map_or(!round.items.errors.is_empty(), |room| room == 0) {
+                break;
+            }
             pending = again;
             if let Some((pause, index)) = pause
                 && let Some(item) = pending.iter_mut().find(|item| item.index == index)
@@ -135,8 +184,7 @@ impl Client {
                 inner.pause(pause, &item.retry, item.last.as_mut(), &deadline).await;
             }
         }
-        // No key is pending, so every key has a result.
-        Ok(round.answers.into_iter().flatten().collect())
+        Ok((round.items, round.attempts))
     }
 
     /// Records the result or failure of each key in a reply.
@@ -146,9 +194,9 @@ impl Client {
         selector: Selector,
         round: &mut Round<'_>,
     ) -> Result<(), KeyError> {
-        let BatchOutcome { batch, outcome, limit } = received;
+        let BatchOutcome { batch, outcome, limit, share } = received;
         let inner = &*self.inner;
-        let items = match outcome {
+        let mut items = match outcome {
             Ok(items) => items,
             Err(failure) => {
                 round.fail_batch(inner, batch, failure, selector, limit);
@@ -156,68 +204,36 @@ impl Client {
             }
         };
         inner.answered_all(&batch, &items.receipts);
+        for receipt in &items.receipts {
+            self.observe(receipt)
+                .map_err(|error| key_error(round.call, batch[0].0.index, error))?;
+        }
+        round.keep_complete(&batch, &mut items, share);
         // Update the route cache once per error and group, or only once per error for `StaleRoute`.
         let mut handled: BTreeMap<(usize, Option<GroupId>), (Failure, bool)> = BTreeMap::new();
-        for ((mut item, target), result) in batch.into_iter().zip(items.items) {
-            let index = item.index;
-            if result != Item::LeftOut {
-                inner.counters.attempt(&mut item.sent);
+        for (position, (mut item, target)) in batch.into_iter().enumerate() {
+            item.is_left_out = items.items[position] == Item::LeftOut;
+            if item.is_left_out {
+                round.left_out.push(item);
+                continue;
             }
-            let attempts = item.retry.attempts() + 1;
-            let answer = match result {
-                Item::LeftOut => {
-                    round.left_out.push(item);
-                    continue;
-                }
-                Item::Failed { error } => {
-                    let Some(reported) = items.errors.get(error) else {
-                        return Err(round.failed(
-                            index,
-                            invalid_reply(target.node, "a key's error is missing"),
-                        ));
-                    };
-                    let is_stale = matches!(reported.kind, ErrorKind::StaleRoute { .. });
-                    let about = (error, (!is_stale).then_some(target.group));
-                    let (failure, repaired) = handled.entry(about).or_insert_with(|| {
-                        let reported = Failure::Reported(reported.clone());
-                        let (failure, repaired) =
-                            inner.update_routes(&target, selector, reported, limit);
-                        let repaired = repaired || should_try_next_replica(selector, &failure);
-                        (without_routes(failure), repaired)
-                    });
-                    item.last = Some(target);
-                    round.failures.push(FailedKey {
-                        item,
-                        failure: failure.clone(),
-                        repaired: *repaired,
-                    });
-                    continue;
-                }
-                Item::Absent { receipt } => {
-                    items.receipts.get(receipt).map(|receipt| (None, Revision(0), 0, receipt))
-                }
-                Item::Found { receipt, version, crc, value, deadline_ms } => {
-                    let arrived = crc32fast::hash(&value);
-                    if arrived != crc {
-                        let problem = format!(
-                            "value_crc32s: checksum mismatch: stored {crc:08x}, computed {arrived:08x}"
-                        );
-                        return Err(round.failed(index, invalid_reply(target.node, &problem)));
-                    }
-                    let receipt = items.receipts.get(receipt);
-                    receipt.map(|receipt| (Some(value), version, deadline_ms, receipt))
-                }
+            inner.counters.attempt(&mut item.sent);
+            let Item::Failed { error } = items.items[position] else {
+                round.items.copy(item.index, &items, position);
+                round.attempts[item.index] = item.retry.attempts() + 1;
+                continue;
             };
-            let Some((value, version, deadline_ms, receipt)) = answer else {
-                return Err(round.failed(index, invalid_reply(target.node, "a key has no receipt")));
-            };
-            self.observe(receipt).map_err(|error| round.key_error(index, error))?;
-            let expires_in = expires_in(deadline_ms, receipt);
-            let receipt = receipt.clone();
-            let found = Found { value, version, expires_in, receipt, attempts };
-            if let Some(slot) = round.answers.get_mut(index) {
-                *slot = Some(found);
-            }
+            let reported = &items.errors[error];
+            let is_stale = matches!(reported.kind, ErrorKind::StaleRoute { .. });
+            let about = (error, (!is_stale).then_some(target.group));
+            let (failure, repaired) = handled.entry(about).or_insert_with(|| {
+                let reported = Failure::Reported(reported.clone());
+                let (failure, repaired) = inner.update_routes(&target, selector, reported, limit);
+                let repaired = repaired || should_try_next_replica(selector, &failure);
+                (without_routes(failure), repaired)
+            });
+            item.last = Some(target);
+            round.failures.push(FailedKey { item, failure: failure.clone(), repaired: *repaired });
         }
         Ok(())
     }
@@ -227,14 +243,16 @@ impl Inner {
     /// Groups the keys into requests by node. Keys without a route are added to `failures`.
     async fn group_by_node(
         &self,
-        pending: Vec<PendingKey>,
+        mut pending: Vec<PendingKey>,
         selector: Selector,
         deadline: &Deadline,
         failures: &mut Vec<FailedKey>,
     ) -> Vec<Vec<RoutedKey>> {
         let mut nodes: BTreeMap<(NodeId, bool), Vec<RoutedKey>> = BTreeMap::new();
         let mut missing: Option<Failure> = None;
-        for item in pending {
+        pending.sort_by_key(|item| item.token);
+        let mut pending = pending.into_iter().peekable();
+        while let Some(item) = pending.next() {
             let routed = match &missing {
                 None => {
                     self.resolve_target(item.token, selector, item.last.as_ref(), deadline).await
@@ -245,20 +263,32 @@ impl Inner {
                     target.ok_or_else(|| failure.clone())
                 }
             };
+            // The choice of a replica can change at any time, so it is made once per shard.
+            let table = self.cache.lock().table().cloned();
+            let shard_of = |token| Some(table.as_ref()?.shard_of(token)?.id);
+            let shard = shard_of(item.token);
+            let others = iter::from_fn(|| pending.next_if(|next| shard_of(next.token) == shard));
+            let items = iter::once(item).chain(others);
             match routed {
                 Ok(target) => {
-                    nodes.entry((target.node, target.is_detour)).or_default().push((item, target))
+                    let batch = nodes.entry((target.node, target.is_detour)).or_default();
+                    batch.extend(items.map(|item| (item, target.clone())));
                 }
                 Err(failure) => {
-                    missing = Some(failure.clone());
-                    failures.push(FailedKey { item, failure, repaired: false });
+                    let failed =
+                        |item| FailedKey { item, failure: failure.clone(), repaired: false };
+                    failures.extend(items.map(failed));
+                    missing = Some(failure);
                 }
             }
         }
         let mut batches = Vec::with_capacity(nodes.len());
         for mut batch in nodes.into_values() {
-            while batch.len() > limits::MULTI_GET_KEYS {
-                let rest = batch.split_off(limits::MULTI_GET_KEYS);
+            while let Some((next, target)) = batch.get(limits::MULTI_GET_KEYS) {
+                let shard_start = batch.iter().position(|it| it.1.shard == target.shard);
+                let token_start = batch.iter().position(|it| it.0.token == next.token);
+                let cut = [shard_start, token_start].into_iter().flatten().find(|start| *start > 0);
+                let rest = batch.split_off(cut.unwrap_or(limits::MULTI_GET_KEYS));
                 batches.push(mem::replace(&mut batch, rest));
             }
             batches.push(batch);
@@ -271,12 +301,13 @@ impl Inner {
         &self,
         call: &MultiGet,
         batch: Vec<RoutedKey>,
+        share: u32,
         selector: Selector,
         deadline: &Deadline,
     ) -> BatchOutcome {
         let limit = Access::Read.attempt_limit(deadline.left().unwrap_or_default());
         let Some((_, target)) = batch.first() else {
-            return BatchOutcome { batch, outcome: Ok(Items::default()), limit };
+            return BatchOutcome { batch, outcome: Ok(Items::default()), limit, share };
         };
         let keys: Vec<Bytes> =
             batch.iter().filter_map(|(item, _)| call.keys().get(item.index).cloned()).collect();
@@ -285,7 +316,12 @@ impl Inner {
         let bytes = keys.iter().map(Bytes::len).sum();
         let measurement = self.measure(target, selector.is_balanced());
         let sent = self.channels.call(to, bytes, deadline.limits(limit), |channel, limit| {
-            MultiGet::send(channel, header.clone(), keys.clone(), limit)
+            let (header, keys) = (Some(header.clone()), keys.clone());
+            MultiGet::send(
+                channel,
+                v1::MultiGetRequest { header, keys, max_reply_bytes: share },
+                limit,
+            )
         });
         let outcome = match sent.await {
             Ok(reply) => decode_reply(reply, keys.len())
@@ -293,7 +329,7 @@ impl Inner {
             Err(failure) => Err(failure),
         };
         measurement.finish(&outcome);
-        BatchOutcome { batch, outcome, limit }
+        BatchOutcome { batch, outcome, limit, share }
     }
 
     fn answered_all(&self, batch: &[RoutedKey], receipts: &[Receipt]) {
@@ -329,74 +365,7 @@ fn decode_reply(reply: v1::MultiGetReply, keys: usize) -> Result<Items, String> 
     Ok(items)
 }
 
-impl Round<'_> {
-    fn all_keys(&self) -> Vec<PendingKey> {
-        let keys = self.call.keys().iter().enumerate();
-        keys.map(|(index, key)| PendingKey {
-            index,
-            token: token_of(key),
-            retry: Retry::new(Access::Read, false),
-            last: None,
-            sent: 0,
-        })
-        .collect()
-    }
-
-    /// Records a failed attempt for every key of a request.
-    fn fail_batch(
-        &mut self,
-        inner: &Inner,
-        batch: Vec<RoutedKey>,
-        failure: Failure,
-        selector: Selector,
-        limit: Duration,
-    ) {
-        let Some((_, target)) = batch.first() else { return };
-        let (failure, repaired) = inner.update_routes(target, selector, failure, limit);
-        let repaired = repaired || should_try_next_replica(selector, &failure);
-        let failure = without_routes(failure);
-        for (mut item, target) in batch {
-            inner.counters.attempt(&mut item.sent);
-            item.last = Some(target);
-            self.failures.push(FailedKey { item, failure: failure.clone(), repaired });
-        }
-    }
-
-    /// Returns the keys of the next round in their original order, and the backoff before it.
-    fn next(&mut self, roll: u64) -> Result<(Vec<PendingKey>, Option<Pause>), KeyError> {
-        let mut again = mem::take(&mut self.left_out);
-        let mut longest = None;
-        let mut failures = mem::take(&mut self.failures);
-        // If several keys fail, report the first.
-        failures.sort_by_key(|failures| failures.item.index);
-        for FailedKey { mut item, failure, repaired } in failures {
-            match item.retry.after(failure, repaired, roll) {
-                Step::Fail(error) => return Err(self.failed(item.index, error)),
-                Step::AtOnce => {}
-                Step::After(pause) | Step::NewWriter(pause) => {
-                    longest = longest.max(Some((pause, item.index)));
-                }
-            }
-            again.push(item);
-        }
-        again.sort_by_key(|item| item.index);
-        Ok((again, longest))
-    }
-
-    /// The error to return at the deadline, taken from the first key with a failed attempt.
-    fn timeout_error(&self, pending: &[PendingKey]) -> KeyError {
-        let failed = pending.iter().find(|item| item.retry.attempts() > 0).or(pending.first());
-        let retry = failed.map(|item| item.retry.give_up());
-        let error = retry.unwrap_or_else(|| Retry::new(Access::Read, false).give_up());
-        self.failed(failed.map_or(0, |item| item.index), error)
-    }
-
-    fn failed(&self, index: usize, error: AttemptError) -> KeyError {
-        self.key_error(index, error.into())
-    }
-
-    fn key_error(&self, index: usize, error: Error) -> KeyError {
-        let key = self.call.keys().get(index).cloned().unwrap_or_default();
-        KeyError { key, error: Box::new(error) }
-    }
+fn key_error(call: &MultiGet, index: usize, error: Error) -> KeyError {
+    let key = call.keys().get(index).cloned().unwrap_or_default();
+    KeyError { key, error: Box::new(error) }
 }

@@ -2,7 +2,9 @@
 //! and errors. A reply with mismatched lengths or an index out of range is rejected as a whole, because it could return
 //! the value of the wrong key.
 
-use annulus_types::{Error, Receipt, Revision};
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_types::{Error, Receipt, Revision, ShardId, Token};
 use bytes::Bytes;
 
 use super::ConvertError;
@@ -46,6 +48,92 @@ pub struct Items {
     pub errors: Vec<Error>,
     /// One item per requested key, in request order.
     pub items: Vec<Item>,
+}
+
+// These methods are shared by our client and server. They are not part of the stable interface.
+#[doc(hidden)]
+impl Item {
+    #[must_use]
+    pub const fn is_read(&self) -> bool {
+        matches!(self, Self::Found { .. } | Self::Absent { .. })
+    }
+
+    #[must_use]
+    pub const fn value_bytes(&self) -> usize {
+        if let Self::Found { value, .. } = self { value.len() } else { 0 }
+    }
+}
+
+#[doc(hidden)]
+impl Items {
+    /// A reply in which all `keys` are left out.
+    #[must_use]
+    pub fn left_out(keys: usize) -> Self {
+        Self { items: vec![Item::LeftOut; keys], ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        self.items.iter().map(Item::value_bytes).sum()
+    }
+
+    /// Sets the item at `position` to a failure.
+    pub fn fail(&mut self, position: usize, error: &Error) {
+        self.items[position] = Item::Failed { error: intern(&mut self.errors, error) };
+    }
+
+    /// Sets the item at `position` to item `index` of `source`, with its receipt or error.
+    pub fn copy(&mut self, position: usize, source: &Self, index: usize) {
+        let mut item = source.items[index].clone();
+        match &mut item {
+            Item::Found { receipt, .. } | Item::Absent { receipt } => {
+                *receipt = intern(&mut self.receipts, &source.receipts[*receipt]);
+            }
+            Item::Failed { error } => *error = intern(&mut self.errors, &source.errors[*error]),
+            Item::LeftOut => {}
+        }
+        self.items[position] = item;
+    }
+
+    /// Leaves out the whole of each shard that is partly left out, because its other keys would be read from a later
+    /// state. If no shard is complete, keeps the one that filled the reply, and does the same for its tokens, so that
+    /// the keys of a batch stay together. If no token is complete either, keeps the partial one to make progress.
+    ///
+    /// `homes` has the shard, if known, and the token of each key.
+    pub fn keep_complete(&mut self, homes: &[(Option<ShardId>, Token)]) {
+        let (mut shards, mut tokens, mut bytes) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
+        for (item, (shard, token)) in self.items.iter().zip(homes) {
+            *bytes.entry(*shard).or_insert(0) += item.value_bytes();
+            if *item == Item::LeftOut {
+                shards.insert(*shard);
+                tokens.insert(*token);
+            }
+        }
+        if !self.leave_out(|index| shards.contains(&homes[index].0)) {
+            let largest = bytes.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(shard, _)| shard);
+            self.leave_out(|index| Some(homes[index].0) != largest);
+            self.leave_out(|index| tokens.contains(&homes[index].1));
+        }
+    }
+
+    /// Leaves out the keys that were read and are `selected`. Does nothing and returns false if none would remain.
+    fn leave_out(&mut self, selected: impl Fn(usize) -> bool) -> bool {
+        let read = self.items.iter_mut().enumerate().filter(|(_, item)| item.is_read());
+        let (dropped, kept): (Vec<_>, Vec<_>) = read.partition(|(index, _)| selected(*index));
+        if !kept.is_empty() {
+            dropped.into_iter().for_each(|(_, item)| *item = Item::LeftOut);
+        }
+        !kept.is_empty()
+    }
+}
+
+/// Returns the index of `value`, which is appended if it is new.
+fn intern<T: Clone + PartialEq>(list: &mut Vec<T>, value: &T) -> usize {
+    list.iter().rposition(|known| known == value).unwrap_or_else(|| {
+        list.push(value.clone());
+        list.len() - 1
+    })
 }
 
 /// Converts an index. The message size limit keeps it below 2^32.

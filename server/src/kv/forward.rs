@@ -13,18 +13,15 @@ use annulus_proto::convert::{Item, Items};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::{Error, ErrorKind, MayHaveApplied, Receipt, Revision};
-use futures_util::future::{BoxFuture, join_all};
+use annulus_types::{Error, ErrorKind, MayHaveApplied};
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 
 use super::Serving;
 use super::admit::Context;
 use super::budget::Charge;
-use super::multi::{value_bytes, value_room};
-
-/// The number of keys of a multi-get that are forwarded concurrently. This bounds the memory for their values.
-const MAX_CONCURRENT_FORWARDS: usize = 8;
+use super::multi::value_room;
 
 /// The replies of a forwarded watch.
 pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
@@ -33,6 +30,14 @@ pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
 pub trait Forward: Send + Sync {
     /// Forwards a call and waits at most `limit` for the reply.
     fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// Reads keys within `limit`, those of each shard from one state. It stops once the values reach the request's
+    /// `max_reply_bytes`, but may return more.
+    fn multi_get(
+        &self,
+        request: v1::MultiGetRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Items, Error>>;
 
     /// Collects one page of a scan from all shards, within `limit`.
     fn scan(
@@ -60,6 +65,7 @@ pub trait Forward: Send + Sync {
         &self,
         request: v1::WatchRequest,
         progress: watch::Receiver<u64>,
+        reserve: crate::watch::Reserve,
     ) -> BoxFuture<'_, Result<Updates<v1::WatchReply>, Error>>;
 
     /// Relays a part of a watch to the leader of its shards.
@@ -67,6 +73,7 @@ pub trait Forward: Send + Sync {
         &self,
         part: v1::WatchPart,
         progress: watch::Receiver<u64>,
+        reserve: crate::watch::Reserve,
     ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>>;
 }
 
@@ -98,120 +105,47 @@ pub(super) async fn forward(
     match &answer {
         Answer::Found(found) => charge.add(found.value.len())?,
         Answer::Scanned(read) => charge.add(read.size())?,
+        Answer::LeasesListed(page) => charge.add(prost::Message::encoded_len(page))?,
+        Answer::KeyLease(found) => charge.add(found.value.len())?,
         _ => {}
     }
     Ok(answer)
 }
 
-/// Forwards the keys of a multi-get that this node could not read, one by one, until the reply is full.
+/// Forwards the keys of a multi-get that this node could not read, unless the reply is already full. A shard fails for
+/// all of its keys, so they are forwarded together and read from one state.
 pub(super) async fn forward_missing(
     serving: &Serving,
     context: &Context,
     request: &v1::MultiGetRequest,
-    mut items: Items,
+    local: Items,
     charge: &Charge<'_>,
 ) -> Items {
-    let needs_forwarding = |item: &Item| match item {
-        Item::Failed { error } => items.errors.get(*error).is_some_and(should_forward),
-        _ => false,
-    };
-    let positions: Vec<usize> = items
-        .items
-        .iter()
-        .enumerate()
-        .filter(|(_, item)| needs_forwarding(item))
-        .map(|it| it.0)
-        .collect();
-    let room = value_room(request);
-    let mut bytes: usize = items.items.iter().map(value_bytes).sum();
-    for chunk in positions.chunks(MAX_CONCURRENT_FORWARDS) {
-        // Use half of the remaining time, so that an unavailable group leaves time for later keys.
-        let limit = context.remaining() / 2;
-        let is_full = bytes >= room || charge.add(0).is_err();
-        let calls = chunk.iter().filter(|_| !is_full).filter_map(|position| {
-            let (header, key) = (request.header.clone(), request.keys.get(*position)?.clone());
-            Some(forward(
-                serving,
-                context,
-                Call::Get(v1::GetRequest { header, key }),
-                limit,
-                charge,
-            ))
-        });
-        let mut answers = join_all(calls).await.into_iter();
-        for position in chunk {
-            let item = match answers.next().filter(|_| bytes < room) {
-                Some(answer) => item_of(answer, &mut items.receipts, &mut items.errors),
-                None => Item::LeftOut,
-            };
-            bytes += value_bytes(&item);
-            if let Some(slot) = items.items.get_mut(*position) {
-                *slot = item;
+    let (mut items, mut missing) = (Items::left_out(local.items.len()), Vec::new());
+    for (position, item) in local.items.iter().enumerate() {
+        match item {
+            Item::Failed { error } if should_forward(&local.errors[*error]) => {
+                missing.push(position)
             }
+            _ => items.copy(position, &local, position),
         }
     }
-    drop_unused_errors(&mut items);
+    let room = value_room(request).saturating_sub(local.value_bytes());
+    let is_cut = local.items.contains(&Item::LeftOut) && local.items.iter().any(Item::is_read);
+    if missing.is_empty() || room == 0 || is_cut || charge.add(0).is_err() {
+        return items;
+    }
+    let mut header = request.header.clone().unwrap_or_default();
+    (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
+    let keys = missing.iter().map(|position| request.keys[*position].clone()).collect();
+    let request = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: room as u32 };
+    let remote = serving.forward.multi_get(request, context.remaining()).await;
+    let remote = remote.and_then(|remote| charge.add(remote.value_bytes()).map(|()| remote));
+    for (index, position) in missing.into_iter().enumerate() {
+        match &remote {
+            Ok(remote) => items.copy(position, remote, index),
+            Err(error) => items.fail(position, error),
+        }
+    }
     items
-}
-
-/// Removes the errors that no item refers to any more.
-fn drop_unused_errors(items: &mut Items) {
-    let mut kept = Vec::new();
-    for item in &mut items.items {
-        if let Item::Failed { error } = item {
-            let known = kept.iter().position(|known| known == error);
-            let position = known.unwrap_or(kept.len());
-            if known.is_none() {
-                kept.push(*error);
-            }
-            *error = position;
-        }
-    }
-    items.errors =
-        kept.iter().filter_map(|position| items.errors.get(*position).cloned()).collect();
-}
-
-fn invalid_reply(problem: &dyn std::fmt::Display) -> Error {
-    Error::refused(ErrorKind::Internal {
-        id: format!("invalid reply from another node: {problem}"),
-    })
-}
-
-/// Converts the reply for one key to an item, and appends its receipt or error to the shared lists.
-fn item_of(
-    answer: Result<Answer, Error>,
-    receipts: &mut Vec<Receipt>,
-    errors: &mut Vec<Error>,
-) -> Item {
-    let found = answer.and_then(|answer| match answer {
-        Answer::Found(v1::GetReply {
-            receipt: Some(receipt),
-            found,
-            value,
-            version,
-            value_crc32,
-            deadline_ms,
-        }) => {
-            let receipt = Receipt::try_from(receipt).map_err(|problem| invalid_reply(&problem))?;
-            let (version, crc) = (Revision(version), value_crc32);
-            Ok((receipt, found.then_some((version, crc, value, deadline_ms))))
-        }
-        _ => Err(invalid_reply(&"unexpected reply type")),
-    });
-    match found {
-        Ok((parsed, found)) => {
-            let receipt = receipts.len();
-            receipts.push(parsed);
-            match found {
-                Some((version, crc, value, deadline_ms)) => {
-                    Item::Found { receipt, version, crc, value, deadline_ms }
-                }
-                None => Item::Absent { receipt },
-            }
-        }
-        Err(failed) => {
-            errors.push(failed);
-            Item::Failed { error: errors.len() - 1 }
-        }
-    }
 }

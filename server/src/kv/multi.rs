@@ -9,6 +9,8 @@
 //!   left out.
 //! - The keys of a shard are read from one state, which its receipt describes (R3). Different shards are not read
 //!   atomically.
+//! - A full reply leaves out whole shards, so that the caller's next request reads each from one state too. A shard
+//!   that does not fit by itself is cut between tokens, and a token that does not fit between keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use std::sync::Arc;
 use annulus_proto::convert::{Header, Item, Items};
 use annulus_proto::v1;
 use annulus_raft::Group;
-use annulus_types::limits::MULTI_GET_BYTES;
-use annulus_types::{Consistency, Error, ErrorKind, GroupId, Mode, ShardId, token_of};
+use annulus_types::limits::{MULTI_GET_BYTES, VALUE_BYTES};
+use annulus_types::{Consistency, Error, GroupId, Mode, RoutingTable, ShardId, Token, token_of};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -83,7 +85,7 @@ impl KvService {
         {
             match answer {
                 Ok(answer) => builder.add_values(&positions, answer),
-                Err(error) => builder.add_error(&positions, error),
+                Err(error) => positions.iter().for_each(|it| builder.0.fail(*it, &error)),
             }
         }
         builder.0
@@ -119,24 +121,42 @@ pub(super) fn plan(
     keys: &[Bytes],
 ) -> (Vec<Part>, Vec<Unroutable>) {
     let mut groups: BTreeMap<GroupId, GroupKeys> = BTreeMap::new();
-    let (mut unroutable, mut elsewhere) = (Vec::new(), Vec::new());
-    for (position, key) in keys.iter().enumerate() {
-        let token = token_of(key);
-        if let Some((shard, group)) = serving.find(token) {
-            let empty = || GroupKeys { group: Arc::clone(&group), shards: BTreeMap::new() };
-            let group_keys = groups.entry(group.id()).or_insert_with(empty);
-            let id = shard.id;
-            group_keys.shards.entry(id).or_insert_with(|| (shard, Vec::new())).1.push(position);
-        } else if let Some(error) = serving.not_ready_yet(token) {
-            unroutable.push((vec![position], error));
-        } else {
-            elsewhere.push(position);
+    let mut unroutable = Vec::new();
+    let homes = homes_of(serving.tables.current().as_deref(), keys);
+    let same_shard = |a: &usize, b: &usize| {
+        homes[*a] == homes[*b] || homes[*a].0.is_some_and(|it| Some(it) == homes[*b].0)
+    };
+    // Locate each shard once, so that its keys stay together even if it arrives or leaves meanwhile.
+    for positions in in_token_order(&homes).chunk_by(same_shard) {
+        match serving.locate(homes[positions[0]].1) {
+            Ok((shard, group)) => {
+                let empty = || GroupKeys { group: Arc::clone(&group), shards: BTreeMap::new() };
+                let group_keys = groups.entry(group.id()).or_insert_with(empty);
+                let id = shard.id;
+                group_keys
+                    .shards
+                    .entry(id)
+                    .or_insert_with(|| (shard, Vec::new()))
+                    .1
+                    .extend(positions);
+            }
+            Err(error) => unroutable.push((positions.to_vec(), error)),
         }
     }
-    if !elsewhere.is_empty() {
-        unroutable.push((elsewhere, serving.stale_route()));
-    }
     (partition(serving, header, groups.into_values()), unroutable)
+}
+
+/// The shard and token of each key.
+fn homes_of(table: Option<&RoutingTable>, keys: &[Bytes]) -> Vec<(Option<ShardId>, Token)> {
+    let home = |token| (table.and_then(|it| it.shard_of(token)).map(|route| route.id), token);
+    keys.iter().map(|key| home(token_of(key))).collect()
+}
+
+/// The positions of the keys, ordered so that those of each shard and of each token are adjacent.
+fn in_token_order(homes: &[(Option<ShardId>, Token)]) -> Vec<usize> {
+    let mut positions: Vec<usize> = (0..homes.len()).collect();
+    positions.sort_by_key(|position| homes[*position].1);
+    positions
 }
 
 /// Combines the groups with a valid leader lease into one part. Every other group gets its own part.
@@ -218,31 +238,40 @@ pub(super) fn value_room(request: &v1::MultiGetRequest) -> usize {
     }
 }
 
-/// Builds the reply, leaving out values from the end until it fits `max_reply_bytes`. The first value always stays.
-pub(super) fn reply_within(mut items: Items, max_reply_bytes: u32) -> v1::MultiGetReply {
-    if max_reply_bytes > 0 {
-        let size = v1::MultiGetReply::from(items.clone()).encoded_len();
-        let mut excess = size.saturating_sub(max_reply_bytes as usize);
-        let mut found = items.items.iter_mut().filter(|item| value_bytes(item) > 0);
-        found.next();
-        while excess > 0
-            && let Some(item) = found.next_back()
-        {
-            excess = excess.saturating_sub(value_bytes(item));
-            *item = Item::LeftOut;
+/// Builds the reply, leaving out keys until it fits its limits. At least one key keeps its result.
+pub(super) fn reply_within(
+    mut items: Items,
+    request: &v1::MultiGetRequest,
+    table: Option<&RoutingTable>,
+) -> v1::MultiGetReply {
+    let excess_of = |items: &Items| {
+        let size = || v1::MultiGetReply::from(items.clone()).encoded_len();
+        let max = request.max_reply_bytes as usize;
+        let excess = if max == 0 { 0 } else { size().saturating_sub(max) };
+        // Only the values of several nodes together can exceed this.
+        excess.max(items.value_bytes().saturating_sub(MULTI_GET_BYTES + VALUE_BYTES))
+    };
+    if items.items.contains(&Item::LeftOut) || excess_of(&items) > 0 {
+        let homes = homes_of(table, &request.keys);
+        items.keep_complete(&homes);
+        let (mut excess, order) = (excess_of(&items), in_token_order(&homes));
+        let first_value = order.iter().position(|it| items.items[*it].value_bytes() > 0);
+        for position in order.iter().skip(first_value.map_or(usize::MAX, |it| it + 1)).rev() {
+            let item = &mut items.items[*position];
+            if excess > 0 && item.is_read() {
+                excess = excess.saturating_sub(item.value_bytes());
+                *item = Item::LeftOut;
+            }
         }
+        items.keep_complete(&homes);
     }
     items.into()
-}
-
-pub(super) fn value_bytes(item: &Item) -> usize {
-    if let Item::Found { value, .. } = item { value.len() } else { 0 }
 }
 
 impl ItemsBuilder {
     /// Creates a reply in which every key is marked as left out until it gets a result.
     fn new(items: usize) -> Self {
-        Self(Items { items: vec![Item::LeftOut; items], ..Items::default() })
+        Self(Items::left_out(items))
     }
 
     fn set(&mut self, position: usize, item: Item) {
@@ -266,20 +295,6 @@ impl ItemsBuilder {
                 None => Item::Absent { receipt: here },
             };
             self.set(*position, item);
-        }
-    }
-
-    fn add_error(&mut self, positions: &[usize], error: Error) {
-        let is_stale = |error: &Error| matches!(error.kind, ErrorKind::StaleRoute { .. });
-        // Keep only one `StaleRoute` error, because each carries the whole routing table.
-        let same = |known: &Error| *known == error || is_stale(known) && is_stale(&error);
-        let known = self.0.errors.iter().position(same);
-        let here = known.unwrap_or(self.0.errors.len());
-        if known.is_none() {
-            self.0.errors.push(error);
-        }
-        for position in positions {
-            self.set(*position, Item::Failed { error: here });
         }
     }
 }

@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::WriteStages;
-use annulus_types::Error;
+use annulus_types::{Error, ErrorKind};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -78,7 +78,11 @@ impl KvService {
                 .record(self.observer.sample(&request, rpc.timer.started), &context.header);
             let serving = self.serving.get(&context.header)?;
             if rpc.has_routes {
-                return Ok(self.read_many(serving, &context, &request, &charge).await);
+                let mut items = self.read_many(serving, &context, &request, &charge).await;
+                if let Some(error) = items.errors.iter_mut().find(|error| is_stale_route(error)) {
+                    *error = serving.stale_route_with_table();
+                }
+                return Ok(items);
             }
             // Use only half the time locally, so that a group without a quorum leaves time to forward other keys.
             let deadline = context.deadline - context.remaining() / 2;
@@ -87,7 +91,9 @@ impl KvService {
             Ok(forward_missing(serving, &context, &request, items, &charge).await)
         };
         let result = charge.run(rpc.deadline, attempt).await.flatten();
-        self.finish(&rpc, result.map(|items| reply_within(items, request.max_reply_bytes)), charge)
+        let table = self.serving.peek().and_then(|serving| serving.tables.current());
+        let reply = result.map(|items| reply_within(items, &request, table.as_deref()));
+        self.finish(&rpc, reply, charge)
     }
 
     /// Serves a read across all shards, which `run` executes through the node's own client.
@@ -147,9 +153,7 @@ impl KvService {
             Admitted::Read(key) => {
                 self.read_one(serving, context, key, charge).await.map(Answer::Found)
             }
-            Admitted::Scan(scan) => {
-                self.read_slices(context, *scan, charge).await.map(Answer::Scanned)
-            }
+            Admitted::Scan(scan) => self.run_scan(context, *scan, charge).await,
             Admitted::Lease(query) => serving.query_lease(context, query).await,
             Admitted::Write(write) => {
                 let (token, lease) = (write.token, write.lease);
@@ -182,13 +186,21 @@ impl KvService {
         let mut timer = rpc.timer;
         timer.stages = rpc.stages.get().copied().unwrap_or_default();
         self.observer.finish(&timer, result.as_ref().err(), &rpc.trace, Instant::now());
-        let status = if rpc.has_routes { status_of } else { standard_status_of };
-        let mut response = Response::new(result.map_err(|error| status(&error))?);
+        let status = |error: Error| match self.serving.peek() {
+            _ if !rpc.has_routes => standard_status_of(&error),
+            Some(serving) if is_stale_route(&error) => status_of(&serving.stale_route_with_table()),
+            _ => status_of(&error),
+        };
+        let mut response = Response::new(result.map_err(status)?);
         if let Some(reservation) = charge.finish() {
             response.extensions_mut().get_or_insert_default::<Unsent>().push(reservation);
         }
         Ok(response)
     }
+}
+
+fn is_stale_route(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::StaleRoute { .. })
 }
 
 fn op_of(request: &impl KvRequest) -> Option<v1::OpId> {

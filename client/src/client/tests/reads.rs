@@ -229,3 +229,57 @@ async fn multi_get_counts_a_refused_connection_as_an_attempt() {
     let found = client.multi_get(["k"]).await.unwrap();
     assert_eq!((found[0].receipt.node, found[0].attempts), (NodeId(1), 3));
 }
+
+fn write_pair(shard: &mut super::shard::Shard, value: &'static str) {
+    shard.change(["{b}1", "{b}2"].map(|key| (key.into(), Some(value.into()))).into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn multi_get_reads_a_tag_from_one_state_even_if_a_request_or_reply_is_full() {
+    // Whichever tag is read first, one of the fillers puts the limit between the keys of the pair.
+    for (filler, fillers, max_reply_keys) in
+        [("a", 1, 2), ("c", 1, 2), ("a", 999, 1_000), ("c", 999, 1_000)]
+    {
+        let cluster = Cluster::start(Some(table(1, Some(1))));
+        let client = cluster.client().await;
+        cluster.node(1).state.lock().max_reply_keys = Some(max_reply_keys);
+        let writes = [|it: &mut _| write_pair(it, "old"), |it: &mut _| write_pair(it, "new")];
+        cluster.script(1, writes.map(Action::RunFirst));
+        let keys =
+            (0..fillers).map(|n| format!("{{{filler}}}{n}")).chain(["{b}1".into(), "{b}2".into()]);
+        let found = client.multi_get(keys).await.unwrap();
+        assert_eq!(found[fillers].value, found[fillers + 1].value, "{fillers} of {filler}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_multi_get_keeps_its_header_and_fails_only_the_keys_of_a_failed_shard() {
+    let cluster = Cluster::start(Some(two_shards()));
+    let keys = keys_of_two_shards(&cluster).to_vec();
+    let client = cluster.client().await;
+    for node in &cluster.nodes {
+        node.state.lock().refused.insert(ShardId(1), NodeError::refused(ErrorKind::NoQuorum));
+    }
+    let header =
+        v1::RequestHeader { strict: true, on_behalf_of: "ada".into(), ..Default::default() };
+    let request = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 1 << 20 };
+    let items = client.forward_multi_get(request, Duration::from_secs(1)).await.unwrap();
+    let read: Vec<bool> = items.items.iter().map(|item| item.is_read()).collect();
+    assert_eq!((read, items.receipts.len()), (vec![false, true, false, true], 1));
+    assert_eq!(items.errors, [NodeError::refused(ErrorKind::NoQuorum)]);
+    let sent = cluster.node(1).state.lock().received[0].clone();
+    assert!(sent.strict && sent.on_behalf_of == "ada" && sent.table_version > 0, "{sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_call_without_keys_reports_an_unknown_outcome() {
+    let cluster = Cluster::start(Some(table(1, Some(1))));
+    let client = cluster.client().await;
+    for node in 1..=3 {
+        cluster.script_writer_calls(node, std::iter::repeat_n(Action::LoseReply, 1_000));
+    }
+    let close = v1::CloseWriterRequest { writer: 1, ..Default::default() };
+    let call = v1::pipeline_call::Call::CloseWriter(close);
+    let error = client.forward(call, Duration::from_secs(1)).await.unwrap_err();
+    assert_eq!(error, NodeError::unknown(ErrorKind::OutcomeUnknown).into());
+}

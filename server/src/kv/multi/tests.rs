@@ -1,6 +1,6 @@
 //! Tests how multi-get items refer to receipts and errors.
 
-use annulus_types::{Epoch, Mode, NodeId, Receipt, ReplicaId, Revision, Role, ServedBy};
+use annulus_types::{Epoch, ErrorKind, Mode, NodeId, Receipt, ReplicaId, Revision, Role, ServedBy};
 
 use super::*;
 
@@ -57,14 +57,46 @@ fn unread_keys_are_left_out_and_unread_shards_have_no_receipt() {
 
 #[test]
 fn equal_errors_are_deduplicated() {
-    let mut builder = ItemsBuilder::new(4);
-    let stale = || Error::refused(ErrorKind::StaleRoute { routes: None });
-    let newer = Error { retry_after_ms: 7, ..stale() };
-    builder.add_error(&[0], Error::refused(ErrorKind::NoQuorum));
-    builder.add_error(&[1], stale());
-    builder.add_error(&[2], Error::refused(ErrorKind::NoQuorum));
-    builder.add_error(&[3], newer);
-    assert_eq!(builder.0.errors, [Error::refused(ErrorKind::NoQuorum), stale()]);
-    let add_error = |error| Item::Failed { error };
-    assert_eq!(builder.0.items, [add_error(0), add_error(1), add_error(0), add_error(1)]);
+    let mut items = Items::left_out(3);
+    let errors = [ErrorKind::NoQuorum, ErrorKind::StaleRoute { routes: None }].map(Error::refused);
+    (0..3).for_each(|position| items.fail(position, &errors[position % 2]));
+    assert_eq!(items.errors, errors);
+    assert_eq!(items.items, [0, 1, 0].map(|error| Item::Failed { error }));
+}
+
+/// Reads 1,000 bytes for each of the keys `{a}0`, `{b}1`, ... with these tags, and returns the tags that stay.
+fn tags_within(tags: &str, max_reply_bytes: u32) -> String {
+    let keys = tags.chars().enumerate().map(|(n, tag)| format!("{{{tag}}}{n}").into()).collect();
+    let mut builder = ItemsBuilder::new(tags.len());
+    let positions: Vec<usize> = (0..tags.len()).collect();
+    builder.add_values(
+        &positions,
+        shard_values(0, vec![Some(&*"x".repeat(1_000).leak()); tags.len()]),
+    );
+    let request = v1::MultiGetRequest { header: None, keys, max_reply_bytes };
+    let reply = reply_within(builder.0, &request, None);
+    let results = tags.chars().zip(reply.results());
+    results.filter(|(_, result)| *result == v1::KeyResult::Found).map(|(tag, _)| tag).collect()
+}
+
+#[test]
+fn only_the_shard_that_filled_the_reply_may_stay_incomplete() {
+    let homes = [1, 1, 2, 2].map(|shard| (Some(ShardId(shard.into())), Token(shard)));
+    let (small, large, out) = (|| found(0, "x"), || found(0, "xx"), || Item::LeftOut);
+    for (before, after) in [
+        ([large(), out(), small(), small()], [out(), out(), small(), small()]),
+        ([large(), out(), small(), out()], [large(), out(), out(), out()]),
+    ] {
+        let mut items = Items { items: before.into(), ..Items::default() };
+        items.keep_complete(&homes);
+        assert_eq!(items.items, after);
+    }
+}
+
+#[test]
+fn full_reply_cuts_a_tag_only_if_it_does_not_fit_by_itself() {
+    assert_eq!(tags_within("ababab", 6_500), "ababab");
+    assert!(["aaa", "bbb"].contains(&&*tags_within("ababab", 5_500)));
+    assert!(["aa", "bb"].contains(&&*tags_within("ababab", 2_500)));
+    assert_eq!(tags_within("aaa", 1), "a");
 }
