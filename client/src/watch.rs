@@ -1,7 +1,8 @@
 //! Watches: streams of the changes to a key or a prefix.
 //!
 //! `merge` divides a watch into one *part* per group, reopens the parts that fail, and merges their events.
-//! `watch_link` carries the parts of all watchers to one node. `position` records what was delivered.
+//! `watch_link` carries the parts of all watchers to one node. `position` records what was delivered. A node uses
+//! `replies` to run a watch for a caller without a routing table.
 //!
 //! Invariant: a part is reopened only from the position, and only after everything that it had received was delivered.
 //! No event is therefore lost or repeated.
@@ -9,6 +10,7 @@
 mod forwarding;
 mod merge;
 mod position;
+mod replies;
 #[cfg(test)]
 mod tests;
 

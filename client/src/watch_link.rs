@@ -2,9 +2,11 @@
 //!
 //! A task reads the stream eagerly and puts each update into its part's queue, so an unread watcher never fills the
 //! connection's HTTP/2 window. The node keeps each queue short: it pauses a part until the watcher reports what it has
-//! consumed.
+//! consumed. Inside a node, a `meter` also bounds all queues together.
 //!
 //! A link that breaks or falls silent fails all its parts. The next part opens a new link.
+
+mod meter;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,14 +19,16 @@ use annulus_proto::v1::watch_client::WatchClient;
 use annulus_proto::v1::watch_command::Command;
 use annulus_runtime::{OnEnd, Tasks};
 use annulus_types::{Error, ErrorKind, NodeId};
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use futures_util::stream::{self, Stream};
 use parking_lot::Mutex;
 use prost::Message as _;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tonic::Streaming;
 
+pub(crate) use self::meter::{Meter, Reserve};
 use crate::channels::{Channel, Channels, Destination, Limits, ReplyFuture, late};
 use crate::retry::Failure;
 
@@ -64,13 +68,39 @@ pub(crate) struct Link {
 
 #[derive(Default)]
 struct LinkState {
-    queues: BTreeMap<u64, mpsc::Sender<v1::WatchUpdate>>,
+    queues: BTreeMap<u64, Queue>,
     last_part: u64,
     /// The unsent commands: the latest of each kind for each part, in the order in which they must arrive.
     commands: BTreeMap<(u64, u8), Command>,
     failure: Option<Failure>,
     /// The limit of silence that the link exceeded, if that ended it.
     exceeded: Duration,
+}
+
+/// An update, and the memory that it occupies if its part has a meter.
+type Charged = (v1::WatchUpdate, Option<OwnedSemaphorePermit>);
+
+struct Queue {
+    /// `None` once an update was dropped.
+    sender: Option<mpsc::Sender<Charged>>,
+    meter: Option<Meter>,
+}
+
+impl Queue {
+    /// Returns `None` if it drops the update.
+    fn push(&mut self, mut update: v1::WatchUpdate) -> Option<()> {
+        let sender = self.sender.as_ref()?;
+        let charge = match &mut self.meter {
+            Some(meter) => Some(meter.charge(&update)?),
+            None => None,
+        };
+        // An update shares its message's buffer with those of other watchers, which a backlog must not keep alive.
+        if charge.is_some() || sender.max_capacity() - sender.capacity() > 1 {
+            update = v1::WatchUpdate::decode(Bytes::from(update.encode_to_vec())).unwrap_or(update);
+        }
+        // This fails only if the node ignores the window.
+        sender.try_send((update, charge)).ok()
+    }
 }
 
 impl Links {
@@ -125,14 +155,16 @@ impl Link {
         self: Arc<Self>,
         request: v1::WatchPart,
         mut progress: watch::Receiver<u64>,
+        meter: Option<Meter>,
     ) -> Part {
-        let (queue, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
+        let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
+        let rest = meter.is_some().then(|| Box::new(request.clone()));
         let id = {
             let mut state = self.state.lock();
             state.last_part += 1;
             let id = state.last_part;
             if state.failure.is_none() {
-                state.queues.insert(id, queue);
+                state.queues.insert(id, Queue { sender: Some(sender), meter });
             }
             id
         };
@@ -142,7 +174,17 @@ impl Link {
         if requested > 0 {
             self.send(id, Command::Progress(requested));
         }
-        Part { link: self, id, shards, updates, progress, consumed: 0, reported: 0 }
+        Part {
+            link: self,
+            id,
+            shards,
+            updates,
+            progress,
+            consumed: 0,
+            reported: 0,
+            rest,
+            charge: None,
+        }
     }
 
     fn send(&self, part: u64, command: Command) {
@@ -225,16 +267,12 @@ impl Link {
     /// Queues updates for their parts. Returns whether the link has any parts.
     pub(crate) fn dispatch(&self, updates: Vec<v1::WatchUpdate>) -> bool {
         let mut state = self.state.lock();
-        for mut update in updates {
-            let part = update.part;
-            let Some(queue) = state.queues.get(&part) else { continue };
-            // An update shares its message's buffer with those of other watchers, which a backlog must not keep alive.
-            if queue.max_capacity() - queue.capacity() > 1 {
-                update = v1::WatchUpdate::decode(&update.encode_to_vec()[..]).unwrap_or(update);
-            }
-            if queue.try_send(update).is_err() {
-                // The node ignored the window. The watcher reads the queue to its end, and then opens a new part.
-                state.queues.remove(&part);
+        for update in updates {
+            if let Some(queue) = state.queues.get_mut(&update.part)
+                && queue.push(update).is_none()
+            {
+                // The watcher reads the queue to its end, and then opens a new part.
+                queue.sender = None;
             }
         }
         !state.queues.is_empty()
@@ -258,28 +296,32 @@ pub(crate) struct Part {
     link: Arc<Link>,
     id: u64,
     shards: usize,
-    updates: mpsc::Receiver<v1::WatchUpdate>,
+    updates: mpsc::Receiver<Charged>,
     progress: watch::Receiver<u64>,
     /// The total cost of the updates that were taken from the queue, and the total that the node was told.
     consumed: u64,
     reported: u64,
+    /// With a meter, the request that continues after the last update, and that update's memory.
+    rest: Option<Box<v1::WatchPart>>,
+    charge: Option<OwnedSemaphorePermit>,
 }
 
 impl Part {
     /// Waits for the next update, and validates it. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<v1::WatchUpdate, Failure> {
-        let update = loop {
+        self.charge = None;
+        let (mut update, charge) = loop {
             tokio::select! {
                 biased;
                 Ok(()) = self.progress.changed() => {
                     let requested = *self.progress.borrow_and_update();
                     self.link.send(self.id, Command::Progress(requested));
                 }
-                update = self.updates.recv() => break update,
+                charged = self.updates.recv() => match charged {
+                    Some(charged) => break charged,
+                    None => Box::pin(self.reopen()).await?,
+                },
             }
-        };
-        let Some(update) = update else {
-            return Err(self.link.state.lock().failure.clone().unwrap_or_else(broken));
         };
         if let Some(error) = update.error {
             return Err(Failure::Reported(error.into()));
@@ -301,7 +343,32 @@ impl Part {
             self.reported = self.consumed;
             self.link.send(self.id, Command::Consumed(self.consumed));
         }
+        if let Some(rest) = &mut self.rest {
+            for batch in &mut update.batches {
+                let cursor = batch.cursor.get_or_insert_default();
+                // A cursor outlives its update, and must not keep the update's buffer alive.
+                if let Some(listing) = &mut cursor.listing {
+                    listing.after = Bytes::copy_from_slice(&listing.after);
+                }
+                rest.cursors[batch.index as usize] = cursor.clone();
+            }
+        }
+        self.charge = charge;
         Ok(update)
+    }
+
+    /// Continues after the end of the queue if only memory was lacking. Otherwise returns the failure.
+    async fn reopen(&mut self) -> Result<(), Failure> {
+        let room = {
+            let state = self.link.state.lock();
+            let meter = state.queues.get(&self.id).and_then(|queue| queue.meter.as_ref());
+            let room = meter.and_then(|it| Some(Meter::with_room(it.reserve(), it.dropped_bytes?)));
+            room.ok_or_else(|| state.failure.clone().unwrap_or_else(broken))?
+        };
+        let meter = room.await;
+        let rest = self.rest.take().expect("a part with a meter keeps its request");
+        *self = Arc::clone(&self.link).open(*rest, self.progress.clone(), Some(meter));
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Divides a node's memory budget among its components.
 //!
-//! One setting bounds caches, log entries, unwritten engine changes, queued operations and unsent replies. Connection
-//! buffers and allocator overhead are not included.
+//! One setting bounds caches, log entries, unwritten engine changes, queued operations, and unsent replies and events.
+//! Connection buffers and allocator overhead are not included.
 
 /// The memory budget of each component, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +18,8 @@ pub struct MemoryBudget {
     pub queues: usize,
     /// Unsent replies. The client port and the peer port each get this amount.
     pub replies: usize,
+    /// Unsent events of watches. Those from this node's shards and those that it forwards each get this amount.
+    pub watches: usize,
 }
 
 impl MemoryBudget {
@@ -32,6 +34,7 @@ impl MemoryBudget {
             log_tail: eighth,
             queues: eighth,
             replies: eighth,
+            watches: eighth / 2,
         }
     }
 

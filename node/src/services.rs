@@ -21,11 +21,14 @@ use annulus_proto::v1::watch_server::WatchServer;
 use annulus_runtime::{Listener, OnEnd};
 use annulus_server::backup::Dial;
 use annulus_server::kv::{ReplyBudget, Unsent};
+use annulus_server::watch::Chunks;
 use annulus_server::{BackupService, KvService, RoutesService, WatchService};
 use annulus_tls::Port;
 use annulus_types::limits::{CLIENT_WINDOW_BYTES, DECODE_BYTES};
-use http_body_util::BodyExt as _;
+use futures_util::StreamExt as _;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::Response;
+use hyper::body::Frame;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::service::interceptor::InterceptedService;
@@ -70,7 +73,8 @@ impl Node {
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
-        let watch = WatchService::new(Arc::clone(&self.serving), self.env.blocking, &registry)?;
+        let (serving, watch_bytes) = (Arc::clone(&self.serving), self.options.memory.watches);
+        let watch = WatchService::new(serving, self.env.blocking, watch_bytes, &registry)?;
         let watch = WatchServer::new(watch).accept_compressed(Gzip);
         let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.serving)))
             .accept_compressed(Gzip);
@@ -100,7 +104,9 @@ impl Node {
                 port,
             };
             tonic::transport::Server::builder()
-                .layer(MapResponseLayer::new(move |response| dates.put(charge_frames(response))))
+                .layer(MapResponseLayer::new(move |response| {
+                    dates.put(insert_chunks(charge_frames(response)))
+                }))
                 .layer(layer_fn(guard))
                 .initial_stream_window_size(CLIENT_STREAM_BYTES)
                 .initial_connection_window_size(CLIENT_WINDOW_BYTES)
@@ -177,4 +183,11 @@ fn charge_frames(mut response: Response<Body>) -> Response<Body> {
     response.map(|body| {
         Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.attach(data))))
     })
+}
+
+/// Sends the messages of a watch, which encodes them itself, before the response's status.
+fn insert_chunks(mut response: Response<Body>) -> Response<Body> {
+    let Some(chunks) = response.extensions_mut().remove::<Chunks>() else { return response };
+    let frames = chunks.into_stream().map(Frame::data).map(Ok);
+    response.map(|status| Body::new(StreamBody::new(frames.chain(BodyStream::new(status)))))
 }

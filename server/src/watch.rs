@@ -1,21 +1,27 @@
 //! The `Watch` service, which streams the history that [`crate::history`] records.
 //!
 //! A client divides a watch into *parts*, one per group, and sends each to the group's leader. A `session` carries all
-//! parts between one client and this node. A `part` is a task that reads its shards from its own `cursor`s, and a `feed`
-//! per shard wakes only the parts that a change concerns. For a caller without a routing table, the node runs the
-//! client's side through [`Forward`](crate::kv::Forward).
+//! parts between one client and this node. A `part` is a task that reads its shards from its own `cursor`s, and a
+//! `feed` per shard wakes only the parts that a change concerns. For a caller without a routing table, the node runs
+//! the client's side through [`Forward`](crate::kv::Forward). A `sender` passes each stream's messages to the
+//! transport.
 //!
 //! # Invariants
 //!
 //! - A cursor never passes an event that was not sent. If the history may lack one, the part fails with `Compacted`.
 //! - A part has no queue of events. It pauses while its client is a window behind, and holds no lock meanwhile.
+//! - Unsent events count against the node's `memory`, apart from a few KiB per part and stream.
 //! - A stream ends as soon as its caller loses read access.
 //!
 //! A part ends when this node stops leading one of its shards. The client then resumes it elsewhere.
 
 mod cursor;
 mod feed;
+mod listeners;
+mod memory;
+mod outlet;
 mod part;
+mod sender;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -28,19 +34,25 @@ use annulus_proto::convert::{Header, header_of, standard_status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::watch_server::Watch;
 use annulus_runtime::Blocking;
-use annulus_types::{Error, ErrorKind};
+use annulus_types::{Error, ErrorKind, Limit};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use futures_util::{FutureExt as _, TryStreamExt as _};
 use prometheus::{IntCounter, IntGauge, Registry};
+use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::{Request, Response, Status, Streaming};
 
 use self::cursor::Filter;
 use self::feed::Feeds;
-use crate::kv::{Serving, ServingCell, caller_of};
+use self::memory::Memory;
+pub use self::memory::Reserve;
+pub use self::sender::Chunks;
+use crate::kv::{Serving, ServingCell, Updates, caller_of};
 
-/// The capacity of a node, in shard cursors. A cursor takes a few hundred bytes.
-const MAX_CURSORS: usize = 1024 * 1024;
+/// A node has room for one shard cursor per this much of its budget for events. A cursor takes a few hundred bytes.
+const BUDGET_BYTES_PER_CURSOR: usize = 32;
+/// Enough for the thousand waiters of a lock, all forwarded by the node that leads its shard.
+const MIN_CURSORS: usize = 192 * 1024;
 /// The memory of a part besides its cursors, in cursors.
 const PART_CURSORS: u32 = 16;
 /// The memory of a whole watch that this node runs for its caller, in cursors.
@@ -54,6 +66,7 @@ pub struct WatchService {
     serving: Arc<ServingCell>,
     feeds: Arc<Feeds>,
     capacity: Arc<Semaphore>,
+    memory: Arc<Memory>,
     parts: IntGauge,
     events: IntCounter,
 }
@@ -87,18 +100,22 @@ impl Drop for Admitted {
 }
 
 impl WatchService {
-    /// Creates a service that returns `NotReady` until the node belongs to a cluster.
+    /// Creates a service that returns `NotReady` until the node belongs to a cluster. The events of this node's
+    /// shards and the events that it forwards may each use `budget_bytes`.
     pub fn new(
         serving: Arc<ServingCell>,
         blocking: Blocking,
+        budget_bytes: usize,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
         let parts = IntGauge::new("annulus_watch_parts", "Open watches, counted once per group.")?;
         let events = IntCounter::new("annulus_watch_events_total", "Events sent to watchers.")?;
         registry.register(Box::new(parts.clone()))?;
         registry.register(Box::new(events.clone()))?;
-        let capacity = Arc::new(Semaphore::new(MAX_CURSORS));
-        Ok(Self { serving, feeds: Arc::new(Feeds::new(blocking)), capacity, parts, events })
+        let cursors = (budget_bytes / BUDGET_BYTES_PER_CURSOR).max(MIN_CURSORS);
+        let (feeds, memory) = (Arc::new(Feeds::new(blocking)), Arc::new(Memory::new(budget_bytes)));
+        let capacity = Arc::new(Semaphore::new(cursors));
+        Ok(Self { serving, feeds, capacity, memory, parts, events })
     }
 
     fn admit(
@@ -114,7 +131,7 @@ impl WatchService {
         caller.throttle("watch", 1)?;
         let serving = Arc::clone(self.serving.get(&header)?);
         let permit = Arc::clone(&self.capacity).try_acquire_many_owned(PART_CURSORS + cursors);
-        let full = Error { retry_after_ms: FULL_RETRY_MS, ..Error::refused(ErrorKind::Overloaded) };
+        let full = Error::overloaded(Limit::Watches, FULL_RETRY_MS);
         let permit = permit.map_err(|_| full)?;
         self.parts.inc();
         Ok(Admitted { serving, header, caller, filter, parts: self.parts.clone(), _permit: permit })
@@ -125,7 +142,7 @@ impl WatchService {
         &self,
         caller: &Caller,
         mut requests: Streaming<v1::WatchRequest>,
-    ) -> Result<BoxStream<'static, Result<v1::WatchReply, Error>>, Error> {
+    ) -> Result<Updates<v1::WatchReply>, Error> {
         let first = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
         let Ok(Ok(Some(first))) = first else {
             let message =
@@ -136,7 +153,13 @@ impl WatchService {
         let admitted = self.admit(caller, first.header.as_ref(), filter, FORWARDED_CURSORS)?;
         let (progress, requested) = watch::channel(first.progress);
         let first = v1::WatchRequest { header: admitted.forwarded_header(), ..first };
-        let replies = admitted.serving.forward.watch(first, requested).await?;
+        let (reserve, exhausted) = self.memory.for_forwarding();
+        let replies = admitted.serving.forward.watch(first, requested, reserve).await;
+        let replies = replies.map_err(|error| match error.kind {
+            // The deadline is this node's own, so the caller should try another node.
+            ErrorKind::DeadlineExceeded { .. } => no_leader(),
+            _ => error,
+        })?;
         let end = async move {
             let later_requests = async {
                 while let Ok(Some(request)) = requests.message().await {
@@ -155,24 +178,18 @@ impl WatchService {
                 biased;
                 error = admitted.revoked() => error,
                 error = later_requests => error,
-                _ = admitted.serving.env.tasks.stop_requested() => stopping(),
+                error = exhausted => error,
             }
         };
         let end = end.map(Err).boxed().into_stream();
         // Poll `end` first, so that nothing is sent after a revocation.
         let prefer_end = |(): &mut ()| stream::PollNext::Left;
-        Ok(until_error(stream::select_with_strategy(end, replies, prefer_end).boxed()))
+        Ok(stream::select_with_strategy(end, replies, prefer_end).boxed())
     }
 }
 
-/// Ends a stream after its first error.
-fn until_error<T: Send + 'static>(
-    items: BoxStream<'static, Result<T, Error>>,
-) -> BoxStream<'static, Result<T, Error>> {
-    let next = |mut items: BoxStream<'static, Result<T, Error>>| async move {
-        Ok(items.try_next().await?.map(|item| (item, items)))
-    };
-    stream::try_unfold(items, next).boxed()
+fn no_leader() -> Error {
+    Error::not_ready("it cannot reach the leader of a watched shard; try another node")
 }
 
 fn stopping() -> Error {
@@ -191,7 +208,9 @@ impl Watch for WatchService {
         let caller = caller_of(&request);
         let status = |error: Error| standard_status_of(&error);
         let replies = self.forward(&caller, request.into_inner()).await.map_err(status)?;
-        Ok(Response::new(replies.map_err(status).boxed()))
+        let env = &self.serving.get(&Header::default()).map_err(status)?.env;
+        let messages = replies.map_ok(|reply| [reply.encode_to_vec().into()].into());
+        Ok(sender::respond(&env.tasks, &self.memory, messages.boxed()))
     }
 
     async fn watch_shards(
@@ -201,7 +220,7 @@ impl Watch for WatchService {
         let caller = caller_of(&request);
         let status = |error: Error| standard_status_of(&error);
         let env = &self.serving.get(&Header::default()).map_err(status)?.env;
-        let replies = session::serve(self.clone(), env, caller, request.into_inner());
-        Ok(Response::new(replies.map_err(status).boxed()))
+        let messages = session::serve(self.clone(), env, caller, request.into_inner());
+        Ok(sender::respond(&env.tasks, &self.memory, messages))
     }
 }

@@ -11,7 +11,7 @@ use super::Client;
 use crate::channels::Deadline;
 use crate::retry::Failure;
 use crate::routes::{Selector, Target};
-use crate::watch_link::Part;
+use crate::watch_link::{Meter, Part, Reserve};
 
 impl Client {
     /// The group that hosts `token`, according to the cached routes.
@@ -25,6 +25,7 @@ impl Client {
         &self,
         request: v1::WatchPart,
         progress: watch::Receiver<u64>,
+        reserve: Option<Reserve>,
         target: &mut Option<Target>,
     ) -> Result<Part, Failure> {
         let inner = &*self.inner;
@@ -36,7 +37,8 @@ impl Client {
         let link = inner.watch_links.get(&inner.channels, &inner.env.tasks, to).await?;
         let on_behalf_of = request.header.map(|header| header.on_behalf_of).unwrap_or_default();
         let header = Header { on_behalf_of, ..inner.header_for(target) };
-        Ok(link.open(v1::WatchPart { header: Some((&header).into()), ..request }, progress))
+        let request = v1::WatchPart { header: Some((&header).into()), ..request };
+        Ok(link.open(request, progress, reserve.map(Meter::new)))
     }
 
     /// Updates the routes after a part has failed. Also returns whether the failure pointed to a better target.
@@ -57,9 +59,10 @@ impl Client {
         &self,
         request: v1::WatchPart,
         progress: watch::Receiver<u64>,
+        reserve: Reserve,
     ) -> Result<BoxStream<'static, Result<v1::WatchUpdate, Error>>, Error> {
         let mut target = None;
-        let opened = self.open_part(request, progress, &mut target).await;
+        let opened = self.open_part(request, progress, Some(reserve), &mut target).await;
         let client = self.clone();
         let report =
             move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();

@@ -13,8 +13,7 @@ use annulus_types::limits::{KEY_BYTES, MAX_DEADLINE};
 use annulus_types::token::slice_bounds;
 use annulus_types::{ErrorKind, GroupId, KeyRange, MayHaveApplied, Token, token_of};
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
-use prost::Message as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -23,12 +22,9 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry, Step};
 use crate::routes::Target;
-use crate::watch_link::Part;
+use crate::watch_link::{Part, Reserve};
 
-/// A reply to a caller without a routing table takes no further events at this size.
-const REPLY_BYTES: usize = 256 * 1024;
-/// Such a caller gets its position at least this often.
-const IDLE_REPLY_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_PENDING_ITEMS: usize = 16;
 
 pub(super) enum Delivery {
     Event(v1::WatchEvent),
@@ -45,6 +41,7 @@ enum Pending {
 
 /// The shards of a part, and the state of the attempts to open it.
 struct Route {
+    /// In ascending order.
     shards: Vec<usize>,
     retry: Retry,
     target: Option<Target>,
@@ -66,6 +63,10 @@ pub(super) struct Merge {
     /// The latest request for progress that each shard has answered.
     answered: Vec<u64>,
     error: Option<annulus_types::Error>,
+    /// Since when each shard without an open part has lacked one.
+    pub(super) unserved: BTreeMap<usize, Instant>,
+    /// The memory for received updates, if this client is part of a node.
+    reserve: Option<Reserve>,
 }
 
 impl Merge {
@@ -74,6 +75,17 @@ impl Merge {
         watch: Watch,
         requested: watch::Receiver<u64>,
     ) -> Result<Self, Error> {
+        let (mut merge, end) = Self::launch(watch, requested, None).await?;
+        merge.await_parts(end).await?;
+        Ok(merge)
+    }
+
+    /// Begins to open all parts. Also returns the deadline of the start.
+    pub(super) async fn launch(
+        watch: Watch,
+        requested: watch::Receiver<u64>,
+        reserve: Option<Reserve>,
+    ) -> Result<(Self, Instant), Error> {
         let Watch { client, request, position, deadline } = watch;
         if request.key.len() > KEY_BYTES || request.key.is_empty() && !request.prefix {
             let (field, min) = if request.prefix { ("prefix", 0) } else { ("key", 1) };
@@ -103,19 +115,21 @@ impl Merge {
             client,
             template: v1::WatchPart { header, key, prefix, ..Default::default() },
             answered: vec![0; tokens.len()],
+            unserved: (0..tokens.len()).map(|shard| (shard, Instant::now())).collect(),
             tokens,
             position,
             pending: VecDeque::new(),
             parts: parking_lot::Mutex::default(),
             requested,
             error: None,
+            reserve,
         };
-        merge.open_all(end).await?;
-        Ok(merge)
+        merge.open(Route::new((0..merge.tokens.len()).collect()), Duration::ZERO);
+        Ok((merge, end))
     }
 
-    async fn open_all(&mut self, end: Instant) -> Result<(), annulus_types::Error> {
-        self.open(Route::new((0..self.tokens.len()).collect()), Duration::ZERO);
+    /// Waits until all parts are open.
+    pub(super) async fn await_parts(&mut self, end: Instant) -> Result<(), annulus_types::Error> {
         let stage = "starting the watch".to_owned();
         let mut late = annulus_types::Error::refused(ErrorKind::DeadlineExceeded { stage });
         // The open parts wait here, so that no events pile up while another part is still being opened.
@@ -142,6 +156,15 @@ impl Merge {
         &self.position
     }
 
+    /// Moves the position past the received cursors up to the next item to deliver, and returns whether there is one.
+    pub(super) fn pass_cursors(&mut self) -> bool {
+        while let Some(Pending::Cursor(shard, cursor)) = self.pending.front_mut() {
+            self.position.0.cursors[*shard] = std::mem::take(cursor);
+            self.pending.pop_front();
+        }
+        !self.pending.is_empty()
+    }
+
     /// Delivers the next item that was received, and moves the position past it.
     pub(super) fn pop(&mut self) -> Option<Delivery> {
         loop {
@@ -164,6 +187,8 @@ impl Merge {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
+        // An idle watch must not keep the capacity of its largest update.
+        self.pending.shrink_to(IDLE_PENDING_ITEMS);
         match self.parts.get_mut().next().await.expect("a running watch always has a part") {
             (route, Ok((part, update))) => {
                 self.enqueue(&route.shards, update);
@@ -197,6 +222,7 @@ impl Merge {
 
     fn follow(&mut self, mut route: Box<Route>, mut part: Part) {
         route.retry = Retry::new(Access::Read, false);
+        self.unserved.retain(|shard, _| route.shards.binary_search(shard).is_err());
         self.parts.get_mut().push(Box::pin(async move {
             let update = part.next().await;
             (route, update.map(|update| (part, update)))
@@ -221,6 +247,9 @@ impl Merge {
             Step::After(pause) | Step::NewWriter(pause) => pause,
         };
         let late = route.retry.give_up();
+        for shard in &route.shards {
+            self.unserved.entry(*shard).or_insert_with(Instant::now);
+        }
         self.open(route, pause);
         Ok(late)
     }
@@ -250,13 +279,13 @@ impl Merge {
         };
         let (client, requested) = (self.client.clone(), self.requested.clone());
         let (mut done, result) = oneshot::channel();
-        let mut target = route.target.take();
+        let (mut target, reserve) = (route.target.take(), self.reserve.clone());
         self.client.env().tasks.spawn("open watch", OnEnd::Ignore, async move {
             let attempt = async {
                 if !pause.is_zero() {
                     tokio::time::sleep(pause).await;
                 }
-                let mut part = client.open_part(request, requested, &mut target).await?;
+                let mut part = client.open_part(request, requested, reserve, &mut target).await?;
                 let update = part.next().await?;
                 Ok((part, update))
             };
@@ -276,65 +305,10 @@ impl Merge {
             (route, opened)
         }));
     }
-
-    /// Waits for the next reply to a caller without a routing table.
-    async fn next_reply(&mut self) -> Result<v1::WatchReply, annulus_types::Error> {
-        let due = Instant::now() + IDLE_REPLY_INTERVAL;
-        let (mut reply, mut bytes) = (v1::WatchReply::default(), 0);
-        while bytes < REPLY_BYTES && !reply.synced && reply.progress == 0 {
-            match self.pop() {
-                Some(Delivery::Event(event)) => {
-                    bytes += event.encoded_len();
-                    reply.events.push(event);
-                }
-                Some(Delivery::Synced) => reply.synced = true,
-                Some(Delivery::Progress(id)) => reply.progress = id,
-                None if bytes > 0 => break,
-                None => match timeout_at(due, self.receive()).await {
-                    Ok(received) => received?,
-                    Err(_) => break,
-                },
-            }
-        }
-        Ok(v1::WatchReply { position: self.position.to_string(), ..reply })
-    }
 }
 
 impl Route {
     fn new(shards: Vec<usize>) -> Box<Self> {
         Box::new(Self { shards, retry: Retry::new(Access::Read, false), target: None })
-    }
-}
-
-impl Client {
-    /// Runs a watch for another caller, whose latest request for progress is in `requested`. Not part of the stable API.
-    #[doc(hidden)]
-    pub async fn forward_watch(
-        &self,
-        request: v1::WatchRequest,
-        requested: watch::Receiver<u64>,
-    ) -> Result<
-        BoxStream<'static, Result<v1::WatchReply, annulus_types::Error>>,
-        annulus_types::Error,
-    > {
-        let start = async {
-            let position =
-                (!request.position.is_empty()).then(|| request.position.parse()).transpose()?;
-            let deadline = Some(annulus_types::limits::DEFAULT_DEADLINE);
-            Merge::start(Watch { client: self.clone(), request, position, deadline }, requested)
-                .await
-        };
-        let merge = Box::pin(start).await.map_err(
-            |Error { kind, may_have_applied, retry_after_ms, .. }| annulus_types::Error {
-                kind,
-                may_have_applied,
-                retry_after_ms,
-            },
-        )?;
-        let first = v1::WatchReply { position: merge.position.to_string(), ..Default::default() };
-        let next = |mut merge: Box<Merge>| async move {
-            merge.next_reply().await.map(|reply| Some((reply, merge)))
-        };
-        Ok(stream::iter([Ok(first)]).chain(stream::try_unfold(Box::new(merge), next)).boxed())
     }
 }

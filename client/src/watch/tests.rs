@@ -6,11 +6,12 @@ use annulus_proto::v1;
 use annulus_proto::v1::watch_command::Command;
 use annulus_runtime::Random;
 use annulus_types::ClusterId;
-use tokio::sync::watch;
+use futures_util::FutureExt as _;
+use tokio::sync::{Semaphore, watch};
 
 use super::Position;
 use crate::retry::Failure;
-use crate::watch_link::Link;
+use crate::watch_link::{Link, Meter, Reserve};
 
 fn fresh(cluster: u8, key: &'static str, prefix: bool, initial: bool) -> Position {
     let request = v1::WatchRequest { key: key.into(), prefix, initial, ..Default::default() };
@@ -76,8 +77,8 @@ fn commands(link: &Link) -> Vec<(u64, Command)> {
 #[tokio::test]
 async fn part_reports_only_what_its_watcher_took_and_fails_after_its_queue() {
     let (link, (progress, requested)) = (Arc::<Link>::default(), watch::channel(0));
-    let mut slow = Arc::clone(&link).open(v1::WatchPart::default(), requested.clone());
-    let mut fast = Arc::clone(&link).open(v1::WatchPart::default(), requested);
+    let mut slow = Arc::clone(&link).open(v1::WatchPart::default(), requested.clone(), None);
+    let mut fast = Arc::clone(&link).open(v1::WatchPart::default(), requested, None);
     assert!(matches!(commands(&link)[..], [(1, Command::Open(_)), (2, Command::Open(_))]));
 
     // These updates cost 258 bytes each, so 255 of them are a quarter of the window.
@@ -97,4 +98,45 @@ async fn part_reports_only_what_its_watcher_took_and_fails_after_its_queue() {
         assert_eq!(slow.next().await, Ok(update(1)));
     }
     assert_eq!(slow.next().await, Err(failure));
+}
+
+#[tokio::test]
+async fn metered_part_drops_what_does_not_fit_and_reopens_with_the_memory_for_it() {
+    const MIB: usize = 1 << 20;
+    let budget = Arc::new(Semaphore::new(3 * MIB / 2));
+    let shared = Arc::clone(&budget);
+    let reserve: Reserve = Arc::new(move |bytes| {
+        Arc::clone(&shared).acquire_many_owned(bytes as u32).map(Result::unwrap).boxed()
+    });
+    let cursor = |revision| v1::WatchCursor { revision: Some(revision), ..Default::default() };
+    let request =
+        |at| v1::WatchPart { tokens: vec![7], cursors: vec![cursor(at)], ..Default::default() };
+    let update = |part, revision, bytes| {
+        let (value_crc32, value) = (crc32fast::hash(&vec![0; bytes]), vec![0; bytes].into());
+        let events = vec![v1::WatchEvent { value, value_crc32, ..Default::default() }];
+        let batches = vec![v1::WatchBatch { index: 0, events, cursor: Some(cursor(revision)) }];
+        v1::WatchUpdate { part, batches, ..Default::default() }
+    };
+    let (link, (_progress, requested)) = (Arc::<Link>::default(), watch::channel(0));
+    let [unread, mut read] = [(); 2].map(|()| {
+        let meter = Meter::new(Arc::clone(&reserve));
+        Arc::clone(&link).open(request(0), requested.clone(), Some(meter))
+    });
+    commands(&link);
+    link.dispatch(vec![update(1, 0, 0), update(2, 0, 0), update(1, 1, MIB)]);
+    link.dispatch(vec![update(2, 1, 10), update(2, 2, MIB), update(2, 3, 10)]);
+    assert_eq!(read.next().await, Ok(update(2, 0, 0)));
+    assert_eq!(read.next().await, Ok(update(2, 1, 10)));
+    assert!(read.next().now_or_never().is_none() && commands(&link).is_empty());
+
+    drop(unread);
+    assert!(read.next().now_or_never().is_none());
+    let close = |part| (part, Command::Close(true));
+    assert_eq!(commands(&link), [close(1), close(2), (3, Command::Open(request(1)))]);
+    let _others = budget.try_acquire_many(budget.available_permits() as u32).unwrap();
+    link.dispatch(vec![update(3, 1, 0), update(3, 2, MIB)]);
+    assert_eq!(read.next().await, Ok(update(3, 1, 0)));
+    assert_eq!(read.next().await, Ok(update(3, 2, MIB)));
+    assert_eq!(budget.available_permits(), 0, "the update is in use until the next call");
+    assert!(read.next().now_or_never().is_none() && budget.available_permits() > MIB);
 }

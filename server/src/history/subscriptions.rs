@@ -39,7 +39,13 @@ impl Subscriptions {
     /// The revision after which all changes under `prefix` are recorded; `None` if they are not.
     #[must_use]
     pub fn since(&self, prefix: &[u8]) -> Option<Revision> {
-        self.covering(prefix).map(|subscription| subscription.since).min()
+        self.covering(prefix).map(|(_, subscription)| subscription.since).min()
+    }
+
+    /// The longest subscribed prefix of `user_key`, which may be the whole key.
+    #[must_use]
+    pub fn longest_prefix<'a>(&'a self, user_key: &'a [u8]) -> Option<&'a Bytes> {
+        self.covering(user_key).next().map(|(prefix, _)| prefix)
     }
 
     #[must_use]
@@ -56,7 +62,10 @@ impl Subscriptions {
     }
 
     /// The subscriptions for prefixes of `user_key`, longest first.
-    fn covering<'a>(&'a self, user_key: &'a [u8]) -> impl Iterator<Item = &'a Subscription> {
+    fn covering<'a>(
+        &'a self,
+        user_key: &'a [u8],
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Subscription)> {
         let mut rest = Some(user_key);
         std::iter::from_fn(move || {
             loop {
@@ -66,7 +75,7 @@ impl Subscriptions {
                 let common = prefix.iter().zip(probe).take_while(|(a, b)| a == b).count();
                 if common == prefix.len() {
                     rest = common.checked_sub(1).map(|shorter| &probe[..shorter]);
-                    return Some(subscription);
+                    return Some((prefix, subscription));
                 }
                 // A longer prefix of the key would have sorted after this one.
                 rest = Some(&probe[..common]);
@@ -142,7 +151,7 @@ mod tests {
                 (Bytes::from(prefix.clone()), Subscription { since: Revision(*since), expires_ms: 0 })
             };
             let all = Subscriptions { by_prefix: prefixes.iter().map(entry).collect(), next_expiry_ms: None };
-            let found: Vec<u64> = all.covering(&user_key).map(|it| it.since.0).collect();
+            let found: Vec<u64> = all.covering(&user_key).map(|(_, it)| it.since.0).collect();
             let expected = prefixes.iter().rev().filter(|(prefix, _)| user_key.starts_with(prefix));
             prop_assert_eq!(found, expected.map(|(_, since)| *since).collect::<Vec<_>>());
         }

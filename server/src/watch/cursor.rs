@@ -9,7 +9,7 @@ use annulus_types::limits::KEY_BYTES;
 use annulus_types::{Error, KeyRange, Revision, Token, token_of};
 use bytes::Bytes;
 
-use crate::history::{Change, Commit, Event};
+use crate::history::{Change, Commit, Event, Subscriptions};
 
 /// A listing reads this many micro-slices at a time. Positions depend on it.
 pub(super) const BLOCK_SLICES: u16 = 8;
@@ -20,7 +20,7 @@ const EVENT_OVERHEAD_BYTES: usize = 48;
 #[derive(Clone, Debug)]
 pub(super) struct Filter {
     pub(super) key: Bytes,
-    is_prefix: bool,
+    pub(super) is_prefix: bool,
 }
 
 impl Filter {
@@ -54,6 +54,15 @@ impl Filter {
     /// The token of all matching keys, if they share one.
     pub(super) fn token(&self) -> Option<Token> {
         if self.is_prefix { self.range().token() } else { Some(token_of(&self.key)) }
+    }
+
+    /// The prefix to subscribe to. A key shares the nearest subscription within its `{tag}`, so that any number of
+    /// keys, such as the tickets of a lock, need only one. A wider prefix would record too much for the sake of one
+    /// key.
+    pub(super) fn subscription(&self, existing: &Subscriptions) -> Bytes {
+        let nearest = existing.longest_prefix(&self.key).filter(|_| !self.is_prefix);
+        let shared = nearest.cloned().filter(|it| KeyRange::prefix(it.clone()).token().is_some());
+        shared.unwrap_or_else(|| self.key.clone())
     }
 
     pub(super) fn check_access(&self, caller: &Caller) -> Result<(), Error> {

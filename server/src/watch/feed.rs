@@ -3,11 +3,9 @@
 //! A feed's task looks at each new commit once. It wakes the listeners that the commit concerns, and moves the others
 //! past it, so an idle watcher neither runs nor falls behind. A woken listener reads the history itself.
 //!
-//! Invariant: the history has no matching event between a listener's cursor and its `quiet_until`.
-//!
 //! The feed fails, with all its listeners, when the node gets no read grant or no longer hosts the shard.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,11 +16,10 @@ use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, NamespaceId, Revision, ShardId, Token};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use slab::Slab;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::cursor::Filter;
+use super::listeners::{Interest, Listeners};
 use crate::kv::{Readers, Serving};
 use crate::operation::{Op, Subscribe};
 use crate::outcome::Outcome;
@@ -40,14 +37,6 @@ const RENEWAL_AGE: Duration = Duration::from_secs(10 * 60);
 const MAX_RENEWALS: usize = 1_024;
 /// The size of one read of the history.
 const READ_BYTES: usize = 256 * 1024;
-
-/// Tells a part's task that it has work.
-#[derive(Default)]
-pub(super) struct Signal {
-    pub(super) notify: Notify,
-    /// The indexes of the part's listeners that were woken, each at most once.
-    pub(super) woken: Mutex<VecDeque<usize>>,
-}
 
 /// The feeds of a node.
 pub(super) struct Feeds {
@@ -68,20 +57,9 @@ pub(super) struct Feed {
 }
 
 #[derive(Default)]
-pub(super) struct FeedState {
-    /// The listeners were told about the commits up to this revision.
-    through: Revision,
-    pub(super) listeners: Slab<Interest>,
+struct FeedState {
+    listeners: Listeners,
     error: Option<Error>,
-}
-
-/// A feed's record of one listener.
-pub(super) struct Interest {
-    filter: Filter,
-    signal: Arc<Signal>,
-    index: usize,
-    pub(super) quiet_until: Revision,
-    is_woken: bool,
 }
 
 /// A part's registration with a feed. Dropping it unregisters.
@@ -140,7 +118,7 @@ impl Feed {
         };
         let mut state = self.state.lock();
         state.error = Some(error);
-        state.listeners.iter_mut().for_each(|(_, interest)| interest.wake());
+        state.listeners.wake_all();
     }
 
     async fn follow(&self, mut history: HistoryFeed) -> Result<(), Error> {
@@ -149,8 +127,8 @@ impl Feed {
         let mut used = Instant::now();
         loop {
             let read = self.read(after).await?;
-            let is_same = subscriptions.is_some_and(|old| Arc::ptr_eq(&old, &read.subscriptions));
-            self.state.lock().dispatch(after, &read, is_same && read.trimmed <= after);
+            let is_same = subscriptions.is_some_and(|old| old == read.subscriptions);
+            self.state.lock().listeners.dispatch(after, &read, is_same && read.trimmed <= after);
             (after, subscriptions) = (read.through, Some(Arc::clone(&read.subscriptions)));
             if after < read.head.revision {
                 tokio::task::yield_now().await;
@@ -224,16 +202,18 @@ impl Feed {
         found.ok_or_else(|| self.serving.stale_route())
     }
 
-    /// Makes the shard record the changes under `prefix` for most of the next hour. `token` is any token of the shard.
-    pub(super) async fn subscribe(&self, token: Token, prefix: &Bytes) -> Result<(), Error> {
+    /// Makes the shard record the filter's changes for most of the next hour. `token` is any token of the shard.
+    pub(super) async fn subscribe(&self, token: Token, filter: &Filter) -> Result<(), Error> {
         let mut renewals = self.renewals.lock().await;
         // After a failure, the watchers that waited for the lock must not each wait for a proposal of their own.
         self.state.lock().error.clone().map_or(Ok(()), Err)?;
         let now = Instant::now();
         let is_recent = |at: &Instant| now.duration_since(*at) < RENEWAL_AGE;
-        if renewals.iter().any(|(known, at)| prefix.starts_with(known) && is_recent(at)) {
+        if renewals.iter().any(|(known, at)| filter.key.starts_with(known) && is_recent(at)) {
             return Ok(());
         }
+        let current = self.read(self.head().await?.revision).await?;
+        let prefix = filter.subscription(&current.subscriptions);
         let body = Op::Subscribe(Subscribe { token, prefix: prefix.clone() }).encode();
         let applied = self.group.propose(self.shard.id, body, DEFAULT_DEADLINE).await?;
         if !matches!(Outcome::decode(applied.reply), Ok(Outcome::Done { .. })) {
@@ -243,74 +223,30 @@ impl Feed {
         if renewals.len() >= MAX_RENEWALS {
             renewals.pop_last();
         }
-        renewals.insert(prefix.clone(), now);
+        renewals.insert(prefix, now);
         Ok(())
-    }
-}
-
-impl FeedState {
-    /// Tells the listeners about `read`, which continues from `after`. `is_covered` is true if the history certainly
-    /// still covers every listener that it covered before.
-    pub(super) fn dispatch(&mut self, after: Revision, read: &HistoryRead, is_covered: bool) {
-        self.through = read.through;
-        if is_covered && read.through == after {
-            return;
-        }
-        for (_, interest) in self.listeners.iter_mut().filter(|(_, interest)| !interest.is_woken) {
-            let Interest { filter, quiet_until, .. } = &*interest;
-            let new = read.commits.iter().filter(|commit| commit.revision > *quiet_until);
-            // A new listener starts at revision 0, and has not been covered before.
-            let is_quiet = *quiet_until >= after
-                && (is_covered && quiet_until.0 > 0 || read.covers(&filter.key, *quiet_until))
-                && !new.flat_map(|commit| &commit.events).any(|event| filter.matches(&event.key));
-            if is_quiet {
-                interest.quiet_until = interest.quiet_until.max(read.through);
-            } else {
-                interest.wake();
-            }
-        }
-    }
-}
-
-impl Interest {
-    /// Creates the record of the listener that `signal` knows by `index`.
-    pub(super) fn new(filter: &Filter, signal: &Arc<Signal>, index: usize) -> Self {
-        let (filter, signal) = (filter.clone(), Arc::clone(signal));
-        Self { filter, signal, index, quiet_until: Revision(0), is_woken: false }
-    }
-
-    pub(super) fn wake(&mut self) {
-        if !std::mem::replace(&mut self.is_woken, true) {
-            self.signal.woken.lock().push_back(self.index);
-            self.signal.notify.notify_one();
-        }
     }
 }
 
 impl Listener {
     pub(super) fn wake(&self) {
-        self.feed.state.lock().listeners[self.slot].wake();
+        self.feed.state.lock().listeners.wake(self.slot);
     }
 
-    /// Lets the feed wake the listener again. Call it after taking the listener from [`Signal::woken`].
+    /// Lets the feed wake the listener again, after the part has taken it from its signal.
     pub(super) fn rearm(&self) {
-        self.feed.state.lock().listeners[self.slot].is_woken = false;
+        self.feed.state.lock().listeners.rearm(self.slot);
     }
 
     /// The revision to which the listener's cursor may skip, or the feed's error.
     pub(super) fn quiet_until(&self) -> Result<Revision, Error> {
         let state = self.feed.state.lock();
-        state.error.clone().map_or(Ok(state.listeners[self.slot].quiet_until), Err)
+        state.error.clone().map_or(Ok(state.listeners.quiet_until(self.slot)), Err)
     }
 
     /// Records the cursor after a read, and wakes the listener if it has more to read.
     pub(super) fn reached(&self, revision: Revision) {
-        let state = &mut *self.feed.state.lock();
-        let interest = &mut state.listeners[self.slot];
-        interest.quiet_until = interest.quiet_until.max(revision);
-        if interest.quiet_until < state.through {
-            interest.wake();
-        }
+        self.feed.state.lock().listeners.reached(self.slot, revision);
     }
 }
 

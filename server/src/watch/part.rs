@@ -6,62 +6,31 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, NamespaceId, Revision, Token};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::try_join_all;
 use prost::Message as _;
-use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::cursor::{BLOCK_SLICES, Cursor, Filter};
-use super::feed::{Feeds, GRANT_TIMEOUT, Interest, Listener, Signal};
-use super::{Admitted, stopping};
+use super::feed::{Feeds, GRANT_TIMEOUT, Listener};
+use super::listeners::{Interest, Signal};
+use super::outlet::{Control, Outlet, UPDATE_BYTES};
+use super::{Admitted, no_leader, stopping};
 use crate::kv::should_forward;
 use crate::operation::scan_slices::SliceScan;
 
-/// The flow control of a part, as specified for `WatchCommand.consumed`.
-const WINDOW_BYTES: u64 = 256 * 1024;
-const UPDATE_OVERHEAD_BYTES: u64 = 256;
-/// An update takes no further events at this size. A page has the same limit, unless it is a single entry.
-const UPDATE_BYTES: usize = 128 * 1024;
 /// How often a part sends the cursors that moved without an event. It is far below the minimum age of the history.
 const CURSOR_INTERVAL: Duration = Duration::from_secs(5);
+/// The first time is sooner, for callers that must resume every few seconds because another group is down.
+const FIRST_CURSOR_DELAY: Duration = Duration::from_millis(500);
 const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const MIN_MACHINE_VERSION: u16 = 3;
-
-/// The client's commands to a part.
-#[derive(Default)]
-pub(super) struct Control {
-    pub(super) signal: Arc<Signal>,
-    pub(super) consumed: AtomicU64,
-    pub(super) progress: watch::Sender<u64>,
-}
-
-/// Sends a part's updates to its session.
-pub(super) struct Outlet {
-    pub(super) part: u64,
-    pub(super) control: Arc<Control>,
-    pub(super) updates: mpsc::Sender<v1::WatchUpdate>,
-    /// The total cost of the updates so far.
-    pub(super) sent: u64,
-}
-
-impl Outlet {
-    fn has_room(&self) -> bool {
-        self.sent.saturating_sub(self.control.consumed.load(Relaxed)) < WINDOW_BYTES
-    }
-
-    pub(super) async fn send(&mut self, update: v1::WatchUpdate) -> Result<(), Error> {
-        let update = v1::WatchUpdate { part: self.part, ..update };
-        self.sent += update.encoded_len() as u64 + UPDATE_OVERHEAD_BYTES;
-        self.updates.send(update).await.map_err(|_| stopping())
-    }
-}
 
 /// Serves a part until it fails.
 pub(super) async fn serve(
@@ -76,18 +45,46 @@ pub(super) async fn serve(
             part.run(outlet).await
         }
         Err(error) if admitted.header.table_version.0 == 0 && should_forward(&error) => {
-            let request = v1::WatchPart { header: admitted.forwarded_header(), ..request };
-            let progress = outlet.control.progress.subscribe();
-            let mut updates = admitted.serving.forward.watch_part(request, progress).await?;
-            while let Some(update) = updates.try_next().await? {
-                outlet.send(update).await?;
-                while !outlet.has_room() {
-                    outlet.control.signal.notify.notified().await;
-                }
-            }
-            Err(error)
+            Box::pin(relay(admitted, request, outlet)).await
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Passes on the updates of the leader's part, until that fails.
+async fn relay(
+    admitted: &Admitted,
+    request: v1::WatchPart,
+    outlet: &mut Outlet,
+) -> Result<Infallible, Error> {
+    let request = v1::WatchPart { header: admitted.forwarded_header(), ..request };
+    let (reserve, exhausted) = outlet.memory.for_forwarding();
+    let progress = outlet.control.progress.subscribe();
+    let opened = admitted.serving.forward.watch_part(request, progress, reserve);
+    let mut updates = timeout(DEFAULT_DEADLINE, opened).await.map_err(|_| no_leader())??;
+    let relayed = async {
+        while let Some(update) = updates.try_next().await? {
+            if !outlet.hold(update.encoded_len()) {
+                outlet.ready().await?;
+            }
+            let charge = outlet.release(0);
+            outlet.send(update, charge).await?;
+            outlet.ready().await?;
+            // The leader's next updates wait in this node's memory.
+            while !outlet.has_room() {
+                tokio::select! {
+                    biased;
+                    () = outlet.control.signal.notify.notified() => {}
+                    error = outlet.memory.reclaimed() => return Err(error),
+                }
+            }
+        }
+        Err(stopping())
+    };
+    tokio::select! {
+        biased;
+        error = exhausted => Err(error),
+        result = relayed => result,
     }
 }
 
@@ -142,7 +139,7 @@ impl<'a> Part<'a> {
         let tracks = located.into_iter().zip(&request.tokens).zip(&request.cursors).enumerate();
         let tracks = tracks.map(|(index, ((located, token), cursor))| async move {
             let listener = feeds.listen(serving, located, Interest::new(filter, signal, index))?;
-            listener.feed.subscribe(Token(*token), &filter.key).await?;
+            listener.feed.subscribe(Token(*token), filter).await?;
             let now = listener.feed.head().await?.revision;
             let cursor = Cursor::new(cursor.clone(), filter, now)?;
             if cursor.revision > now {
@@ -158,9 +155,9 @@ impl<'a> Part<'a> {
 
     async fn run(mut self, outlet: &mut Outlet) -> Result<Infallible, Error> {
         let batches = self.tracks.iter_mut().map(|track| track.batch(Vec::new())).collect();
-        outlet.send(v1::WatchUpdate { batches, ..Default::default() }).await?;
+        outlet.send(v1::WatchUpdate { batches, ..Default::default() }, None).await?;
         let control = Arc::clone(&outlet.control);
-        let mut timer = Box::pin(tokio::time::sleep(CURSOR_INTERVAL));
+        let mut timer = Box::pin(tokio::time::sleep(FIRST_CURSOR_DELAY));
         let mut subscribed = Instant::now();
         loop {
             let is_due = timer.deadline() <= Instant::now();
@@ -172,18 +169,22 @@ impl<'a> Part<'a> {
             if is_due && subscribed.elapsed() >= SUBSCRIBE_INTERVAL {
                 subscribed = Instant::now();
                 for track in &self.tracks {
-                    track.listener.feed.subscribe(track.token, &self.filter.key).await?;
+                    track.listener.feed.subscribe(track.token, self.filter).await?;
                 }
             }
             if outlet.has_room() {
-                let update = self.next_update(&control, is_due).await?;
+                outlet.ready().await?;
+                let update = self.next_update(outlet, is_due).await?;
+                let charge = outlet.release(self.keep_page(!outlet.lacks_memory()));
                 if !update.batches.is_empty() || update.progress != 0 {
-                    outlet.send(update).await?;
+                    outlet.send(update, charge).await?;
                 }
                 if self.is_busy(&control) {
                     tokio::task::yield_now().await;
                     continue;
                 }
+            } else if is_due {
+                drop(outlet.release(self.keep_page(false)));
             }
             tokio::select! {
                 biased;
@@ -191,6 +192,14 @@ impl<'a> Part<'a> {
                 () = &mut timer => {}
             }
         }
+    }
+
+    /// Keeps or drops the waiting page, which can be read again. Returns the size of what is kept.
+    fn keep_page(&mut self, keeps: bool) -> usize {
+        let listed = self.tracks.iter_mut().find(|track| track.cursor.listing.is_some());
+        let Some(track) = listed else { return 0 };
+        track.page.take_if(|_| !keeps);
+        track.page.as_ref().map_or(0, |page| bytes_of(&page.events))
     }
 
     fn is_busy(&self, control: &Control) -> bool {
@@ -202,9 +211,10 @@ impl<'a> Part<'a> {
     /// Collects the next events, a page of the listing, and with `all_cursors` every cursor that has moved.
     async fn next_update(
         &mut self,
-        control: &Control,
+        outlet: &mut Outlet,
         all_cursors: bool,
     ) -> Result<v1::WatchUpdate, Error> {
+        let control = Arc::clone(&outlet.control);
         let requested = *control.progress.borrow();
         if self.goal.is_none() && requested > self.answered {
             self.goal = Some((requested, self.current_revisions().await?));
@@ -215,14 +225,16 @@ impl<'a> Part<'a> {
             let Some(index) = control.signal.woken.lock().pop_front() else { break };
             let track = &mut self.tracks[index];
             track.listener.rearm();
-            let events = track.read(self.filter, &mut room).await?;
+            let events = track.read(self.filter, outlet, &mut room).await?;
             update.batches.extend((!events.is_empty()).then(|| track.batch(events)));
-            if room == 0 {
+            if room == 0 || outlet.lacks_memory() {
                 break;
             }
         }
         if let Some(track) = self.tracks.iter_mut().find(|track| track.cursor.listing.is_some()) {
-            Box::pin(track.list(self.filter, &mut update.batches)).await?;
+            if !outlet.lacks_memory() {
+                Box::pin(track.list(self.filter, outlet, &mut update.batches)).await?;
+            }
         } else if let Some((requested, revisions)) = &self.goal {
             let tracks = self.tracks.iter().zip(revisions);
             let behind = tracks.filter(|(track, goal)| track.cursor.revision < **goal);
@@ -260,10 +272,11 @@ impl Track {
         v1::WatchBatch { index: self.index, events, cursor: Some(self.cursor.to_wire()) }
     }
 
-    /// Reads the next events, but none that are newer than a waiting page.
+    /// Reads the next events, but none that are newer than a waiting page, and none if they do not fit in memory.
     async fn read(
         &mut self,
         filter: &Filter,
+        outlet: &mut Outlet,
         room: &mut usize,
     ) -> Result<Vec<v1::WatchEvent>, Error> {
         self.cursor.skip_to(self.listener.quiet_until()?);
@@ -275,7 +288,15 @@ impl Track {
         let through =
             self.page.as_ref().map_or(read.through, |page| page.revision.min(read.through));
         let commits = read.commits.iter().map(Arc::as_ref);
-        let events = self.cursor.advance(filter, commits, through, read.shard_time_ms, room);
+        let now_ms = read.head.shard_time_ms(self.listener.feed.group.estimated_time_ms());
+        let now_ms = now_ms.max(read.shard_time_ms);
+        let mut cursor = self.cursor.clone();
+        let events = cursor.advance(filter, commits, through, now_ms, room);
+        if !outlet.hold(bytes_of(&events)) {
+            self.listener.wake();
+            return Ok(Vec::new());
+        }
+        self.cursor = cursor;
         self.listener.reached(self.cursor.revision);
         Ok(events)
     }
@@ -284,12 +305,17 @@ impl Track {
     async fn list(
         &mut self,
         filter: &Filter,
+        outlet: &mut Outlet,
         batches: &mut Vec<v1::WatchBatch>,
     ) -> Result<(), Error> {
         if self.page.is_none() {
-            self.page = Some(Box::new(self.read_page(filter).await?));
+            let page = self.read_page(filter).await?;
+            if !outlet.hold(bytes_of(&page.events)) {
+                return Ok(());
+            }
+            self.page = Some(Box::new(page));
         }
-        let events = self.read(filter, &mut { UPDATE_BYTES }).await?;
+        let events = self.read(filter, outlet, &mut { UPDATE_BYTES }).await?;
         // The client needs this cursor even without events, to compute positions inside the page.
         batches.push(self.batch(events));
         if let Some(page) = self.page.take_if(|page| page.revision <= self.cursor.revision) {
@@ -326,13 +352,16 @@ impl Track {
             let attempt = scan.clone();
             let scanned = feed.on_disk(move |shards, shard| shards.scan(shard, &attempt)).await?;
             if !scanned.reply.entries.is_empty() || scanned.reply.next_key.is_empty() {
-                break scanned;
+                break scanned.at(feed.group.estimated_time_ms());
             }
             scan.max_bytes = scanned.reply.next_bytes as usize;
         };
         let v1::ScanSlicesReply { entries, next_key, .. } = scanned.reply;
         let next = match entries.last().filter(|_| !next_key.is_empty()) {
-            Some(entry) => Some(v1::WatchListing { block, after: entry.key.clone() }),
+            // The cursor must not keep the page's buffer alive.
+            Some(entry) => {
+                Some(v1::WatchListing { block, after: Bytes::copy_from_slice(&entry.key) })
+            }
             None => (block < last_block)
                 .then(|| v1::WatchListing { block: block + 1, after: Bytes::new() }),
         };
@@ -348,4 +377,9 @@ impl Track {
         });
         Ok(Page { revision: scanned.head.revision, events: events.collect(), next })
     }
+}
+
+/// The size of events in memory.
+fn bytes_of(events: &[v1::WatchEvent]) -> usize {
+    events.iter().map(|event| size_of_val(event) + event.key.len() + event.value.len()).sum()
 }

@@ -1,6 +1,6 @@
 //! One `WatchShards` stream: starts and stops its parts, and packs their updates into messages.
 //!
-//! The transport polls a session only while the connection has room. Parts therefore run as tasks of their own, so that
+//! A session is polled only while the connection has room. Parts therefore run as tasks of their own, so that
 //! a blocked connection never leaves one suspended with a lock or permit that other watchers need.
 
 use std::collections::BTreeMap;
@@ -12,8 +12,9 @@ use annulus_auth::Caller;
 use annulus_proto::v1;
 use annulus_proto::v1::watch_command::Command;
 use annulus_runtime::{Env, OnEnd, Tasks};
-use annulus_types::Error;
 use annulus_types::limits::SHARDS;
+use annulus_types::{Error, ErrorKind};
+use bytes::Bytes;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::{self, BoxStream, Fuse};
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -23,8 +24,9 @@ use tokio::time::Interval;
 use tonic::Streaming;
 
 use super::cursor::Filter;
-use super::part::{self, Control, Outlet};
-use super::{WatchService, stopping};
+use super::outlet::{Control, Outlet, Queued};
+use super::sender::Pieces;
+use super::{WatchService, part};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A message takes no further updates at this size. An update has at most three values of 1 MiB and 384 KiB besides.
@@ -39,9 +41,11 @@ struct Session {
     caller: Caller,
     requests: Fuse<Streaming<v1::WatchShardsRequest>>,
     parts: BTreeMap<u64, Handle>,
-    sender: mpsc::Sender<v1::WatchUpdate>,
-    updates: mpsc::Receiver<v1::WatchUpdate>,
+    sender: mpsc::Sender<Queued>,
+    updates: mpsc::Receiver<Queued>,
     heartbeats: Interval,
+    /// Whether a routing table was sent since the last request or heartbeat.
+    has_sent_table: bool,
 }
 
 /// Controls a part, and stops it when dropped.
@@ -61,7 +65,7 @@ pub(super) fn serve(
     env: &Env,
     caller: Caller,
     requests: Streaming<v1::WatchShardsRequest>,
-) -> BoxStream<'static, Result<v1::WatchShardsReply, Error>> {
+) -> BoxStream<'static, Result<Pieces, Error>> {
     let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
     let session = Session {
         service,
@@ -72,26 +76,30 @@ pub(super) fn serve(
         sender,
         updates,
         heartbeats: env.clock.interval(HEARTBEAT_INTERVAL),
+        has_sent_table: false,
     };
     let next = |mut session: Box<Session>| async move {
-        let updates = session.next_message().await?;
-        Ok(Some((v1::WatchShardsReply { updates }, session)))
+        session.next_message().await.map(|message| Some((message, session)))
     };
     stream::try_unfold(Box::new(session), next).boxed()
 }
 
 impl Session {
-    async fn next_message(&mut self) -> Result<Vec<v1::WatchUpdate>, Error> {
+    async fn next_message(&mut self) -> Result<Pieces, Error> {
         loop {
             tokio::select! {
                 biased;
-                _ = self.tasks.stop_requested() => return Err(stopping()),
-                _ = self.heartbeats.tick() => return Ok(Vec::new()),
+                _ = self.heartbeats.tick() => {
+                    self.has_sent_table = false;
+                    return Ok(Pieces::new());
+                }
                 Some(request) = self.requests.next() => {
+                    self.has_sent_table = false;
                     let unreadable = |status: tonic::Status| Error::not_ready(status.message());
                     let refusals = self.execute(request.map_err(unreadable)?.commands)?;
                     if !refusals.is_empty() {
-                        return Ok(refusals);
+                        let reply = v1::WatchShardsReply { updates: refusals };
+                        return Ok([reply.encode_to_vec().into()].into());
                     }
                 }
                 Some(first) = self.updates.recv() => return Ok(self.pack(first)),
@@ -99,20 +107,30 @@ impl Session {
         }
     }
 
-    fn pack(&mut self, first: v1::WatchUpdate) -> Vec<v1::WatchUpdate> {
-        let (mut bytes, mut updates) = (first.encoded_len(), vec![first]);
-        while bytes < MESSAGE_BYTES
-            && let Ok(update) = self.updates.try_recv()
+    fn pack(&mut self, first: Queued) -> Pieces {
+        let (mut bytes, mut pieces, mut next) = (0, Pieces::new(), Some(first));
+        while let Some(queued) = next {
+            let reply = match queued {
+                Queued::Update(reply) => reply,
+                Queued::Failure(part, error) => self.end(part, *error),
+            };
+            bytes += reply.len();
+            pieces.push_back(reply);
+            next = if bytes < MESSAGE_BYTES { self.updates.try_recv().ok() } else { None };
+        }
+        pieces
+    }
+
+    /// Forgets a part that has failed, and returns the encoded reply that says so.
+    fn end(&mut self, part: u64, mut error: Error) -> Bytes {
+        self.parts.remove(&part);
+        if matches!(error.kind, ErrorKind::StaleRoute { .. })
+            && let Some(serving) = self.service.serving.peek()
+            && !std::mem::replace(&mut self.has_sent_table, true)
         {
-            bytes += update.encoded_len();
-            updates.push(update);
+            error = serving.stale_route_with_table();
         }
-        for update in updates.iter().filter(|update| update.error.is_some()) {
-            self.parts.remove(&update.part);
-        }
-        let batches = updates.iter().flat_map(|update| &update.batches);
-        self.service.events.inc_by(batches.map(|batch| batch.events.len() as u64).sum());
-        updates
+        v1::WatchShardsReply { updates: vec![failure(part, &error)] }.encode_to_vec().into()
     }
 
     /// Executes commands, and returns an error update for each part that it refuses.
@@ -157,17 +175,18 @@ impl Session {
         let filter = Filter::new(&request.key, request.prefix)?;
         let admitted =
             self.service.admit(&self.caller, request.header.as_ref(), filter, shards as u32)?;
-        let (control, feeds) = (Arc::<Control>::default(), Arc::clone(&self.service.feeds));
-        let updates = self.sender.clone();
-        let mut outlet = Outlet { part, control: Arc::clone(&control), updates, sent: 0 };
+        let WatchService { feeds, memory, events, .. } = self.service.clone();
+        let mut outlet = Outlet::new(part, memory, self.sender.clone(), events);
+        let (control, queue) = (Arc::clone(&outlet.control), self.sender.clone());
         let (served, task) = abortable(async move {
             let error = tokio::select! {
                 biased;
                 error = admitted.revoked() => error,
                 Err(error) = part::serve(&feeds, &admitted, request, &mut outlet) => error,
             };
+            drop(outlet);
             // This fails only if the session has ended.
-            let _ = outlet.send(failure(part, &error)).await;
+            let _ = queue.send(Queued::Failure(part, Box::new(error))).await;
         });
         self.tasks.spawn("watch part", OnEnd::Ignore, served.map(drop));
         self.parts.insert(part, Handle { control, task });

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use annulus_engine::Batch;
 use annulus_engine::key::Prefix;
 use annulus_proto::v1;
 use annulus_types::{Epoch, Revision, token_of};
@@ -11,8 +12,8 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::cursor::{BLOCK_SLICES, Cursor, Filter};
-use super::feed::{FeedState, Interest, Signal};
-use crate::history::{Change, Commit, Event};
+use super::listeners::{Interest, Listeners, Signal};
+use crate::history::{Change, Commit, Event, History};
 use crate::shards::HistoryRead;
 use crate::stored::ShardHead;
 
@@ -113,13 +114,12 @@ fn read(through: u64, commits: Vec<Commit>) -> HistoryRead {
 
 #[test]
 fn feed_skips_a_listener_only_past_history_that_certainly_does_not_concern_it() {
-    let (mut state, signal) = (FeedState::default(), Arc::<Signal>::default());
+    let (mut state, signal) = (Listeners::default(), Arc::<Signal>::default());
     for (index, (watched, at)) in [("a", 5), ("b", 5), ("b", 2)].into_iter().enumerate() {
-        let mut interest = Interest::new(&prefix(watched), &signal, index);
-        interest.quiet_until = Revision(at);
-        state.listeners.insert(interest);
+        let slot = state.insert(Interest::new(&prefix(watched), &signal, index));
+        state.reached(slot, Revision(at));
     }
-    let quiet = |state: &FeedState| [0, 1, 2].map(|slot| state.listeners[slot].quiet_until.0);
+    let quiet = |state: &Listeners| [0, 1, 2].map(|slot| state.quiet_until(slot).0);
     state.dispatch(Revision(5), &read(7, vec![commit(6, &["a1"])]), true);
     state.dispatch(Revision(7), &read(9, vec![commit(8, &["a2"])]), true);
     assert_eq!(*signal.woken.lock(), [0, 2], "a match and a lagging cursor wake once each");
@@ -128,4 +128,44 @@ fn feed_skips_a_listener_only_past_history_that_certainly_does_not_concern_it() 
     state.dispatch(Revision(9), &read(12, Vec::new()), false);
     assert_eq!(*signal.woken.lock(), [0, 2, 1], "the subscription is gone");
     assert_eq!(quiet(&state), [5, 9, 2]);
+}
+
+#[test]
+fn commit_touches_only_the_listeners_that_it_concerns() {
+    let (mut listeners, signal) = (Listeners::default(), Arc::<Signal>::default());
+    let keys = (0..1_000).map(|n| Filter::new(format!("t/{n}").as_bytes(), false).unwrap());
+    let prefixes = ["", "t/", "t/77", "t/8", "t/77/more"].map(prefix);
+    for (index, filter) in keys.chain(prefixes).enumerate() {
+        let slot = listeners.insert(Interest::new(&filter, &signal, index));
+        listeners.reached(slot, Revision(5));
+    }
+    listeners.dispatch(Revision(5), &read(6, Vec::new()), true);
+    listeners.remove(1_001);
+
+    let change = read(8, vec![commit(7, &["t/77"])]);
+    assert_eq!(listeners.candidates(&change), [77, 1_000, 1_002]);
+    listeners.dispatch(Revision(6), &change, true);
+    assert_eq!(*signal.woken.lock(), [77, 1_000, 1_002]);
+    assert_eq!([77, 7].map(|slot| listeners.quiet_until(slot).0), [6, 8]);
+
+    // A listener that has not read its event yet is not moved past it.
+    listeners.rearm(77);
+    listeners.dispatch(Revision(8), &read(9, Vec::new()), true);
+    assert_eq!((signal.woken.lock().back(), listeners.quiet_until(77).0), (Some(&77), 6));
+}
+
+#[test]
+fn key_shares_the_nearest_subscription_within_its_tag() {
+    let (mut history, head) = (History::default(), read(0, Vec::new()).head);
+    for watched in ["", "a/", "{job}", "{job}/waiters/"] {
+        history.subscribe(&head, watched.as_bytes(), 0, &mut Batch::default());
+    }
+    for (key, is_prefix, expected) in [
+        ("{job}/waiters/7", false, "{job}/waiters/"),
+        ("{job}/waiters/7", true, "{job}/waiters/7"),
+        ("a/{b}", false, "a/{b}"),
+    ] {
+        let filter = Filter::new(key.as_bytes(), is_prefix).unwrap();
+        assert_eq!(filter.subscription(history.subscriptions()), expected);
+    }
 }
