@@ -40,7 +40,8 @@ usage: cargo xtask COMMAND
   load    run a closed-loop workload on a dist build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
   python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests
-  sim     run the deterministic simulation: [--voters V], then --seed N [--trace], or --seeds A..B
+  sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
+          then --seed N [--trace], or --seeds A..B
           (a final --tested makes sim, jepsen, python and interop reuse the binaries that `test` built)
   test    run all workspace tests with the dev profile";
 

@@ -12,6 +12,10 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
         ["--voters", voters, rest @ ..] if is_number(voters) => rest,
         _ => args,
     };
+    let seeds = match seeds {
+        ["--via", "routed" | "forwarded", rest @ ..] => rest,
+        _ => seeds,
+    };
     let is_valid = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
         ["--seeds", range] => {
@@ -46,6 +50,7 @@ mod tests {
             assert_eq!(sim_args(good).as_deref(), Some(good));
         }
         assert!(sim_args(&["--voters", "5", "--seeds", "0..20"]).is_some());
+        assert!(sim_args(&["--voters", "5", "--via", "forwarded", "--seed", "7"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
             assert_eq!(sim_args(bad), None, "{bad:?}");
         }

@@ -29,7 +29,7 @@ const MAX_WRITES_PER_CUT: usize = 20;
 
 /// Takes a backup every few seconds and when a split starts, until `stop` is set.
 pub(crate) async fn run(world: &World, random: Random, stop: &AtomicBool) {
-    let library = find_cluster(world, true).await;
+    let library = find_cluster(world).await;
     loop {
         let pause = Duration::from_millis(PAUSE_MS.draw(&random));
         if timeout(pause, world.split_started.notified()).await.is_ok() {

@@ -14,14 +14,15 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::routes::Size;
 use crate::scenario::Scenario;
-use crate::{BackupCounts, Counts, Options, Report, SplitCounts, run};
+use crate::{BackupCounts, Counts, Options, Report, SplitCounts, Via, run};
 
 const USAGE: &str = "\
-usage: annulus-sim [--voters V] --seed N [--trace] [--seconds S] [--log]
-       annulus-sim [--voters V] --seeds A..B [--seconds S] [--log]
+usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--log]
+       annulus-sim [--voters V] [--via WAY] --seeds A..B [--seconds S] [--log]
        annulus-sim --story put|move
 
   --voters V    replicas per group, 3 to 7 (default 3)
+  --via WAY     make all clients routed or forwarded (default: half of each)
   --seed N      run one seed
   --seeds A..B  run the seeds from A to B - 1, with a summary
   --trace       print every event
@@ -36,11 +37,12 @@ struct Args {
     prints: bool,
     active: Duration,
     voters: u32,
+    via: Option<Via>,
     logs: bool,
 }
 
 fn parse(argv: &[&str]) -> Option<Args> {
-    let mut seeds = None;
+    let (mut seeds, mut via) = (None, None);
     let mut voters = Size::DEFAULT.voters;
     let (mut prints, mut logs, mut active) = (false, false, Options::ACTIVE);
     let mut rest = argv.iter();
@@ -56,13 +58,17 @@ fn parse(argv: &[&str]) -> Option<Args> {
             }
             "--seconds" => active = Duration::from_secs(rest.next()?.parse().ok()?),
             "--voters" => voters = rest.next()?.parse().ok().filter(|n| (3..=7).contains(n))?,
+            "--via" => {
+                let name = *rest.next()?;
+                via = Some([Via::Routed, Via::Forwarded].into_iter().find(|it| it.name() == name)?);
+            }
             "--trace" => prints = true,
             "--log" => logs = true,
             _ => return None,
         }
     }
     let (first, end) = seeds?;
-    (first < end).then_some(Args { first, end, prints, active, voters, logs })
+    (first < end).then_some(Args { first, end, prints, active, voters, via, logs })
 }
 
 #[must_use]
@@ -88,6 +94,7 @@ pub fn main() -> ExitCode {
         let options = |seed| Options {
             active: args.active,
             voters: args.voters,
+            via: args.via,
             prints: args.prints,
             ..Options::new(seed)
         };
@@ -192,8 +199,11 @@ mod tests {
         assert_eq!((args.first, args.end, args.prints, args.logs), (3, 5, false, true));
         assert_eq!(args.active, Duration::from_secs(2));
         assert_eq!(parse(&["--voters", "5", "--seed", "1"]).unwrap().voters, 5);
+        let args = parse(&["--via", "forwarded", "--seed", "1"]).unwrap();
+        assert_eq!(args.via, Some(Via::Forwarded));
         for argv in [
-            &["--trace"][..],
+            &["--via", "python", "--seed", "1"][..],
+            &["--trace"],
             &[],
             &["--seed"],
             &["--voters", "8", "--seed", "1"],

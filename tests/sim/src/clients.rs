@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_client::Client as Library;
+use annulus_client::{Builder, Client as Library};
 use annulus_harness::history::{Call, Outcome, Value};
 use annulus_runtime::Random;
 use annulus_types::{Revision, ShardId};
@@ -49,12 +49,26 @@ pub(crate) fn key_name(index: u64) -> String {
     format!("key-{index:02}")
 }
 
-pub(crate) async fn find_cluster(world: &World, exactly_once: bool) -> Library {
-    let env = world.env();
+/// Connects a client with a routing table.
+pub(crate) async fn find_cluster(world: &World) -> Library {
+    let endpoints = world.plan.size.machine_ids().map(client_addr);
+    keep_connecting(Library::builder().endpoints(endpoints).env(world.env())).await
+}
+
+/// Connects the client `number` of a workload. If the plan says that it forwards, it starts at a random node.
+pub(crate) async fn workload_client(world: &World, number: u64, exactly_once: bool) -> Library {
+    let mut endpoints: Vec<String> = world.plan.size.machine_ids().map(client_addr).collect();
+    let mut builder = Library::builder().env(world.env()).exactly_once(exactly_once);
+    if world.plan.forwards[(number % 2) as usize] {
+        endpoints.rotate_left(world.random.below(world.plan.size.nodes.into()) as usize);
+        builder = builder.forwarding();
+    }
+    keep_connecting(builder.endpoints(endpoints)).await
+}
+
+async fn keep_connecting(builder: Builder) -> Library {
     loop {
-        let endpoints = world.plan.size.machine_ids().map(client_addr);
-        let library = Library::builder().endpoints(endpoints).env(env.clone());
-        match library.exactly_once(exactly_once).connect().await {
+        match builder.clone().connect().await {
             Ok(library) => return library,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
@@ -64,7 +78,7 @@ pub(crate) async fn find_cluster(world: &World, exactly_once: bool) -> Library {
 impl Client {
     /// Connects to the cluster. Records a violation and returns `None` if no node responds in time.
     pub(crate) async fn connect(world: Arc<World>, id: u64, random: Random) -> Option<Self> {
-        let connecting = find_cluster(&world, !id.is_multiple_of(3));
+        let connecting = workload_client(&world, id, !id.is_multiple_of(3));
         let Ok(library) = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await else {
             let detail = format!("client {id} could not connect to any node");
             world.violation(Violation::new("liveness", detail));

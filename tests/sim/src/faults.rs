@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::invariants::alive;
 use crate::plan::{Fault, Span};
-use crate::routes::host_of;
+use crate::routes::{client_host, host_of};
 use crate::world::{Exit, World};
 
 /// How long a mid-write power failure waits for disk activity.
@@ -93,6 +93,16 @@ async fn inject(world: Arc<World>, fault: Fault) {
         }
         Fault::SlowNetwork { latency_ms, for_ms } => {
             slow_network(&world, latency_ms, for_ms).await;
+        }
+        Fault::SlowLink { node, peer, out_ms, in_ms, for_ms } => {
+            let (node, peer) = (host_of(node), peer.map_or_else(client_host, host_of));
+            let delay = |out_ms, in_ms| {
+                world.net.set_delay(node, peer, ms(out_ms));
+                world.net.set_delay(peer, node, ms(in_ms));
+            };
+            delay(out_ms, in_ms);
+            tokio::time::sleep(ms(for_ms)).await;
+            delay(0, 0);
         }
         Fault::StalledTransfer { group_percent, to, for_ms } => {
             let mut groups = world.seen.lock().owners.groups();

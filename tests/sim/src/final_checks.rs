@@ -137,7 +137,7 @@ async fn read_every_key(world: &Arc<World>) {
 }
 
 async fn take_backup(world: &World) {
-    let taking = async { backups::take(world, &find_cluster(world, true).await).await };
+    let taking = async { backups::take(world, &find_cluster(world).await).await };
     let problem = match tokio::time::timeout(IDLE_TIMEOUT, Box::pin(taking)).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),

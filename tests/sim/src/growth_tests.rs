@@ -23,7 +23,7 @@ fn growing(initial_nodes: u32, nodes: u32) -> Plan {
 }
 
 /// Runs `test` on a new cluster, and asserts that no invariant was violated.
-fn simulate<Fut: Future<Output = ()>>(
+pub(crate) fn simulate<Fut: Future<Output = ()>>(
     plan: Plan,
     test: impl FnOnce(Arc<World>) -> Fut + Send + 'static,
 ) -> Counts {
@@ -89,7 +89,7 @@ fn large_group_splits_without_sending_a_snapshot() {
     const VALUE_BYTES: usize = 64 << 10;
     simulate(growing(3, 3), |world| async move {
         settle(&world).await;
-        let library = find_cluster(&world, true).await;
+        let library = find_cluster(&world).await;
         let change = v1::GrowthChange { enabled: None, max_group_bytes: Some(1 << 20) };
         Box::pin(library.admin().change_growth(change, false)).await.unwrap();
         let group_of = |key: &String| world.initial_route(key.as_bytes()).group;
@@ -117,7 +117,7 @@ fn large_group_splits_without_sending_a_snapshot() {
 fn survivor_of_three_nodes_recovers_its_data_and_returns_to_three_copies() {
     simulate(growing(3, 5), |world| async move {
         settle(&world).await;
-        let library = find_cluster(&world, true).await;
+        let library = find_cluster(&world).await;
         for key in (0..20).map(key_name) {
             library.put(key.clone(), key).await.unwrap();
         }

@@ -3,7 +3,8 @@
 //! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
 //! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans, backups,
-//! watches, leases and locks run, processes are killed, power and syncs fail, and the network is partitioned.
+//! watches, leases and locks run, processes are killed, power and syncs fail, and links are partitioned or delayed.
+//! Half of the clients route their calls, and the others let any node forward them.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -35,7 +36,7 @@
 //! - No seed removes a node, changes a weight, keeps a node down long enough to be replaced, or loses a majority
 //!   permanently. Recovery and splits of large groups are tested only without other faults.
 //! - Disks never fill up, and a cluster that splits never loses an engine without its log.
-//! - Scans read through the client library, in pages far below the size limit. Counts and forwarded scans are not run.
+//! - Scans read pages far below the size limit. Counts and range deletes are not run.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
 //! # Reading order
@@ -53,6 +54,8 @@ mod coordination;
 mod engine;
 mod faults;
 mod final_checks;
+#[cfg(test)]
+mod forwarding_tests;
 #[cfg(test)]
 mod growth_tests;
 mod idle;
@@ -95,10 +98,31 @@ pub struct Options {
     pub active: Duration,
     /// The replication factor.
     pub voters: u32,
+    /// How all workloads reach the cluster. By default, each has clients of both kinds.
+    pub via: Option<Via>,
     /// Whether to print trace lines as they are recorded.
     pub prints: bool,
     /// A bug to plant, to show that a checker can fail.
     pub bug: Option<Bug>,
+}
+
+/// How a client reaches the node that executes its call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Via {
+    /// It sends the call there, using its routing table.
+    Routed,
+    /// It sends the call to any node, which forwards it.
+    Forwarded,
+}
+
+impl Via {
+    /// The value of `--via`.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Routed => "routed",
+            Self::Forwarded => "forwarded",
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,19 +148,20 @@ impl Options {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let voters = Size::DEFAULT.voters;
-        Self { seed, active: Self::ACTIVE, voters, prints: false, bug: None }
+        Self { seed, active: Self::ACTIVE, voters, via: None, prints: false, bug: None }
     }
 
     /// Returns the command that replays this run.
     #[must_use]
     pub fn replay(&self) -> String {
         let Self { seed, voters, .. } = self;
+        let via = self.via.map(|via| format!(" --via {}", via.name())).unwrap_or_default();
         if self.active == Self::ACTIVE {
-            format!("cargo xtask sim --voters {voters} --seed {seed} --trace")
+            format!("cargo xtask sim --voters {voters}{via} --seed {seed} --trace")
         } else {
             let seconds = self.active.as_secs();
             format!(
-                "cargo run -p annulus-sim -- --voters {voters} --seed {seed} --seconds {seconds} --trace"
+                "cargo run -p annulus-sim -- --voters {voters}{via} --seed {seed} --seconds {seconds} --trace"
             )
         }
     }

@@ -25,8 +25,8 @@ use crate::scans::Scans;
 use crate::trace::Trace;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
-    Bug, Options, Report, backups, coordination, faults, final_checks, idle, observer, operator,
-    split_faults,
+    Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, observer,
+    operator, split_faults,
 };
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,6 +44,9 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
             if options.bug == Some(Bug::LeaseEndsEarly) {
                 machine.clock_per_mille = 2_000;
             }
+        }
+        if let Some(via) = options.via {
+            plan.forwards = [via == Via::Forwarded; 2];
         }
         plan
     });

@@ -99,6 +99,9 @@ pub(crate) enum Fault {
     Isolate { node: NodeId, how: Cut, for_ms: u64 },
     /// Increases network latency.
     SlowNetwork { latency_ms: Span, for_ms: u64 },
+    /// Delays the messages between a node and another node or, without `peer`, the clients. Each direction has its own
+    /// delay.
+    SlowLink { node: NodeId, peer: Option<NodeId>, out_ms: u64, in_ms: u64, for_ms: u64 },
     /// Increases the log latency of one node.
     SlowDisk { node: NodeId, by_ms: u64, for_ms: u64 },
     /// Transfers a group's leadership and delays all messages from the target (R1 e). `group_percent` is a position
@@ -136,6 +139,13 @@ impl fmt::Display for Fault {
             }
             Self::SlowNetwork { latency_ms, for_ms } => {
                 write!(f, "messages take {latency_ms} ms for {for_ms} ms")
+            }
+            Self::SlowLink { node, peer, out_ms, in_ms, for_ms } => {
+                let peer = peer.map_or("clients".to_owned(), |peer| peer.to_string());
+                write!(
+                    f,
+                    "path {node} -> {peer} delayed by {out_ms} ms, and back by {in_ms} ms, for {for_ms} ms"
+                )
             }
             Self::StalledTransfer { group_percent, to, for_ms } => {
                 write!(
@@ -199,6 +209,8 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<(u64, Fault)>,
     /// Whether the cluster upgrades to the newest state machine version once all nodes are up (W8).
     pub(crate) upgrades_version: bool,
+    /// Whether the even and the odd clients of each workload send their calls to an endpoint, which forwards them.
+    pub(crate) forwards: [bool; 2],
     pub(crate) captures_traffic: bool,
 }
 
@@ -237,6 +249,7 @@ impl Plan {
                 }
             }
         }
+        let even_forwards = random.below(2) == 0;
         Self {
             size,
             growth,
@@ -250,6 +263,7 @@ impl Plan {
             steps,
             faults,
             upgrades_version,
+            forwards: [even_forwards, !even_forwards],
             captures_traffic: false,
         }
     }
@@ -278,6 +292,7 @@ impl Plan {
             steps: Vec::new(),
             faults: Vec::new(),
             upgrades_version: false,
+            forwards: [false; 2],
             captures_traffic: false,
         }
     }
@@ -293,6 +308,7 @@ impl fmt::Display for Plan {
             self.faults.len()
         )?;
         write!(f, "; {} initial nodes, growth {:?}", self.size.initial_nodes, self.growth)?;
+        write!(f, "; even and odd clients forward: {:?}", self.forwards)?;
         if self.upgrades_version {
             f.write_str("; upgrades to the newest state machine version")?;
         }
@@ -370,7 +386,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
     let for_ms = Span { min: 100, max: 2500 }.draw(random);
     // Stall more leadership transfers in larger groups, which can elect a leader without two of their voters.
     let transfers = 2 * u64::from(size.voters.saturating_sub(2));
-    match random.below(16 + transfers) {
+    match random.below(19 + transfers) {
         0..=2 => Fault::Kill { node, down_ms },
         3 | 4 => Fault::PowerCut { node, after_changes: None, down_ms },
         5 | 6 => Fault::PowerCut { node, after_changes: Some(random.below(8)), down_ms },
@@ -385,6 +401,14 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
             Fault::SlowNetwork { latency_ms, for_ms }
         }
         15 => Fault::SlowDisk { node, by_ms: 10 + random.below(300), for_ms },
+        16..=18 => {
+            let long_ms = Span { min: 200, max: 2500 }.draw(random);
+            let short_ms = random.below(2) * random.below(long_ms);
+            let (out_ms, in_ms) =
+                if random.below(2) == 0 { (long_ms, short_ms) } else { (short_ms, long_ms) };
+            let peer = (random.below(3) > 0).then_some(other);
+            Fault::SlowLink { node, peer, out_ms, in_ms, for_ms: long_ms + for_ms }
+        }
         _ => {
             let group_percent = usize::try_from(random.below(100)).unwrap_or(0);
             Fault::StalledTransfer { group_percent, to: node, for_ms }
@@ -450,11 +474,13 @@ mod tests {
                     Fault::SlowNetwork { .. } => 8,
                     Fault::SlowDisk { .. } => 9,
                     Fault::StalledTransfer { .. } => 10,
+                    Fault::SlowLink { peer: Some(_), .. } => 11,
+                    Fault::SlowLink { peer: None, .. } => 12,
                     Fault::CheckpointCut { .. } => panic!("only splits attract this fault"),
                 };
                 kinds.insert(kind);
             }
         }
-        assert_eq!(kinds.len(), 11);
+        assert_eq!(kinds.len(), 13);
     }
 }

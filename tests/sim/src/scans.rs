@@ -16,7 +16,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::clients::{OP_TIMEOUT, find_cluster};
+use crate::clients::{OP_TIMEOUT, workload_client};
 use crate::invariants::Violation;
 use crate::invariants::scans::{Entry, Order, Query};
 use crate::plan::Span;
@@ -93,7 +93,8 @@ impl Scans {
     /// Connects and writes the initial keys. Records a violation and returns `None` if that fails.
     pub(crate) async fn prepare(world: &Arc<World>) -> Option<Self> {
         let prepared = timeout(SETUP_TIMEOUT, async {
-            let libraries = [find_cluster(world, true).await, find_cluster(world, true).await];
+            let libraries =
+                [workload_client(world, 0, true).await, workload_client(world, 1, true).await];
             let (random, writer) = (Random::seeded(world.random.u64()), libraries[0].session());
             let scans = Self { world: Arc::clone(world), random, keys: keys(), libraries, writer };
             let large = scans.random.below(scans.keys.len() as u64);

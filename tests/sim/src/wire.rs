@@ -58,6 +58,14 @@ impl Tap {
         describe::describe_all(&self.0.lock().messages)
     }
 
+    /// The target and method, such as `Kv/Get`, of each call that `host` has made.
+    #[cfg(test)]
+    pub(crate) fn calls_from(&self, host: IpAddr) -> Vec<(IpAddr, String)> {
+        let (capture, mut seen) = (self.0.lock(), std::collections::BTreeSet::new());
+        let calls = capture.messages.iter().filter(|it| it.from == host && seen.insert(it.call));
+        calls.map(|it| (it.to, it.path.replace("/annulus.v1.", ""))).collect()
+    }
+
     fn connected(&self, caller: IpAddr, target: IpAddr) -> usize {
         let mut capture = self.0.lock();
         capture.connections.push(Connection::new(caller, target));

@@ -7,6 +7,7 @@
 //! Faults appear as they do with TCP:
 //! - A *cut* (partitioned) path delivers nothing. Data, EOFs and resets are delayed until it heals, writers block once
 //!   the 256 KiB window is full, and connection attempts wait. [`Cut::Reset`] also breaks existing streams.
+//! - A *delayed* path delivers data and connection attempts late, in one direction.
 //! - The streams and listeners of a *killed* process fail immediately. Its peers receive a reset once the path allows
 //!   it.
 //! - A connection is refused if nothing listens on the address.
@@ -76,6 +77,8 @@ struct World {
     next_ports: BTreeMap<IpAddr, u16>,
     /// Partitioned `(from, to)` paths, and when each partition started.
     cuts: BTreeMap<(IpAddr, IpAddr), Instant>,
+    /// The extra latency of `(from, to)` paths.
+    delays: BTreeMap<(IpAddr, IpAddr), Duration>,
     listeners: BTreeMap<SocketAddr, Backlog>,
     links: BTreeMap<u64, Link>,
     /// Connection attempts that wait for a partition to heal.
@@ -126,6 +129,7 @@ impl SimWorld {
             kills: BTreeMap::new(),
             next_ports: BTreeMap::new(),
             cuts: BTreeMap::new(),
+            delays: BTreeMap::new(),
             listeners: BTreeMap::new(),
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -143,6 +147,11 @@ impl SimWorld {
     /// Sets the latency of messages sent from now on.
     pub fn set_latency(&self, latency: RangeInclusive<Duration>) {
         self.with(|world, _| world.latency.set(&latency));
+    }
+
+    /// Adds `delay` to the latency of messages that `from` sends to `to` from now on.
+    pub fn set_delay(&self, from: IpAddr, to: IpAddr, delay: Duration) {
+        self.with(|world, _| world.delays.insert((from, to), delay));
     }
 
     /// Partitions two hosts in both directions. A host can always reach itself.
@@ -165,8 +174,10 @@ impl SimWorld {
         });
     }
 
+    /// Ends all partitions and delays.
     pub fn heal_all(&self) {
         self.with(|world, wakers| {
+            world.delays.clear();
             let cuts: Vec<_> = world.cuts.keys().copied().collect();
             for (from, to) in cuts {
                 world.heal(from, to, wakers);
@@ -219,6 +230,10 @@ impl World {
                 return port;
             }
         }
+    }
+
+    fn delay(&self, from: IpAddr, to: IpAddr) -> Duration {
+        self.delays.get(&(from, to)).copied().unwrap_or_default()
     }
 
     fn path(&self, from: IpAddr, to: IpAddr) -> PathState {
@@ -359,7 +374,9 @@ impl SimNetwork {
 
     /// Waits for one message latency, and then until the path is not partitioned.
     async fn travel(&self, from: IpAddr, to: IpAddr) -> io::Result<()> {
-        let (flight, id) = self.world.with(|world, _| (world.latency.draw(), world.next_id()));
+        let (flight, id) = self
+            .world
+            .with(|world, _| (world.latency.draw() + world.delay(from, to), world.next_id()));
         tokio::time::sleep(flight).await;
         let wait = Wait { world: &self.world, id };
         poll_fn(|cx| {

@@ -10,12 +10,11 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::IpAddr;
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
-
-use super::Latency;
 
 /// Maximum number of bytes that are sent but not yet read, per direction.
 pub(super) const WINDOW: usize = 256 * 1024;
@@ -184,7 +183,7 @@ impl Link {
         &mut self,
         side: Side,
         path: &PathState,
-        latency: &Latency,
+        latency: impl Fn() -> Duration,
         data: &[u8],
         cx: &Context<'_>,
         wakers: &mut Vec<Waker>,
@@ -196,10 +195,10 @@ impl Link {
         if me.is_finished {
             return Step::Done(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let due = path.now + latency.draw();
+        let due = path.now + latency();
         if !peer.is_held {
             // The peer has closed its stream, so it replies with a reset after one round trip.
-            let answer = peer.arrival(due) + latency.draw();
+            let answer = peer.arrival(due) + latency();
             me.send_reset(answer, wakers);
             return Step::Done(Ok(data.len()));
         }

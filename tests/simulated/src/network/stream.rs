@@ -76,8 +76,10 @@ impl AsyncWrite for SimStream {
         loop {
             let step = stream.world.with(|world, wakers| {
                 let path = world.path(stream.remote, stream.local);
+                let delay = world.delay(stream.local, stream.remote);
+                let latency = || world.latency.draw() + delay;
                 match world.links.get_mut(&stream.link) {
-                    Some(link) => link.write(stream.side, &path, &world.latency, data, cx, wakers),
+                    Some(link) => link.write(stream.side, &path, latency, data, cx, wakers),
                     None => Step::Done(Err(ended())),
                 }
             });
@@ -96,7 +98,8 @@ impl AsyncWrite for SimStream {
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let stream = self.get_mut();
         stream.world.with(|world, wakers| {
-            let due = Instant::now() + world.latency.draw();
+            let due =
+                Instant::now() + world.latency.draw() + world.delay(stream.local, stream.remote);
             if let Some(link) = world.links.get_mut(&stream.link) {
                 link.finish(stream.side, due, wakers);
             }

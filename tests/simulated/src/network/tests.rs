@@ -69,6 +69,27 @@ async fn bytes_arrive_in_order_with_latency() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn delay_affects_one_direction_and_keeps_the_order() {
+    let world = world(1);
+    let (mut near, mut far) = pair(&world).await;
+    world.set_delay(host(1), host(2), ms(800));
+    let start = Instant::now();
+    near.write_all(&[1]).await.expect("stream is open");
+    far.write_all(&[2]).await.expect("stream is open");
+    assert_eq!(read_byte(&mut near).await.expect("read byte"), 2);
+    assert!(start.elapsed() < ms(10), "{:?}", start.elapsed());
+
+    world.heal_all();
+    near.write_all(&[3]).await.expect("stream is open");
+    assert_eq!(read_byte(&mut far).await.expect("read byte"), 1);
+    assert!(start.elapsed() >= ms(800), "{:?}", start.elapsed());
+    assert_eq!(read_byte(&mut far).await.expect("read byte"), 3);
+    near.write_all(&[4]).await.expect("stream is open");
+    assert_eq!(read_byte(&mut far).await.expect("read byte"), 4);
+    assert!(start.elapsed() < ms(820), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn write_blocks_while_the_send_window_is_full() {
     let (mut near, mut far) = pair(&world(1)).await;
     let sent = vec![7_u8; WINDOW + 1000];
