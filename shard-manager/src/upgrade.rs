@@ -16,6 +16,7 @@ use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_proto::v1;
 use annulus_types::{Error, MayHaveApplied};
 
+use crate::command::splits::MIN_VERSION;
 use crate::manager::Manager;
 use crate::observed::ObservedState;
 use crate::state::{id_of, is_up};
@@ -42,11 +43,9 @@ impl Manager {
         self.observed_upgrade(term).map_err(applied)
     }
 
-    /// Checks that all nodes support the newest version, except for those of `lost` that are silent.
+    /// Checks that all nodes support the version that a recovery needs, except for those of `lost` that are silent.
     pub(crate) fn check_upgrade_without(&self, term: u64, lost: &[u32]) -> Result<(), Error> {
-        let mut status = self.observed_upgrade(term)?;
-        status.nodes.retain(|it| it.supported_version.is_some() || !lost.contains(&it.node));
-        status.check_nodes()
+        check_recovery_support(self.observed_upgrade(term)?, lost)
     }
 
     /// Upgrades the manager's group to the configured version or to that of the data groups, if either is higher.
@@ -122,6 +121,11 @@ fn pending_groups(state: &v1::ManagerState, observed: &ObservedState, version: u
     state.groups.iter().map(|group| group.id).filter(|id| !upgraded.contains(id)).collect()
 }
 
+fn check_recovery_support(mut status: v1::UpgradeStatus, lost: &[u32]) -> Result<(), Error> {
+    status.nodes.retain(|it| it.supported_version.is_some() || !lost.contains(&it.node));
+    v1::UpgradeStatus { newest_version: MIN_VERSION.into(), ..status }.check_nodes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -158,6 +162,18 @@ mod tests {
         assert_eq!(version_in_use(&state, &observed, 0), 3);
         report(&mut observed, &state, (0, 3, 1));
         assert_eq!(version_in_use(&state, &observed, 0), 1, "support alone upgrades nothing");
+    }
+
+    #[test]
+    fn recovery_needs_only_version_3_of_the_surviving_nodes() {
+        let check = |survivor| {
+            let nodes = [(1, Some(survivor)), (2, None)]
+                .map(|(node, supported_version)| v1::NodeVersion { node, supported_version });
+            let status =
+                v1::UpgradeStatus { newest_version: 4, nodes: nodes.into(), ..Default::default() };
+            check_recovery_support(status, &[2]).is_ok()
+        };
+        assert_eq!([2, 3, 4].map(check), [false, true, true]);
     }
 
     #[test]

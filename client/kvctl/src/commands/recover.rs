@@ -263,7 +263,7 @@ fn consequences(view: &RecoverView) -> String {
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
     }
     if view.upgrades {
-        text += "The cluster gets the newest state machine version, which rules out a downgrade.\n";
+        text += "The cluster gets state machine version 3, which rules out a downgrade below 0.1.3.\n";
     }
     text
 }

@@ -17,8 +17,9 @@ use crate::output::{Answer, Format, Table, numbers, or_dash, words};
 
 pub const HELP: &str = "\
 After all nodes have been restarted with a new release, the cluster keeps its state machine version, so you can
-still go back to the old release. `finish` switches to the new version, which newer features need, such as
-access control, watches and leases. This cannot be undone. New clusters start with the newest version.
+still go back to the old release. `finish` switches to the new version, which newer features need. Version 3
+adds access control, watches and leases. With version 4, idle clients make room in a full writer table.
+This cannot be undone. New clusters start with the newest version.
 
 Examples:
   kvctl upgrade status
@@ -177,12 +178,19 @@ enum Fetched {
     OldRelease(UpgradeView),
 }
 
+/// The manager's leader reports its own newest version. If it still runs an older release, the upgrade would look
+/// finished.
+fn with_newest_of_nodes(status: v1::UpgradeStatus) -> v1::UpgradeStatus {
+    let supported = status.nodes.iter().filter_map(|it| it.supported_version);
+    v1::UpgradeStatus { newest_version: supported.fold(status.newest_version, u32::max), ..status }
+}
+
 async fn fetch(client: &Client) -> Result<Fetched, Error> {
     // With the routing table, the client can try other nodes if its endpoints are too old.
     let table = client.routes().await?;
     match client.admin().upgrade_status().await {
         Err(Error { kind: ErrorKind::Unimplemented, .. }) => {}
-        fetched => return fetched.map(Fetched::Status),
+        fetched => return fetched.map(with_newest_of_nodes).map(Fetched::Status),
     }
     let responding = client.status(false).await?.nodes;
     let nodes = table.nodes.iter().map(|info| {
@@ -300,6 +308,19 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn upgrade_is_unfinished_even_if_the_leader_of_the_manager_is_the_old_node() {
+        let nodes = [(1, Some(3)), (2, Some(4))]
+            .map(|(node, supported_version)| v1::NodeVersion { node, supported_version });
+        let (version, nodes) = (3, nodes.into());
+        let old = v1::UpgradeStatus { version, newest_version: 3, nodes, ..Default::default() };
+        let view = UpgradeView::from(&with_newest_of_nodes(old));
+        assert_eq!(
+            (view.finished, view.can_finish, view.nodes[0].state),
+            (false, false, "too_old")
+        );
+    }
 
     #[test]
     fn mixed_cluster_shows_only_what_the_nodes_report() {

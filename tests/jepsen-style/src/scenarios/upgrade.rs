@@ -16,8 +16,9 @@
 //! - No acknowledged write is lost, and the counters are exact.
 //! - `kvctl verify` of both binaries finds no difference.
 //! - Every node received a leadership while the binaries were mixed. Otherwise the run proves nothing.
-//! - Until `kvctl upgrade finish`, every group keeps its state machine version, a node can be rolled back, and a range
-//!   delete fails with an error that names the command. The command is refused while a node runs the old binary.
+//! - Until `kvctl upgrade finish`, every group keeps its state machine version, and a node can be rolled back. Below
+//!   version 3, a range delete fails with an error that names the command. The command is refused while a node runs the
+//!   old binary.
 //! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear
 //!   error.
 //! - If both binaries have the same state machine version, there is nothing to finish. A node can then still be rolled
@@ -263,7 +264,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     wait_for_progress(&steady, &counting).await?;
     let new = Kvctl::new(&options.new, cluster);
     finish::write_keys(&client).await?;
-    let raises_version = !finish::has_new_version(cluster).await;
+    let old_version = finish::old_version(cluster).await?;
+    let raises_version = old_version < finish::NEW_VERSION;
     // The last node is upgraded, rolled back and upgraded again.
     let upgrades = cluster.nodes().map(|node| (node, "new", &options.new));
     let rollback = [(NODES, "old", &options.old), (NODES, "new", &options.new)];
@@ -282,7 +284,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
             wait_for_transfers(&transfers).await?
         );
         if raises_version {
-            finish::check_unfinished(cluster, &new, node < NODES || name == "old").await?;
+            let has_old_node = node < NODES || name == "old";
+            finish::check_unfinished(cluster, &new, old_version, has_old_node).await?;
         }
     }
     finish::finish_and_delete(cluster, &client, &new).await?;
@@ -346,7 +349,7 @@ async fn check_downgrade_rejected(cluster: &mut Cluster, options: &Options) -> R
     let output_text = output_text.get(before..).unwrap_or_default().trim();
     ensure!(
         // Release 0.1.1 already rejects the log, whose format has version 2.
-        output_text.contains("version 3") || output_text.contains("version 2"),
+        [finish::NEW_VERSION, 2].iter().any(|it| output_text.contains(&format!("version {it}"))),
         "the old binary's error does not name the version: {output_text}"
     );
     println!("the old binary rejects the data directory of node {node}: {output_text}");

@@ -1,4 +1,4 @@
-//! The step after the rolling restart: `kvctl upgrade finish`, and the range delete that needs it.
+//! The step after the rolling restart: `kvctl upgrade finish`, and a range delete.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,9 @@ use crate::load::{metrics, values};
 use crate::process::wait_until;
 
 /// The state machine version of the new binary.
-const NEW_VERSION: u64 = 3;
+pub(super) const NEW_VERSION: u64 = 4;
+/// The state machine version that a range delete needs.
+const DELETE_VERSION: u64 = 3;
 const PREFIX: &str = "obsolete/";
 const KEYS: u64 = 500;
 const DELETE: [&str; 4] = ["delete", "--prefix", PREFIX, "--yes"];
@@ -25,18 +27,28 @@ pub(super) async fn write_keys(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the cluster still has its first version. `has_old_node` means that the last node runs the old binary.
+/// The state machine version of a cluster that runs the old binary.
+pub(super) async fn old_version(cluster: &Cluster) -> Result<u64> {
+    Ok(versions(cluster).await?.last().copied().unwrap_or(1))
+}
+
+/// Checks that the cluster still has version `old`. `has_old_node` means that the last node runs the old binary.
 pub(super) async fn check_unfinished(
     cluster: &Cluster,
     kvctl: &Kvctl,
+    old: u64,
     has_old_node: bool,
 ) -> Result<()> {
     if has_old_node {
         expect_error(kvctl, &FINISH, &format!("node {NODES} runs an older release")).await?;
     }
-    expect_error(kvctl, &DELETE, "kvctl upgrade finish").await?;
+    if old < DELETE_VERSION {
+        expect_error(kvctl, &DELETE, "kvctl upgrade finish").await?;
+    } else {
+        kvctl.run(DEADLINE, &["delete", "--prefix", "absent/", "--yes"]).await?;
+    }
     let versions = versions(cluster).await?;
-    ensure!(versions == BTreeSet::from([1]), "groups upgraded too early: versions {versions:?}");
+    ensure!(versions == BTreeSet::from([old]), "groups upgraded too early: versions {versions:?}");
     Ok(())
 }
 
@@ -62,7 +74,7 @@ pub(super) async fn finish_and_delete(
 }
 
 /// Whether every replica has the state machine version of the new binary.
-pub(super) async fn has_new_version(cluster: &Cluster) -> bool {
+async fn has_new_version(cluster: &Cluster) -> bool {
     versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
 }
 
