@@ -7,7 +7,7 @@
 //!
 //! If a call ends with an unknown outcome, the caller gets its id and may look it up later, so the shard must keep the
 //! result. The writer is then *retired*: it takes no new mutations, those in flight keep their `lowest_unacked`, and
-//! the next call opens a new writer. The old one expires ten minutes after its last use. This is cheap as long as
+//! the next call opens a new writer. The old one stays until it expires or is evicted. This is cheap as long as
 //! unknown outcomes are rare.
 //!
 //! A dropped call has no result either, but nobody holds its id. Its number is acknowledged as usual, and the shard
@@ -135,6 +135,18 @@ impl Writers {
         // This replaces any previous writer of the shard, which then takes no new mutations.
         self.slots.insert(opened, Slot::Open(writer));
         Ticket { shard: opened, writer: id, seq: 1, lowest_unacked: 1 }
+    }
+
+    /// Describes what a call waits for after [`Admission::Wait`].
+    pub(crate) fn obstacle(&self, shard: ShardId) -> String {
+        let limit = match self.slots.get(&shard) {
+            Some(Slot::Open(_)) => format!(
+                ", which is at its limit of {} unacknowledged writes; keep fewer writes in flight",
+                self.window
+            ),
+            Some(Slot::Opening) | None => String::new(),
+        };
+        format!("waiting for the shard's writer{limit}")
     }
 
     /// Abandons the attempt to open a writer for `shard`, so that another call can try.

@@ -151,7 +151,8 @@ impl Inner {
                             return Ok(OpIdGuard::new(&self.writer_pool, ticket));
                         }
                         Admission::Wait => {
-                            state.retry.waits("waiting for the shard's writer");
+                            let obstacle = self.writer_pool.writers.lock().obstacle(target.shard);
+                            state.retry.waits(&obstacle);
                             if tokio::time::timeout(limit.work / 2, changed).await.is_err() {
                                 // The call that is opening the writer may no longer be polled and must not block
                                 // others. A duplicate writer is harmless.

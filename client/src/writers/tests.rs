@@ -228,3 +228,13 @@ fn random_operations_preserve_the_invariants() {
     }
     assert!(waited > 100, "too few calls had to wait: {waited}");
 }
+
+#[test]
+fn call_that_waits_for_a_full_window_names_the_limit() {
+    let (mut writers, shard) = (Writers::default(), ShardId(1));
+    assert_eq!(writers.admit(shard), Admission::Open);
+    assert!(!writers.obstacle(shard).contains("limit"));
+    writers.opened(shard, shard, Revision(1), Token(0));
+    while writers.admit(shard) != Admission::Wait {}
+    assert!(writers.obstacle(shard).contains("limit of 1024 unacknowledged writes"));
+}
