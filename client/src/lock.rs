@@ -187,10 +187,10 @@ impl Acquire {
         let place = retry(put).await?.version;
         let mut line = retry(|| self.list_by_watch(tickets)).await?;
         while let Some((ahead, version)) = predecessor(&line, &ticket, place)? {
-            line.clear();
+            let span = span_up_to(line, tickets, place);
             retry(|| self.wait_while(&ahead, |found| found == version)).await?;
             // The predecessor may have given up while others are still ahead.
-            line = retry(|| self.list_by_scan(tickets)).await?;
+            line = retry(|| self.list_by_scan(span.clone())).await?;
         }
         loop {
             match self.take(lease).await {
@@ -245,8 +245,8 @@ impl Acquire {
         }
     }
 
-    async fn list_by_scan(&self, tickets: &Bytes) -> Result<Line, Error> {
-        let entries = self.client.scan(KeyRange::prefix(tickets.clone())).keys_only().stream();
+    async fn list_by_scan(&self, span: KeyRange) -> Result<Line, Error> {
+        let entries = self.client.scan(span).keys_only().stream();
         entries.map_ok(|entry| (entry.key, entry.version)).try_collect().await
     }
 
@@ -277,6 +277,17 @@ fn predecessor(
     let ahead = line.iter().filter(|(_, version)| **version < place);
     // The copy does not keep the whole listing's buffer alive.
     Ok(ahead.max_by_key(|it| it.1).map(|(key, version)| (Bytes::copy_from_slice(key), *version)))
+}
+
+/// The smallest range with all tickets up to `place`. Lease ids rise, so it normally excludes the later tickets, and
+/// its scan returns little however long the line is.
+fn span_up_to(mut line: Line, tickets: &Bytes, place: Revision) -> KeyRange {
+    line.retain(|_, version| *version <= place);
+    let all = KeyRange::prefix(tickets.clone());
+    let (Some(first), Some(last)) = (line.keys().next(), line.keys().next_back()) else {
+        return all;
+    };
+    all.from(first.to_vec()).to([last, &[0][..]].concat())
 }
 
 /// A lock that is held. Its lease is renewed in the background.
@@ -404,6 +415,19 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(step: impl Fn() -> F) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waiter_follows_the_ticket_before_its_own_and_scans_only_the_span_ahead() {
+        let tickets = [("t/11", 24), ("t/12", 21), ("t/13", 23), ("t/14", 22), ("t/15", 25)];
+        let line: Line = tickets.map(|(key, version)| (key.into(), Revision(version))).into();
+        let before = |key: &'static str, place| predecessor(&line, &key.into(), Revision(place));
+        assert_eq!(before("t/13", 23).unwrap(), Some(("t/14".into(), Revision(22))));
+        assert_eq!(before("t/12", 21).unwrap(), None);
+        assert!(before("t/13", 20).is_err() && before("t/10", 20).is_err());
+        let span = span_up_to(line, &"t/".into(), Revision(23));
+        let scanned = tickets.map(|(key, _)| span.contains(key.as_bytes()));
+        assert_eq!(scanned, [false, true, true, true, false]);
+    }
 
     #[test]
     fn tickets_follow_the_documented_layout_and_share_the_routing_key_of_their_lock() {
