@@ -12,6 +12,9 @@ use crate::step;
 const REQUIREMENTS: &str = "tests/interop/requirements.txt";
 /// Large, and needed only by the check of the console.
 const PLAYWRIGHT: &str = "playwright==1.66.1";
+const OLDEST_DIRECTORY: &str = "target/python-oldest";
+/// The tests that depend most on the version of gRPC, and so also run with the oldest dependencies.
+const OLDEST_TESTS: &str = "test_processes or test_asyncio or test_tls or dropped";
 
 /// Lints all Python code, and type-checks the client. Unless only `check` is asked for, it then installs the client from
 /// a wheel and tests it. Returns `None` if the arguments are invalid.
@@ -31,7 +34,8 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
             "client/python",
         ])?;
         let config = "--config-file=client/python/pyproject.toml";
-        python.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python"])?;
+        let driver = "tests/jepsen-style/src/python/driver.py";
+        python.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])?;
         if args == ["check"] {
             return Ok(());
         }
@@ -43,7 +47,11 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
             "--find-links=target/python-dist",
             "annulus",
         ])?;
-        python.run(&["-m", "pytest", "-q", "-p", "no:cacheprovider", "client/python/tests"])
+        let pytest = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "client/python/tests"];
+        python.run(&pytest)?;
+        let path = format!("--override-ini=pythonpath=../../{OLDEST_DIRECTORY}");
+        python.install_oldest()?;
+        python.run(&[&pytest[..], &[&path, "-k", OLDEST_TESTS]].concat())
     };
     matches!(args, [] | ["check"]).then(run)
 }
@@ -93,6 +101,16 @@ impl Python {
         self.run(
             &[&["-m", "pip", "install", "--quiet", "--disable-pip-version-check"], args].concat(),
         )
+    }
+
+    /// Installs the oldest version of each dependency that the client allows, outside the virtual environment.
+    fn install_oldest(&self) -> anyhow::Result<()> {
+        let project = std::fs::read_to_string(self.root.join("client/python/pyproject.toml"))?;
+        let line = project.lines().find(|it| it.starts_with("dependencies = "));
+        let line = line.context("pyproject.toml lists no dependencies")?.replace(">=", "==");
+        let mut args = vec!["--upgrade", "--no-deps", "--target", OLDEST_DIRECTORY];
+        args.extend(line.split('"').skip(1).step_by(2));
+        self.pip(&args)
     }
 
     /// The path of the `annulus` binary, which is built first unless `cargo xtask test` has done so.

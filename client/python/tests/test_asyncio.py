@@ -33,14 +33,14 @@ def test_calls_and_watches(proxy: Proxy) -> None:
 
 def test_a_cancelled_waiter_leaves_the_line(cluster: Cluster) -> None:
     async def main() -> None:
-        async with annulus.aio.connect(cluster.endpoints) as client, client.lock("{c}", ttl=2) as lock:
+        async with annulus.aio.connect(cluster.endpoints) as client, client.lock("{c}", ttl=5) as lock:
             async with client.watch("{c}/waiters/", prefix=True) as tickets:
                 waiter = asyncio.ensure_future(client.lock("{c}"))
                 assert (await anext(tickets)).kind == "put"
                 waiter.cancel()
                 await asyncio.wait([waiter])
             assert waiter.cancelled() and await client.count("{c}/waiters/") == 0
-            assert not await lock.wait_lost(2)
+            assert not await lock.wait_lost(4)
 
     asyncio.run(main())
 

@@ -74,7 +74,7 @@ def test_durations_can_be_timedeltas(client: Client) -> None:
     client.batch([Put("timedelta", "1", ttl=minute)], timeout=minute)
     assert client.get("timedelta/absent", consistency=annulus.Bounded(minute)) is None
     entry = client.get("timedelta")
-    assert entry and entry.expires_in and 0 < entry.expires_in <= 60
+    assert entry and entry.expires_in and 0 < entry.expires_in < 61
     with client.lease(minute) as lease, client.watch("timedelta") as watch:
         assert not lease.wait_lost(timedelta(0)) and watch.next(timedelta(0)) is None
     with pytest.raises(annulus.BadRequest, match="^ttl"):

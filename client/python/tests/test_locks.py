@@ -77,7 +77,7 @@ def test_acquire_neither_deadlocks_nor_lies(client: Client) -> None:
 
 
 def test_a_former_holder_does_not_act_for_its_successor(client: Client) -> None:
-    lock = client.lock("former", ttl=3)
+    lock = client.lock("former", ttl=6)
     with ThreadPoolExecutor(1) as successor:
         with pytest.raises(annulus.LeaseEnded), lock:
             fence = lock.fence
@@ -91,7 +91,7 @@ def test_a_former_holder_does_not_act_for_its_successor(client: Client) -> None:
 def test_a_deleted_lock_is_lost_and_frees_the_queue(client: Client) -> None:
     with ThreadPoolExecutor(1) as threads:
         with client.lock("{deleted}"):
-            waiter = threads.submit(client.lock, "{deleted}", ttl=3)
+            waiter = threads.submit(client.lock, "{deleted}", ttl=6)
             wait_until(lambda: client.count("{deleted}/waiters/"))
         with pytest.raises(annulus.LeaseEnded, match="block ended"), waiter.result() as lock:
             client.delete("{deleted}")

@@ -18,7 +18,7 @@ from ._errors import (
     Unavailable,
     invalid,
 )
-from ._keys import Keys
+from ._keys import Keys, _range
 from ._lease import Lease
 from ._runtime import now
 from ._types import Duration, Event, Fence, deadline_in, routing_key, token_of
@@ -66,7 +66,7 @@ class Acquisition:
         tickets = await self._list(lease)
         while ahead := _predecessor(tickets, place):
             await self._wait_until_gone(tickets[ahead], ahead, lease)
-            tickets = await self._scan()
+            tickets = await self._scan([key for version, key in tickets.items() if version <= place])
         while not (token := await self._take(lease)):
             await self._wait_until_gone(self._key, None, lease)
         return token
@@ -86,10 +86,10 @@ class Acquisition:
                 versions[event.key] = event.version if event.kind == "put" else 0
         return {version: key for key, version in versions.items() if version}
 
-    async def _scan(self) -> dict[int, bytes]:
-        """The tickets by version. Every handover waits for this, so it avoids the cost of an `Entry` per ticket."""
+    async def _scan(self, known: list[bytes]) -> dict[int, bytes]:
+        """The tickets by version, in the span of the known ones. That leaves out most of those further back."""
         tickets: dict[int, bytes] = {}
-        request = pb.ScanRequest(range=pb.KeyRange(prefix=self._tickets), keys_only=True)
+        request = pb.ScanRequest(range=_range(self._tickets, min(known), max(known) + b"\0"), keys_only=True)
         while True:
             page = await self._cluster.call("Kv/Scan", request, pb.ScanReply, self._cluster.retry(None))
             tickets.update({it.version: it.key for it in page.entries})
