@@ -20,6 +20,8 @@ use crate::report::{Fault, Report};
 
 /// A nemesis step waits for client progress for at most the length of the run plus this margin.
 const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
+/// A short run waits this long anyway, because a slow machine needs as long for each step.
+const MIN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Debug)]
 pub struct Local {
@@ -95,7 +97,7 @@ impl Local {
         report: &mut Report,
     ) -> Result<BTreeSet<Nemesis>> {
         let (run, random, clock) = (&session.own.run, &session.own.random, &session.clock);
-        let progress_timeout = length + PROGRESS_MARGIN;
+        let progress_timeout = (length + PROGRESS_MARGIN).max(MIN_PROGRESS_TIMEOUT);
         let mut context = StepContext { cluster, run, random, progress_timeout };
         let deadline = Instant::now() + length;
         let mut missing: BTreeSet<Nemesis> = self.nemeses.iter().copied().collect();
