@@ -7,6 +7,7 @@ mod reachability;
 mod slow_clients;
 mod slow_peers;
 mod wan;
+mod watches;
 
 const fn ms(millis: u64) -> std::time::Duration {
     std::time::Duration::from_millis(millis)

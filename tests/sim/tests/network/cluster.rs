@@ -48,6 +48,7 @@ pub async fn until(what: &str, holds: impl AsyncFn() -> bool) {
 pub struct Cluster {
     pub world: SimWorld,
     pub timing: Timing,
+    pub memory: MemoryBudget,
     /// The client address that a node advertises.
     pub advertise: fn(u8) -> String,
     /// One key for each of nodes 1 to 3, in a group that the node leads.
@@ -72,7 +73,8 @@ impl Cluster {
             ping: default.ping * scale,
             poll: ms(1_000) * scale,
         };
-        Self { world: SimWorld::new(Random::seeded(1)), timing, advertise: addr, keys: Vec::new() }
+        let (world, memory) = (SimWorld::new(Random::seeded(1)), MemoryBudget::default_budget());
+        Self { world, timing, memory, advertise: addr, keys: Vec::new() }
     }
 
     /// Bootstraps nodes 1 to 3 and waits until each leads its group.
@@ -145,7 +147,7 @@ impl Cluster {
             is_manager: true,
             engine: EngineKind::Memory,
             timing: self.timing,
-            memory: MemoryBudget::default_budget(),
+            memory: self.memory,
             engine_override: None,
             tls: None,
             auth: Default::default(),
