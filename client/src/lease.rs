@@ -6,7 +6,7 @@
 //!   time. The rest allows for clocks that run at different rates.
 //! - The loss follows from the local clock alone, so it is reported even while a call hangs. It is final.
 //! - A lost lease is not revoked until its handle is dropped, so the holder has the remaining time to stop its work.
-//!   The exception is the lease of a lock whose key has changed: the lock is gone, and its ticket must not block others.
+//!   The exception is a lock whose key has changed: the lock is gone, and its ticket must not block others.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -330,7 +330,7 @@ impl Lock {
         self.0.lease.id()
     }
 
-    /// Whether the lock can no longer be relied on. A revocation by someone else, and a deletion or change of the lock's
+    /// Whether the lock can no longer be relied on. A revocation by someone else, and a deletion or change of its
     /// key, are noticed at the next renewal.
     #[must_use]
     pub fn is_lost(&self) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! The *supervisor* is a second copy of the program with the same arguments. It holds the lock and runs the command.
 //! Its parent, which the user started, only passes on signals and returns the exit code. The parent can therefore stop
-//! with its job at Ctrl-Z while the lease is still renewed, and a killed parent leaves a process that stops the command.
+//! with its job at Ctrl-Z while the lease is still renewed, and the command is stopped if the parent is killed.
 //! The supervisor also has no other children than the command's, whereas the parent can inherit some from a shell.
 //!
 //! A pipe carries one byte per message from the parent: a signal's number, or 0 as a heartbeat. Its end means that the
