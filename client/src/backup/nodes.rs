@@ -60,7 +60,7 @@ pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), 
             ErrorKind::BadRequest { .. } => return Err(error.into()),
             _ => {}
         }
-        reason = reason_of(error.kind);
+        reason = reason_of(&error);
         tracing::debug!(attempt, reason, "failed to take a cut");
     }
     Err(not_ready(format!("the backup failed {MAX_ATTEMPTS} times: {reason}")))
@@ -149,21 +149,21 @@ impl Nodes {
         let mut reason = String::new();
         while let Some(left) = deadline.left() {
             let turn = addresses.turn.load(Relaxed);
-            let kind = match addresses.call(&self.client, work, left, send).await {
+            let error = match addresses.call(&self.client, work, left, send).await {
                 Ok(reply) => return Ok(reply),
-                Err(failure) => failure.into_error().kind,
+                Err(failure) => failure.into_error(),
             };
-            match kind {
+            match &error.kind {
                 ErrorKind::BadRequest { field, message } if field == "backup_id" => {
                     return Err(not_ready(format!("node {node} has lost the backup: {message}")));
                 }
-                ErrorKind::BadRequest { ref field, .. } if field == "shard" => {
-                    return Err(Error::refused(kind));
+                ErrorKind::BadRequest { field, .. } if field == "shard" => {
+                    return Err(Error::refused(error.kind));
                 }
                 ErrorKind::Overloaded => {}
                 _ => drop(addresses.turn.fetch_max(turn + 1, Relaxed)),
             }
-            reason = reason_of(kind);
+            reason = reason_of(&error);
             work = left.min(work * 2);
             sleep(backoff.pause(env.random.u64()).min(deadline.left().unwrap_or_default())).await;
         }
@@ -217,10 +217,10 @@ impl Addresses {
     }
 }
 
-fn reason_of(kind: ErrorKind) -> String {
-    match kind {
-        ErrorKind::NotReady { reason } => reason,
-        other => other.to_string(),
+fn reason_of(error: &annulus_types::Error) -> String {
+    match &error.kind {
+        ErrorKind::NotReady { reason } => reason.clone(),
+        _ => error.to_string(),
     }
 }
 
