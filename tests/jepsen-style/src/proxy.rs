@@ -145,8 +145,8 @@ impl Proxy {
         Ok(addr)
     }
 
-    /// Cuts `links`, in addition to those already cut. A reset affects both directions. No byte passes a hold or a reset
-    /// once this returns, but closing the connections takes a moment ([`Proxy::connections`]).
+    /// Cuts `links`, in addition to those already cut. A reset affects both directions. No byte passes a hold or a
+    /// reset once this returns, but closing the connections takes a moment ([`Proxy::connections`]).
     pub fn cut(&self, links: &[DirectedLink], cut: Cut) {
         self.shared.cuts.send_modify(|cuts| match cut {
             Cut::Hold => cuts.held.extend(links.iter().copied()),

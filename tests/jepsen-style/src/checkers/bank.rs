@@ -1,7 +1,7 @@
 //! Bank checker: atomic transfers between accounts must conserve the total balance.
 //!
-//! All accounts share a routing key, so they live in one shard and transfers are atomic batches. One multi-get reads all
-//! accounts, and the keys of one shard come from one state, so every read must be a *snapshot read*.
+//! All accounts share a routing key, so they live in one shard and transfers are atomic batches. One multi-get reads
+//! all accounts, and the keys of one shard come from one state, so every read must be a *snapshot read*.
 //!
 //! - Every read has all accounts at one revision and sums to the opening total, even if it was allowed to be stale.
 //! - Reads at the same revision are equal, whichever replicas served them.
