@@ -87,7 +87,7 @@
 //!   refused connection. An unknown outcome is returned immediately.
 //!
 //! If the outcome remains unknown, [`Error::op`] holds the operation id. Any process can pass it to
-//! [`Client::op_status`] for at least ten minutes.
+//! [`Client::op_status`] for ten minutes, or for at least one if the shard's writer table is full.
 //!
 //! The backoff between attempts starts at 20 ms and doubles up to 200 ms, with jitter. Up to three consecutive
 //! redirects are followed without a backoff. Once one call finds a newly elected leader, all calls for that group stop
@@ -140,8 +140,8 @@ pub use annulus_proto::v1::{
 };
 pub use annulus_tls::{ClientTls, TlsError};
 pub use annulus_types::{
-    ClusterId, Consistency, ErrorKind, Fence, KeyRange, LeaseId, MayHaveApplied, Mode, NodeId,
-    Receipt, Revision, Role, RoutingTable, ServedBy, ShardId, Token,
+    ClusterId, Consistency, ErrorKind, Fence, KeyRange, LeaseId, Limit, MayHaveApplied, Mode,
+    NodeId, Receipt, Revision, Role, RoutingTable, ServedBy, ShardId, Token,
 };
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
 pub use cache::{Cache, CacheBuilder, CacheStats, Cached, Source};

@@ -39,7 +39,7 @@ use std::time::Duration;
 
 use annulus_runtime::Env;
 use annulus_types::limits::{ENTRY_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS};
-use annulus_types::{Error, ErrorKind, ShardId};
+use annulus_types::{Error, ErrorKind, Limit, ShardId};
 use annulus_wal::Vote;
 use bytes::Bytes;
 use openraft::Raft;
@@ -340,7 +340,7 @@ impl Batcher {
             self.wake.notify_one();
         }
         if !refused.is_empty() {
-            let full = Error { retry_after_ms: 20, ..Error::refused(ErrorKind::Overloaded) };
+            let full = Error::overloaded(Limit::WriteQueue, 20);
             refuse(refused, &if closed { self.not_leader() } else { full });
         }
     }
