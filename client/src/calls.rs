@@ -92,8 +92,8 @@ pub(crate) trait Call: Sync {
 
     /// Whether a healthy node can need longer than a normal attempt allows. Each retry then gets more time.
     const MAY_BE_SLOW: bool = false;
-    /// Whether the call is another caller's, who must learn of an unknown outcome even if no key can have changed.
-    const IS_FORWARDED: bool = false;
+    /// Whether the caller must learn of an unknown outcome, even if the call is not a mutation.
+    const REPORTS_UNKNOWN_OUTCOME: bool = false;
 
     /// Rejects a call that cannot be sent.
     fn check(&self) -> Result<(), Error> {
@@ -134,7 +134,7 @@ impl<'a, C: Call> Prepared<'a, C> {
         let message = call.message();
         let access = match (message.spec().effect.is_mutation(), call.op()) {
             // Such a call is safe to retry, like a mutation with an id.
-            (false, _) if C::IS_FORWARDED && message.spec().effect.uses_log() => {
+            (false, _) if C::REPORTS_UNKNOWN_OUTCOME && message.spec().effect.uses_log() => {
                 Access::WriteWithId
             }
             (false, _) => Access::Read,

@@ -44,7 +44,7 @@ struct Forwarded {
 impl Call for Forwarded {
     type Output = (Answer, Receipt);
 
-    const IS_FORWARDED: bool = true;
+    const REPORTS_UNKNOWN_OUTCOME: bool = true;
 
     fn selector(&self, turn: usize) -> Selector {
         selector_for(&self.header.consistency, turn)

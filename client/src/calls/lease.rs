@@ -136,6 +136,8 @@ impl Call for GrantLease {
 impl Call for LeaseCall {
     type Output = LeaseStatus;
 
+    const REPORTS_UNKNOWN_OUTCOME: bool = true;
+
     fn message(&self) -> Message {
         self.message.clone()
     }

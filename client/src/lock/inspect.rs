@@ -122,11 +122,7 @@ impl Client {
         if self.inspect_lock(seen.key.clone()).await?.acquisition() != seen.acquisition() {
             return Ok(false);
         }
-        self.revoke_lease(lease).await.map_err(|error| match error.kind {
-            ErrorKind::Forbidden | ErrorKind::Unauthenticated => error,
-            // Lease calls do not track their outcome, because they are safe to repeat.
-            _ => Error { may_have_applied: MayHaveApplied::Unknown, ..error },
-        })?;
+        self.revoke_lease(lease).await?;
         for key in [Some(&seen.key), ticket].into_iter().flatten() {
             let revoked =
                 |error| Error { may_have_applied: MayHaveApplied::Yes, op: None, ..error };

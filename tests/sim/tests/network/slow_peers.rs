@@ -1,4 +1,6 @@
-//! The cluster works at the peer round-trip times that `docs/operations.md` promises.
+//! Slow links between nodes. The cluster works at the round-trip times that `docs/operations.md` promises.
+
+use annulus_client::MayHaveApplied;
 
 use super::cluster::{Cluster, until};
 use super::ms;
@@ -44,4 +46,18 @@ async fn default_timeouts_tolerate_a_300_ms_round_trip_between_nodes() {
 #[tokio::test(start_paused = true)]
 async fn doubled_timeouts_tolerate_a_600_ms_round_trip_between_nodes() {
     Box::pin(operates_at(600, 2)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn revocation_that_commits_after_its_deadline_is_not_reported_as_unapplied() {
+    let cluster = Cluster::default().start().await;
+    let client = cluster.client(1).await;
+    let lease = client.grant_lease(ms(60_000)).near(&cluster.keys[0]).await.unwrap().id;
+    // The client runs on the leader's host, so only replication is slow.
+    cluster.world.set_latency(ms(400)..=ms(400));
+    let error = client.revoke_lease(lease).deadline(ms(500)).await.unwrap_err();
+    assert_eq!(error.may_have_applied, MayHaveApplied::Unknown, "{error}");
+    cluster.world.set_latency(ms(1)..=ms(1));
+    until("the lease ends", async || client.inspect_lease(lease).await.is_ok_and(|it| !it.alive))
+        .await;
 }
