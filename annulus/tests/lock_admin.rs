@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -99,16 +99,16 @@ async fn stock_stubs_are_served(endpoint: &str, lease: LeaseId, key_count: usize
 }
 
 /// Starts a waiter, and returns once it has this place in the queue.
-async fn enqueue(client: &Client, key: &'static str, place: usize) -> JoinHandle<Lock> {
+async fn enqueue(client: &Client, key: &'static str, place: usize) -> JoinSet<Lock> {
     let acquire = client.lock(key).ttl(HOUR).value(format!("waiter {place}"));
-    let waiter = tokio::spawn(async { acquire.await.unwrap() });
+    let waiter = JoinSet::from_iter([async { acquire.await.unwrap() }]);
     let is_queued = || async { client.inspect_lock(key).await.unwrap().queue.len() == place };
     wait_until("the waiter has a ticket", READY, is_queued).await.unwrap();
     waiter
 }
 
-async fn acquired(waiter: JoinHandle<Lock>) -> Lock {
-    timeout(READY, waiter).await.unwrap().unwrap()
+async fn acquired(mut waiter: JoinSet<Lock>) -> Lock {
+    timeout(READY, waiter.join_next()).await.unwrap().unwrap().unwrap()
 }
 
 async fn assert_fenced(client: &Client, fence: Fence) {

@@ -266,7 +266,7 @@ pub(crate) async fn check_put(
 ) -> Result<(), Error> {
     let reply = ask_home(serving, lease, false, deadline).await.map_err(|error| {
         // The home's routing errors would mislead the caller about the key's shard.
-        Error::not_ready(format!("the shard that stores the lease is unavailable: {}", error.kind))
+        Error::not_ready(format!("the shard that stores the lease is unavailable: {error}"))
     })?;
     if !reply.alive {
         return Err(Error::lease_ended());

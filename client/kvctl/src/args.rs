@@ -375,7 +375,8 @@ pub enum OpCommand {
     /// Check whether an operation with an unknown outcome was applied
     #[command(after_help = "\
 The result is final: if the operation has not been applied, the cluster rejects it from now on. Results are
-kept for ten minutes after the last use of the client session that sent the operation.
+kept for ten minutes after the last use of the client session that sent the operation. A shard with more than
+8,192 sessions may drop them after one minute.
 
 Exit codes:
   0  applied

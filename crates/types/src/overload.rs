@@ -119,8 +119,8 @@ impl fmt::Display for Limit {
                  free space on that node",
             ),
             Self::Watches => f.write_str(
-                "the node is at its limit of about 60000 watches of one shard, or fewer of many shards; close \
-                 unused watches, or add nodes",
+                "the node is at its limit of about 60000 watches of one shard per 512 MiB of `memory`, or fewer of \
+                 many shards; close unused watches, raise `memory`, or add nodes",
             ),
             Self::Leases => write!(
                 f,

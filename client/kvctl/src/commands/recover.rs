@@ -263,7 +263,8 @@ fn consequences(view: &RecoverView) -> String {
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
     }
     if view.upgrades {
-        text += "The cluster gets state machine version 3, which rules out a downgrade below 0.1.3.\n";
+        text +=
+            "The cluster gets state machine version 3, which rules out a downgrade below 0.1.3.\n";
     }
     text
 }

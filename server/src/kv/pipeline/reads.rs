@@ -25,8 +25,7 @@ use crate::kv::multi::{Part, ShardResult, plan, read_part};
 use crate::kv::read::ReadScope;
 use crate::kv::readers::Readers;
 use crate::kv::{KvService, Serving};
-use crate::operation::get;
-use crate::operation::scan_slices::SliceScan;
+use crate::operation::{Scan, get};
 
 const MAX_RUNNING: usize = 32;
 const MAX_JOB_BYTES: usize = 1024 * 1024;
@@ -48,7 +47,7 @@ pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
     scans: JoinSet<(Results<T>, Option<Reservation>)>,
-    waiting_scans: VecDeque<(T, Context, SliceScan)>,
+    waiting_scans: VecDeque<(T, Context, Scan)>,
     waiting: VecDeque<(Arc<Batch<T>>, Part)>,
     running: JoinSet<JobOutput<T>>,
 }
@@ -60,7 +59,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         Self { service, budget, scans, waiting_scans, waiting, running }
     }
 
-    pub(super) fn start_scan(&mut self, call: T, context: Context, scan: SliceScan) {
+    pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
         self.waiting_scans.push_back((call, context, scan));
     }
 
@@ -104,9 +103,9 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             let (service, budget) = (self.service.clone(), self.budget.clone());
             self.scans.spawn(async move {
                 let charge = budget.charge();
-                let attempt = || service.read_slices(&context, scan.clone(), &charge);
+                let attempt = || service.run_scan(&context, scan.clone(), &charge);
                 let read = charge.run(context.deadline, attempt).await.flatten();
-                (vec![(call, read.map(Answer::Scanned))], charge.finish())
+                (vec![(call, read)], charge.finish())
             });
         }
         Poll::Ready(match ready!(self.scans.poll_join_next(cx)) {
