@@ -154,7 +154,13 @@ impl WatchService {
         let (progress, requested) = watch::channel(first.progress);
         let first = v1::WatchRequest { header: admitted.forwarded_header(), ..first };
         let (reserve, exhausted) = self.memory.for_forwarding();
-        let replies = admitted.serving.forward.watch(first, requested, reserve).await;
+        let is_new = first.position.is_empty();
+        let replies = tokio::select! {
+            biased;
+            replies = admitted.serving.forward.watch(first, requested, reserve) => replies,
+            // While a new watch waits for one group, nobody reads the events of the others.
+            error = self.memory.reclaimed(), if is_new => Err(error),
+        };
         let replies = replies.map_err(|error| match error.kind {
             // The deadline is this node's own, so the caller should try another node.
             ErrorKind::DeadlineExceeded { .. } => no_leader(),

@@ -38,7 +38,7 @@ pub(super) struct Memory {
     pub(super) local: Arc<Semaphore>,
     /// For events that this node has received for its callers.
     forwarded: Arc<Semaphore>,
-    /// For large chunks in the transport, from which memory cannot be taken back.
+    /// For bursts of chunks in the transport, from which memory cannot be taken back.
     pub(super) transport: Arc<Semaphore>,
     /// The number of reservations that are waiting.
     waiting: watch::Sender<usize>,

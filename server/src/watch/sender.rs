@@ -1,9 +1,9 @@
-//! Passes the messages of one stream to the transport, one chunk at a time.
+//! Passes the messages of one stream to the transport, in small chunks.
 //!
 //! The transport neither polls a stream whose client is not reading nor gives back what it has taken, and tonic's
 //! encoder keeps a buffer as large as a stream's largest message. A task therefore owns the stream's state and frames
-//! its messages itself. It can end a stalled stream at any time, even inside a message, and leaves only one chunk
-//! behind.
+//! its messages itself. It can end a stalled stream at any time, even inside a message, and leaves only one burst
+//! of chunks behind.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -22,9 +22,10 @@ use super::memory::{Memory, guarded};
 use super::stopping;
 use crate::kv::Updates;
 
-const CHUNK_BYTES: usize = 128 * 1024;
-/// A chunk of this size needs no memory from the budget.
-const FREE_CHUNK_BYTES: usize = 8 * 1024;
+/// The unit in which a reader's progress is seen. A single chunk needs no memory from the budget.
+const CHUNK_BYTES: usize = 8 * 1024;
+/// The most chunks that the transport gets at once.
+const BURST_CHUNKS: usize = 16;
 
 /// An encoded message, in pieces.
 pub(super) type Pieces = VecDeque<Bytes>;
@@ -46,7 +47,7 @@ pub(super) fn respond<T: Send + 'static>(
     memory: &Arc<Memory>,
     messages: Updates<Pieces>,
 ) -> Response<BoxStream<'static, Result<T, Status>>> {
-    let ((chunks, receiver), (mut end, ended)) = (mpsc::channel(1), oneshot::channel());
+    let ((chunks, receiver), (mut end, ended)) = (mpsc::channel(BURST_CHUNKS), oneshot::channel());
     let (memory, node) = (Arc::clone(memory), tasks.clone());
     tasks.spawn("watch stream", OnEnd::Ignore, async move {
         let error = tokio::select! {
@@ -64,7 +65,7 @@ pub(super) fn respond<T: Send + 'static>(
     response
 }
 
-async fn send_all(
+pub(super) async fn send_all(
     memory: &Memory,
     mut messages: Updates<Pieces>,
     chunks: &mpsc::Sender<Bytes>,
@@ -75,16 +76,26 @@ async fn send_all(
         header.put_u32(pieces.iter().map(Bytes::len).sum::<usize>() as u32);
         pieces.push_front(header.into());
         while !pieces.is_empty() {
-            let wanted = pieces.iter().map(Bytes::len).sum::<usize>().min(CHUNK_BYTES);
+            let wanted =
+                pieces.iter().map(Bytes::len).sum::<usize>().min(BURST_CHUNKS * CHUNK_BYTES);
             let charge = Arc::clone(&memory.transport).try_acquire_many_owned(wanted as u32).ok();
-            let bytes = if charge.is_some() { wanted } else { wanted.min(FREE_CHUNK_BYTES) };
-            let (guard, written) = oneshot::channel::<()>();
-            let chunk = guarded(take(&mut pieces, bytes), (charge, guard));
-            chunks.send(chunk).await.map_err(|_| stopping())?;
-            tokio::select! {
-                biased;
-                _ = written => {}
-                error = memory.reclaimed() => return Err(error),
+            let bytes = if charge.is_some() { wanted } else { wanted.min(CHUNK_BYTES) };
+            let (charge, mut burst) = (charge.map(Arc::new), Vec::new());
+            for start in (0..bytes).step_by(CHUNK_BYTES) {
+                let (guard, written) = oneshot::channel::<()>();
+                let chunk = take(&mut pieces, CHUNK_BYTES.min(bytes - start));
+                chunks
+                    .send(guarded(chunk, (charge.clone(), guard)))
+                    .await
+                    .map_err(|_| stopping())?;
+                burst.push(written);
+            }
+            for written in burst {
+                tokio::select! {
+                    biased;
+                    _ = written => {}
+                    error = memory.reclaimed() => return Err(error),
+                }
             }
         }
     }

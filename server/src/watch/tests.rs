@@ -1,18 +1,24 @@
-//! Tests of cursors, and of how a feed wakes its listeners.
+//! Tests of cursors, of how a feed wakes its listeners, and of slow readers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_engine::Batch;
 use annulus_engine::key::Prefix;
 use annulus_proto::v1;
 use annulus_types::{Epoch, Revision, token_of};
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 use super::cursor::{BLOCK_SLICES, Cursor, Filter};
 use super::listeners::{Interest, Listeners, Signal};
+use super::memory::Memory;
+use super::sender::send_all;
 use crate::history::{Change, Commit, Event, History};
 use crate::shards::HistoryRead;
 use crate::stored::ShardHead;
@@ -167,5 +173,35 @@ fn key_shares_the_nearest_subscription_within_its_tag() {
     ] {
         let filter = Filter::new(key.as_bytes(), is_prefix).unwrap();
         assert_eq!(filter.subscription(history.subscriptions()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reader_gets_a_large_event_while_others_wait_for_memory() {
+    const MIB: usize = 1 << 20;
+    for (bytes_per_second, is_served) in [(10_000, true), (4_000, false)] {
+        let (memory, (chunks, mut transport)) = (Memory::new(0), mpsc::channel::<Bytes>(16));
+        let _all = memory.reserve(&memory.local, 4 * MIB).await.unwrap();
+        // The shortage comes and goes, so it also begins in the middle of a burst.
+        let others = async {
+            loop {
+                sleep(Duration::from_secs(2)).await;
+                memory.reserve(&memory.local, 1).await.unwrap_err();
+            }
+        };
+        let reader = async {
+            let mut received = 0;
+            while received < MIB {
+                let chunk = transport.recv().await.unwrap();
+                sleep(Duration::from_secs(chunk.len() as u64) / bytes_per_second).await;
+                received += chunk.len();
+            }
+        };
+        let messages = stream::iter([Ok([vec![0; MIB].into()].into())]).chain(stream::pending());
+        tokio::select! {
+            () = reader => assert!(is_served),
+            Err(error) = send_all(&memory, messages.boxed(), &chunks) => assert!(!is_served, "{error}"),
+            () = others => {}
+        }
     }
 }

@@ -97,9 +97,8 @@ async fn node_that_is_cut_off_ends_its_watches_but_an_election_does_not() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn prefix_watch_delivers_the_other_groups_while_one_is_down() {
-    let cluster = Cluster::default();
+/// Starts three nodes whose groups have one replica each. Also returns a function that finds a key on node 1 by prefix.
+async fn start_unreplicated(cluster: &Cluster) -> (Client, impl Fn(&str) -> String) {
     for id in 1..=3 {
         cluster.start_node(id, &[1, 2, 3]).await;
     }
@@ -107,12 +106,41 @@ async fn prefix_watch_delivers_the_other_groups_while_one_is_down() {
     until("bootstrap", async || client.init(8, 1, 1).await.is_ok()).await;
     until("all groups work", async || client.watch_prefix("k").await.is_ok()).await;
     let table = client.routes().await.unwrap();
-    let home = |key: &String| {
+    let home = move |key: &String| {
         table.group(table.shard_of(token_of(key.as_bytes())).unwrap().group).unwrap().home
     };
-    let key_at = |name: &str| {
+    let key_at = move |name: &str| {
         (0..1_000).map(|n| format!("{name}{n}")).find(|key| home(key) == NodeId(1)).unwrap()
     };
+    (client, key_at)
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_that_cannot_start_give_their_memory_to_others() {
+    let cluster = Cluster { memory: MemoryBudget::of(64 << 20), ..Cluster::default() };
+    let (client, key_at) = start_unreplicated(&cluster).await;
+    client.put(key_at("k"), vec![0; MIB]).await.unwrap();
+    let channel = connect(&cluster, 2).await;
+    cluster.freeze(3);
+    let listing = v1::WatchRequest { initial: true, ..prefix("k", "") };
+    let starting = join_all((0..4).map(|_| open(&channel, listing.clone())));
+    let healthy = async {
+        sleep(ms(500)).await;
+        let request =
+            v1::WatchRequest { key: key_at("k").into(), prefix: false, ..listing.clone() };
+        let mut replies = open(&channel, request).await.unwrap();
+        while reply(&mut replies).await.unwrap().events.is_empty() {}
+    };
+    let (ends, served) = tokio::join!(starting, timeout(ms(3_000), healthy));
+    served.unwrap();
+    let mut ends = ends.into_iter().map(Result::unwrap_err);
+    assert!(ends.any(|end| end.message().contains("limit of 4 MiB")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefix_watch_delivers_the_other_groups_while_one_is_down() {
+    let cluster = Cluster::default();
+    let (client, key_at) = start_unreplicated(&cluster).await;
     let channels = [connect(&cluster, 1).await, connect(&cluster, 2).await];
     let mut replies = open(&channels[0], prefix("k", "")).await.unwrap();
     let mut position = reply(&mut replies).await.unwrap().position;
