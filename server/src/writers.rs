@@ -17,9 +17,9 @@
 //! # Limits
 //!
 //! A writer is removed when it is closed or has been idle for ten minutes of shard time. A table is full at
-//! [`SHARD_WRITERS`] writers or [`SHARD_RESULT_BYTES`] of outcomes, and up to state machine version 3 it then rejects
-//! new writers. From [`EVICTION_VERSION`], further writers take places that the group shares. If there is no room there
-//! or for an outcome, the least recently used writer is evicted.
+//! [`SHARD_WRITERS`] writers or [`SHARD_RESULT_BYTES`] of encoded outcomes, and up to state machine version 3 it then
+//! rejects new writers. From [`EVICTION_VERSION`], further writers take places that the group shares, and outcomes are
+//! limited to [`MAX_SLOTS`]. If there is no room for a writer or an outcome, the least recently used writer is evicted.
 //!
 //! Eviction is as safe as expiry, but a client that still waits for an outcome could no longer learn it. A writer that
 //! was used within [`WRITER_MIN_IDLE`] is therefore never evicted, and the new writer or mutation is rejected instead.
@@ -88,6 +88,9 @@ const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
 const MIN_IDLE_MS: u64 = WRITER_MIN_IDLE.as_millis() as u64;
 /// The first state machine version in which idle writers make room.
 pub(crate) const EVICTION_VERSION: u16 = 4;
+/// The limit on outcomes and blocked numbers from [`EVICTION_VERSION`]. Each counts as 256 bytes, because a slot and
+/// its share of spare capacity take far more memory than its encoding.
+const MAX_SLOTS: usize = (SHARD_RESULT_BYTES / 256) as usize;
 /// The most writers that one operation evicts to make room for outcomes.
 const MAX_EVICTIONS: usize = 64;
 
@@ -150,6 +153,8 @@ pub struct Writers {
     by_use: BTreeSet<(u64, Revision)>,
     /// The encoded size of all stored outcomes and blocked sequence numbers.
     result_bytes: u64,
+    /// Their number.
+    slots: usize,
     /// Writers whose rows must be written or deleted.
     changed: BTreeSet<Revision>,
     weakened: Weakened,
@@ -162,7 +167,7 @@ impl Writers {
         self.writers.len()
     }
 
-    /// Whether the writers or their outcomes have reached the shard's own limit.
+    /// Whether the writers or their outcomes have reached the limits that apply before [`EVICTION_VERSION`].
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.count() >= SHARD_WRITERS || self.result_bytes >= SHARD_RESULT_BYTES
@@ -182,20 +187,22 @@ impl Writers {
         self.by_use.first().map_or(0, |(used, _)| now_ms.saturating_sub(*used))
     }
 
-    /// Removes the least recently used writer, unless it was used within [`WRITER_MIN_IDLE`]. Returns whether it did.
-    pub fn evict(&mut self, now_ms: u64) -> bool {
-        let Some(&(_, id)) = self.by_use.first() else { return false };
-        self.longest_idle_ms(now_ms) >= MIN_IDLE_MS && self.close(id)
+    /// Removes the least recently used writer other than `spared`, unless it was used within [`WRITER_MIN_IDLE`].
+    /// Returns whether it did.
+    pub fn evict(&mut self, now_ms: u64, spared: Option<Revision>) -> bool {
+        let idlest = self.by_use.iter().copied().find(|(_, id)| Some(*id) != spared);
+        idlest
+            .is_some_and(|(used, id)| now_ms.saturating_sub(used) >= MIN_IDLE_MS && self.close(id))
     }
 
-    /// Evicts writers while the outcomes are at their limit. Returns whether they are below it.
-    pub fn make_result_room(&mut self, now_ms: u64) -> bool {
+    /// Evicts writers other than `spared` while the outcomes are at their limit. Returns whether they are below it.
+    pub fn make_result_room(&mut self, now_ms: u64, spared: Option<Revision>) -> bool {
         for _ in 0..MAX_EVICTIONS {
-            if self.result_bytes < SHARD_RESULT_BYTES || !self.evict(now_ms) {
+            if self.slots < MAX_SLOTS || !self.evict(now_ms, spared) {
                 break;
             }
         }
-        self.result_bytes < SHARD_RESULT_BYTES
+        self.slots < MAX_SLOTS
     }
 
     /// Makes room for the outcome or block of `id`, and returns whether there is room. A writer's two lowest
@@ -205,9 +212,9 @@ impl Writers {
             let lowest = writer.lowest_unacked.max(id.lowest_unacked);
             id.seq.saturating_sub(lowest) < 2 || writer.slot(id.seq).is_some()
         };
-        self.result_bytes < SHARD_RESULT_BYTES
+        self.slots < MAX_SLOTS
             || self.writers.get(&id.writer).is_none_or(needs_none)
-            || self.make_result_room(now_ms)
+            || self.make_result_room(now_ms, Some(id.writer))
     }
 
     /// Whether the writer exists and belongs to a user other than `caller`.
@@ -221,6 +228,7 @@ impl Writers {
         let Some(removed) = self.writers.remove(&id) else { return false };
         self.by_use.remove(&(removed.last_used_ms, id));
         self.result_bytes -= removed.slot_bytes();
+        self.slots -= removed.slots.len();
         self.changed.insert(id);
         true
     }
@@ -263,12 +271,14 @@ impl Writers {
     /// Stores the outcome of a mutation that was just executed, and drops the outcomes that it acknowledges.
     pub fn record(&mut self, id: &OpId, hash: RequestHash, outcome: Outcome) {
         let Some(writer) = self.writers.get_mut(&id.writer) else { return };
+        self.slots -= writer.slots.len();
         self.result_bytes -= writer.settle(id.lowest_unacked);
         let result = Slot::Result { hash, outcome };
         self.result_bytes += result.bytes();
         if let Some(old) = writer.set(id.seq, result) {
             self.result_bytes -= old.bytes();
         }
+        self.slots += writer.slots.len();
         self.changed.insert(id.writer);
     }
 
@@ -288,6 +298,7 @@ impl Writers {
         }
         let blocked = Slot::Blocked;
         self.result_bytes += blocked.bytes();
+        self.slots += 1;
         writer.set(seq, blocked);
         self.changed.insert(id);
         Lookup::NotApplied
@@ -312,6 +323,7 @@ impl Writers {
         }
         self.by_use.insert((writer.last_used_ms, id));
         self.result_bytes += writer.slot_bytes();
+        self.slots += writer.slots.len();
         self.writers.insert(id, writer);
         Ok(())
     }
@@ -319,7 +331,7 @@ impl Writers {
     /// Pretends that the stored outcomes have reached their limit.
     #[cfg(test)]
     pub(crate) fn fill_results(&mut self) {
-        self.result_bytes = SHARD_RESULT_BYTES;
+        (self.result_bytes, self.slots) = (SHARD_RESULT_BYTES, MAX_SLOTS);
     }
 
     /// Disables a safety rule.

@@ -203,7 +203,7 @@ fn make_writer_room(
     let Some(own) = shards.get_mut(&shard).filter(|own| own.head.owns(token)) else {
         return Ok(());
     };
-    if !own.writers.make_result_room(own.head.shard_time_ms(group_time_ms)) {
+    if !own.writers.make_result_room(own.head.shard_time_ms(group_time_ms), None) {
         return Err(Outcome::ResultsFull);
     }
     let shared = |state: &ShardState| state.writers.count().saturating_sub(SHARD_WRITERS);
@@ -217,7 +217,7 @@ fn make_writer_room(
     let idlest = candidates
         .map(|(_, state)| (state.head.shard_time_ms(group_time_ms), &mut state.writers))
         .max_by_key(|(now_ms, writers)| writers.longest_idle_ms(*now_ms));
-    let has_evicted = idlest.is_some_and(|(now_ms, writers)| writers.evict(now_ms));
+    let has_evicted = idlest.is_some_and(|(now_ms, writers)| writers.evict(now_ms, None));
     if has_evicted { Ok(()) } else { Err(Outcome::WritersActive) }
 }
 

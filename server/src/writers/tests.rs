@@ -123,7 +123,7 @@ fn stored_outcomes_per_writer_session_are_limited_to_the_window_size() {
         assert!(writers.writers[&WRITER].slots.len() as u64 <= WRITER_WINDOW);
     }
     let each = 26 + result(1).encoded_len() as u64;
-    assert_eq!(writers.result_bytes, WRITER_WINDOW * each);
+    assert_eq!((writers.result_bytes, writers.slots as u64), (WRITER_WINDOW * each, WRITER_WINDOW));
 }
 
 #[test]
@@ -174,22 +174,22 @@ fn only_the_least_recently_used_writer_is_evicted_and_not_within_a_minute() {
     let mut writers = table();
     writers.open(Revision(6), 10, None);
     assert_eq!(writers.admit(&id(1, 1), hash("put"), 20), Verdict::Fresh);
-    assert!(!writers.evict(60_009));
-    assert!(writers.evict(60_010));
+    assert!(!writers.evict(60_009, None));
+    assert!(writers.evict(60_010, None));
     assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
-    assert!(!writers.evict(60_019));
+    assert!(!writers.evict(60_019, None));
     assert_eq!(writers.count(), 1);
 }
 
 #[test]
-fn at_the_byte_limit_writers_go_on_in_order_until_an_idle_one_makes_room() {
+fn at_the_result_limit_writers_go_on_in_order_until_an_idle_one_makes_room() {
     let mut writers = table();
     writers.open(Revision(6), 0, None);
     execute(&mut writers, OpId { writer: Revision(6), ..id(1, 1) }, "idle", 7);
     execute(&mut writers, id(9, 1), "put", 8);
     assert!(!writers.is_full());
     writers.fill_results();
-    assert!(writers.is_full() && !writers.make_result_room(59_999));
+    assert!(writers.is_full() && !writers.make_result_room(59_999, None));
     for (id, has_room) in [(id(2, 1), true), (id(3, 1), false), (id(3, 2), true), (id(9, 1), true)]
     {
         assert_eq!(writers.make_slot_room(&id, 59_999), has_room, "{id:?}");
@@ -198,6 +198,25 @@ fn at_the_byte_limit_writers_go_on_in_order_until_an_idle_one_makes_room() {
     assert!(writers.make_slot_room(&id(3, 1), 60_000));
     assert_eq!(writers.status(Revision(6), 1), Lookup::UnknownWriter);
     assert_eq!(writers.status(WRITER, 9), Lookup::Executed(result(8)));
+}
+
+#[test]
+fn blocked_numbers_are_limited_by_their_memory_and_a_query_never_evicts_its_own_writer() {
+    assert!(2 * size_of::<(u64, Slot)>() * MAX_SLOTS <= SHARD_RESULT_BYTES as usize);
+    let mut writers = Writers::default();
+    for writer in (1..=256).map(Revision) {
+        writers.open(writer, 0, None);
+        for seq in 1..=WRITER_WINDOW {
+            assert!(writers.make_slot_room(&OpId { writer, ..id(seq, 0) }, 0));
+            assert_eq!(writers.status(writer, seq), Lookup::NotApplied);
+        }
+    }
+    assert!(!writers.is_full(), "older versions count only the encoded size");
+    let (mut writers, query) = (restored(&writers), OpId { writer: Revision(1), ..id(2_000, 0) });
+    assert!(!writers.make_slot_room(&query, 59_999));
+    assert!(writers.make_slot_room(&query, 60_000));
+    assert_eq!(writers.status(Revision(1), 1), Lookup::NotApplied);
+    assert_eq!(writers.status(Revision(2), 1), Lookup::UnknownWriter);
 }
 
 #[test]

@@ -94,9 +94,13 @@ fn stored_outcomes_stop_growing_at_their_limit_from_version_4() {
     let mut fixture = Fixture::new();
     let (idle, writer) = (open(&mut fixture), open(&mut fixture));
     fixture.one(visit(idle));
-    fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().writers.fill_results();
+    let fill = |fixture: &Fixture| {
+        fixture.machine.applied.lock().states.get_mut(&SHARD).unwrap().writers.fill_results();
+    };
+    fill(&fixture);
     assert_eq!(fixture.one(opening(0)), Outcome::WritersFull);
     assert_eq!(status(&mut fixture, writer, WRITER_WINDOW), MutationStatus::NotApplied);
+    fill(&fixture);
 
     fixture.version = 4;
     let ahead = with_id(writer, 3, 1, &incr("visits", 1));
