@@ -48,6 +48,13 @@ impl Restricted for Call {
             }
             Self::Purge(purge) => keys(Access::ReadWrite, &purge.keys),
             Self::Advance(_) => caller.check(name, Requirement::WriteAll),
+            // Whether a page is refused tells on which side of the cursor an unreadable key is.
+            Self::ListLeases(v1::ListLeasesRequest { keys_of, cursor: Some(cursor), .. })
+                if !keys_of.is_empty() && !cursor.after.is_empty() =>
+            {
+                caller.check(name, Requirement::AnyWrite)?;
+                key(Access::Read, &cursor.after)
+            }
             // The shard checks who owns the writer or the lease.
             Self::OpenWriter(_)
             | Self::CloseWriter(_)

@@ -34,6 +34,9 @@ use crate::operation::get;
 use crate::shards::Shard;
 use crate::stored::Value;
 
+/// A reply never exceeds a `max_reply_bytes` of at least this.
+const MIN_STRICT_BYTES: usize = 2 * VALUE_BYTES;
+
 /// The requested keys of one group: for each shard, their positions in the request.
 pub(super) struct GroupKeys {
     group: Arc<Group>,
@@ -253,19 +256,33 @@ pub(super) fn reply_within(
     };
     if items.items.contains(&Item::LeftOut) || excess_of(&items) > 0 {
         let homes = homes_of(table, &request.keys);
-        items.keep_complete(&homes);
+        items = complete(items, &homes);
         let (mut excess, order) = (excess_of(&items), in_token_order(&homes));
-        let first_value = order.iter().position(|it| items.items[*it].value_bytes() > 0);
-        for position in order.iter().skip(first_value.map_or(usize::MAX, |it| it + 1)).rev() {
+        let bytes_at = |position: &usize| items.items[*position].value_bytes();
+        let first = order.iter().position(|it| bytes_at(it) > 0).unwrap_or(order.len());
+        let token =
+            order[first..].chunk_by(|a, b| homes[*a].1 == homes[*b].1).next().unwrap_or(&[]);
+        // Keys that are left out take space too, which can exceed a small limit whatever is cut.
+        let room = value_room(request);
+        let is_whole = room < MIN_STRICT_BYTES && token.iter().map(bytes_at).sum::<usize>() <= room;
+        for position in order.iter().skip(first + if is_whole { token.len() } else { 1 }).rev() {
             let item = &mut items.items[*position];
             if excess > 0 && item.is_read() {
                 excess = excess.saturating_sub(item.value_bytes());
                 *item = Item::LeftOut;
             }
         }
-        items.keep_complete(&homes);
+        items = complete(items, &homes);
     }
     items.into()
+}
+
+/// Leaves out incomplete shards and tokens, and drops the receipts that no key refers to.
+fn complete(mut items: Items, homes: &[(Option<ShardId>, Token)]) -> Items {
+    items.keep_complete(homes);
+    let mut kept = Items::left_out(homes.len());
+    (0..homes.len()).for_each(|position| kept.copy(position, &items, position));
+    kept
 }
 
 impl ItemsBuilder {

@@ -2,8 +2,9 @@
 
 use std::num::NonZeroU64;
 
-use annulus_auth::{Authority, Options};
+use annulus_auth::{Authority, Connection, Options};
 use annulus_proto::calls::Pipelined;
+use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Clock;
 use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, MAX_TTL_MS, MULTI_GET_KEYS, VALUE_BYTES};
 use annulus_types::{ErrorKind, MayHaveApplied, NamespaceId, Revision, token_of};
@@ -278,4 +279,37 @@ fn batch_size_is_limited() {
     let (rejection, message) = rejected(request);
     assert_eq!(rejection, "values");
     assert!(message.contains("8388608"), "{message}");
+}
+
+#[test]
+fn cursor_among_the_keys_of_a_lease_needs_read_access() {
+    let mut policy = v1::AuthPolicy::default();
+    let user = |user: &str, role: &str| {
+        Change::AddUserRoles(v1::UserRoles { user: user.into(), roles: vec![role.into()] })
+    };
+    let grant = |prefix, read| {
+        let grant = Some(v1::PrefixGrant { prefix: text(prefix), read, write: true });
+        Change::SetGrant(v1::RoleGrant { role: "app".into(), grant })
+    };
+    let grants = [grant("open/", true), grant("drop/", false)];
+    let users = [user("root", "admin"), user("app", "app"), Change::Enable(true)];
+    for change in grants.iter().chain(&users) {
+        annulus_auth::apply(&mut policy, change).unwrap();
+    }
+    let options = Options { requires_tls: true, ..Options::default() };
+    let authority = Authority::new(Clock::simulated(1000, 0), options);
+    authority.install(policy);
+    let connection = Connection { common_name: Some("app".into()), ..Connection::default() };
+    let caller = authority.caller(&connection, None);
+    for (keys_of, after, refusal) in [
+        ("lease", "drop/k", Some(ErrorKind::Forbidden)),
+        ("lease", "open/k", None),
+        ("lease", "", None),
+        ("", "revision", None),
+    ] {
+        let cursor = Some(v1::LeaseCursor { token: 0, after: text(after) });
+        let call =
+            v1::ListLeasesRequest { header: None, cursor, keys_of: keys_of.into() }.into_call();
+        assert_eq!(call.authorize(&caller).err().map(|error| error.kind), refusal, "{after}");
+    }
 }

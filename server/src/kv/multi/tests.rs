@@ -100,3 +100,20 @@ fn full_reply_cuts_a_tag_only_if_it_does_not_fit_by_itself() {
     assert!(["aa", "bb"].contains(&&*tags_within("ababab", 2_500)));
     assert_eq!(tags_within("aaa", 1), "a");
 }
+
+#[test]
+fn tag_whose_values_fit_stays_whole_unless_that_exceeds_a_strict_limit() {
+    for (max_reply_bytes, value_bytes, expected) in [(4_096, 10, 2), (2 << 20, 1 << 20, 1)] {
+        let others = (0..500).map(|n| format!("k{n}").into());
+        let keys = ["{a}1".into(), "{a}2".into()].into_iter().chain(others).collect();
+        let mut builder = ItemsBuilder::new(502);
+        let value = Some(&*"x".repeat(value_bytes).leak());
+        builder.add_values(&[0, 1], shard_values(0, vec![value; 2]));
+        builder.0.receipts.push(shard_values(1, Vec::new()).receipt);
+        builder.0.fail(2, &Error::not_ready("x".repeat(2_000)));
+        let request = v1::MultiGetRequest { header: None, keys, max_reply_bytes };
+        let reply = reply_within(builder.0, &request, None);
+        let found = reply.results().filter(|result| *result == v1::KeyResult::Found).count();
+        assert_eq!((found, reply.receipts.len()), (expected, 1));
+    }
+}
