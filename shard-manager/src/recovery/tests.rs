@@ -375,6 +375,33 @@ fn new_leader_executes_the_stored_choice() {
 }
 
 #[test]
+fn new_leader_rebuilds_only_after_every_node_has_reported_its_highest_revision() {
+    let mut world = World::new(5, 5, &[3, 4, 5]);
+    world.recover(&[3, 4, 5], false);
+    world.run_until_chosen();
+    world.observed = ObservedState::new(world.now_ms);
+    for node in [1, 2] {
+        let progress = steps::progress(world.survey(), LEASE);
+        assert!(progress.actions.is_empty());
+        assert_eq!(progress.waiting, format!("a heartbeat from node {node}"));
+        let heartbeat = v1::HeartbeatRequest {
+            info: Some(node_of(node)),
+            incarnation: FIRST_DIRECTORY,
+            highest_revision: u64::from(node) << 40,
+            ..Default::default()
+        };
+        world.observed.record_heartbeat(&heartbeat, world.now_ms);
+    }
+    world.run();
+    world.assert_recovered();
+    for (_, request) in &world.executed {
+        if let NodeAction::Rebuild(rebuild) = &request.command {
+            assert_eq!(rebuild.highest_revision, 2 << 40);
+        }
+    }
+}
+
+#[test]
 fn choice_is_made_again_if_its_node_is_lost_too() {
     let mut world = World::new(5, 5, &[3, 4, 5]);
     world.nodes.get_mut(&2).unwrap().iter_mut().for_each(|it| it.log.index += 1);
