@@ -140,6 +140,12 @@ impl KvService {
     }
 }
 
+/// The error for a shard that is not on this node. It has no routing table, because one message can cause thousands of
+/// these errors. The code that sends them replaces one with [`Serving::stale_route_with_table`].
+pub(crate) fn stale_route() -> Error {
+    Error::refused(ErrorKind::StaleRoute { routes: None })
+}
+
 impl Serving {
     pub(crate) fn cluster(&self) -> ClusterId {
         self.host.options().own.cluster
@@ -169,18 +175,7 @@ impl Serving {
     }
 
     pub(crate) fn locate(&self, token: Token) -> Result<(Arc<Shard>, Arc<Group>), Error> {
-        self.find(token)
-            .ok_or_else(|| self.not_ready_yet(token).unwrap_or_else(|| self.stale_route()))
-    }
-
-    /// The error for a shard that is not on this node. It has no routing table, because one message can cause thousands
-    /// of these errors. The code that sends them replaces one with [`Self::stale_route_with_table`].
-    #[expect(
-        clippy::unused_self,
-        reason = "it describes this node, like its counterpart with a table"
-    )]
-    pub(crate) fn stale_route(&self) -> Error {
-        Error::refused(ErrorKind::StaleRoute { routes: None })
+        self.find(token).ok_or_else(|| self.not_ready_yet(token).unwrap_or_else(stale_route))
     }
 
     pub(crate) fn stale_route_with_table(&self) -> Error {

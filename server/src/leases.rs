@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 pub use self::driver::run;
 use self::timers::{Now, Timers, Verdict};
-use crate::kv::Serving;
+use crate::kv::{Serving, stale_route};
 use crate::lease_table::{Lease, LeaseKey, ShardLeases};
 use crate::operation::{EndLease, ExtendLease, Op};
 use crate::shards::{ReadFrom, ReadResult, Shard};
@@ -150,7 +150,7 @@ fn evaluate(
     let now = Now { local_ms: local_ms(serving), shard_ms };
     let leadership = homes.entry((shard.group, shard.id)).or_default();
     let timers = leadership.timers(grant.term, now.local_ms).ok_or_else(deposed)?;
-    let stored = table.get(lease).ok_or_else(|| serving.stale_route())?;
+    let stored = table.get(lease).ok_or_else(stale_route)?;
     if requester.is_node && matches!(query, Query::Inspect { list_revoked: true, .. }) {
         let revoked = timers.revoked(now.local_ms);
         reply.revoked = revoked.map(|lease| lease.id(cluster).to_string()).collect();
@@ -210,7 +210,7 @@ pub(crate) fn list(
         Verdict::Alive { remaining_ms } => Listed { lease, stored, remaining_ms },
         Verdict::NeedsExtension | Verdict::Due => Listed { lease, stored, remaining_ms: 0 },
     };
-    Ok(select().ok_or_else(|| serving.stale_route())?.into_iter().map(listed).collect())
+    Ok(select().ok_or_else(stale_route)?.into_iter().map(listed).collect())
 }
 
 /// The leases of a shard that this node leads, and the shard's time.
@@ -219,7 +219,7 @@ pub(crate) fn table_of(
     shard: &Shard,
     group: &Group,
 ) -> Result<(ShardLeases, u64), Error> {
-    let table = serving.shards.leases(shard).ok_or_else(|| serving.stale_route())?;
+    let table = serving.shards.leases(shard).ok_or_else(stale_route)?;
     let shard_ms = table.shard_time_ms(group.clock_ms().ok_or_else(deposed)?);
     Ok((table, shard_ms))
 }

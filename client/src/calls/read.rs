@@ -37,8 +37,8 @@ pub struct Found {
     pub value: Option<Bytes>,
     /// The key's version, or 0 if the key does not exist.
     pub version: Revision,
-    /// The remaining TTL, or `None` if the key does not expire. It is measured against the shard's replicated clock,
-    /// which can lag by 10 s in an idle shard. At zero, the key remains valid until the shard deletes it.
+    /// The remaining TTL, or `None` if the key does not expire. It is too long by the replica's lag, and by up to
+    /// 10 s just after a restart. At zero, the key remains valid until the shard deletes it.
     pub expires_in: Option<Duration>,
     /// Where and how the read was served.
     pub receipt: Receipt,

@@ -19,7 +19,7 @@ use prost::Message as _;
 
 use super::admit::Context;
 use super::budget::Charge;
-use super::{KvService, Serving};
+use super::{KvService, Serving, stale_route};
 use crate::leases::{self, Listed};
 use crate::operation::list_leases::{LeaseLookup, after_key, after_lease};
 use crate::shards::{KeysRead, ReadFrom, ReadResult, Shard};
@@ -98,7 +98,7 @@ impl KvService {
             group.distrust(&error.to_string());
             serving.internal_error("lease lookup failed", &error)
         })?;
-        found.ok_or_else(|| serving.stale_route())
+        found.ok_or_else(stale_route)
     }
 }
 

@@ -38,12 +38,12 @@ use annulus_types::{Consistency, Error, ErrorKind, Mode, Receipt, Role, ServedBy
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::Serving;
 use super::admit::Context;
 use super::budget::Charge;
 use super::fetch::{Fetcher, ShardKeys};
 use super::freshness::{self, CatchUp, SessionState, Step};
 use super::readers::Readers;
+use super::{Serving, stale_route};
 use crate::shards::{KeysRead, ReadResult};
 use crate::stored::Value;
 use crate::weaken::Weakened;
@@ -325,7 +325,7 @@ impl ReadScope<'_> {
         let ProvenKeys { group, proof, .. } = proven;
         let KeysRead { head, shard_time_ms, values } = match fetched {
             Ok(ReadResult::Found(seen)) => seen,
-            Ok(ReadResult::Replaced) => return Err(self.serving.stale_route()),
+            Ok(ReadResult::Replaced) => return Err(stale_route()),
             Ok(ReadResult::NotCached) => {
                 return Err(self.serving.internal_error("disk read failed", &MissingResult));
             }

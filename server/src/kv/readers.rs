@@ -6,7 +6,7 @@
 //! # Invariants
 //!
 //! - At most [`MAX_RUNNING`] reads run at once, and fewer if they may be large or the memory budget is small.
-//! - At most [`MAX_ADMITTED`] reads are running or queued. Further reads fail at once with `Overloaded`.
+//! - At most [`NODE_QUEUED_READS`] reads are running or queued. Further reads fail at once with `Overloaded`.
 //! - A running read keeps its permits until it finishes, even if its caller has gone, so a hung disk does not pile up
 //!   threads.
 //!
@@ -26,8 +26,6 @@ use super::budget::RETRY_AFTER_MS;
 const MAX_RUNNING: usize = 64;
 /// The number of threads for scans, which need more CPU time than disk time.
 const MAX_RUNNING_SCANS: usize = 4;
-/// The maximum number of running and queued reads.
-const MAX_ADMITTED: usize = NODE_QUEUED_READS;
 /// A read takes one concurrency slot for each multiple of this size that it may return.
 const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 /// The minimum number of concurrency slots: enough for two of the largest reads.
@@ -45,12 +43,12 @@ impl Readers {
         Self::bounded(
             blocking,
             (reply_bytes / VALUE_BYTES).clamp(MIN_SLOTS, MAX_RUNNING),
-            MAX_ADMITTED,
+            NODE_QUEUED_READS,
         )
     }
 
     pub(crate) fn for_scans(blocking: Blocking) -> Self {
-        Self::bounded(blocking, MAX_RUNNING_SCANS, MAX_ADMITTED)
+        Self::bounded(blocking, MAX_RUNNING_SCANS, NODE_QUEUED_READS)
     }
 
     pub(super) fn bounded(blocking: Blocking, running: usize, admitted: usize) -> Self {

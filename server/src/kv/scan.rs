@@ -15,7 +15,7 @@ use super::admit::Context;
 use super::budget::Charge;
 use super::fetch::ShardKeys;
 use super::read::{GroupRead, MissingResult, ReadScope};
-use super::{KvService, freshness};
+use super::{KvService, freshness, stale_route};
 use crate::operation::Scan;
 use crate::operation::scan_slices::SliceScan;
 use crate::shards::Scanned;
@@ -61,7 +61,7 @@ impl KvService {
             serving.internal_error("scan failed", &error)
         })?;
         let Scanned { head, shard_time_ms, reply } =
-            scanned.ok_or_else(|| serving.stale_route())?.at(group.estimated_time_ms());
+            scanned.ok_or_else(stale_route)?.at(group.estimated_time_ms());
         charge.add(reply.size())?;
 
         let staleness_bound_us =

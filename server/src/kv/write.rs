@@ -12,8 +12,8 @@ use annulus_raft::{Group, Proposed};
 use annulus_types::{Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
 use bytes::Bytes;
 
-use super::Serving;
 use super::admit::Write;
+use super::{Serving, stale_route};
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 
@@ -133,7 +133,7 @@ impl PendingWrite {
             Outcome::PreconditionFailed { current } => {
                 Error::refused(ErrorKind::PreconditionFailed { current })
             }
-            Outcome::NotHere => serving.stale_route(),
+            Outcome::NotHere => stale_route(),
             Outcome::OpIdReused => Error::refused(ErrorKind::OpIdReused),
             Outcome::WriterExpired => Error::refused(ErrorKind::WriterExpired),
             Outcome::OutsideWindow if self.spec.effect.is_mutation() => {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use super::cursor::Filter;
 use super::listeners::{Interest, Listeners};
-use crate::kv::{Readers, Serving};
+use crate::kv::{Readers, Serving, stale_route};
 use crate::operation::{Op, Subscribe};
 use crate::outcome::Outcome;
 use crate::shards::{HistoryFeed, HistoryRead, ReadFrom, ReadResult, Shard, Shards};
@@ -91,7 +91,7 @@ impl Feeds {
                 });
             }
         }
-        let history = serving.shards.follow_history(&shard).ok_or_else(|| serving.stale_route())?;
+        let history = serving.shards.follow_history(&shard).ok_or_else(stale_route)?;
         let mut state = FeedState::default();
         let slot = state.listeners.insert(interest);
         let feed = Arc::new(Feed {
@@ -140,7 +140,7 @@ impl Feed {
                 _ = ticks.tick() => true,
                 is_hosted = history.changed() => {
                     if !is_hosted {
-                        return Err(self.serving.stale_route());
+                        return Err(stale_route());
                     }
                     false
                 }
@@ -199,7 +199,7 @@ impl Feed {
             self.group.distrust(&error.to_string());
             self.serving.internal_error("watch failed", &error)
         })?;
-        found.ok_or_else(|| self.serving.stale_route())
+        found.ok_or_else(stale_route)
     }
 
     /// Makes the shard record the filter's changes for most of the next hour. `token` is any token of the shard.
@@ -217,7 +217,7 @@ impl Feed {
         let body = Op::Subscribe(Subscribe { token, prefix: prefix.clone() }).encode();
         let applied = self.group.propose(self.shard.id, body, DEFAULT_DEADLINE).await?;
         if !matches!(Outcome::decode(applied.reply), Ok(Outcome::Done { .. })) {
-            return Err(self.serving.stale_route());
+            return Err(stale_route());
         }
         renewals.retain(|_, at| is_recent(at));
         if renewals.len() >= MAX_RENEWALS {

@@ -22,7 +22,7 @@ use super::feed::{Feeds, GRANT_TIMEOUT, Listener};
 use super::listeners::{Interest, Signal};
 use super::outlet::{Control, Outlet, UPDATE_BYTES};
 use super::{Admitted, no_leader, stopping};
-use crate::kv::should_forward;
+use crate::kv::{should_forward, stale_route};
 use crate::operation::scan_slices::SliceScan;
 
 /// How often a part sends the cursors that moved without an event. It is far below the minimum age of the history.
@@ -132,8 +132,7 @@ impl<'a> Part<'a> {
         for group in &groups {
             let granted = group.read_grant(false, GRANT_TIMEOUT).await;
             // After a split, a redirect would be wrong for some of the shards. The client must divide the part.
-            granted
-                .map_err(|error| if groups.len() > 1 { serving.stale_route() } else { error })?;
+            granted.map_err(|error| if groups.len() > 1 { stale_route() } else { error })?;
             serving.check_version(group, MIN_MACHINE_VERSION)?;
         }
         let tracks = located.into_iter().zip(&request.tokens).zip(&request.cursors).enumerate();
