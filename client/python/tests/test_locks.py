@@ -1,9 +1,10 @@
 """Lock objects that are reused, shared or abandoned, the queue of waiters, and elections."""
 
 import asyncio
-import gc
 import os
 import signal
+import threading
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -107,11 +108,33 @@ def test_a_lock_that_is_already_lost_is_not_entered(client: Client) -> None:
         lock.__enter__()
 
 
-def test_dropped_locks_and_leases_end(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    leases = [client.lock("dropped", ttl=3600).lease_id, client.lease(3600).id]
-    gc.collect()
-    wait_until(lambda: not any(map(client.inspect_lease, leases)))
-    assert "lock b'dropped' ends" in caplog.text
+def test_an_abandoned_block_releases_its_lock(cluster: Cluster, client: Client) -> None:
+    def blocking() -> Iterator[None]:
+        with lock:
+            yield
+
+    lock = client.lock("abandoned", ttl=3600)
+    blocks = [blocking()]
+    next(blocks[0])
+
+    def collect() -> None:
+        # The garbage collector can interrupt any code, also that of the same lock.
+        with lock._inner._mutex, lock._inner._current().lease._renewer._mutex:
+            blocks.clear()
+
+    threading.Thread(target=collect, daemon=True).start()
+    wait_until(lambda: not lock.locked())
+
+    async def main() -> None:
+        async def asynchronous() -> AsyncIterator[None]:
+            async with inner.lock("abandoned", ttl=3600):
+                yield
+
+        async with annulus.aio.connect(cluster.endpoints) as inner:
+            await anext(asynchronous())
+            await inner.lock("abandoned", wait=PATIENCE)
+
+    asyncio.run(main())
 
 
 def test_an_interrupted_acquisition_leaves_no_lock(client: Client, proxy: Proxy, proxied: Client) -> None:

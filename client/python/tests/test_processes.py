@@ -5,11 +5,13 @@ import subprocess
 import sys
 import textwrap
 
+import grpc
 import pytest
 from cluster import PATIENCE, Cluster
 
 from annulus import Client
 
+IS_OLD_GRPC = int(grpc.__version__.split(".")[1]) < 86
 GEVENT = "import gevent.monkey; gevent.monkey.patch_all()"
 PRELUDE = f"""
 import annulus, asyncio, os, signal, sys
@@ -60,10 +62,22 @@ def test_a_child_connects_and_leaves_what_it_inherits_alone(cluster: Cluster, pa
     assert run(cluster, program, patch) == ""
 
 
-def test_the_child_of_an_asyncio_client_is_refused_until_that_is_closed(cluster: Cluster) -> None:
+def test_the_child_of_an_asyncio_client_is_refused_only_where_grpc_fails(cluster: Cluster) -> None:
     program = """
+        import threading
+
+        async def put():
+            try:
+                async with annulus.aio.connect(ENDPOINT) as own:
+                    await own.put("child", "1")
+            except annulus.Closed as error:
+                print(error)
+
         def child():
             connect_and_watch()
+            thread = threading.Thread(target=asyncio.run, args=[put()])
+            thread.start()
+            thread.join()
             sys.stdout.flush()
             os._exit(0)
 
@@ -75,7 +89,26 @@ def test_the_child_of_an_asyncio_client_is_refused_until_that_is_closed(cluster:
         asyncio.run(main())
         assert in_child(child) == 0
     """
-    assert run(cluster, program).count("forked while") == 1
+    output = run(cluster, program)
+    assert (output.count("annulus.aio cannot work"), output.count("upgrade to grpcio")) == (1, IS_OLD_GRPC)
+
+
+def test_a_slow_call_stops_a_child_only_with_an_old_grpcio(cluster: Cluster) -> None:
+    program = """
+        import socket, threading
+
+        def child():
+            connect_and_watch()
+            sys.stdout.flush()
+            os._exit(0)
+
+        silent = socket.create_server(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+        threading.Thread(target=lambda: annulus.connect(endpoint, timeout=3600), daemon=True).start()
+        connection = silent.accept()
+        os._exit(in_child(child))
+    """
+    assert run(cluster, program).count("upgrade to grpcio") == IS_OLD_GRPC
 
 
 def test_greenlets_share_a_lock_and_can_be_killed(cluster: Cluster) -> None:
@@ -111,3 +144,37 @@ def test_unsupported_frameworks_are_refused(cluster: Cluster) -> None:
 def test_a_program_can_exit_with_everything_open(cluster: Cluster, client: Client) -> None:
     run(cluster, 'client = annulus.connect(ENDPOINT); lock, watch = client.lock("exit", ttl=2), client.watch("exit")')
     client.lock("exit", wait=PATIENCE).release()
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_dropped_locks_and_leases_stay(cluster: Cluster, api: str) -> None:
+    """They outlive a lease with a longer TTL that is not renewed."""
+    program = """
+        import gc, logging
+        logging.basicConfig(stream=sys.stdout)
+
+        async def main():
+            client = await annulus.aio.connect(ENDPOINT)
+            await client.lock("dropped/asyncio/lock", ttl=4)
+            await client.put("dropped/asyncio/key", "", lease=(await client.lease(4)).id)
+            del client
+            await asyncio.to_thread(check)
+
+        def check():
+            gc.collect()
+            with annulus.connect(ENDPOINT) as other:
+                later = other.grant_lease(5)
+                while other.inspect_lease(later) is not None:
+                    time.sleep(0.1)
+                assert other.count(f"dropped/{API}/") == 2
+
+        if API == "asyncio":
+            asyncio.run(main())
+        else:
+            client = annulus.connect(ENDPOINT)
+            client.lock("dropped/blocking/lock", ttl=4)
+            client.put("dropped/blocking/key", "", lease=client.lease(4).id)
+            del client
+            check()
+    """
+    assert run(cluster, program, f"API = {api!r}; import time").count("until the client is closed") == 2

@@ -79,7 +79,7 @@ class Watch(_Resource[aio.Watch]):
 
 
 class Lease(_Resource[aio.Lease]):
-    """A lease that is renewed three times per TTL, until it is revoked, lost or dropped, or its client is closed."""
+    """A lease that is renewed three times per TTL, until it is revoked or lost, or its client is closed."""
 
     wait_lost = _blocking(aio.Lease.wait_lost)
     revoke = _blocking(aio.Lease.revoke)

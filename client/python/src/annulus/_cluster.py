@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from . import _fork
 from . import _pb as pb
 from ._errors import (
     Closed,
@@ -110,7 +109,6 @@ class Cluster:
         tls: grpc.ChannelCredentials | None,
         token: Token | None,
     ) -> None:
-        _fork.check()
         self.runtime = runtime
         self.endpoints = endpoints
         self.timeout = seconds("timeout", timeout)

@@ -1,7 +1,8 @@
-"""Forks. gRPC hangs or crashes in a child if any thread of the parent was inside a call at the time of the fork.
+"""Forks. gRPC can hang or crash in a child if any thread of the parent was inside a call at the time of the fork.
 
 A fork therefore holds new calls back, interrupts the watches, which resume by themselves, and waits for the running
-calls. If they do not end in time, the child cannot connect. A child never uses or frees the channels that it inherits.
+calls. Calls of asyncio cannot be waited for. A child refuses to connect where gRPC is known to fail, and never uses or
+frees the channels that it inherits.
 """
 
 import ctypes
@@ -11,21 +12,41 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from typing import TypeVar
+
+import grpc
 
 from ._errors import Closed
 
+T = TypeVar("T")
+
 _MAX_WAIT_S = 0.5
+_REMEDY = 'or use the "spawn" or "forkserver" method of multiprocessing'
+# From this version on, a child survives if the threads of its parent only waited inside gRPC.
+_TOLERATES_WAITING = [int(it) for it in grpc.__version__.split(".")[:2]] >= [1, 86]
 
 _gate = threading.RLock()
 _calls: dict[object, Callable[[], object] | None] = {}
-_is_broken = _was_polling = False
+_is_polling = _parent_polled = _parent_waited = False
 _channels: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
 """The channels, and whether each uses asyncio."""
 
 
-def register(channel: object, *, is_asyncio: bool) -> None:
+def open(create: Callable[[], T], *, is_asyncio: bool) -> T:
+    if _parent_polled and is_asyncio:
+        raise Closed(
+            "annulus.aio cannot work in this process, which was forked while its parent had an open asyncio client; "
+            f"close that client before the fork, {_REMEDY}"
+        )
+    if (_parent_polled or _parent_waited) and not _TOLERATES_WAITING:
+        raise Closed(
+            f"grpcio {grpc.__version__} cannot work in this process, which was forked while its parent had an open "
+            f"asyncio client or a slow call; close that client before the fork, upgrade to grpcio 1.86, {_REMEDY}"
+        )
     with _gate:
+        channel = create()
         _channels[channel] = is_asyncio
+    return channel
 
 
 def begin(call: object, interrupt: Callable[[], object] | None = None) -> None:
@@ -37,27 +58,19 @@ def end(call: object) -> None:
     _calls.pop(call, None)
 
 
-def check() -> None:
-    if _is_broken:
-        raise Closed(
-            "gRPC cannot work in this process, which was forked while its parent had an open asyncio client or a slow "
-            'call; close that client before the fork, or use the "spawn" or "forkserver" method of multiprocessing'
-        )
-
-
 def _has_poller() -> bool:
     """Whether the thread of `grpc.aio` runs. It is always inside a call, and ends with the last such gRPC object."""
     return any(it.name.endswith("(_poll_wrapper)") for it in threading.enumerate())
 
 
 def _before() -> None:
-    global _was_polling
+    global _is_polling
+    _gate.acquire()
     if _has_poller() and not any(_channels.values()):
         gc.collect()
-    _gate.acquire()
-    _was_polling = _has_poller()
+    _is_polling = _has_poller()
     deadline = time.monotonic() + _MAX_WAIT_S
-    while _calls and not (_is_broken or _was_polling) and time.monotonic() < deadline:
+    while _calls and time.monotonic() < deadline:
         for interrupt in _calls.copy().values():
             if interrupt:
                 interrupt()
@@ -69,9 +82,11 @@ def _in_parent() -> None:
 
 
 def _in_child() -> None:
-    global _gate, _is_broken
+    global _gate, _parent_polled, _parent_waited
     _gate = threading.RLock()
-    _is_broken |= bool(_calls) or _was_polling
+    _parent_polled |= _is_polling
+    _parent_waited |= bool(_calls)
+    _calls.clear()
     for channel in list(_channels):
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(channel))
 

@@ -3,11 +3,10 @@
 Invariants:
 - The holder relies on a lease for three quarters of its TTL from sending the last confirmed keep-alive.
 - The loss follows from the local clock alone, so it is reported even while a call hangs. It is final.
-- The renewal refers only to the `Renewer`, so it ends when the program drops the `Lease`.
+- The renewal refers only to the `Renewer`, so it notices when the program drops the `Lease`. It warns and continues.
 """
 
 import logging
-import math
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -37,16 +36,17 @@ class Renewer:
         self.on_end: Callable[[], None] | None = None
         self._cluster = cluster
         self._ttl = ttl
-        self._mutex = threading.Lock()
+        # A signal handler or a collected generator can release a lock while its thread is inside.
+        self._mutex = threading.RLock()
         self._valid_until = sent + ttl * 0.75
         self._ended = cluster.runtime.signal()
-        self._is_revoked = False
+        self._has_ended = self._is_revoked = False
         cluster.resources.add(self.close)
         cluster.runtime.spawn(self._renew(sent + ttl / 3))
 
     @property
     def lost(self) -> bool:
-        if self._cluster.is_inherited:
+        if self._has_ended or self._cluster.is_inherited:
             return True
         with self._mutex:
             return now() >= self._valid_until
@@ -76,15 +76,13 @@ class Renewer:
         except Error as error:
             _log.warning("failed to revoke lease %s, which will expire: %s", self.id, error)
 
-    async def abandon(self) -> None:
+    async def warn_dropped(self) -> None:
         if not self.lost:
             name = f"lock {self.fence.key!r}" if self.fence else f"lease {self.id}"
-            _log.warning("the %s ends because the program no longer refers to it; keep it, or use `with`", name)
-        await self.close()
+            _log.warning("the program dropped the %s; it stays until the client is closed or the process exits", name)
 
     def _end(self) -> None:
-        with self._mutex:
-            self._valid_until = -math.inf
+        self._has_ended = True
         self._ended.set()
         if on_end := self.on_end:
             on_end()
@@ -121,12 +119,12 @@ class Renewer:
 
 
 class Lease:
-    """A lease that is renewed three times per TTL, until it is revoked, lost or dropped, or its client is closed."""
+    """A lease that is renewed three times per TTL, until it is revoked or lost, or its client is closed."""
 
     def __init__(self, cluster: Cluster, id: str, ttl: float, sent: float) -> None:
         self.id = id
         self._renewer = Renewer(cluster, id, ttl, sent)
-        self._finalizer = cluster.when_dropped(self, self._renewer.abandon)
+        self._finalizer = cluster.when_dropped(self, self._renewer.warn_dropped)
 
     @classmethod
     async def _grant(cls, cluster: Cluster, ttl: Duration, token: int = 0) -> "Lease":

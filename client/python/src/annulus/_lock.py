@@ -8,6 +8,7 @@ Invariants:
 import threading
 import warnings
 from collections.abc import Coroutine, Generator
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -48,7 +49,7 @@ class Lock:
         self._keys, self._key, self._value, self._ttl, self._wait = keys, key, value, ttl, wait
         self._cluster = keys._cluster
         self._mutex = threading.Lock()
-        self._holds: tuple[_Hold, ...] = ()
+        self._holds: list[_Hold] = []
         """Oldest first. There are several only while one that was lost or released is still in use."""
         self._latest: _Hold | None = None
         self._requests = 0
@@ -113,7 +114,7 @@ class Lock:
         except LockBusy:
             return False
         # A block that released the lock and acquires it again ends with the new hold.
-        if old := next((it for it in self._holds if it.owner is caller and it.is_in_block), None):
+        if old := next((it for it in self._holds[:] if it.owner is caller and it.is_in_block), None):
             self._forget(old)
             hold.is_in_block = True
         return True
@@ -121,7 +122,7 @@ class Lock:
     async def _hold(self, caller: object, wait: Duration | None) -> _Hold:
         self._cluster.check_not_closing()
         with self._mutex:
-            if unowned := next((it for it in self._holds if it.owner is None), None):
+            if unowned := next((it for it in self._holds[:] if it.owner is None), None):
                 unowned.owner = caller
         if unowned and unowned.lease.lost:
             self._forget(unowned)
@@ -129,24 +130,25 @@ class Lock:
             raise LeaseEnded(f"the lock {self._key!r} was lost before it was used")
         if unowned:
             return unowned
-        if any(it.owner is caller and it.was_lost is None for it in self._holds):
+        if any(it.owner is caller and it.was_lost is None for it in self._holds[:]):
             problem = f"this thread or task already holds the lock {self._key!r}, which is not reentrant"
             raise LockBusy(problem) if wait == 0 else RuntimeError(problem)
-        for it in self._holds:
+        for it in self._holds[:]:
             it.is_public = False
         with self._mutex:
             self._requests += 1
         lease, fence = await Acquisition(self._keys, self._key, self._value, wait).run(self._ttl)
         hold = _Hold(lease, fence, caller, is_public=self._requests == 1)
-        with self._mutex:
-            self._holds, self._latest = (*self._holds, hold), hold
+        self._holds.append(hold)
+        self._latest = hold
         return hold
 
     def _forget(self, hold: _Hold) -> None:
-        with self._mutex:
-            self._holds = tuple(it for it in self._holds if it is not hold)
+        # This takes no mutex, because a signal handler or a collected generator can run it at any point.
+        with suppress(ValueError):
+            self._holds.remove(hold)
 
-    def _own(self, holds: tuple[_Hold, ...]) -> _Hold | None:
+    def _own(self, holds: list[_Hold]) -> _Hold | None:
         """The caller's hold. Other callers get the oldest, because a fence that is too old fails safely."""
         return next(filter(self._is_own, reversed(holds)), holds[0] if holds else None)
 
@@ -154,7 +156,7 @@ class Lock:
         return hold.owner in (self._cluster.runtime.caller(), _contender.get())
 
     def _current(self) -> _Hold:
-        if hold := self._own(self._holds) or self._latest:
+        if hold := self._own(self._holds[:]) or self._latest:
             return hold
         raise RuntimeError(f"the lock {self._key!r} has not been acquired; is an `await` or `acquire()` missing?")
 
@@ -163,7 +165,7 @@ class Lock:
         return self
 
     async def __aexit__(self, *failure: Any) -> None:
-        hold = self._own(tuple(it for it in self._holds if it.is_in_block)) or self._current()
+        hold = self._own([it for it in self._holds[:] if it.is_in_block]) or self._current()
         was_lost = hold.settle()
         if not self._cluster.is_inherited:
             self._forget(hold)

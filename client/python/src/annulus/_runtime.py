@@ -139,8 +139,7 @@ class Threads:
         return threading.current_thread()
 
     def open(self, create: Callable[[Any], T]) -> T:
-        channel = create(grpc)
-        _fork.register(channel, is_asyncio=False)
+        channel = _fork.open(lambda: create(grpc), is_asyncio=False)
         self._count_channel("decrement")
         return channel
 
@@ -210,6 +209,13 @@ class _AsyncSignal:
         return self._future.done()
 
 
+def _current_task() -> object:
+    # The garbage collector can end an abandoned block in a thread without an event loop.
+    with suppress(RuntimeError):
+        return asyncio.current_task()
+    return None
+
+
 class Asyncio:
     def __init__(self) -> None:
         try:
@@ -252,10 +258,7 @@ class Asyncio:
         task.result()
 
     def caller(self) -> object:
-        try:
-            return asyncio.current_task() or self
-        except RuntimeError:
-            return self
+        return _current_task() or self
 
     async def call(self, stub: Any, request: Any, **options: Any) -> Any:
         return await stub(request, **options)
@@ -264,9 +267,7 @@ class Asyncio:
         return stub(request, **options)
 
     def open(self, create: Callable[[Any], T]) -> T:
-        channel = create(grpc.aio)
-        _fork.register(channel, is_asyncio=True)
-        return channel
+        return _fork.open(lambda: create(grpc.aio), is_asyncio=True)
 
     async def close(self, channel: Any) -> None:
         await channel.close()
@@ -287,10 +288,10 @@ class Opening(Generic[Resource]):
 
     async def __aenter__(self) -> Resource:
         resource = await self._open()
-        self._entered.append((asyncio.current_task(), resource))
+        self._entered.append((_current_task(), resource))
         return resource
 
     async def __aexit__(self, *failure: Any) -> None:
         # Several tasks may be inside, and a block may end in another task than it began.
-        own = [n for n, (task, _) in enumerate(self._entered) if task is asyncio.current_task()]
+        own = [n for n, (task, _) in enumerate(self._entered) if task is _current_task()]
         await self._entered.pop(own[-1] if own else 0)[1].__aexit__(*failure)
