@@ -108,7 +108,8 @@ def test_a_slow_call_stops_a_child_only_with_an_old_grpcio(cluster: Cluster) -> 
         connection = silent.accept()
         os._exit(in_child(child))
     """
-    assert run(cluster, program).count("upgrade to grpcio") == IS_OLD_GRPC
+    output = run(cluster, program)
+    assert "upgrade to grpcio" in output if IS_OLD_GRPC else output == ""
 
 
 def test_greenlets_share_a_lock_and_can_be_killed(cluster: Cluster) -> None:
