@@ -4,17 +4,22 @@ use std::process::Stdio;
 
 use annulus_client::Client;
 use annulus_harness::cluster::{Cluster, READY};
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::{SECOND, exit_of_all, run, spawn, wait_for_count};
+use super::{HOUR, SECOND, command, exit_of_all, run, spawn, wait_for_count};
 use crate::support::{KVCTL, connect, program, signal};
 
 /// Leaves a process in another session, which prints a line once the command has exited with 7.
 const LEAVES_ORPHAN: &str = r#"setsid sh -c "while kill -0 $$ 2>/dev/null; do sleep 0.05; done
     echo orphan; exec sleep 600" & exit 7"#;
+/// Defines `closed CMD`, which runs a command in the background with only the standard file descriptors.
+const CLOSED: &str = r#"closed() { bash -c 'for f in /proc/$$/fd/*; do f=${f##*/}
+    [ $f -gt 2 ] && eval "exec $f>&-"; done; exec "$@"' bash "$@" & }"#;
+/// Makes the test program run `kvctl` as a library, with this endpoint.
+const HOST_VARIABLE: &str = "ANNULUS_TEST_LOCK_HOST";
 
 #[tokio::test]
 async fn lock_covers_every_process_of_the_command() {
@@ -37,6 +42,81 @@ async fn lock_covers_every_process_of_the_command() {
     let kvctl = format!("'{KVCTL}' --endpoints {}", cluster.endpoint(1));
     shell_settings_are_respected(&kvctl).await;
     job_control_works_at_a_terminal(&kvctl, &client).await;
+    daemons_are_left_alone(&cluster, &client).await;
+    nested_locks_end_together(&cluster, &client).await;
+    paused_waiter_leaves_the_queue(&cluster, &client).await;
+}
+
+fn pid(text: &str) -> Pid {
+    Pid::from_raw(text.trim().parse().unwrap()).unwrap()
+}
+
+async fn daemons_are_left_alone(cluster: &Cluster, client: &Client) {
+    // The daemon reports its id once it is an orphan, and outlives a SIGTERM only if it does not get it.
+    let daemon = r#"closed setsid sh -c "while kill -0 $$ 2>/dev/null; do sleep 0.05; done
+        echo \$\$; exec sleep 600 >/dev/null 2>&1""#;
+    let (code, id) = run(cluster, "lock d", Some(&format!("{CLOSED}; {daemon}"))).await;
+    kill_process(pid(&id), Signal::KILL).unwrap();
+    assert_eq!(code, 0);
+
+    // The second process has closed the pipe, but is still in the session.
+    let script = format!("{CLOSED}; {daemon}; closed sleep 600; exit 7");
+    let mut holder = command(cluster, "lock d", Some(&script));
+    let mut holder = holder.stderr(Stdio::piped()).spawn().unwrap();
+    let mut errors = BufReader::new(holder.stderr.take().unwrap()).lines();
+    let notice = timeout(READY, errors.next_line()).await.unwrap().unwrap().unwrap();
+    assert!(notice.contains("holding the lock"), "{notice}");
+    signal(&holder, Signal::TERM);
+    let output = timeout(READY, holder.wait_with_output()).await.unwrap().unwrap();
+    let id = String::from_utf8(output.stdout).unwrap();
+    let state = Command::new("cat").arg(format!("/proc/{}/status", id.trim())).output().await;
+    kill_process(pid(&id), Signal::KILL).unwrap();
+    assert!(!String::from_utf8(state.unwrap().stdout).unwrap().contains("zombie"));
+    assert_eq!(output.status.code(), Some(7));
+
+    let (code, id) = run(cluster, "lock d --close", Some("sleep 600 >&- 2>&- & echo $!")).await;
+    kill_process(pid(&id), Signal::KILL).unwrap();
+    assert_eq!((code, client.get("d").await.unwrap().value), (0, None));
+}
+
+async fn nested_locks_end_together(cluster: &Cluster, client: &Client) {
+    let script = "kv lock nest/b --ttl 1h -- sh -c 'echo $ANNULUS_LOCK_KEY; exec sleep 600'";
+    let (holder, key) = spawn(cluster, "lock nest/a --ttl 1h", Some(script)).await;
+    assert_eq!((&*key, super::count(client, "nest/").await), ("nest/b", 2));
+    signal(&holder, Signal::TERM);
+    assert_eq!(exit_of_all(holder).await, 143);
+    assert_eq!(super::count(client, "nest/").await, 0);
+}
+
+async fn paused_waiter_leaves_the_queue(cluster: &Cluster, client: &Client) {
+    let holder = client.lock("{p}").ttl(HOUR).await.unwrap();
+    let waiter = command(cluster, "lock {p} --ttl 4s", Some("exit 7")).spawn().unwrap();
+    wait_for_count(client, "{p}/", 1, READY).await;
+    signal(&waiter, Signal::STOP);
+    wait_for_count(client, "{p}/", 0, READY).await;
+    signal(&waiter, Signal::CONT);
+    wait_for_count(client, "{p}/", 1, READY).await;
+    holder.release().await.unwrap();
+    assert_eq!(exit_of_all(waiter).await, 7);
+}
+
+/// The host is a second copy of this test, because `kvctl lock` installs signal handlers.
+#[tokio::test]
+async fn host_program_is_neither_restarted_nor_replaced() {
+    if let Ok(endpoint) = std::env::var(HOST_VARIABLE) {
+        let script = format!("[ $PPID = {} ] && exit 7", std::process::id());
+        for key in ["outer", "other"] {
+            let line = ["kvctl", "--endpoints", &endpoint, "lock", key, "--", "sh", "-c", &script];
+            assert_eq!(Box::pin(annulus_kvctl::run(line.map(Into::into).into())).await, 7);
+        }
+        return;
+    }
+    let cluster = Cluster::start(program(), 1, "lock-host").await.unwrap();
+    let mut host = command(&cluster, "lock outer --", None);
+    host.arg(std::env::current_exe().unwrap()).env(HOST_VARIABLE, cluster.endpoint(1));
+    let output = host.arg("host_program_is_neither_restarted_nor_replaced").output();
+    let output = String::from_utf8(timeout(READY, output).await.unwrap().unwrap().stdout).unwrap();
+    assert!(output.contains("ok. 1 passed"), "{output}");
 }
 
 /// SIGHUP stays ignored, and a child that `kvctl` inherits from the shell does not belong to the command.
@@ -71,6 +151,24 @@ async fn job_control_works_at_a_terminal(kvctl: &str, client: &Client) {
     type_until(terminal, "\x03", "^C").await;
     type_until(terminal, "echo code$?\n", "code130").await;
     assert_eq!(client.get("tty").await.unwrap().value, None);
+
+    type_until(terminal, &format!("{kvctl} lock tty -- sh -c 'sleep 600 &'\n"), "holding").await;
+    type_until(terminal, "\x03", "^C").await;
+    type_until(terminal, "echo code$?\n", "code0").await;
+
+    // The supervisor is the command's parent.
+    let line =
+        format!("{kvctl} lock tty -- sh -c 'kill -HUP $PPID; exec sleep 600'; echo code$?\n");
+    type_until(terminal, &line, "code129").await;
+
+    let holder = client.lock("{z}").ttl(HOUR).await.unwrap();
+    let line = format!("{kvctl} lock {{z}} --ttl 1h -- true; echo done$((1))\n");
+    type_until(terminal, &line, "done$").await;
+    wait_for_count(client, "{z}/", 1, READY).await;
+    type_until(terminal, "\x1a", "done1").await;
+    wait_for_count(client, "{z}/", 0, READY).await;
+    holder.release().await.unwrap();
+    type_until(terminal, "fg; echo code$?\n", "code0").await;
 }
 
 /// Types `keys`, and waits until the terminal shows `expected`.

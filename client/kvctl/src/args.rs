@@ -476,6 +476,9 @@ pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
         let dashes = line.iter().position(|word| word == "--");
         *is_literal = dashes.is_some_and(|place| place + 1 < line.len());
     }
+    if let Action::Lock(lock) = &mut cli.action {
+        lock.owns_process = std::env::args_os().collect::<Vec<_>>().ends_with(&line[1..]);
+    }
     Ok(cli)
 }
 

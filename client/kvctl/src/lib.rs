@@ -7,7 +7,8 @@
 //! Invariants:
 //! - `--timeout` bounds the whole command, including closing the client, and starts once the input has been read. For
 //!   bulk commands, such as `scan` and `bench`, and for waiting ones, such as `watch`, it bounds each request instead.
-//! - This crate never exits the process. `main` does, with the code that [`run`] returns.
+//! - `main` exits the process, with the code that [`run`] returns. The one exception is `lock`, if the arguments are a
+//!   suffix of the process's own: it may then start the program again, replace it with the command, or die of SIGINT.
 
 mod args;
 mod cluster;
@@ -43,6 +44,9 @@ pub fn command() -> clap::Command {
 
 /// Runs one command, prints its output and returns the exit code. `args` starts with the program name, like
 /// [`std::env::args_os`]. Requires a tokio runtime with timers and I/O.
+///
+/// If the process's own arguments end with those after the program name, `lock` takes over the process, and starts the
+/// program again to supervise the command. Otherwise it runs the command from here, as with `--close`.
 pub async fn run(args: Vec<OsString>) -> u8 {
     run_with_commit(args, "unknown").await
 }

@@ -1,7 +1,8 @@
 //! `lock`: runs a command while holding a lock.
 //!
 //! Standard output belongs to the command, and its exit code becomes that of `kvctl`. The lock is held until every
-//! process that the command started has exited. If the lock is lost, they are all stopped, and the exit code is 4.
+//! process that the command started has exited, except daemons. If the lock is lost, they are stopped, and the exit
+//! code is 4.
 
 mod process;
 mod signals;
@@ -16,8 +17,10 @@ use std::time::Duration;
 use annulus_client::{Acquire, Error, LeaseId, LeaseLoss, Revision};
 use bytes::Bytes;
 use clap::Args;
+use rustix::process::Signal;
+use tokio::time::timeout;
 
-use self::process::{Running, cannot_run};
+use self::process::{Running, cannot_run, code_of_status};
 pub use self::signals::{Signals, code_of_signal};
 use self::supervisor::{Event, PIPE_VARIABLE, Parent};
 use crate::args::parse_duration;
@@ -26,7 +29,8 @@ use crate::commands::lease::{failure, parse_ttl};
 use crate::errors::exit;
 use crate::output::Answer;
 
-pub const HELP: &str = r#"The lock is held until the command and every process that it started have exited.
+pub const HELP: &str = r#"The lock is held until the command and every process that it started have exited. Daemons,
+which start a new session and close their inherited file descriptors, do not count.
 
 The command gets these environment variables:
   ANNULUS_FENCE       KEY@TOKEN, for the --fence option of writes
@@ -50,6 +54,8 @@ The exit code is that of the command, or:
 const HELD_VARIABLE: &str = "ANNULUS_LOCKS_HELD";
 /// The longest time between SIGTERM and SIGKILL.
 const MAX_GRACE: Duration = Duration::from_secs(5);
+/// Lets the runtime deliver an event that is already pending.
+const PENDING_WAIT: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Args)]
 pub struct Lock {
@@ -65,12 +71,18 @@ pub struct Lock {
     /// Exit with 1 if the lock is still taken after this time [default: wait without a limit]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
+    /// Release the lock when the command itself exits, even if its background processes still run
+    #[arg(long)]
+    close: bool,
     /// Show the holder and the queue instead of taking the lock; exits with 1 if there is no holder
-    #[arg(long, conflicts_with_all = ["ttl", "is_try", "wait", "command"])]
+    #[arg(long, conflicts_with_all = ["ttl", "is_try", "wait", "close", "command"])]
     status: bool,
     /// Command to run, with its arguments
     #[arg(value_name = "CMD", last = true, required_unless_present = "status")]
     command: Vec<OsString>,
+    /// False if another program runs `kvctl` as a library, with other arguments than its own.
+    #[arg(skip)]
+    pub owns_process: bool,
 }
 
 pub async fn lock(context: &Context, args: &Lock) -> Result<Answer, Error> {
@@ -78,25 +90,28 @@ pub async fn lock(context: &Context, args: &Lock) -> Result<Answer, Error> {
     if args.status {
         return super::lock_status::status(context, key).await;
     }
-    if let Some(parent) = Parent::open(args.ttl).await? {
-        return Box::pin(supervise(context, args, key, parent)).await;
+    if args.owns_process && std::env::var_os(PIPE_VARIABLE).is_some() {
+        return Box::pin(supervise(context, args, key)).await;
     }
     let Some((token, lease)) = inherited(context, &key).await? else {
-        return supervisor::run(args.ttl).await;
+        if args.owns_process {
+            return supervisor::run(args.ttl).await;
+        }
+        return Box::pin(supervise(context, args, key)).await;
     };
     // The enclosing `kvctl lock` renews the lock, and treats this process like the rest of its command.
-    let mut command = command(args, &key, token, lease);
-    let error = command.exec();
-    Ok(cannot_run(&command, &error))
+    let mut command = tokio::process::Command::from(command(args, &key, token, lease));
+    let status =
+        if args.owns_process { Err(command.as_std_mut().exec()) } else { command.status().await };
+    Ok(match status {
+        Ok(status) => Answer { code: code_of_status(status), ..Answer::default() },
+        Err(error) => cannot_run(command.as_std(), &error),
+    })
 }
 
 /// Acquires the lock, runs the command and releases the lock.
-async fn supervise(
-    context: &Context,
-    args: &Lock,
-    key: Bytes,
-    mut parent: Parent,
-) -> Result<Answer, Error> {
+async fn supervise(context: &Context, args: &Lock, key: Bytes) -> Result<Answer, Error> {
+    let mut parent = Parent::open(args.ttl, args.owns_process).await?;
     let mut connect = pin!(context.connect_for_bulk());
     let client = loop {
         tokio::select! {
@@ -107,18 +122,16 @@ async fn supervise(
         }
     };
     let request = client.lock(key.clone()).ttl(args.ttl);
-    let acquired = if args.is_try {
-        request.try_acquire().await?.ok_or(exit::NO)
-    } else {
-        wait_for(request, args.wait, &mut parent).await?
-    };
-    let lock = match acquired {
+    let lock = match acquire(request, args, &mut parent).await? {
         Ok(lock) => lock,
-        Err(code) => return Ok(failure(code, &format!("the lock {:?} is taken", args.key))),
+        Err(exit::NO) => {
+            return Ok(failure(exit::NO, &format!("the lock {:?} is taken", args.key)));
+        }
+        Err(code) => return Ok(Answer { code, ..Answer::default() }),
     };
     parent.resist_job_control().await?;
     let mut command = command(args, &key, lock.token(), lock.lease());
-    let mut answer = match Running::start(&mut command) {
+    let mut answer = match Running::start(&mut command, args.owns_process, args.close) {
         Ok(running) => attend(args, &lock, running, &mut parent).await,
         Err(error) => cannot_run(&command, &error),
     };
@@ -128,16 +141,15 @@ async fn supervise(
     Ok(answer)
 }
 
-/// Waits for a lock until `limit` has passed or a signal arrives. The inner error is the exit code in those cases.
-async fn wait_for(
+/// Acquires the lock, unless `--try`, `--wait` or a signal ends the attempt. The inner error is then the exit code.
+async fn acquire(
     request: Acquire,
-    limit: Option<Duration>,
+    args: &Lock,
     parent: &mut Parent,
 ) -> Result<Result<annulus_client::Lock, u8>, Error> {
-    let mut expired = pin!(tokio::time::sleep(limit.unwrap_or(Duration::MAX)));
-    let mut event = Some(Event::Resumed);
+    let mut expired = pin!(tokio::time::sleep(args.wait.unwrap_or(Duration::MAX)));
     loop {
-        let is_paused = event == Some(Event::Paused);
+        let (is_paused, mut event) = (parent.is_paused(), None);
         let give_up = async {
             event = tokio::select! {
                 () = &mut expired => None,
@@ -145,10 +157,21 @@ async fn wait_for(
             };
         };
         // A paused waiter leaves the queue, and joins it again when it is resumed.
-        if is_paused {
+        let lock = if is_paused {
             give_up.await;
-        } else if let Some(lock) = Box::pin(request.clone().acquire_until(give_up)).await? {
-            return Ok(Ok(lock));
+            None
+        } else if args.is_try {
+            drop(give_up);
+            Box::pin(request.clone().try_acquire()).await?
+        } else {
+            Box::pin(request.clone().acquire_until(give_up)).await?
+        };
+        if let Some(lock) = lock {
+            event = timeout(PENDING_WAIT, parent.next()).await.ok();
+            if event.is_none() {
+                return Ok(Ok(lock));
+            }
+            lock.release().await?;
         }
         if let Some(code) = event.map_or(Some(exit::NO), code_of_event) {
             return Ok(Err(code));
@@ -160,7 +183,7 @@ async fn wait_for(
 fn code_of_event(event: Event) -> Option<u8> {
     match event {
         Event::Relayed(signal) | Event::Direct(signal) => Some(code_of_signal(signal.as_raw())),
-        Event::Killed => Some(exit::NO),
+        Event::Killed => Some(code_of_signal(Signal::KILL.as_raw())),
         Event::Paused | Event::Resumed => None,
     }
 }
@@ -176,7 +199,7 @@ async fn attend(
         tokio::select! {
             biased;
             loss = lock.lost() => break explain(loss),
-            code = running.wait() => return Answer { code, ..Answer::default() },
+            // A signal comes before the exit that it causes.
             event = parent.next() => match event {
                 Event::Relayed(signal) => running.pass_on(signal, false),
                 Event::Direct(signal) => running.pass_on(signal, true),
@@ -184,6 +207,7 @@ async fn attend(
                 Event::Killed => break "kvctl was killed".to_owned(),
                 Event::Resumed => {}
             },
+            code = running.wait() => return Answer { code, ..Answer::default() },
         }
     };
     // A lock that could not be renewed has a quarter of its TTL left.

@@ -7,19 +7,21 @@
 //!
 //! A pipe carries one byte per message from the parent: a signal's number, or 0 as a heartbeat. Its end means that the
 //! parent was killed, and silence that it is paused.
+//!
+//! A program that runs `kvctl` as a library is its own supervisor. It has no parent, and keeps its job control.
 
 use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use annulus_client::Error;
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 use rustix::process::Signal;
-use signal_hook::flag::register_usize;
+use signal_hook::flag::{register_conditional_default, register_usize};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::Command;
@@ -34,6 +36,8 @@ use crate::output::Answer;
 /// Marks a process as a supervisor, and names the descriptor of its pipe.
 pub const PIPE_VARIABLE: &str = "ANNULUS_LOCK_SUPERVISOR";
 const HEARTBEATS_PER_TTL: u32 = 8;
+/// Bounds the time until a waiter is known to have resumed.
+const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Three quarters of the TTL, as for a lease that is not renewed.
 const MAX_MISSED_HEARTBEATS: u32 = 6;
 /// The parent delays a signal, so that the supervisor first sees its own copy if both were signalled.
@@ -62,7 +66,7 @@ pub async fn run(ttl: Duration) -> Result<Answer, Error> {
                 signal.as_raw() as u8
             }
             status = supervisor.wait() => break status,
-            () = sleep(ttl / HEARTBEATS_PER_TTL) => 0,
+            () = sleep((ttl / HEARTBEATS_PER_TTL).min(MAX_HEARTBEAT_INTERVAL)) => 0,
         };
         // This fails only if the supervisor has exited, or has been paused for long.
         let _ = pipe.write(&[message]);
@@ -102,7 +106,7 @@ pub enum Event {
     Relayed(Signal),
     /// A signal that was sent to the supervisor, normally as a member of a process group.
     Direct(Signal),
-    /// The parent has been silent for most of the TTL, and job control is not the reason.
+    /// The parent has been silent for most of the TTL, or a waiter got Ctrl-Z. A holder's job may be stopped.
     Paused,
     Resumed,
     Killed,
@@ -111,36 +115,68 @@ pub enum Event {
 /// The supervisor's view of its parent.
 #[derive(Debug)]
 pub struct Parent {
-    pipe: Receiver,
+    pipe: Option<Receiver>,
     signals: Signals,
+    /// Ctrl-Z, until the lock is held.
+    stops: Option<unix::Signal>,
     /// The direct signals that the parent may still relay.
     direct: Vec<(Signal, Instant)>,
     heartbeats: Interval,
     missed_heartbeats: u32,
     /// 1 while job control has stopped the job.
     suspended: Arc<AtomicUsize>,
+    is_dropped: Arc<AtomicBool>,
+}
+
+impl Drop for Parent {
+    fn drop(&mut self) {
+        self.is_dropped.store(true, Ordering::SeqCst);
+    }
 }
 
 impl Parent {
-    /// Returns `None` if this process is not a supervisor.
-    pub async fn open(ttl: Duration) -> Result<Option<Self>, Error> {
-        let Ok(number) = std::env::var(PIPE_VARIABLE) else { return Ok(None) };
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let pipe = open(format!("/dev/fd/{number}"), flags, Mode::empty()).map_err(setup_failed)?;
+    /// If the parent does not exist, the only events are direct signals.
+    pub async fn open(ttl: Duration, exists: bool) -> Result<Self, Error> {
+        let (mut pipe, mut stops) = (None, None);
+        if exists {
+            let path = format!("/dev/fd/{}", std::env::var(PIPE_VARIABLE).map_err(setup_failed)?);
+            let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+            let file = open(path, flags, Mode::empty()).map_err(setup_failed)?;
+            pipe = Some(Receiver::from_owned_fd(file).map_err(setup_failed)?);
+            if !is_ignored(Signal::TSTP).await {
+                let kind = SignalKind::from_raw(Signal::TSTP.as_raw());
+                stops = Some(unix::signal(kind).map_err(setup_failed)?);
+            }
+        }
         let mut heartbeats = interval(ttl / HEARTBEATS_PER_TTL);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Ok(Some(Self {
-            pipe: Receiver::from_owned_fd(pipe).map_err(setup_failed)?,
+        Ok(Self {
+            pipe,
             signals: Signals::listen().await?,
+            stops,
             direct: Vec::new(),
             heartbeats,
             missed_heartbeats: 0,
             suspended: Arc::default(),
-        }))
+            is_dropped: Arc::default(),
+        })
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.missed_heartbeats >= MAX_MISSED_HEARTBEATS
     }
 
     /// Keeps this process running from now on when job control stops the rest of its job.
-    pub async fn resist_job_control(&self) -> Result<(), Error> {
+    pub async fn resist_job_control(&mut self) -> Result<(), Error> {
+        if self.pipe.is_none() {
+            return Ok(());
+        }
+        self.stops = None;
+        // With `stty tostop`, a handler would make a background job retry its last message in a busy loop.
+        if !is_ignored(Signal::TTOU).await {
+            register_conditional_default(Signal::TTOU.as_raw(), Arc::clone(&self.is_dropped))
+                .map_err(setup_failed)?;
+        }
         for signal in [Signal::TSTP, Signal::TTIN, Signal::TTOU, Signal::CONT] {
             if !is_ignored(signal).await {
                 let value = usize::from(signal != Signal::CONT);
@@ -161,13 +197,18 @@ impl Parent {
                     self.direct.push((signal, Instant::now()));
                     return Event::Direct(signal);
                 }
-                message = self.pipe.read_u8() => {
+                Some(message) = async { Some(self.pipe.as_mut()?.read_u8().await) } => {
                     let Ok(message) = message else { return Event::Killed };
                     if let Some(event) = self.receive(message) {
                         return event;
                     }
                 }
-                _ = self.heartbeats.tick() => {
+                // The next heartbeat ends this pause, even if the parent did not stop.
+                Some(()) = async { self.stops.as_mut()?.recv().await } => {
+                    self.missed_heartbeats = MAX_MISSED_HEARTBEATS;
+                    return Event::Paused;
+                }
+                _ = self.heartbeats.tick(), if self.pipe.is_some() => {
                     let is_suspended = self.suspended.load(Ordering::SeqCst) == 1;
                     self.missed_heartbeats = if is_suspended { 0 } else { self.missed_heartbeats + 1 };
                     if self.missed_heartbeats == MAX_MISSED_HEARTBEATS {
