@@ -8,7 +8,7 @@ use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use futures_util::future::try_join_all;
+use futures_util::future::{select_ok, try_join_all};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -21,7 +21,9 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test]
 async fn operators_see_leases_and_locks_and_can_end_an_acquisition() {
-    let mut cluster = start_with_shards("lock-admin", &Layout::default(), 4).await;
+    // Without two of four nodes, some shards are still available.
+    let layout = Layout { nodes: 4, ..Layout::default() };
+    let mut cluster = start_with_shards("lock-admin", &layout, 4).await;
     let client = connect(&cluster).await;
     Box::pin(listings_cover_all_pages_and_shards(&cluster, &client)).await;
     Box::pin(unlock_fences_the_holder_and_spares_its_successor(&cluster, &client)).await;
@@ -36,6 +38,16 @@ async fn operators_see_leases_and_locks_and_can_end_an_acquisition() {
         listed.code == 3 && listed.stdout.is_empty()
     };
     wait_until("an incomplete listing fails", READY, fails).await.unwrap();
+
+    let locks = (0..20).map(|n| client.lock(format!("k{n}")).ttl(HOUR).into_future());
+    let (lock, _) = select_ok(locks).await.unwrap();
+    let line = format!("unlock {} --timeout 6s", str::from_utf8(lock.key()).unwrap());
+    let asked = format!("{line} -o table");
+    let confirmed = format!("{line} --yes");
+    kvctl(&cluster, &asked).await.assert(2, "other keys with it, which are unknown");
+    let unlocked = kvctl(&cluster, &confirmed).await.json();
+    assert!(unlocked["other_keys"].is_null() && unlocked["other_keys_unknown"].is_string());
+    assert_fenced(&client, lock.fence()).await;
 }
 
 async fn listings_cover_all_pages_and_shards(cluster: &Cluster, client: &Client) {
@@ -183,6 +195,10 @@ async fn unlock_refuses_other_keys(cluster: &Cluster, client: &Client) {
     kvctl(cluster, "lock plain --status").await.assert(2, "is not a lock");
     client.put("{junk}/waiters/x", "").await.unwrap();
     kvctl(cluster, "unlock {junk} --yes").await.assert(1, "which has no lease");
+    client.put("{junk}", "v").await.unwrap();
+    for line in ["unlock {junk} --yes", "lock {junk} --status"] {
+        kvctl(cluster, line).await.assert(2, "overwritten, and blocks 1 waiter; delete the key");
+    }
 
     let shard_of = async |key: String| client.get(key).await.unwrap().receipt.shard;
     let mut far = String::from("far");

@@ -75,8 +75,8 @@ impl Client {
     /// Reads the holder of a lock or election, and then its queue.
     ///
     /// # Errors
-    /// `BadRequest` if the key exists without a lease, and is therefore not a lock. `Unimplemented` from a node that
-    /// runs 0.1.3 or older.
+    /// `BadRequest` if the key exists without a lease, so that it is not a lock or was overwritten. `Unimplemented`
+    /// from a node that runs 0.1.3 or older.
     pub async fn inspect_lock(&self, key: impl Into<Bytes>) -> Result<LockStatus, Error> {
         let key = key.into();
         let prefix = ticket_prefix(&key)?;
@@ -98,8 +98,16 @@ impl Client {
             }
             return Ok(LockStatus { key, holder: None, queue });
         };
-        let not_a_lock = || Error::bad_request("key", "is not a lock, because it has no lease");
-        let lease = found.lease.ok_or_else(not_a_lock)?;
+        let Some(lease) = found.lease else {
+            let message = match queue.len() {
+                0 => "is not a lock, because it has no lease".to_owned(),
+                count => format!(
+                    "is a lock that was overwritten, and blocks {count} waiter{}; delete the key",
+                    if count == 1 { "" } else { "s" }
+                ),
+            };
+            return Err(Error::bad_request("key", message));
+        };
         let own = queue.iter().position(|waiter| waiter.lease == Some(lease));
         let ticket = own.map(|place| queue.remove(place).ticket);
         let holder = LockHolder { value: found.value, token: found.version, lease, ticket };
@@ -108,6 +116,7 @@ impl Client {
 
     /// Ends the acquisition that `seen` shows by revoking the lease of its [blocker](LockStatus::blocker), which
     /// deletes all keys of that lease. If the lock has no holder, the first waiter gets 2 s to take it before that.
+    /// A waiter that takes it within one round trip before the revocation still loses it, and is fenced as usual.
     ///
     /// Returns `true` once the lock's key and the ticket are gone, so that fenced writes fail. Returns `false`, and
     /// changes nothing, if there is no blocker or the lock has changed hands.
@@ -120,6 +129,10 @@ impl Client {
             tokio::time::sleep(HANDOVER_WAIT).await;
         }
         if self.inspect_lock(seen.key.clone()).await?.acquisition() != seen.acquisition() {
+            return Ok(false);
+        }
+        // The first waiter may have taken the lock while the queue was being read.
+        if seen.holder.is_none() && self.key_lease(seen.key.clone()).await?.is_some() {
             return Ok(false);
         }
         self.revoke_lease(lease).await?;

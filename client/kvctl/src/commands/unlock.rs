@@ -2,6 +2,8 @@
 //!
 //! The user confirms one acquisition. If the lock changes hands while the prompt is open, nothing is changed.
 
+use std::time::Duration;
+
 use annulus_client::{Error, LeaseId, LockStatus};
 use annulus_types::token_of;
 use bytes::Bytes;
@@ -31,6 +33,8 @@ Exit codes:
 
 /// A message names at most this many keys.
 const MAX_NAMED_KEYS: usize = 10;
+/// The listing of the lease's keys needs every shard. It gets half of `--timeout`, and at most this long.
+const MAX_LISTING_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct Unlock {
@@ -50,10 +54,16 @@ struct UnlockView {
     /// Null if the lock had no holder, and its first ticket blocked the queue.
     token: Option<u64>,
     lease: String,
-    /// The keys that go with the lease, besides the lock and its ticket.
-    other_keys: Vec<KeyView>,
+    /// The keys that go with the lease, besides the lock and its ticket. Null if they are unknown.
+    other_keys: Option<Vec<KeyView>>,
+    /// Why they are unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    other_keys_unknown: Option<String>,
     dry_run: bool,
 }
+
+/// The other keys of a lease, or the reason why they are unknown.
+type Others = Result<Vec<Bytes>, String>;
 
 pub async fn unlock(context: &Context, args: &Unlock) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
@@ -76,8 +86,14 @@ pub async fn unlock(context: &Context, args: &Unlock) -> Result<Answer, Error> {
             "is blocked by the key {ticket}, which has no lease; delete it"
         ));
     };
-    let mut others = sorted_keys(&client, lease).await?;
-    others.retain(|key| *key != status.key && Some(key) != ticket);
+    let limit = (context.limit / 2).min(MAX_LISTING_TIME);
+    let others: Others = match tokio::time::timeout(limit, sorted_keys(&client, lease)).await {
+        Ok(Ok(keys)) => {
+            Ok(keys.into_iter().filter(|key| *key != status.key && Some(key) != ticket).collect())
+        }
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("not every shard answered in time".to_owned()),
+    };
     let change = describe(context.encoding, &status, lease, &others);
     let dry_run = args.consent.dry_run;
     if !consent::confirm(&args.consent, &format!("revoke {change}")).await? {
@@ -86,8 +102,13 @@ pub async fn unlock(context: &Context, args: &Unlock) -> Result<Answer, Error> {
     if !dry_run && !client.force_unlock(&status).await? {
         return unchanged("has changed hands");
     }
-    let other_keys = others.iter().map(KeyView::new).collect();
-    let view = UnlockView { token, lease: lease.to_string(), other_keys, dry_run };
+    let view = UnlockView {
+        token,
+        lease: lease.to_string(),
+        other_keys: others.as_ref().ok().map(|keys| keys.iter().map(KeyView::new).collect()),
+        other_keys_unknown: others.err(),
+        dry_run,
+    };
     Ok(Answer::one(context.format, &view, |_| match context.format {
         Format::Value => format!("{lease}\n"),
         _ if dry_run => format!("would revoke {change}\n"),
@@ -111,7 +132,7 @@ fn check_is_lock(status: &LockStatus) -> Result<(), Error> {
 }
 
 /// For example `the lease 5c1e09af-8d20b7e4-12, which holds the lock "job" with token 13 and has no other keys`.
-fn describe(encoding: Encoding, status: &LockStatus, lease: LeaseId, others: &[Bytes]) -> String {
+fn describe(encoding: Encoding, status: &LockStatus, lease: LeaseId, others: &Others) -> String {
     let name = quoted(encoding, &status.key);
     let role = match &status.holder {
         Some(holder) if holder.value.is_empty() => {
@@ -122,6 +143,14 @@ fn describe(encoding: Encoding, status: &LockStatus, lease: LeaseId, others: &[B
             format!("holds the lock {name} as {value} with token {}", holder.token)
         }
         None => format!("is first in the queue of the free lock {name}"),
+    };
+    let others = match others {
+        Ok(others) => others,
+        Err(why) => {
+            return format!(
+                "the lease {lease}, which {role} and takes its other keys with it, which are unknown ({why})"
+            );
+        }
     };
     let named: Vec<_> = others.iter().take(MAX_NAMED_KEYS).map(|it| quoted(encoding, it)).collect();
     let more = if others.len() > named.len() { ", …" } else { "" };
