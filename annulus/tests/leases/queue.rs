@@ -51,13 +51,16 @@ async fn handovers_do_not_wake_the_last_waiter(client: &Client) {
     line.push(waiter(client, key, Rc::clone(&polls)));
     queue_up(client, key, HANDOVERS + 2, line.next()).await;
     let started = Instant::now();
-    polls.set(0);
+    // Handovers with a wake-up are counted instead of polls, so that a slow run cannot exceed the limit's cap.
+    let mut wakes = 0;
     for _ in 0..HANDOVERS {
+        polls.set(0);
         holder = pass_on(holder, &mut line).await;
+        wakes += polls.get().min(1);
     }
     // The waiter may still have been starting its watches. It also wakes for its lease and for idle replies.
-    let limit = 15 + 2 * started.elapsed().as_secs();
-    assert!(polls.get() <= limit, "{} wake-ups, expected at most {limit}", polls.get());
+    let limit = (15 + 2 * started.elapsed().as_secs()).min(HANDOVERS as u64 * 4 / 5);
+    assert!(wakes <= limit, "woken at {wakes} handovers, expected at most {limit}");
 }
 
 async fn pass_on(holder: Lock, line: &mut FuturesUnordered<impl Future<Output = Lock>>) -> Lock {

@@ -40,18 +40,26 @@ async def invoke(method: Callable[..., Any], **arguments: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
+def token_of(lock: Any) -> int | Exception:
+    """Returns an error instead of raising it, which would look like a refusal to enter the block."""
+    try:
+        return int(lock.fence.token)
+    except (annulus.Error, RuntimeError) as error:
+        return error
+
+
 @asynccontextmanager
-async def entered(lock: Any) -> AsyncIterator[int]:
+async def entered(lock: Any) -> AsyncIterator[int | Exception]:
     """Runs a `with` block of the lock in this task or in a new thread, and yields the token that it sees inside."""
     if IS_ASYNC:
         async with lock:
-            yield lock.fence.token
+            yield token_of(lock)
         return
     run = asyncio.get_running_loop().run_in_executor
     with ThreadPoolExecutor(1) as thread:
         await run(thread, lock.__enter__)
         try:
-            yield await run(thread, lambda: lock.fence.token)
+            yield await run(thread, token_of, lock)
         finally:
             await run(thread, lock.__exit__, None, None, None)
 
@@ -60,7 +68,7 @@ class Block:
     """A `with` block of a lock that stays open until `leave`."""
 
     def __init__(self, lock: Any) -> None:
-        self._token: asyncio.Future[int] = asyncio.Future()
+        self._token: asyncio.Future[int | Exception] = asyncio.Future()
         self._is_left = asyncio.Event()
         self._task = asyncio.create_task(self._run(lock))
 
@@ -75,7 +83,10 @@ class Block:
         """Waits until the block runs, and returns its fencing token, or `None` if the lock refused."""
         either: list[asyncio.Future[Any]] = [self._token, self._task]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        return self._token.result() if self._token.done() else self._task.result()
+        token = self._token.result() if self._token.done() else self._task.result()
+        if isinstance(token, Exception):
+            raise AssertionError("the block runs without the lock") from token
+        return token
 
     async def leave(self) -> None:
         self._is_left.set()
