@@ -34,6 +34,9 @@ async fn lock_covers_every_process_of_the_command() {
     client.delete("k").await.unwrap();
     assert_eq!(exit_of_all(holder).await, 4);
 
+    // No renewal comes between the loss and the command's exit.
+    assert_eq!(run(&cluster, "lock k --ttl 1h --try", Some("kv unlock k --yes")).await.0, 4);
+
     let (holder, _) = spawn(&cluster, "lock k --ttl 1h --try", Some(LEAVES_ORPHAN)).await;
     signal(&holder, Signal::KILL);
     timeout(READY, holder.wait_with_output()).await.unwrap().unwrap();

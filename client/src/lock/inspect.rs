@@ -100,7 +100,9 @@ impl Client {
         };
         let Some(lease) = found.lease else {
             let message = match queue.len() {
-                0 => "is not a lock, because it has no lease".to_owned(),
+                0 => {
+                    "is not a lock, because it has no lease; to use it as one, delete it".to_owned()
+                }
                 count => format!(
                     "is a lock that was overwritten, and blocks {count} waiter{}; delete the key",
                     if count == 1 { "" } else { "s" }

@@ -14,7 +14,7 @@ use std::pin::pin;
 use std::process::Command;
 use std::time::Duration;
 
-use annulus_client::{Acquire, Error, LeaseId, LeaseLoss, Revision};
+use annulus_client::{Acquire, Client, Error, LeaseId, LeaseLoss, Revision};
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::Signal;
@@ -46,7 +46,7 @@ Examples:
 
 The exit code is that of the command, or:
   1    the lock is taken (--try, --wait)
-  4    the lock was lost, and the command was stopped
+  4    the lock was lost; the command was stopped if it still ran
   126  the command could not be started
   127  the command was not found"#;
 
@@ -54,6 +54,7 @@ The exit code is that of the command, or:
 const HELD_VARIABLE: &str = "ANNULUS_LOCKS_HELD";
 /// The longest time between SIGTERM and SIGKILL.
 const MAX_GRACE: Duration = Duration::from_secs(5);
+const LAST_CHECK_DEADLINE: Duration = Duration::from_secs(2);
 /// Lets the runtime deliver an event that is already pending.
 const PENDING_WAIT: Duration = Duration::from_millis(1);
 
@@ -132,7 +133,7 @@ async fn supervise(context: &Context, args: &Lock, key: Bytes) -> Result<Answer,
     parent.resist_job_control().await?;
     let mut command = command(args, &key, lock.token(), lock.lease());
     let mut answer = match Running::start(&mut command, args.owns_process, args.close) {
-        Ok(running) => attend(args, &lock, running, &mut parent).await,
+        Ok(running) => attend(args, &client, &lock, running, &mut parent).await,
         Err(error) => cannot_run(&command, &error),
     };
     if let Err(error) = lock.release().await {
@@ -191,6 +192,7 @@ fn code_of_event(event: Event) -> Option<u8> {
 /// Passes signals on until the command's processes have exited, or stops them if the lock cannot be kept.
 async fn attend(
     args: &Lock,
+    client: &Client,
     lock: &annulus_client::Lock,
     mut running: Running,
     parent: &mut Parent,
@@ -207,7 +209,7 @@ async fn attend(
                 Event::Killed => break "kvctl was killed".to_owned(),
                 Event::Resumed => {}
             },
-            code = running.wait() => return Answer { code, ..Answer::default() },
+            code = running.wait() => return conclude(args, client, lock, code).await,
         }
     };
     // A lock that could not be renewed has a quarter of its TTL left.
@@ -218,6 +220,19 @@ async fn attend(
         };
     let outcome = if is_stopped { "stopped the command" } else { "could not stop the command" };
     failure(exit::UNKNOWN, &format!("lost the lock {:?} and {outcome}: {reason}", args.key))
+}
+
+/// Returns the command's exit code, unless the lock was taken away since its last renewal. If the key cannot be read,
+/// that renewal still counts.
+async fn conclude(args: &Lock, client: &Client, lock: &annulus_client::Lock, code: u8) -> Answer {
+    let found = client.get(lock.key().clone()).deadline(LAST_CHECK_DEADLINE).await;
+    if found.is_ok_and(|found| found.version != lock.token()) {
+        let (key, reason) = (&args.key, explain(LeaseLoss::Ended));
+        let message =
+            format!("lost the lock {key:?} before the command exited with {code}: {reason}");
+        return failure(exit::UNKNOWN, &message);
+    }
+    Answer { code, ..Answer::default() }
 }
 
 /// Says why a lock was lost.
