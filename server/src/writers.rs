@@ -18,8 +18,8 @@
 //!
 //! A writer is removed when it is closed or has been idle for ten minutes of shard time. A table is full at
 //! [`SHARD_WRITERS`] writers or [`SHARD_RESULT_BYTES`] of encoded outcomes, and up to state machine version 3 it then
-//! rejects new writers. From [`EVICTION_VERSION`], further writers take places that the group shares, and outcomes are
-//! limited to [`MAX_SLOTS`]. If there is no room for a writer or an outcome, the least recently used writer is evicted.
+//! rejects new writers. From `EVICTION_VERSION`, further writers take places that the group shares, and outcomes are
+//! limited to `MAX_SLOTS`. If there is no room for a writer or an outcome, the least recently used writer is evicted.
 //!
 //! Eviction is as safe as expiry, but a client that still waits for an outcome could no longer learn it. A writer that
 //! was used within [`WRITER_MIN_IDLE`] is therefore never evicted, and the new writer or mutation is rejected instead.
@@ -167,7 +167,7 @@ impl Writers {
         self.writers.len()
     }
 
-    /// Whether the writers or their outcomes have reached the limits that apply before [`EVICTION_VERSION`].
+    /// Whether the writers or their outcomes have reached the limits that apply before `EVICTION_VERSION`.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.count() >= SHARD_WRITERS || self.result_bytes >= SHARD_RESULT_BYTES

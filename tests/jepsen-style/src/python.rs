@@ -6,7 +6,7 @@
 //!
 //! Invariant (W4): an `annulus.Error` other than `OutcomeUnknown` means "not applied", as the package promises.
 //!
-//! Any other exception, a call that hangs and a process that exits are reported through [`Failures`], and end the run.
+//! Any other exception, a call that hangs and a process that exits are reported through `Failures`, and end the run.
 //! Such a call never returns, so its outcome stays unknown.
 
 use std::collections::BTreeMap;
