@@ -85,6 +85,7 @@ class Proxy(grpc.GenericRpcHandler):
         self.calls: list[str] = []
         self.watches: list[pb.WatchRequest] = []
         self.streams: list[Any] = []
+        self.watched_bytes = 0
         self.mutes_watches = False
         self.keeps_watches_idle = False
         self._channel = channel
@@ -118,6 +119,7 @@ class Proxy(grpc.GenericRpcHandler):
             with suppress(grpc.RpcError):
                 for reply in replies:
                     idle = idle or reply
+                    self.watched_bytes += len(reply)
                     if not self.mutes_watches:
                         yield idle if self.keeps_watches_idle else reply
 

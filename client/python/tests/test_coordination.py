@@ -57,6 +57,14 @@ def test_a_watch_reads_ahead_up_to_a_limit(client: Client, monkeypatch: pytest.M
         assert all(watch.next(0) for _ in range(3)) and len(take(watch, 3)) == 3
 
 
+def test_grpc_buffers_little_of_an_unread_watch(client: Client, proxy: Proxy, proxied: Client) -> None:
+    with proxied.watch("unread"):
+        for _ in range(60):
+            client.put("unread", bytes(100_000))
+        wait_until(lambda: proxy.watched_bytes > 1 << 20)
+        assert proxied.get("unread") and proxy.watched_bytes < 4 << 20
+
+
 def test_a_dropped_watch_and_client_free_everything(proxy: Proxy) -> None:
     client = annulus.connect(proxy.endpoint)
     client.put("dropped-watch", "1")

@@ -7,10 +7,11 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from typing import Any
 
 import anyio
 import pytest
-from cluster import PATIENCE, Cluster, Forward, Proxy, first, wait_until
+from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_request, wait_until
 
 import annulus
 from annulus import Client, Leader
@@ -100,6 +101,68 @@ def test_a_deleted_lock_is_lost_and_frees_the_queue(client: Client) -> None:
             assert lock.lost
 
 
+def test_a_loss_since_the_last_renewal_is_reported(client: Client) -> None:
+    lock = client.lock("unnoticed", ttl=3600)
+    with pytest.raises(annulus.LeaseEnded, match="block ended"), lock:
+        client.delete("unnoticed")
+    assert lock.acquire()
+    client.put("unnoticed", "x")
+    with pytest.raises(annulus.LeaseEnded, match="was released"):
+        lock.release()
+    assert client.inspect_lease(lock.lease_id) is None
+
+
+def test_a_failed_or_cancelled_last_read_still_releases(client: Client, proxy: Proxy) -> None:
+    async def main() -> None:
+        async def block() -> None:
+            async with inner.lock("last-read", ttl=3600):
+                pass
+
+        def cancel(forward: Forward) -> bytes:
+            task.get_loop().call_soon_threadsafe(task.cancel)
+            raise ConnectionError
+
+        async with annulus.aio.connect(proxy.endpoint, timeout=3) as inner:
+            for rule in lose_request, cancel:
+                proxy.rules["Get"] = rule
+                await asyncio.wait([task := asyncio.create_task(block())])
+                assert task.cancelled() if rule is cancel else task.result() is None
+                await asyncio.to_thread(wait_until, lambda: client.get("last-read") is None)
+
+    asyncio.run(main())
+
+
+def test_only_the_holder_can_close_the_client_without_a_loss(cluster: Cluster) -> None:
+    with annulus.connect(cluster.endpoints) as client, client.lock("closed"):
+        client.close()
+    client = annulus.connect(cluster.endpoints)
+    with ThreadPoolExecutor(1) as other, pytest.raises(annulus.LeaseEnded), client.lock("closed"):
+        other.submit(client.close).result()
+
+
+def test_another_thread_can_release_every_acquire(client: Client) -> None:
+    lock = client.lock("handoff")
+    with ThreadPoolExecutor(1) as other:
+        with lock:
+            other.submit(lock.release).result()
+        for _ in range(3):
+            assert lock.acquire(blocking=False)
+            other.submit(lock.release).result()
+        with lock, pytest.raises(RuntimeError, match="another thread"):
+            other.submit(lock.release).result()
+
+
+def test_bad_arguments_are_named(client: Client) -> None:
+    wrong: Any
+    for wrong in None, "5":
+        with pytest.raises(TypeError, match="^ttl must be"):
+            client.lock("arguments", ttl=wrong)
+    with pytest.raises(TypeError, match="^timeout must be"):
+        client.lock("arguments", acquire=False).acquire(timeout=wrong)
+    with pytest.raises(annulus.BadRequest, match="^key has a brace"):
+        client.election("{")
+
+
 def test_a_lock_that_is_already_lost_is_not_entered(client: Client) -> None:
     lock = client.lock("overwritten", ttl=3)
     client.put("overwritten", "x")
@@ -151,7 +214,7 @@ def test_an_interrupted_acquisition_leaves_no_lock(client: Client, proxy: Proxy,
     assert client.get("interrupted") is None
 
 
-@pytest.mark.parametrize("method", ["GrantLease", "Scan", "OpenWriter", "Cas", "Put", "RevokeLease"])
+@pytest.mark.parametrize("method", ["GrantLease", "Scan", "OpenWriter", "Cas", "Put", "Get", "RevokeLease"])
 def test_a_cancel_scope_leaves_no_lock(client: Client, proxy: Proxy, method: str) -> None:
     """The scope is cancelled during one call, and then cancels every await until the event loop ends."""
     key = f"scope/{method}"

@@ -36,7 +36,7 @@ class Acquisition:
         self._cluster = keys._cluster
         self._key = key
         self._value = value
-        self._tickets = _ticket_prefix(key)
+        self._tickets = ticket_prefix(key)
         self._deadline = deadline_in("wait", wait, at_least=0)
 
     async def run(self, ttl: Duration) -> tuple[Lease, Fence]:
@@ -141,7 +141,7 @@ def _check(lease: Lease) -> None:
         raise LeaseEnded("the lease was lost while waiting")
 
 
-def _ticket_prefix(key: bytes) -> bytes:
+def ticket_prefix(key: bytes) -> bytes:
     if not 0 < len(key) <= _MAX_KEY_BYTES:
         raise invalid("key", f"must be 1 to {_MAX_KEY_BYTES} bytes for a lock, got {len(key)}")
     if routing_key(key) != key:

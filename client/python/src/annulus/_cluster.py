@@ -54,6 +54,9 @@ _OPTIONS = [
     ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.http2.max_pings_without_data", 0),
 ]
+# gRPC buffers a whole flow-control window for each unread watch, and by default grows it to tens of MiB. A fixed window
+# would slow down other calls on a distant link, so watches have their own channels, which connect on first use.
+_WATCH_OPTIONS = [*_OPTIONS, ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 20)]
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> list[str]:
@@ -93,9 +96,9 @@ def credentials(
     )
 
 
-def _channel(endpoint: str, tls: grpc.ChannelCredentials | None, module: Any) -> Any:
+def _channel(endpoint: str, tls: grpc.ChannelCredentials | None, options: list[tuple[str, int]], module: Any) -> Any:
     target = f"dns:///{endpoint}"
-    return module.secure_channel(target, tls, _OPTIONS) if tls else module.insecure_channel(target, _OPTIONS)
+    return module.secure_channel(target, tls, options) if tls else module.insecure_channel(target, options)
 
 
 class Cluster:
@@ -119,12 +122,18 @@ class Cluster:
         """Closes each lease and watch that is open."""
         self.closes_at = math.inf
         """Limits the calls that are made while the client closes."""
+        self.closer: object = None
+        """The thread or task that closed the client."""
         self.closed = runtime.signal()
         self._is_closed = False
         self._token = token
         self._process = os.getpid()
         self._probes: dict[int, tuple[float, bool]] = {}
-        self._channels = [runtime.open(functools.partial(_channel, it, tls)) for it in endpoints]
+        self._channels = [
+            runtime.open(functools.partial(_channel, it, tls, options))
+            for it in endpoints
+            for options in (_OPTIONS, _WATCH_OPTIONS)
+        ]
 
     @property
     def is_inherited(self) -> bool:
@@ -197,7 +206,7 @@ class Cluster:
         request.header.cluster_id = self.id
         if not (channels := self._channels):
             raise Closed("the client is closed")
-        create = getattr(channels[node], kind)
+        create = getattr(channels[2 * node + (kind == "unary_stream")], kind)
         return create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString), metadata
 
     async def call(

@@ -3,6 +3,7 @@
 from typing import Any
 
 from . import _pb as pb
+from ._acquisition import ticket_prefix
 from ._errors import Closed, Compacted, HistoryLost
 from ._keys import Keys
 from ._lock import PendingLock
@@ -65,6 +66,7 @@ class Election:
     """An election, which is shared with the Rust client and `kvctl elect`."""
 
     def __init__(self, keys: Keys, key: bytes) -> None:
+        ticket_prefix(key)  # Rejects a key that cannot be a lock.
         self._keys = keys
         self._key = key
 

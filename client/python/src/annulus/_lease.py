@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from . import _pb as pb
-from ._cluster import Cluster
+from ._cluster import Cluster, Retry
 from ._errors import Error, LeaseEnded
 from ._runtime import now
 from ._types import Duration, Fence, deadline_in, seconds, to_bytes, ttl_ms
@@ -26,6 +26,11 @@ async def lease_call(cluster: Cluster, method: str, request: Any, timeout: Durat
     return await cluster.call(f"Kv/{method}", request, pb.LeaseReply, cluster.retry(timeout))
 
 
+async def is_held(cluster: Cluster, fence: Fence, retry: Retry) -> bool:
+    key = await cluster.call("Kv/Get", pb.GetRequest(key=to_bytes("key", fence.key)), pb.GetReply, retry)
+    return key.found and key.version == fence.token
+
+
 class Renewer:
     """The state of a lease, and the thread or task that renews it."""
 
@@ -34,6 +39,8 @@ class Renewer:
         self.fence: Fence | None = None
         """The lock that is held with this lease. Each renewal checks it."""
         self.on_end: Callable[[], None] | None = None
+        self.closer: object = None
+        """The thread or task that ended the lease by closing the client."""
         self._cluster = cluster
         self._ttl = ttl
         # A signal handler or a collected generator can release a lock while its thread is inside.
@@ -58,6 +65,8 @@ class Renewer:
 
     async def revoke(self) -> None:
         self._cluster.check_process()
+        if not self.lost:
+            self.closer = self._cluster.closer
         self._end()
         await self._cluster.runtime.finish(self._revoke())
 
@@ -112,10 +121,7 @@ class Renewer:
         cluster = self._cluster
         retry = cluster.retry(min(self._valid_until - now(), cluster.timeout))
         reply = await cluster.call("Kv/KeepAlive", pb.KeepAliveRequest(lease=self.id), pb.LeaseReply, retry)
-        if not (reply.alive and self.fence):
-            return reply.alive
-        key = await cluster.call("Kv/Get", pb.GetRequest(key=to_bytes("key", self.fence.key)), pb.GetReply, retry)
-        return key.found and key.version == self.fence.token
+        return reply.alive and (not self.fence or await is_held(cluster, self.fence, retry))
 
 
 class Lease:

@@ -7,7 +7,8 @@ Invariants:
 
 import threading
 import warnings
-from collections.abc import Coroutine, Generator
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from typing import Any
 from ._acquisition import Acquisition
 from ._errors import LeaseEnded, LockBusy, invalid
 from ._keys import Keys
-from ._lease import Lease
+from ._lease import Lease, is_held
 from ._types import Duration, Fence, deadline_in
 
 _contender: ContextVar[object] = ContextVar("annulus_contender", default=None)
@@ -30,15 +31,17 @@ class _Hold:
     lease: Lease
     fence: Fence
     owner: object = None
-    is_public: bool = False
-    """Whether any thread or task may release it, because no other has asked this object for the lock."""
+    is_successor: bool = False
     is_in_block: bool = False
+    is_revoked: bool = False
+    """Whether a release has revoked the lease without reading the key, which another release may be doing."""
     was_lost: bool | None = None
     """Set by the release."""
 
     def settle(self) -> bool:
         if self.was_lost is None:
-            self.was_lost = self.lease.lost
+            is_given_up = self.owner and self.owner is self.lease._renewer.closer
+            self.was_lost = self.lease.lost and not is_given_up
         return self.was_lost
 
 
@@ -52,7 +55,7 @@ class Lock:
         self._holds: list[_Hold] = []
         """Oldest first. There are several only while one that was lost or released is still in use."""
         self._latest: _Hold | None = None
-        self._requests = 0
+        self._contenders: weakref.WeakSet[object] = weakref.WeakSet()
 
     @property
     def fence(self) -> Fence:
@@ -91,21 +94,39 @@ class Lock:
         self._cluster.check_process()
         hold = self._current()
         is_first = hold.was_lost is None
-        if is_first and not hold.is_public and not self._is_own(hold):
+        if is_first and not self._may_release(hold):
             raise RuntimeError(f"the lock {self._key!r} was acquired by another thread or task")
-        was_lost = hold.settle()
+        hold.settle()
         if not hold.is_in_block:
             self._forget(hold)
-            if is_first and was_lost and hold.owner:
-                await hold.lease._close()
-                raise LeaseEnded(f"the lock {self._key!r} was lost before it was released")
-        await hold.lease.revoke()
+        if not is_first or hold.is_in_block or not hold.owner:
+            hold.is_revoked = True
+            return await hold.lease.revoke()
+        await self._cluster.runtime.finish(self._check_and_end(hold, hold.lease.revoke))
+        if hold.was_lost:
+            raise LeaseEnded(f"the lock {self._key!r} was lost before it was released")
 
     resign = release
+
+    def _may_release(self, hold: _Hold) -> bool:
+        """A contender means its own acquisition, even if that failed or has ended. A later block ends by itself."""
+        has_asked = self._cluster.runtime.caller() in self._contenders or _contender.get() in self._contenders
+        return self._is_own(hold) or not (has_asked or (hold.is_in_block and hold.is_successor))
+
+    async def _check_and_end(self, hold: _Hold, end: Callable[[], Awaitable[None]]) -> None:
+        """Notices a deletion of the key since the last renewal. If the read fails, the local clock decides."""
+        try:
+            with suppress(Exception):
+                if not hold.lease.lost:
+                    retry = self._cluster.retry(self._cluster.timeout / 3, attempts=1)
+                    hold.was_lost = not await is_held(self._cluster, hold.fence, retry) and not hold.is_revoked
+        finally:
+            await (hold.lease._close() if hold.was_lost else end())
 
     def _contender(self) -> object:
         caller = self._cluster.runtime.caller()
         _contender.set(caller)
+        self._contenders.add(caller)
         return caller
 
     async def _acquire(self, caller: object, wait: Duration | None) -> bool:
@@ -133,12 +154,8 @@ class Lock:
         if any(it.owner is caller and it.was_lost is None for it in self._holds[:]):
             problem = f"this thread or task already holds the lock {self._key!r}, which is not reentrant"
             raise LockBusy(problem) if wait == 0 else RuntimeError(problem)
-        for it in self._holds[:]:
-            it.is_public = False
-        with self._mutex:
-            self._requests += 1
         lease, fence = await Acquisition(self._keys, self._key, self._value, wait).run(self._ttl)
-        hold = _Hold(lease, fence, caller, is_public=self._requests == 1)
+        hold = _Hold(lease, fence, caller, is_successor=self._latest is not None)
         self._holds.append(hold)
         self._latest = hold
         return hold
@@ -166,11 +183,14 @@ class Lock:
 
     async def __aexit__(self, *failure: Any) -> None:
         hold = self._own([it for it in self._holds[:] if it.is_in_block]) or self._current()
-        was_lost = hold.settle()
+        hold.settle()
         if not self._cluster.is_inherited:
             self._forget(hold)
-        await hold.lease._close()
-        if was_lost and failure[0] is None:
+        if failure[0] is None and not hold.lease.lost:
+            await self._cluster.runtime.finish(self._check_and_end(hold, hold.lease._close))
+        else:
+            await hold.lease._close()
+        if hold.was_lost and failure[0] is None:
             raise LeaseEnded(f"the lock {self._key!r} was lost before its block ended")
 
 

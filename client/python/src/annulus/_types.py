@@ -4,7 +4,7 @@ import math
 import zlib
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Literal
+from typing import Literal, SupportsFloat
 
 import mmh3
 
@@ -121,16 +121,24 @@ def to_bytes(name: str, data: Data) -> bytes:
     return data.encode() if isinstance(data, str) else bytes(data)
 
 
+def _number(name: str, value: Duration) -> float:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if not isinstance(value, SupportsFloat):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(value).__name__}")
+    return value
+
+
 def deadline_in(name: str, wait: Duration | None, *, at_least: float = -math.inf) -> float:
     """The end of a wait. `None` waits forever."""
-    wait = math.inf if wait is None else wait.total_seconds() if isinstance(wait, timedelta) else wait
+    wait = math.inf if wait is None else _number(name, wait)
     if not wait >= at_least:
         raise invalid(name, f"must be at least 0 seconds, got {wait}")
     return now() + wait
 
 
 def seconds(name: str, value: Duration) -> float:
-    value = value.total_seconds() if isinstance(value, timedelta) else value
+    value = _number(name, value)
     if not 0 < value < 1e10:
         raise invalid(name, f"must be a number of seconds above 0 and below 1e10, got {value}")
     return value

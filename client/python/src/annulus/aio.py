@@ -126,6 +126,7 @@ class Client(Keys):
     async def close(self) -> None:
         """Ends the client's watches, releases its locks and leases, and disconnects. Takes at most 3 s."""
         if not self._cluster.is_inherited:
+            self._cluster.closer = self._cluster.closer or self._cluster.runtime.caller()
             await self._cluster.runtime.finish(self._close())
 
     async def _close(self) -> None:
