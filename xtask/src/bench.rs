@@ -10,8 +10,11 @@ use crate::step;
 
 /// Runs the benchmark that the arguments name. Returns `None` if they name none.
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
-    matches!(args, ["compare" | "scan" | "watch" | "leases" | "tls" | "cache" | "overload", ..])
-        .then(|| measure(args))
+    matches!(
+        args,
+        ["compare" | "scan" | "watch" | "leases" | "handover" | "tls" | "cache" | "overload", ..]
+    )
+    .then(|| measure(args))
 }
 
 #[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]

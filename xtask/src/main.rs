@@ -27,6 +27,7 @@ usage: cargo xtask COMMAND
           scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
           watch [--watchers N] [--burst N] [--rate N] [--etcd PATH]: fan-out of events against etcd;
           leases [--leases N] [--ttl-seconds S] [--seconds S]: the cost of live leases, and expiry delay;
+          handover: the time of a lock handover with 10 and 1,000 waiters;
           tls [--in-flight N] [--rounds N] [--seconds S]: throughput with and without TLS and access control;
           cache: Zipfian reads with and without the near cache;
           overload [--seconds S]: five times more writes than the nodes can handle

@@ -3,15 +3,14 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::time::Duration;
 
-use annulus_client::{Client, KeyRange, LeaseLoss, Lock, Revision};
+use annulus_client::{Client, KeyRange, LeaseLoss, Lock};
 use annulus_harness::cluster::{Cluster, READY};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tokio::time::{Instant, timeout};
 
-use super::{HOUR, SECOND, start, wait_for_count};
+use super::{HOUR, SECOND, wait_for_count};
 use crate::support::{connect, program};
 
 #[tokio::test]
@@ -101,41 +100,4 @@ async fn waiter_without_a_ticket_starts_over(client: &Client) {
     queue_up(client, key, 1, &mut second).await;
     holder.release().await.unwrap();
     timeout(READY, second).await.unwrap().release().await.unwrap();
-}
-
-/// Prints the time from a release until the next holder has the lock. Each holder is replaced by a new waiter.
-#[tokio::test]
-#[ignore = "a benchmark, for a release build"]
-async fn handover_cost() {
-    const HANDOVERS: usize = 200;
-    let (_cluster, client) = start("lock-handover").await;
-    // As in a cluster that has been in use, the lease ids in a queue then have the same length.
-    client.advance_revisions(Revision(1_000_000)).await.unwrap();
-    for (round, waiters) in [10, 1_000, 10, 1_000].into_iter().enumerate() {
-        let key = format!("{{{round}}}");
-        let new_waiter = || waiter(&client, &key, Rc::default());
-        let (mut holder, mut line) = (new_waiter().await, FuturesUnordered::new());
-        let mut times = Vec::new();
-        while times.len() < waiters + HANDOVERS {
-            // Joining the queue is not timed.
-            while line.len() < waiters {
-                line.extend((0..10.min(waiters - line.len())).map(|_| new_waiter()));
-                let tickets = line.len() + usize::from(!times.is_empty());
-                queue_up(&client, &key, tickets, line.next()).await;
-            }
-            assert!(timeout(SECOND / 20, line.next()).await.is_err());
-            for _ in 0..5 {
-                let started = Instant::now();
-                holder = pass_on(holder, &mut line).await;
-                times.push(started.elapsed());
-            }
-        }
-        // Only the waiters that joined a full queue count.
-        let times = &mut times[waiters..];
-        times.sort();
-        let mean = times.iter().sum::<Duration>() / HANDOVERS as u32;
-        println!("{waiters} waiters: median {:.2?}, mean {mean:.2?}", times[HANDOVERS / 2]);
-        drop((line, holder));
-        wait_for_count(&client, &key, 0, READY).await;
-    }
 }

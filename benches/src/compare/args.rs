@@ -34,6 +34,8 @@ pub enum Action {
     Watch(Watch),
     /// Measure the CPU time of many live leases, and how soon the keys of dead owners disappear
     Leases(Leases),
+    /// Compare the time of a lock handover with 10 and 1,000 waiters
+    Handover(Handover),
     /// Compare zipfian reads and 1 % writes with and without the near cache
     Cache(Cache),
     /// Compare pipelined throughput with and without TLS and access control
@@ -184,6 +186,13 @@ pub struct Leases {
     /// Duration of the CPU measurement, in seconds; each lease causes about one write a minute
     #[arg(long, value_name = "S", default_value = "90", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct Handover {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
 }
 
 #[derive(Debug, Args)]

@@ -9,6 +9,7 @@ mod baselines;
 mod bench;
 mod cache;
 mod etcd;
+mod handover;
 mod host;
 mod leases;
 mod overload;
@@ -41,6 +42,7 @@ fn main() -> ExitCode {
         Action::Scan(args) => measure(Box::pin(scan::run(&args))),
         Action::Watch(args) => measure(Box::pin(watch::run(&args))),
         Action::Leases(args) => measure(Box::pin(leases::run(&args))),
+        Action::Handover(args) => measure(Box::pin(handover::run(&args))),
         Action::Cache(args) => measure(Box::pin(cache::run(&args))),
         Action::Tls(args) => measure(Box::pin(tls::run(&args))),
         Action::Overload(args) => host::prepare().and_then(|()| overload::run(&args)),
