@@ -8,11 +8,14 @@
 //! If the error has an operation id, every format includes it. The one-line message also gives the `op status` command
 //! that resolves it.
 
+mod storage;
+
 use annulus_client::Error;
 use annulus_types::{ErrorKind, Limit, MayHaveApplied};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+pub use self::storage::StorageFailure;
 use crate::output::{Answer, Format, json_line};
 
 /// Process exit codes.
@@ -23,7 +26,7 @@ pub mod exit {
     pub const NO: u8 = 1;
     /// The command line or request is invalid.
     pub const USAGE: u8 = 2;
-    /// Unavailable or timed out; nothing was applied.
+    /// Unavailable, out of space or timed out; nothing was applied.
     pub const UNAVAILABLE: u8 = 3;
     /// The outcome is unknown.
     pub const UNKNOWN: u8 = 4;
@@ -35,6 +38,9 @@ pub mod exit {
 pub fn exit_code(error: &Error) -> u8 {
     if error.may_have_applied != MayHaveApplied::No {
         return exit::UNKNOWN;
+    }
+    if let Some((failure, _)) = StorageFailure::of(error) {
+        return failure.exit_code();
     }
     match error.kind {
         ErrorKind::BadRequest { ref field, .. } if field == "tls" => exit::DENIED,
@@ -117,7 +123,7 @@ pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) ->
 
 /// Formats one line: the error, the endpoints, whether the change was applied, and advice.
 fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
-    let kind = error.kind.name();
+    let kind = kind_name(error);
     let place = match error.kind {
         ErrorKind::BadRequest { .. } => kind.to_owned(),
         _ => format!("{kind}, endpoints {}", endpoints.join(", ")),
@@ -133,6 +139,10 @@ fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
         MayHaveApplied::Unknown => "the change may have been applied",
     };
     format!("error: {what} ({place}); {happened}; {}\n", advice_for(error, check_hint))
+}
+
+fn kind_name(error: &Error) -> &'static str {
+    StorageFailure::of(error).map_or(error.kind.name(), |(failure, _)| failure.kind_name())
 }
 
 /// Describes the limit that was hit, or else the kind of error.
@@ -164,6 +174,9 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
             return format!("run `kvctl op status {op}` before retrying{and_status}");
         }
     }
+    if let Some((failure, _)) = StorageFailure::of(error) {
+        return failure.advice().to_owned();
+    }
     let advice = match &error.kind {
         _ if has_no_majority => "run `kvctl status` to see which nodes are down and how to recover",
         ErrorKind::NotLeader { .. }
@@ -188,6 +201,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::ShardHalted { .. } => "check the log of the node that responded",
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
+        ErrorKind::BadRequest { field, .. } if field == "path" => "check the path and try again",
         ErrorKind::BadRequest { field, .. } if field == "upgrade" || field == "growth" => {
             "check `kvctl upgrade status`"
         }
@@ -237,14 +251,22 @@ fn document(error: &Error) -> String {
         ErrorKind::BadRequest { message, .. } => message.clone(),
         _ => cause(error),
     };
+    let own = match StorageFailure::of(error) {
+        Some((failure, message)) => {
+            let reason = (failure == StorageFailure::Unavailable).then_some(("reason", message));
+            let fields = [("source", "storage")].into_iter().chain(reason);
+            fields.map(|(name, value)| (name.to_owned(), value.into())).collect()
+        }
+        None => kind_fields(&error.kind),
+    };
     json_line(&Document {
-        kind: error.kind.name(),
+        kind: kind_name(error),
         message,
         may_have_applied: error.may_have_applied.as_str(),
         retry_after_ms: error.retry_after_ms,
         op: error.op.map(|op| op.to_string()),
         limit: error.limit().map(Limit::name),
-        own: kind_fields(&error.kind),
+        own,
     })
 }
 

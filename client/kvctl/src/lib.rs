@@ -15,6 +15,7 @@ mod cluster;
 mod commands;
 mod credentials;
 mod errors;
+mod files;
 pub mod names;
 pub mod output;
 mod suggest;

@@ -33,8 +33,12 @@ pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub async fn listen() -> Result<Self, Error> {
+        Self::listen_to(&PASSED_ON).await
+    }
+
+    pub async fn listen_to(signals: &[Signal]) -> Result<Self, Error> {
         let mut streams = Vec::new();
-        for signal in PASSED_ON {
+        for &signal in signals {
             if !is_ignored(signal).await {
                 let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
                 streams.push((signal, stream.map_err(setup_failed)?));
