@@ -30,6 +30,7 @@ mod live;
 mod load;
 mod records;
 mod scan;
+mod sequence;
 pub(crate) mod snapshot;
 mod split;
 mod state;

@@ -20,7 +20,8 @@ impl Client {
     /// which they were appended. Numbers start at 1 and have no gaps.
     ///
     /// The prefix must contain a `{tag}` and end in `/`, such as `{jobs}/`. The last number is kept in the key without
-    /// that slash, so a number is not reused after its key is deleted.
+    /// that slash, so a number is not reused after its key is deleted. If that key is missing or the next number is
+    /// taken, as after an import, numbering continues after the highest entry. That needs state machine version 4.
     pub fn append(&self, prefix: impl Into<Bytes>, value: impl Into<Bytes>) -> Append {
         let (prefix, value) = (prefix.into(), value.into());
         Append { client: self.clone(), deadline: None, prefix, value, ttl: None, fence: None }

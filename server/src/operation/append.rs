@@ -1,8 +1,8 @@
 //! Increments a counter and creates the key `counter/NUMBER` under the same revision.
 //!
 //! The counter has a complete tag, so both keys are in one shard. It outlives the appended keys, so a drained queue
-//! reuses no number. If the new key exists because the counter was changed by hand, the append fails and changes
-//! nothing.
+//! reuses no number. `shards::sequence` chooses the new key, and the counter is set to its number. An append never
+//! replaces a key: if the chosen one exists, it fails and changes nothing.
 //!
 //! ```text
 //! kind u8 | namespace u32 | ttl ms u64 (0: none) | counter key | value crc u32 | value
@@ -18,7 +18,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::fields::{check_ttl, check_value, put_key, take_key};
 use super::{Expect, Incr, Op, Operation, Origin, Scope, Work, incr};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{KeyState, RowKey, Txn};
+use crate::txn::{RowKey, Txn, parse_number};
 
 pub(super) const KIND: u8 = 19;
 
@@ -53,15 +53,6 @@ pub(super) fn validate(
     let crc = check_value(["value", "value_crc32"], &value, value_crc32)?;
     let op = Append { namespace, counter, crc, value, ttl_ms: check_ttl("ttl_ms", ttl_ms)? };
     Ok(Work::propose::<v1::AppendValueRequest>(Op::Append(op), None, incr::reply))
-}
-
-impl Append {
-    /// The key that follows the counter's current state; `None` if the counter is not a usable number.
-    pub(crate) fn next_key(&self, counter: Option<KeyState>) -> Option<Vec<u8>> {
-        let last = counter.map_or(Some(0), |state| state.number).filter(|last| *last >= 0)?;
-        let number = last.checked_add(1)?;
-        Some([&self.counter[..], format!("/{number:0APPEND_DIGITS$}").as_bytes()].concat())
-    }
 }
 
 impl Operation for Append {
@@ -110,9 +101,10 @@ impl Operation for Append {
             return failure;
         }
         let Self { namespace, counter: key, crc, value, ttl_ms } = self;
-        // `next_key` has checked that the increment succeeds.
-        let outcome =
-            Incr { namespace, key, delta: 1, min: None, max: None }.add(txn, counter, None);
+        let number = parse_number(&next.bytes[next.bytes.len() - APPEND_DIGITS..]);
+        let last = txn.get(counter).and_then(|state| state.number).unwrap_or(0);
+        let delta = number.expect("an appended key ends in its number") - last;
+        let outcome = Incr { namespace, key, delta, min: None, max: None }.add(txn, counter, None);
         txn.set(next, crc, value, txn.deadline_ms(ttl_ms));
         outcome
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::Shards;
 use super::live::TailSender;
-use super::load::{row_key, row_keys};
+use super::load::row_keys;
 use crate::expiry::ExpiryIndex;
 use crate::history::History;
 use crate::lease_table::LeaseTable;
@@ -60,7 +60,7 @@ pub(super) struct Entry<'a> {
 
 impl Entry<'_> {
     /// Loads keys that could not be known before the operations ran.
-    fn load(&mut self, keys: Vec<Bytes>) -> Result<(), EngineError> {
+    pub(super) fn load(&mut self, keys: Vec<Bytes>) -> Result<(), EngineError> {
         self.shards.load_states(keys, &HashSet::new(), &mut self.key_states)
     }
 }
@@ -179,21 +179,6 @@ impl ShardState {
             .into_iter()
             .map(|bytes| RowKey { token: token_of(&bytes[DATA_HEADER..]), bytes })
             .collect())
-    }
-
-    /// Loads the key that an append creates. Its counter is the last of `keys`.
-    fn load_appended_key(
-        &self,
-        op: &Op,
-        keys: &[RowKey],
-        entry: &mut Entry<'_>,
-    ) -> Result<Option<RowKey>, EngineError> {
-        let Op::Append(append) = op.unfenced() else { return Ok(None) };
-        let counter = keys.last().and_then(|counter| *entry.key_states.get(&counter.bytes)?);
-        let Some(user_key) = append.next_key(counter) else { return Ok(None) };
-        let key = row_key(self.head.prefix, append.namespace, &user_key);
-        entry.load(vec![key.bytes.clone()])?;
-        Ok(Some(key))
     }
 
     fn mutate(

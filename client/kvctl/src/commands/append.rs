@@ -17,6 +17,7 @@ use crate::values::json_forms;
 pub const HELP: &str = "\
 The new key is PREFIX followed by its number in 20 digits, so scans list the keys in the order of their numbers.
 Numbers start at 1 and have no gaps. The last one is stored in the key PREFIX without its final slash.
+If that key is missing or the next number is taken, as after an import, numbering continues after the highest entry.
 Unlike APPEND in Redis, this command never changes an existing value.
 
 Examples:

@@ -189,7 +189,11 @@ class Keys:
         fence: Fence | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Stores a value under `prefix` plus the next number in 20 digits, and returns that number."""
+        """Stores a value under `prefix` plus the next number in 20 digits, and returns that number.
+
+        If the counter is missing or the next number is taken, as after an import, numbering continues after the
+        highest entry. That needs state machine version 4.
+        """
         prefix = to_bytes("prefix", prefix)
         request = pb.AppendValueRequest(prefix=prefix, **_stored(value, ttl, None))
         return _number(prefix[:-1], await self._write("Kv/Append", request, pb.IncrReply, prefix, fence, timeout))

@@ -86,7 +86,7 @@ fn appends_are_numbered_without_reuse_and_take_one_revision_each() {
 }
 
 #[test]
-fn append_changes_nothing_if_its_counter_was_tampered_with() {
+fn append_of_version_3_changes_nothing_if_its_counter_was_tampered_with() {
     let mut fixture = Fixture::new();
     fixture.one(append("a", 0));
     // The key cache is empty after a restart, so the existing key must be read from the engine.
@@ -103,6 +103,36 @@ fn append_changes_nothing_if_its_counter_was_tampered_with() {
         Outcome::NotANumber { .. }
     ));
     assert_eq!(fixture.read(&item(1)).value.unwrap().value, "a");
+}
+
+#[test]
+fn append_continues_after_the_highest_entry_if_its_counter_is_missing_or_behind() {
+    let others = ["{q}/0x", "{q}/09", "{q}/done", "{q}/09223372036854775807", "{q}0", "{q}x/1"];
+    let with_item = |number| put(&item(number), "old");
+    let cases = [
+        (vec![], 1),
+        (vec![with_item(1), with_item(2)], 3),
+        (vec![with_item(5), with_item(9)], 10),
+        (vec![with_item(5), with_item(9), put("{q}", "4")], 10),
+        (vec![with_item(5), with_item(9), put("{q}", "20")], 21),
+        (vec![with_item(5), with_item(9), delete(&item(9))], 6),
+    ];
+    for (changes, expected) in cases {
+        // The changes from `stored` on share a log entry with the appends, so the engine does not have them yet.
+        for stored in 0..=changes.len() {
+            let mut fixture = Fixture::new();
+            fixture.all(others.map(|key| put(key, "")));
+            fixture.all(changes[..stored].to_vec());
+            let mut fixture = Fixture { version: 4, ..fixture.restarted() };
+            let outcomes =
+                fixture.all([&changes[stored..], &[append("a", 0), append("b", 0)]].concat());
+            let numbers: Vec<i64> =
+                outcomes[changes.len() - stored..].iter().copied().map(number).collect();
+            assert_eq!(numbers, [expected, expected + 1], "{changes:?}, {stored} stored");
+            assert_eq!(fixture.read("{q}").value.unwrap().value, (expected + 1).to_string());
+            assert_eq!(fixture.read(&item(expected.unsigned_abs())).value.unwrap().value, "a");
+        }
+    }
 }
 
 #[test]
