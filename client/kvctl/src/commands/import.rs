@@ -1,11 +1,12 @@
-//! `import`: loads a directory, a JSON or CSV file, or an etcd or Consul dump.
+//! `import`: loads a directory, a JSON or CSV file, or an etcd or Consul dump. A pipe counts as a file ([`content`]).
 //!
 //! The input is streamed twice. The first pass validates every record and computes a fingerprint of all of them. The
 //! second pass writes the records ([`load`]), and saves the number of acknowledged ones in a [`checkpoint`].
 //!
 //! Invariants:
 //! - Nothing is written unless the whole input is valid.
-//! - If a key occurs several times, its last record wins, also across a resume.
+//! - If a key occurs several times, its last record wins, also across a resume. With `--if-absent`, the first
+//!   one does.
 //! - Memory use does not depend on the size of the input.
 //!
 //! A failed or killed import leaves its checkpoint, and the same command resumes from there.
@@ -13,8 +14,11 @@
 #![expect(clippy::disallowed_methods, reason = "the user's files are never simulated")]
 
 mod checkpoint;
+mod columns;
+mod content;
 mod csv_file;
 pub(super) mod directory;
+mod failure;
 mod json_file;
 mod load;
 pub(super) mod record;
@@ -28,12 +32,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, MayHaveApplied};
+use bytes::Bytes;
 use clap::Args;
 use indicatif::ProgressBar;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
 use self::checkpoint::{Checkpoint, Resume};
+use self::columns::CsvOptions;
+use self::content::{display_name, is_stdin};
+use self::failure::Failure;
+use self::load::{Loader, Progress};
 use self::source::{InputFormat, Source, Summary};
 use crate::commands::Context;
 use crate::errors::{self, nothing_applied};
@@ -46,17 +55,21 @@ PATH is one of:
   JSON lines   {\"key\": \"user:1\", \"value\": \"Ada\", \"ttl\": \"1h\"} on each line; ttl is optional
   a CSV file   with a header that names the columns key, value and optionally ttl
   a dump       from `etcdctl get --prefix \"\" -w json` or `consul kv export`
-Use key_base64 and value_base64 in place of key and value for binary data.
+Use key_base64 and value_base64 in place of key and value for binary data. A file may be compressed with gzip.
+With - as PATH, standard input is copied to a temporary file in TMPDIR and then imported.
 
 An exported file holds whole keys, so import it without --prefix.
 
 The whole input is validated before the first write. Existing keys are overwritten, and the last record of a
-repeated key wins. Run an interrupted import again to resume it. --timeout applies to each write.
+repeated key wins. With --if-absent, existing keys stay, and the first record wins. Run an interrupted import again
+to resume it. --timeout applies to each write. The import slows down under a rate limit.
 
 Examples:
   kvctl import users.csv --prefix user:
   kvctl import ./site --prefix www/
-  kvctl import etcd.json";
+  kvctl import etcd.json
+  kvctl import people.csv.gz --key-column email --value-column name --dry-run
+  kvctl export - | kvctl import - --if-absent --endpoints other:7400";
 
 /// How often an import or export saves its progress.
 pub(super) const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
@@ -66,8 +79,9 @@ const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {human_pos}/{human_len} keys, 
 const QUEUED_BATCHES: usize = 2;
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
 pub struct Import {
-    /// Directory or file to read
+    /// Directory or file to read, or - for standard input
     #[arg(value_name = "PATH")]
     path: PathBuf,
     /// Add this prefix to every key
@@ -82,7 +96,15 @@ pub struct Import {
     /// Import only the files listed in LIST: paths relative to the directory, separated by newlines or NULs
     #[arg(long, value_name = "LIST", conflicts_with_all = ["format", "encoding"])]
     files_from: Option<PathBuf>,
-    /// Skip values that are larger than 1 MiB instead of failing
+    #[command(flatten)]
+    csv: CsvOptions,
+    /// Keep existing keys, and report their number
+    #[arg(long)]
+    if_absent: bool,
+    /// Check the whole input and the access to its keys, but write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip values above 1 MiB and keys above 4 KiB instead of failing
     #[arg(long)]
     skip_large: bool,
     /// Start from the beginning instead of resuming an interrupted import
@@ -93,126 +115,175 @@ pub struct Import {
 /// JSON output of `import`.
 #[derive(Debug, Serialize)]
 struct ImportView {
-    /// The number of records in the input, including the resumed ones.
+    /// The number of records in the input, including the resumed ones, but not the `existing` ones.
     imported: u64,
     /// The total size of their values.
     bytes: u64,
     /// The number of records that an earlier run had already written.
     resumed: u64,
+    /// The number of records and files that were left out. The notes say why.
+    skipped: u64,
+    /// With `--if-absent`, the number of records whose key existed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    existing: Option<u64>,
+    dry_run: bool,
     notes: Vec<String>,
 }
 
 /// Runs `kvctl import`.
 pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     let prefix = context.encoding.decode("prefix", args.prefix.as_deref().unwrap_or_default())?;
-    let source = Arc::new(Source {
+    let mut source = Source {
         path: args.path.clone(),
         prefix,
         format: args.format,
         encoding: args.encoding,
         files_from: args.files_from.clone(),
         skip_large: args.skip_large,
-    });
-    let invalid = |why: String| file_error(&args.path, &why);
-    let path = source.canonical_path().map_err(invalid)?;
-    let client = context.connect_for_bulk().await?;
+        csv: args.csv.clone(),
+        spool: None,
+    };
+    // A pipe delivers its content only once, so a wrong endpoint must fail before it is read.
+    let early = if is_stdin(&args.path) { Some(context.connect_for_bulk().await?) } else { None };
+    let prepared = reading(&args.path, move || source.prepare().map(|()| Arc::new(source)));
+    let source = prepared.await?;
+    let client = match early {
+        Some(client) => client,
+        None => context.connect_for_bulk().await?,
+    };
     let cluster = client.routes().await.map_err(nothing_applied)?.cluster;
-    if context.uses_tls() {
-        check_access(&client, &source.prefix).await?;
+    let checkpoint = Checkpoint::new(cluster, &source.identity(), &source.prefix, args.if_absent);
+    if args.restart && !args.dry_run {
+        checkpoint.remove();
     }
-    let checkpoint = Checkpoint::new(cluster, &path, &source.prefix);
+    let writable = if context.uses_tls() { writable_prefixes(&client).await } else { None };
+    let (mut summary, resume) = validate(&source, checkpoint.clone(), writable).await?;
+    if args.dry_run {
+        return Ok(report(context.format, args, summary, 0, None));
+    }
+    let resumed = resume.progress(&client, &mut summary).await.map_err(nothing_applied)?;
 
-    let (mut summary, resume) =
-        validate(&source, checkpoint.clone(), args.restart).await.map_err(invalid)?;
-    let resumed = resume.position(&client, &mut summary).await.map_err(nothing_applied)?;
-
-    let (written, watched) = watch::channel(resumed);
-    let writing = write(context, &client, &source, &summary, written);
+    let (progress, watched) = watch::channel(resumed);
+    let loader = Loader { store: &client, if_absent: args.if_absent, timeout: context.limit };
+    let writing = write(&loader, &source, &summary, progress);
     let (result, saved) = tokio::join!(writing, track(&checkpoint, &summary, watched.clone()));
+    let done = *watched.borrow();
     if let Err(error) = result {
-        return Ok(interrupted(context, error, *watched.borrow(), summary.records));
+        return Ok(interrupted(context, error, done.written, summary.records));
     }
     checkpoint.remove();
     if let Err(why) = saved {
         summary.notes.add(format!("could not save a checkpoint to resume from: {why}"));
     }
-    let notes = summary.notes.lines();
-    let view = ImportView { imported: summary.records, bytes: summary.value_bytes, resumed, notes };
-    let text = summary_line("imported", view.imported, view.bytes, resumed);
-    Ok(with_notes(Answer::one(context.format, &view, |_| text), context.format, &view.notes))
+    Ok(report(context.format, args, summary, resumed.written, Some(done)))
 }
 
-/// Fails if the caller may not write any key with `prefix`. Once puts are in flight, a refusal can no longer promise
-/// that nothing was applied.
-async fn check_access(client: &Client, prefix: &[u8]) -> Result<(), Error> {
-    let Ok(caller) = client.who_am_i().await else { return Ok(()) };
-    let overlaps = |granted: &[u8]| granted.starts_with(prefix) || prefix.starts_with(granted);
-    let may_write = caller.grants.iter().any(|grant| grant.write && overlaps(&grant.prefix));
-    if caller.enabled && !may_write {
-        return Err(Error::refused(ErrorKind::Forbidden));
+/// The result of a finished import, or of a dry run if nothing is `done`.
+fn report(
+    format: Format,
+    args: &Import,
+    mut summary: Summary,
+    resumed: u64,
+    done: Option<Progress>,
+) -> Answer {
+    if args.dry_run && args.if_absent {
+        summary.notes.add("a dry run does not look up which keys exist, so it counts them all");
     }
-    Ok(())
+    let conditional = done.filter(|_| args.if_absent);
+    let view = ImportView {
+        imported: conditional.map_or(summary.records, |done| done.created),
+        bytes: conditional.map_or(summary.value_bytes, |done| done.created_bytes),
+        resumed,
+        skipped: summary.notes.skipped,
+        existing: conditional.map(|done| summary.records.saturating_sub(done.created)),
+        dry_run: args.dry_run,
+        notes: summary.notes.lines(),
+    };
+    let verb = if args.dry_run { "dry run: would import" } else { "imported" };
+    let mut parts =
+        vec![summary_line(verb, view.imported, view.bytes, resumed).trim_end().to_owned()];
+    parts.extend(view.existing.map(|count| format!("{count} already existed")));
+    parts.extend((view.skipped > 0).then(|| format!("{} skipped", view.skipped)));
+    with_notes(Answer::one(format, &view, |_| parts.join(", ") + "\n"), format, &view.notes)
 }
 
-/// The first pass: reads the whole input without writing.
+/// The prefixes that the caller may write, or `None` if no restriction is known.
+async fn writable_prefixes(client: &Client) -> Option<Vec<Bytes>> {
+    let caller = client.who_am_i().await.ok().filter(|caller| caller.enabled)?;
+    Some(caller.grants.into_iter().filter(|grant| grant.write).map(|grant| grant.prefix).collect())
+}
+
+/// The first pass: reads the whole input without writing. It also checks that every key is `writable`, because a
+/// refusal can no longer promise that nothing was applied once puts are in flight.
 async fn validate(
     source: &Arc<Source>,
     checkpoint: Checkpoint,
-    restart: bool,
-) -> Result<(Summary, Resume), String> {
-    let source = Arc::clone(source);
-    blocking(move || {
+    writable: Option<Vec<Bytes>>,
+) -> Result<(Summary, Resume), Error> {
+    let input = Arc::clone(source);
+    reading(&source.path, move || {
         let progress = progress_line("validating: {human_pos} keys");
-        if restart {
-            checkpoint.remove();
-        }
-        let mut resume = checkpoint.load();
-        let summary = source.read(|number, record| {
+        let (mut resume, mut is_forbidden) = (checkpoint.load(), false);
+        let summary = input.read(|number, record| {
             progress.inc(1);
             resume.observe(number, &record);
-            Ok(())
-        })?;
-        Ok((summary, resume))
+            let covers = |prefix: &Bytes| record.key.starts_with(prefix);
+            is_forbidden = writable.as_ref().is_some_and(|prefixes| !prefixes.iter().any(covers));
+            if is_forbidden { Err(String::new()) } else { Ok(()) }
+        });
+        if is_forbidden {
+            return Err(Error::refused(ErrorKind::Forbidden).into());
+        }
+        Ok((summary?, resume))
     })
     .await
 }
 
-/// The second pass: writes the records from the position in `written`, and advances that position.
+/// The second pass: writes the records from the position in `progress`, and advances that position.
 async fn write(
-    context: &Context,
-    client: &Client,
+    loader: &Loader<'_, Client>,
     source: &Arc<Source>,
     validated: &Summary,
-    written: watch::Sender<u64>,
+    progress: watch::Sender<Progress>,
 ) -> Result<(), Error> {
     let (sender, batches) = mpsc::channel(QUEUED_BATCHES);
-    let (input, first) = (Arc::clone(source), *written.borrow());
-    let reading = blocking(move || load::read_batches(&input, first, &sender));
-    let (read, put) =
-        tokio::join!(reading, load::put_all(client, batches, context.limit, &written));
+    let (input, first, if_absent) =
+        (Arc::clone(source), progress.borrow().written, loader.if_absent);
+    let read = reading(&source.path, move || load::read_batches(&input, first, if_absent, &sender));
+    let (read, put) = tokio::join!(read, loader.put_all(batches, &progress));
     put?;
-    let why = match read {
+    let error = match read {
         Ok(summary) if summary.fingerprint == validated.fingerprint => return Ok(()),
-        Ok(_) => "the input changed during the import".to_owned(),
-        Err(why) => why,
+        Ok(_) => file_error(&source.path, "the input changed during the import"),
+        Err(error) => error,
     };
     // The records that were written may differ from the validated ones, so the next run must not skip them.
-    written.send_replace(0);
-    Err(file_error(&source.path, &why))
+    progress.send_replace(Progress::default());
+    Err(Error { may_have_applied: MayHaveApplied::Unknown, ..error })
+}
+
+/// Reads the input at `path` outside the runtime's threads.
+async fn reading<T: Send + 'static>(
+    path: &Path,
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Error> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(error.to_string().into()))
+        .map_err(|failure| failure.into_error(&display_name(path)))
 }
 
 /// Shows and saves the position until the writes end. A checkpoint that cannot be saved does not stop the import.
 async fn track(
     checkpoint: &Checkpoint,
     summary: &Summary,
-    mut written: watch::Receiver<u64>,
+    mut written: watch::Receiver<Progress>,
 ) -> Result<(), String> {
-    let progress = progress_bar("importing", *written.borrow());
+    let progress = progress_bar("importing", written.borrow().written);
     progress.set_length(summary.records);
     let mut saved = Ok(());
     while written.changed().await.is_ok() {
         let (position, fingerprint) = (*written.borrow_and_update(), summary.fingerprint);
-        progress.set_position(position);
+        progress.set_position(position.written);
         let checkpoint = checkpoint.clone();
         saved = blocking(move || checkpoint.save(fingerprint, position)).await;
         let mut end = written.clone();
@@ -221,14 +292,14 @@ async fn track(
     saved
 }
 
-/// Reports a failure after the first write. Other puts may have been applied even if the failed one was not (W4).
+/// Reports a failure of the second pass.
 fn interrupted(context: &Context, error: Error, written: u64, records: u64) -> Answer {
     let hint = match error.kind {
         ErrorKind::BadRequest { .. } => "check the input",
         ErrorKind::Unauthenticated | ErrorKind::Forbidden => "check `kvctl auth whoami`",
         _ => "check `kvctl status`",
     };
-    let error = Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error };
+    let error = Error { op: None, ..error };
     let answer = errors::answer(&error, context.format, &context.endpoints, hint);
     let note = format!("run the same command again to resume after {written} of {records} keys");
     with_notes(answer, context.format, &[note])

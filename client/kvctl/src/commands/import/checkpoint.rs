@@ -1,7 +1,7 @@
 //! Saves how many records an import has written, and decides whether the next run may skip them.
 //!
 //! The checkpoint is a small file in the user's state directory, because the input's directory may be read-only. Its
-//! name identifies the cluster, the path and the prefix.
+//! name identifies the cluster, the input, the prefix and `--if-absent`.
 //!
 //! Writing a record again is harmless, so any doubt restarts the import. A run resumes only if the input has the same
 //! fingerprint, and a sample of the records to skip is still in the cluster.
@@ -17,8 +17,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use super::load::Progress;
 use super::record::Record;
 use super::source::Summary;
+use crate::files::create_private_dir;
 use crate::output::json_line;
 
 /// The approximate number of records that are compared with the cluster before resuming.
@@ -29,37 +31,49 @@ pub struct Checkpoint {
     /// The directories to use, in order of preference.
     dirs: Vec<PathBuf>,
     name: String,
+    if_absent: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Saved {
     fingerprint: u128,
     written: u64,
+    /// See [`Progress::created`].
+    #[serde(default)]
+    created: u64,
+    #[serde(default)]
+    created_bytes: u64,
 }
 
 impl Checkpoint {
-    pub fn new(cluster: ClusterId, input: &Path, prefix: &[u8]) -> Self {
+    pub fn new(cluster: ClusterId, input: &Path, prefix: &[u8], if_absent: bool) -> Self {
         let variable = |name| env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
         let state =
             variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
         let dirs = state.map(|dir| dir.join("annulus")).into_iter().chain([env::temp_dir()]);
         let job = [input.as_os_str().as_encoded_bytes(), &[0], prefix].concat();
-        let name = format!("kvctl-import-{cluster}-{:032x}", xxh3_128(&job));
-        Self { dirs: dirs.collect(), name }
+        let mode = if if_absent { "-if-absent" } else { "" };
+        let name = format!("kvctl-import-{cluster}-{:032x}{mode}", xxh3_128(&job));
+        Self { dirs: dirs.collect(), name, if_absent }
     }
 
     /// Reads the checkpoint. A missing or damaged one counts as no progress.
     pub fn load(&self) -> Resume {
         let read = |dir: &PathBuf| disk::read_file(&RealDisk, &dir.join(&self.name), 1024).ok();
         let saved = self.dirs.iter().find_map(|dir| serde_json::from_slice(&read(dir)?).ok());
-        Resume { saved: saved.unwrap_or_default(), samples: HashMap::new() }
+        Resume {
+            saved: saved.unwrap_or_default(),
+            samples: HashMap::new(),
+            if_absent: self.if_absent,
+        }
     }
 
-    pub fn save(&self, fingerprint: u128, written: u64) -> Result<(), String> {
-        let content = json_line(&Saved { fingerprint, written });
+    pub fn save(&self, fingerprint: u128, progress: Progress) -> Result<(), String> {
+        let Progress { written, created, created_bytes } = progress;
+        let content = json_line(&Saved { fingerprint, written, created, created_bytes });
         let mut problems = Vec::new();
         for dir in &self.dirs {
-            let saved = fs::create_dir_all(dir)
+            let saved = (if dir.is_dir() { Ok(()) } else { create_private_dir(dir) })
                 .and_then(|()| disk::replace_file(&RealDisk, dir, &self.name, content.as_bytes()));
             match saved {
                 Ok(()) => return Ok(()),
@@ -83,39 +97,58 @@ pub struct Resume {
     saved: Saved,
     /// The keys of some written records, with the hashes of their values.
     samples: HashMap<Bytes, u64>,
+    /// A key may have kept another value, so the samples only have to exist.
+    if_absent: bool,
 }
 
 impl Resume {
     /// Must be called for every record of the input, in order.
     pub fn observe(&mut self, number: u64, record: &Record) {
         let written = self.saved.written;
-        if number < written && number.is_multiple_of(written.div_ceil(SAMPLES)) {
+        let is_sample = || {
+            number.is_multiple_of(written.div_ceil(SAMPLES))
+                || self.samples.contains_key(&record.key)
+        };
+        if number < written && is_sample() {
             self.samples.insert(record.key.clone(), xxh3_64(&record.value));
-        } else if !self.samples.is_empty() {
+        } else if !self.samples.is_empty() && !self.if_absent {
             // A later record may have overwritten the sample.
             self.samples.remove(&record.key);
         }
     }
 
-    /// The number of records to skip. Adds a note to `summary` if the earlier progress is discarded.
-    pub async fn position(self, client: &Client, summary: &mut Summary) -> Result<u64, Error> {
-        if self.saved.written > 0 && self.saved.fingerprint != summary.fingerprint {
-            summary.notes.add("started over: the input has changed since the interrupted import");
-            return Ok(0);
+    /// The progress to continue from. Adds a note to `summary` if the earlier progress is discarded.
+    pub async fn progress(self, client: &Client, summary: &mut Summary) -> Result<Progress, Error> {
+        let Saved { fingerprint, written, created, created_bytes } = self.saved;
+        if written == 0 {
+            return Ok(Progress::default());
+        }
+        if self.if_absent {
+            summary
+                .notes
+                .add("keys that the interrupted import wrote but did not record count as existing");
+        }
+        let mut start_over = |why: &str| {
+            summary.notes.add(format!("started over: {why}"));
+            Ok(Progress::default())
+        };
+        if fingerprint != summary.fingerprint {
+            return start_over("the input has changed since the interrupted import");
+        }
+        if self.samples.is_empty() {
+            return start_over("later records repeat the keys that were written");
         }
         for (key, hash) in self.samples {
             let found = match client.get(key).await {
                 Err(Error { kind: ErrorKind::Forbidden, .. }) => {
-                    summary.notes.add("started over: resuming an import needs read access");
-                    return Ok(0);
+                    return start_over("resuming an import needs read access");
                 }
                 found => found?,
             };
-            if found.value.as_deref().map(xxh3_64) != Some(hash) {
-                summary.notes.add("started over: keys have changed since the interrupted import");
-                return Ok(0);
+            if !found.value.is_some_and(|value| self.if_absent || xxh3_64(&value) == hash) {
+                return start_over("keys have changed since the interrupted import");
             }
         }
-        Ok(self.saved.written)
+        Ok(Progress { written, created, created_bytes })
     }
 }

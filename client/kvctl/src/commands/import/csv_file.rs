@@ -1,125 +1,283 @@
-//! Reads CSV files. The header is the first line that names a key and a value column, and it determines the delimiter.
+//! Reads CSV files. The header is the first line that names the wanted columns, and it determines the delimiter. If
+//! the columns have only numbers, the first row must have exactly one possible delimiter.
 //!
-//! The `csv` crate accepts any quoting, so one stray quote could silently swallow the rows after it, and it counts only
-//! LF as a line end. [`Rows`] therefore checks the quotes and tracks the line before the crate splits a row.
+//! The `csv` crate accepts any quoting, so one stray quote could silently swallow the rows after it, and it holds a
+//! whole row in memory. It therefore only splits candidates for the header, and [`read_row`] reads the rows.
 //!
 //! Cells are data: they are neither trimmed nor converted.
 
-use std::io::{self, Read};
+use csv::ReaderBuilder;
 
-use csv::{ReaderBuilder, StringRecord};
-
-use super::record::{Emit, FIELD_NAMES, Fields, Notes, Record, TEXT_MARK, quoted};
+use super::columns::{CsvOptions, Delimiter, Mapping, column_name};
+use super::failure::Failure;
+use super::record::{Emit, FIELD_NAMES, Fields, Notes, TEXT_MARK, oversized, quoted};
 use super::text::Text;
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// The header must be within this many lines of the start.
 const MAX_TITLE_LINES: u64 = 100;
-/// Enough for the largest value as both quoted text and base64.
-const MAX_ROW_BYTES: usize = 4 * 1024 * 1024;
+const MAX_HEADER_BYTES: usize = 1024 * 1024;
+/// Enough for the largest value as base64.
+const MAX_CELL_BYTES: usize = 2 * 1024 * 1024;
 
-pub fn read(mut text: Text, notes: &mut Notes, emit: Emit<'_>) -> Result<(), String> {
-    let header = find_header(&mut text, notes)?;
-    let rows = Rows { text, header: &header, state: State::CellStart, line: 0, row_bytes: 0 };
-    let mut reader = builder(header.delimiter).from_reader(rows);
-    let mut row = StringRecord::new();
-    while reader.read_record(&mut row).map_err(|error| error.to_string())? {
-        if row.iter().any(|cell| !cell.trim().is_empty()) {
-            let emitted = header.record(&row).and_then(&mut *emit);
-            emitted.map_err(|why| format!("line {}: {why}", reader.get_ref().line))?;
+pub fn read(
+    mut text: Text,
+    options: &CsvOptions,
+    notes: &mut Notes,
+    emit: Emit<'_>,
+) -> Result<(), Failure> {
+    let layout = if options.is_positional() {
+        let Some(layout) = from_first_row(&mut text, options, notes)? else { return Ok(()) };
+        layout
+    } else {
+        find_header(&mut text, options, notes)?
+    };
+    while text.peek()?.is_some() {
+        let line = text.line();
+        let at_line = |why| format!("line {line}: {why}");
+        let Some(fields) = layout.read_fields(&mut text)? else { continue };
+        let is_name = |cell: &Option<String>, name| {
+            cell.as_ref().is_some_and(|cell| cell.trim().eq_ignore_ascii_case(name))
+        };
+        if is_name(&fields.key, "key") && is_name(&fields.value, "value") {
+            notes.count("rows that look like a header, imported as keys");
         }
+        if fields.key.is_none() && fields.key_base64.is_none() {
+            return Err(at_line("the key is empty".to_owned()).into());
+        }
+        fields.into_record().and_then(&mut *emit).map_err(at_line)?;
     }
     Ok(())
 }
 
-fn builder(delimiter: u8) -> ReaderBuilder {
-    let mut builder = ReaderBuilder::new();
-    builder.delimiter(delimiter).has_headers(false).flexible(true);
-    builder
+struct Layout {
+    delimiter: Delimiter,
+    mapping: Mapping,
+    /// Cells after this many must be blank.
+    columns: usize,
+    has_header: bool,
 }
 
-/// Consumes the text up to the end of the header. Leaves the line end, because `csv` would remove a byte order mark
-/// from the start of its input.
-fn find_header(text: &mut Text, notes: &mut Notes) -> Result<Header, String> {
+/// Consumes the text up to the end of the header.
+fn find_header(
+    text: &mut Text,
+    options: &CsvOptions,
+    notes: &mut Notes,
+) -> Result<Layout, Failure> {
+    let delimiters = options.delimiter.map_or(DELIMITERS.to_vec(), |chosen| vec![chosen.byte]);
     let mut first = None;
     while let Some(start) = text.peek()?.filter(|_| text.line() <= MAX_TITLE_LINES) {
         if matches!(start, b'\r' | b'\n') {
             text.advance();
             continue;
         }
-        let (number, mut line) = (text.line(), Vec::new());
-        while let Some(byte) = text.peek()?.filter(|byte| !matches!(byte, b'\r' | b'\n')) {
-            line.extend((line.len() < MAX_ROW_BYTES).then_some(byte));
-            text.advance();
-        }
-        if let Some(header) = DELIMITERS.iter().find_map(|&it| Header::parse(&line, it)) {
-            header.check(notes).map_err(|why| format!("line {number}: {why}"))?;
-            if first.is_some() {
-                notes.add(format!("skipped the text above the header in line {number}"));
+        let (number, line) = (text.line(), read_line(text)?);
+        for &delimiter in &delimiters {
+            let layout = Layout::from_header(&line, delimiter, options, notes);
+            if let Some(layout) = layout.map_err(|why| format!("line {number}: {why}"))? {
+                if first.is_some() {
+                    notes.add(format!("skipped the text above the header in line {number}"));
+                }
+                return Ok(layout);
             }
-            return Ok(header);
         }
         first.get_or_insert_with(|| (number, quoted(&String::from_utf8_lossy(&line))));
     }
-    let (number, found) = first.unwrap_or((1, "no text".to_owned()));
-    Err(format!("line {number}: expected a header with the columns key and value, found {found}"))
+    Err(no_header(options, first.unwrap_or((1, "no text".to_owned()))))
 }
 
-struct Header {
-    delimiter: u8,
-    /// The column names in lower case, without unnamed columns at the end.
-    names: Vec<String>,
-    /// The file has a space after each delimiter.
-    is_spaced: bool,
-    /// A row needs this many cells to have a value.
-    min_cells: usize,
+fn no_header(options: &CsvOptions, (line, found): (u64, String)) -> Failure {
+    Failure::Invalid(format!(
+        "line {line}: expected a header with the columns {}, found {found}; \
+         see --key-column, --value-column and --no-header",
+        options.required()
+    ))
 }
 
-impl Header {
-    fn parse(line: &[u8], delimiter: u8) -> Option<Self> {
-        let cells = builder(delimiter).from_reader(line).into_records().next()?.ok()?;
-        let name = |cell: &str| cell.trim().trim_matches('"').to_lowercase();
-        let mut names: Vec<String> = cells.iter().map(name).collect();
-        names.truncate(names.iter().rposition(|name| !name.is_empty())? + 1);
-        let column = |field| names.iter().position(|it| it.trim_end_matches("_base64") == field);
-        let min_cells = column("key").and(column("value"))? + 1;
-        let is_spaced = cells.iter().take(names.len()).skip(1).all(|cell| cell.starts_with(' '));
-        Some(Self { delimiter, names, is_spaced, min_cells })
+/// Consumes a line without its end, and returns its first [`MAX_HEADER_BYTES`].
+fn read_line(text: &mut Text) -> Result<Vec<u8>, Failure> {
+    let mut line = Vec::new();
+    while let Some(byte) = text.peek()?.filter(|byte| !matches!(byte, b'\r' | b'\n')) {
+        line.extend((line.len() < MAX_HEADER_BYTES).then_some(byte));
+        text.advance();
+    }
+    Ok(line)
+}
+
+/// The layout of a file whose columns have only numbers, or `None` if it has no rows. Consumes the header, if any.
+fn from_first_row(
+    text: &mut Text,
+    options: &CsvOptions,
+    notes: &mut Notes,
+) -> Result<Option<Layout>, Failure> {
+    let (mut chosen, mut ahead) = (options.delimiter, text.reopen());
+    match read_line(&mut ahead)?[..] {
+        // Excel's way to name the delimiter.
+        [b's', b'e', b'p', b'=', byte] if DELIMITERS.contains(&byte) => {
+            chosen = chosen.or(Some(Delimiter { byte, is_spaced: false }));
+        }
+        _ => ahead = text.reopen(),
+    }
+    let Some(row) = FirstRow::read(&mut ahead, chosen)? else { return Ok(None) };
+    let at_line = |why: String| format!("line {}: {why}", row.line);
+    let (delimiter, cells) = row.delimiter(chosen, options).map_err(at_line)?;
+    while text.peek()?.is_some_and(|next| text.line() < row.line || next == b'\n') {
+        text.advance();
+    }
+    if !options.no_header {
+        let line = read_line(text)?;
+        let found = quoted(&String::from_utf8_lossy(&line));
+        notes.add(format!("took line {} as the header (see --no-header): {found}", row.line));
+        let layout = Layout::from_header(&line, delimiter.byte, options, notes).map_err(at_line)?;
+        return layout.map(Some).ok_or_else(|| no_header(options, (row.line, found)));
+    }
+    let mapping = options.by_position(cells, notes).map_err(at_line)?;
+    let needed = mapping.iter().map(|(_, index)| index.saturating_add(1)).max().unwrap_or(0);
+    if cells < needed {
+        return Err(
+            at_line(format!("the row has {cells} cells, but column {needed} is chosen")).into()
+        );
+    }
+    let columns = if options.has_columns() { cells } else { needed };
+    for index in (0..columns.min(100)).filter(|index| mapping.iter().all(|it| it.1 != *index)) {
+        notes.ignore_field(&format!("column {}", index + 1));
+    }
+    Ok(Some(Layout { delimiter, mapping, columns, has_header: false }))
+}
+
+/// What the first row that is not blank reveals about the delimiter.
+struct FirstRow {
+    line: u64,
+    /// Each possible delimiter outside quotes, with its count and how often a space follows it.
+    found: Vec<(u8, usize, usize)>,
+}
+
+impl FirstRow {
+    fn read(text: &mut Text, chosen: Option<Delimiter>) -> Result<Option<Self>, Failure> {
+        let delimiters = chosen.map_or(DELIMITERS.to_vec(), |chosen| vec![chosen.byte]);
+        while text.peek()?.is_some() {
+            let line = text.line();
+            let mut found: Vec<_> = delimiters.iter().map(|&byte| (byte, 0, 0)).collect();
+            let (mut is_blank, mut is_quoted, mut may_open) = (true, false, true);
+            while let Some(byte) = text.peek()? {
+                text.advance();
+                if byte == b'"' && (is_quoted || may_open) {
+                    (is_quoted, may_open) = (!is_quoted, true);
+                } else if !is_quoted && matches!(byte, b'\r' | b'\n') {
+                    break;
+                } else if !is_quoted && let Some(it) = found.iter_mut().find(|it| it.0 == byte) {
+                    it.1 += 1;
+                    it.2 += usize::from(text.peek()? == Some(b' '));
+                    may_open = true;
+                } else {
+                    is_blank &= byte.is_ascii_whitespace();
+                    may_open &= byte == b' ';
+                }
+            }
+            if !is_blank {
+                found.retain(|it| it.1 > 0);
+                return Ok(Some(Self { line, found }));
+            }
+        }
+        Ok(None)
     }
 
-    fn check(&self, notes: &mut Notes) -> Result<(), String> {
-        for (index, name) in self.names.iter().enumerate() {
-            if !FIELD_NAMES.contains(&name.as_str()) {
+    /// The delimiter and the number of cells.
+    fn delimiter(
+        &self,
+        chosen: Option<Delimiter>,
+        options: &CsvOptions,
+    ) -> Result<(Delimiter, usize), String> {
+        let is_export = |it: &&(u8, usize, usize)| {
+            it.0 == b',' && it.1 + 1 == FIELD_NAMES.len() && !options.has_columns()
+        };
+        let only = self.found.first().filter(|_| self.found.len() == 1);
+        match (chosen, self.found.iter().find(is_export).or(only)) {
+            (Some(chosen), found) => Ok((chosen, found.map_or(0, |it| it.1) + 1)),
+            (None, Some(&(byte, count, spaced))) if spaced == count && options.no_header => {
+                let byte = char::from(byte);
+                Err(format!(
+                    "a space follows each delimiter; pass --delimiter '{byte} ' to ignore such spaces, \
+                     or --delimiter '{byte}' to keep them"
+                ))
+            }
+            (None, Some(&(byte, count, _))) => {
+                Ok((Delimiter { byte, is_spaced: false }, count + 1))
+            }
+            (None, None) if self.found.is_empty() => {
+                Err("the first row has no comma, semicolon, tab or vertical bar; \
+                 remove it if it is a title, or pass --delimiter"
+                    .to_owned())
+            }
+            (None, None) => {
+                let found: Vec<char> = self.found.iter().map(|it| char::from(it.0)).collect();
+                Err(format!("the delimiter could be any of {found:?}; pass --delimiter"))
+            }
+        }
+    }
+}
+
+impl Layout {
+    /// Returns `None` if `line` is not a header with this delimiter.
+    fn from_header(
+        line: &[u8],
+        byte: u8,
+        options: &CsvOptions,
+        notes: &mut Notes,
+    ) -> Result<Option<Self>, String> {
+        let mut builder = ReaderBuilder::new();
+        let reader = builder.delimiter(byte).has_headers(false).from_reader(line);
+        let Some(Ok(cells)) = reader.into_records().next() else { return Ok(None) };
+        let mut names: Vec<String> = cells.iter().map(column_name).collect();
+        let columns = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        names.truncate(columns);
+        let Some(mapping) = options.by_header(&names)? else { return Ok(None) };
+        for (index, name) in names.iter().enumerate() {
+            if mapping.iter().all(|it| it.1 != index) {
                 notes.ignore_field(name);
-            } else if self.names[..index].contains(name) {
-                return Err(format!("the header has two columns named {name}; remove one"));
             }
         }
-        Ok(())
+        let is_spaced = options.delimiter.is_some_and(|chosen| chosen.is_spaced)
+            || (columns > 1 && cells.iter().take(columns).skip(1).all(|it| it.starts_with(' ')));
+        let delimiter = Delimiter { byte, is_spaced };
+        Ok(Some(Self { delimiter, mapping, columns, has_header: true }))
     }
 
-    fn record(&self, row: &StringRecord) -> Result<Record, String> {
-        let (cells, columns, delimiter) = (row.len(), self.names.len(), char::from(self.delimiter));
-        if cells < self.min_cells {
-            return Err(format!("the row has no value; separate the cells with {delimiter:?}"));
-        }
-        if row.iter().skip(columns).any(|cell| !cell.trim().is_empty()) {
-            return Err(format!(
-                "the row has {cells} cells, but the header has {columns}; \
-                 put double quotes around a cell that contains {delimiter:?}"
-            ));
-        }
+    /// Reads a row. Returns `None` if it is blank.
+    fn read_fields(&self, text: &mut Text) -> Result<Option<Fields>, Failure> {
         let mut fields = Fields { value: Some(String::new()), ..Fields::default() };
-        for (name, cell) in self.names.iter().zip(row).filter(|(_, cell)| !cell.is_empty()) {
-            let unmarked = cell.strip_prefix(TEXT_MARK).filter(|_| name.ends_with("_base64"));
-            if let Some(field) = fields.field(name) {
-                *field = Some(unmarked.unwrap_or(cell).to_owned());
+        let (line, mut cells, mut filled) = (text.line(), 0, 0);
+        read_row(text, self.delimiter, |cell| {
+            for (name, _) in self.mapping.iter().filter(|it| it.1 == cells && !cell.is_empty()) {
+                let unmarked = cell.strip_prefix(TEXT_MARK).filter(|_| name.ends_with("_base64"));
+                if let Some(field) = fields.field(name) {
+                    *field = Some(unmarked.unwrap_or(cell).to_owned());
+                }
             }
-        }
-        if fields.key.is_none() && fields.key_base64.is_none() {
-            return Err("the key is empty".to_owned());
-        }
-        fields.into_record()
+            cells += 1;
+            if !cell.trim().is_empty() {
+                filled = cells;
+            }
+        })?;
+        let (columns, delimiter) = (self.columns, char::from(self.delimiter.byte));
+        let has_value = self.mapping.iter().any(|it| it.0.starts_with("value") && it.1 < cells);
+        let quote_it = || format!("put double quotes around a cell that contains {delimiter:?}");
+        let why = match filled {
+            0 => return Ok(None),
+            _ if !has_value => {
+                format!("the row has no value; separate the cells with {delimiter:?}")
+            }
+            _ if filled <= columns => return Ok(Some(fields)),
+            _ if self.has_header => {
+                format!("the row has {cells} cells, but the header has {columns}; {}", quote_it())
+            }
+            _ => format!(
+                "the row has {cells} cells instead of {columns}; {}, \
+                 or choose the columns with --key-column, --value-column and --ttl-column",
+                quote_it()
+            ),
+        };
+        Err(format!("line {line}: {why}").into())
     }
 }
 
@@ -131,65 +289,48 @@ enum State {
     AfterQuote,
 }
 
-/// Passes the text to `csv`, never more than one row at a time.
-struct Rows<'a> {
-    text: Text,
-    header: &'a Header,
-    state: State,
-    /// The line on which the latest row starts.
-    line: u64,
-    row_bytes: usize,
-}
-
-impl Rows<'_> {
-    fn next_byte(&mut self) -> Result<Option<u8>, String> {
-        const ESCAPE_HINT: &str = "write a quote inside a quoted cell as \"\"";
-        loop {
-            let line = if self.row_bytes == 0 { self.text.line() } else { self.line };
-            let Some(byte) = self.text.peek()? else {
-                if self.state == State::Quoted {
-                    return Err(format!("line {line}: a quote is never closed; {ESCAPE_HINT}"));
-                }
-                return Ok(None);
-            };
-            self.text.advance();
-            self.line = line;
-            self.row_bytes += 1;
-            if self.row_bytes > MAX_ROW_BYTES {
-                return Err(format!(
-                    "line {line}: the row exceeds {MAX_ROW_BYTES} bytes; \
-                     check for an unclosed quote or a value above 1 MiB"
-                ));
+/// Consumes a row and the first byte of its line end. Passes each cell to `each`, a huge one as [`oversized`].
+fn read_row(
+    text: &mut Text,
+    delimiter: Delimiter,
+    mut each: impl FnMut(&str),
+) -> Result<(), Failure> {
+    let (line, mut state, mut cell) = (text.line(), State::CellStart, Vec::new());
+    let invalid =
+        |why| Err(format!("line {line}: {why}; write a quote inside a quoted cell as \"\"").into());
+    loop {
+        let next = text.peek()?;
+        if next.is_some() {
+            text.advance();
+        }
+        state = match (state, next) {
+            (State::Quoted, None) => return invalid("a quote is never closed"),
+            (State::Quoted, Some(b'"')) => State::AfterQuote,
+            (State::CellStart, Some(b'"')) => State::Quoted,
+            (State::Quoted, Some(byte)) | (State::AfterQuote, Some(byte @ b'"')) => {
+                cell.extend((cell.len() <= MAX_CELL_BYTES).then_some(byte));
+                State::Quoted
             }
-            self.state = match (self.state, byte) {
-                (State::Quoted, b'"') => State::AfterQuote,
-                (State::Quoted, _) | (State::CellStart | State::AfterQuote, b'"') => State::Quoted,
-                (_, b'\r' | b'\n') => {
-                    self.row_bytes = 0;
-                    State::CellStart
+            (_, Some(byte)) if byte != delimiter.byte && !matches!(byte, b'\r' | b'\n') => {
+                match state {
+                    State::CellStart if byte == b' ' && delimiter.is_spaced => continue,
+                    State::AfterQuote => return invalid("text follows a closing quote"),
+                    _ => cell.extend((cell.len() <= MAX_CELL_BYTES).then_some(byte)),
                 }
-                _ if byte == self.header.delimiter => State::CellStart,
-                (State::CellStart, b' ') if self.header.is_spaced => continue,
-                (State::AfterQuote, _) => {
-                    return Err(format!(
-                        "line {line}: text follows a closing quote; {ESCAPE_HINT}"
-                    ));
+                State::Unquoted
+            }
+            _ => {
+                match str::from_utf8(&cell) {
+                    Ok(cell) if cell.len() <= MAX_CELL_BYTES => each(cell),
+                    // The text is UTF-8, so only a cell that was cut off can be invalid.
+                    _ => each(&oversized()),
                 }
-                _ => State::Unquoted,
-            };
-            return Ok(Some(byte));
-        }
-    }
-}
-
-impl Read for Rows<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut length = 0;
-        while length < buffer.len() && (length == 0 || self.row_bytes > 0) {
-            let Some(byte) = self.next_byte().map_err(io::Error::other)? else { break };
-            buffer[length] = byte;
-            length += 1;
-        }
-        Ok(length)
+                if next != Some(delimiter.byte) {
+                    return Ok(());
+                }
+                cell.clear();
+                State::CellStart
+            }
+        };
     }
 }

@@ -6,11 +6,15 @@
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::record::{Emit, Fields, Notes, quoted};
+use super::failure::Failure;
+use super::record::{Emit, Fields, Notes, oversized, quoted};
 use super::text::Text;
 
-/// Enough for the largest value with every byte written as `\u0000`.
-const MAX_FIELD_BYTES: usize = 8 * 1024 * 1024;
+/// Enough for the largest value with every byte written as `\u0000`, even in base64.
+const MAX_FIELD_BYTES: usize = 9 * 1024 * 1024;
+
+const UNKNOWN_LEASES: &str = "the output of get and watch does not show leases, so a held lock in it \
+    becomes permanent; copy keys with `kvctl export -`";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
@@ -32,12 +36,15 @@ enum Place {
 
 /// The fields of one object.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each one records an independent field")]
 struct Object {
     fields: Fields,
     /// The object is the outer one of an etcd dump.
     is_envelope: bool,
     has_mod_revision: bool,
     has_lease: bool,
+    /// The field `lease` is `true`, as `kvctl scan` prints it.
+    is_leased: bool,
     /// Consul's `flags` field, if present, and whether it is not zero.
     flags: Option<bool>,
 }
@@ -48,7 +55,7 @@ pub fn read(
     dialect: Option<Dialect>,
     notes: &mut Notes,
     emit: Emit<'_>,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     let mut parser = Parser { text, dialect, notes, emit, records: 0, token: Vec::new() };
     while let Some(next) = parser.text.skip_whitespace()? {
         if next == b'[' { parser.array(Place::Array)? } else { parser.object(Place::TopLevel)? }
@@ -62,13 +69,13 @@ struct Parser<'a, 'e> {
     notes: &'a mut Notes,
     emit: Emit<'e>,
     records: u64,
-    /// The text of the latest name or field.
+    /// The text of the latest name or field, cut off after [`MAX_FIELD_BYTES`].
     token: Vec<u8>,
 }
 
 impl Parser<'_, '_> {
     /// Consumes `byte` if it comes next.
-    fn accept(&mut self, byte: u8) -> Result<bool, String> {
+    fn accept(&mut self, byte: u8) -> Result<bool, Failure> {
         let is_next = self.text.skip_whitespace()? == Some(byte);
         if is_next {
             self.text.advance();
@@ -76,11 +83,11 @@ impl Parser<'_, '_> {
         Ok(is_next)
     }
 
-    fn expect(&mut self, byte: u8, expected: &str) -> Result<(), String> {
+    fn expect(&mut self, byte: u8, expected: &str) -> Result<(), Failure> {
         if self.accept(byte)? { Ok(()) } else { self.unexpected(expected) }
     }
 
-    fn unexpected(&mut self, expected: &str) -> Result<(), String> {
+    fn unexpected(&mut self, expected: &str) -> Result<(), Failure> {
         let (line, mut rest) = (self.text.line(), Vec::new());
         while let Some(byte) = self.text.peek()?.filter(|_| self.text.line() == line) {
             if byte.is_ascii() && rest.len() >= 20 {
@@ -95,10 +102,10 @@ impl Parser<'_, '_> {
         } else {
             quoted(rest.trim_end())
         };
-        Err(format!("line {line}: expected {expected}, found {found}"))
+        Err(format!("line {line}: expected {expected}, found {found}").into())
     }
 
-    fn array(&mut self, place: Place) -> Result<(), String> {
+    fn array(&mut self, place: Place) -> Result<(), Failure> {
         self.expect(b'[', "an array")?;
         if self.accept(b']')? {
             return Ok(());
@@ -110,7 +117,7 @@ impl Parser<'_, '_> {
         self.expect(b']', "`,` or `]`")
     }
 
-    fn object(&mut self, place: Place) -> Result<(), String> {
+    fn object(&mut self, place: Place) -> Result<(), Failure> {
         self.expect(b'{', r#"an object such as {"key": "k", "value": "v"}"#)?;
         let (line, mut object) = (self.text.line(), Object::default());
         if !self.accept(b'}')? {
@@ -122,18 +129,21 @@ impl Parser<'_, '_> {
                 return self.unexpected(&format!("`,` or `}}` in the object from line {line}"));
             }
         }
-        if object.is_envelope && object.fields.key.is_none() && object.fields.key_base64.is_none() {
+        let Fields { key, key_base64, value, .. } = &object.fields;
+        if object.is_envelope && key.is_none() && key_base64.is_none() && value.is_none() {
             return Ok(());
         }
         self.records += 1;
-        self.record(object, place).map_err(|why| match place {
-            Place::TopLevel => format!("line {line}: {why}"),
-            // A whole dump can be on one line.
-            Place::Array | Place::Kvs => format!("line {line}, record {}: {why}", self.records),
+        self.record(object, place).map_err(|why| {
+            Failure::Invalid(match place {
+                Place::TopLevel => format!("line {line}: {why}"),
+                // A whole dump can be on one line.
+                Place::Array | Place::Kvs => format!("line {line}, record {}: {why}", self.records),
+            })
         })
     }
 
-    fn field(&mut self, object: &mut Object, place: Place) -> Result<(), String> {
+    fn field(&mut self, object: &mut Object, place: Place) -> Result<(), Failure> {
         if self.text.skip_whitespace()? != Some(b'"') {
             return self.unexpected("a field name in straight double quotes");
         }
@@ -146,7 +156,9 @@ impl Parser<'_, '_> {
             return self.array(Place::Kvs);
         }
         self.read_token()?;
-        let text = if self.token.starts_with(b"\"") {
+        let text = if self.token.len() > MAX_FIELD_BYTES {
+            Some(oversized())
+        } else if self.token.starts_with(b"\"") {
             Some(self.parse_token::<String>(&name)?)
         } else {
             self.parse_token::<IgnoredAny>(&name)?;
@@ -154,7 +166,7 @@ impl Parser<'_, '_> {
         };
         if let Some(field) = object.fields.field(&name) {
             if field.is_some() {
-                return Err(format!("line {}: {name:?} occurs twice", self.text.line()));
+                return Err(format!("line {}: {name:?} occurs twice", self.text.line()).into());
             }
             *field = text;
             return Ok(());
@@ -163,6 +175,10 @@ impl Parser<'_, '_> {
         match name.as_str() {
             // The TTL in the output of `kvctl scan`.
             "expires_in_ms" if is_set => object.fields.ttl = text.map(|millis| millis + "ms"),
+            "expires_in_ms" if self.token == b"0" => object.fields.ttl = Some("1ms".to_owned()),
+            "lease" if self.token == b"true" => object.is_leased = true,
+            "receipt" if self.token.starts_with(b"{") => self.notes.add(UNKNOWN_LEASES),
+            "type" if self.token == b"\"put\"" => self.notes.add(UNKNOWN_LEASES),
             _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(&name),
             "header" if may_be_dump => object.is_envelope = true,
             "more" if may_be_dump && is_set => {
@@ -208,14 +224,21 @@ impl Parser<'_, '_> {
         if object.flags == Some(true) {
             self.notes.count("keys imported without their Consul flags");
         }
-        (self.emit)(fields.into_record()?)
+        let record = fields.into_record()?;
+        if object.is_leased {
+            // Without its lease, a lock would be held forever.
+            self.notes.skip("skipped keys with a lease, such as locks", &record.key);
+            return Ok(());
+        }
+        (self.emit)(record)
     }
 
     /// Reads the text of one JSON value into `token`, without validating it.
-    fn read_token(&mut self) -> Result<(), String> {
+    fn read_token(&mut self) -> Result<(), Failure> {
         self.text.skip_whitespace()?;
         self.token.clear();
-        let (line, mut depth, mut in_string, mut is_escaped) = (self.text.line(), 0, false, false);
+        let (line, mut depth, mut in_string, mut is_escaped) =
+            (self.text.line(), 0u64, false, false);
         while let Some(byte) = self.text.peek()? {
             match byte {
                 b'\r' | b'\n' if in_string => break,
@@ -228,27 +251,23 @@ impl Parser<'_, '_> {
                 b'}' | b']' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => break,
                 _ => {}
             }
-            if self.token.len() == MAX_FIELD_BYTES {
-                return Err(format!(
-                    "line {line}: a field exceeds {MAX_FIELD_BYTES} bytes; values are limited to 1 MiB"
-                ));
-            }
-            self.token.push(byte);
+            self.token.extend((self.token.len() <= MAX_FIELD_BYTES).then_some(byte));
             self.text.advance();
         }
         if in_string || depth > 0 {
-            return Err(format!("line {line}: a string, array or object is never closed"));
+            return Err(format!("line {line}: a string, array or object is never closed").into());
         }
         Ok(())
     }
 
-    fn parse_token<T: DeserializeOwned>(&self, name: &str) -> Result<T, String> {
+    fn parse_token<T: DeserializeOwned>(&self, name: &str) -> Result<T, Failure> {
         serde_json::from_slice(&self.token).map_err(|error| {
             // The position in serde_json's message is relative to the token.
             let message = error.to_string();
             let why = message.rsplit_once(" at line ").map_or(message.as_str(), |(why, _)| why);
             let found = quoted(&String::from_utf8_lossy(&self.token));
             format!("line {}: invalid JSON in {}: {why} in {found}", self.text.line(), quoted(name))
+                .into()
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use annulus_types::limits::MAX_TTL_MS;
+use annulus_types::limits::{MAX_TTL_MS, VALUE_BYTES};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,6 +20,8 @@ pub const TEXT_MARK: char = '\'';
 const MAX_QUOTED_CHARS: usize = 200;
 /// A note lists at most this many ignored fields.
 const MAX_IGNORED_FIELDS: usize = 10;
+/// The notes name at most this many skipped records.
+const MAX_SKIPPED_NAMES: u64 = 10;
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,6 +77,11 @@ impl Fields {
     }
 }
 
+/// Stands for a field that is too large to hold in memory. It exceeds every limit, both as text and as base64.
+pub fn oversized() -> String {
+    "AAAA".repeat(VALUE_BYTES / 3 + 1)
+}
+
 /// Decodes a key or value. Both forms may be present if they agree, as in an exported CSV file.
 fn decode(name: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     let Some(base64) = base64 else {
@@ -85,7 +92,8 @@ fn decode(name: &str, text: Option<String>, base64: Option<String>) -> Result<By
         .map_err(|error| format!("the {name} is not valid base64: {error}"))?;
     let text = text.unwrap_or_default();
     let forms = [Some(text.as_str()), text.strip_prefix(TEXT_MARK)];
-    if text.is_empty() || forms.into_iter().flatten().any(|form| form.as_bytes() == bytes) {
+    let agrees = forms.into_iter().flatten().any(|form| form.as_bytes() == bytes);
+    if text.is_empty() || agrees || bytes.len() > VALUE_BYTES {
         Ok(bytes.into())
     } else {
         Err(format!("{name} and {name}_base64 differ; clear one of them"))
@@ -119,6 +127,8 @@ pub struct Notes {
     messages: BTreeSet<String>,
     counts: BTreeMap<&'static str, u64>,
     ignored_fields: BTreeSet<String>,
+    /// The number of records and files that were left out.
+    pub skipped: u64,
 }
 
 impl Notes {
@@ -128,6 +138,23 @@ impl Notes {
 
     pub fn count(&mut self, label: &'static str) {
         *self.counts.entry(label).or_default() += 1;
+    }
+
+    /// Counts a record or file that is left out, and names the first few.
+    pub fn skip(&mut self, label: &'static str, name: &[u8]) {
+        self.count(label);
+        self.skipped += 1;
+        if self.skipped <= MAX_SKIPPED_NAMES {
+            self.add(format!("skipped {}", quoted(&String::from_utf8_lossy(name))));
+        }
+    }
+
+    /// Adds the notes of another stage.
+    pub fn merge(&mut self, other: Self) {
+        self.messages.extend(other.messages);
+        self.counts.extend(other.counts);
+        self.ignored_fields.extend(other.ignored_fields);
+        self.skipped += other.skipped;
     }
 
     pub fn ignore_field(&mut self, name: &str) {

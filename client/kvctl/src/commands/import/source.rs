@@ -1,6 +1,6 @@
 //! The input of an import: selects the reader, adds the prefix, checks the size limits and computes the fingerprint.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use annulus_types::limits::{KEY_BYTES, VALUE_BYTES};
 use bytes::Bytes;
@@ -8,10 +8,16 @@ use clap::ValueEnum;
 use encoding_rs::Encoding;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::columns::CsvOptions;
+use super::content::{Content, Spool, is_stdin};
+use super::failure::Failure;
 use super::json_file::Dialect;
 use super::record::{Emit, Notes, Record};
 use super::text::Text;
 use super::{csv_file, directory, json_file};
+
+const CSV_ONLY: &str = "the column options, --no-header and --delimiter apply only to CSV; \
+    pass --format csv if the input is CSV";
 
 /// Values of `--format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -31,6 +37,9 @@ pub struct Source {
     pub encoding: Option<&'static Encoding>,
     pub files_from: Option<PathBuf>,
     pub skip_large: bool,
+    pub csv: CsvOptions,
+    /// The copy of `files_from`, or else of `path`, if that is a pipe.
+    pub spool: Option<Spool>,
 }
 
 /// The result of one pass over the input.
@@ -44,45 +53,54 @@ pub struct Summary {
 }
 
 impl Source {
-    /// Resolves the path, and checks that the input can be read twice and suits the options.
-    pub fn canonical_path(&self) -> Result<PathBuf, String> {
-        const PIPE: &str =
-            "a pipe or device cannot be read twice; save its content to a file first";
-        let is_stream = |path: &PathBuf| {
-            path.as_os_str() == "-" || (path.exists() && !path.is_file() && !path.is_dir())
-        };
-        if is_stream(&self.path) {
-            return Err(PIPE.to_owned());
+    /// Checks that the paths suit the options, and copies a pipe, so that the input can be read twice.
+    pub fn prepare(&mut self) -> Result<(), Failure> {
+        let is_dir = !is_stdin(&self.path) && self.path.is_dir();
+        if is_dir && (self.format.is_some() || self.encoding.is_some() || self.csv.is_used()) {
+            return Err(
+                "--format, --encoding and the CSV options do not apply to a directory".into()
+            );
         }
-        if self.files_from.as_ref().is_some_and(is_stream) {
-            return Err(format!("--files-from: {PIPE}"));
+        if self.csv.is_used() && self.format.is_some_and(|format| format != InputFormat::Csv) {
+            return Err(CSV_ONLY.into());
         }
-        let path = self.path.canonicalize().map_err(|error| error.to_string())?;
-        if path.is_dir() && (self.format.is_some() || self.encoding.is_some()) {
-            return Err("--format and --encoding do not apply to a directory".to_owned());
+        self.spool = Spool::if_needed("path", &self.path)?;
+        match &self.files_from {
+            Some(list) if is_dir => self.spool = Spool::if_needed("files-from", list)?,
+            Some(_) => return Err("--files-from applies only to a directory".into()),
+            None => {}
         }
-        if !path.is_dir() && self.files_from.is_some() {
-            return Err("--files-from applies only to a directory".to_owned());
+        Ok(())
+    }
+
+    /// Identifies the input among the user's imports. A pipe has no lasting name, so its content stands in.
+    pub fn identity(&self) -> PathBuf {
+        match &self.spool {
+            Some(spool) if self.files_from.is_none() => format!("{:032x}", spool.hash).into(),
+            _ => self.path.canonicalize().unwrap_or_else(|_| self.path.clone()),
         }
-        Ok(path)
     }
 
     /// Passes every record to `each`, with its number, counted from 0.
     pub fn read(
         &self,
         mut each: impl FnMut(u64, Record) -> Result<(), String>,
-    ) -> Result<Summary, String> {
+    ) -> Result<Summary, Failure> {
         let (mut summary, mut hash, mut notes) =
             (Summary::default(), Xxh3::new(), Notes::default());
-        let (mut skipped, mut repeats_prefix) = (0, !self.prefix.is_empty());
+        let (mut too_large, mut repeats_prefix) = (Notes::default(), !self.prefix.is_empty());
         self.parse(&mut notes, &mut |mut record| {
-            if record.value.len() > VALUE_BYTES && self.skip_large {
-                skipped += 1;
-                return Ok(());
-            }
             if !self.prefix.is_empty() {
                 repeats_prefix &= record.key.starts_with(&self.prefix);
                 record.key = [&self.prefix[..], &record.key].concat().into();
+            }
+            if self.skip_large && record.key.len() > KEY_BYTES {
+                too_large.skip("skipped keys larger than 4 KiB", &record.key);
+                return Ok(());
+            }
+            if self.skip_large && record.value.len() > VALUE_BYTES {
+                too_large.skip("skipped values larger than 1 MiB", &record.key);
+                return Ok(());
             }
             check_limits(&record)?;
             for part in [&record.key, &record.value] {
@@ -94,46 +112,61 @@ impl Source {
             summary.value_bytes += record.value.len() as u64;
             each(summary.records - 1, record)
         })?;
-        if skipped > 0 {
-            notes.add(format!("skipped values larger than 1 MiB: {skipped}"));
-        }
+        notes.merge(too_large);
         if summary.records == 0 {
-            notes.add("the input has no keys");
+            notes.add(if notes.skipped == 0 {
+                "the input has no keys"
+            } else {
+                "all keys were skipped"
+            });
         } else if repeats_prefix {
             notes.add("all keys already started with the prefix, and now have it twice");
         }
         Ok(Summary { fingerprint: hash.digest128(), notes, ..summary })
     }
 
-    fn parse(&self, notes: &mut Notes, emit: Emit<'_>) -> Result<(), String> {
-        if self.path.is_dir() {
-            return directory::read(&self.path, self.files_from.as_deref(), notes, emit);
+    fn parse(&self, notes: &mut Notes, emit: Emit<'_>) -> Result<(), Failure> {
+        let open = |path| Content::open(path, self.spool.as_ref());
+        if !is_stdin(&self.path) && self.path.is_dir() {
+            let list = self.files_from.as_deref().map(open).transpose()?;
+            return directory::read(&self.path, list.as_ref(), notes, emit);
         }
-        let mut text = Text::open(&self.path, self.encoding, notes)?;
-        let extension = self.path.extension().unwrap_or_default().to_ascii_lowercase();
-        let dialect = match (self.format, extension.to_str()) {
+        let text = Text::open(open(&self.path)?, self.encoding, notes)?;
+        let dialect = match (self.format, extension(&self.path).as_str()) {
             (Some(InputFormat::Jsonl), _) => Some(Dialect::Plain),
             (Some(InputFormat::Etcd), _) => Some(Dialect::Etcd),
             (Some(InputFormat::Consul), _) => Some(Dialect::Consul),
-            (None, Some("jsonl" | "ndjson" | "json")) => None,
-            (Some(InputFormat::Csv), _) | (None, Some("csv" | "tsv")) => {
-                return csv_file::read(text, notes, emit);
+            (None, "jsonl" | "ndjson" | "json") => None,
+            (Some(InputFormat::Csv), _) | (None, "csv" | "tsv") => {
+                return csv_file::read(text, &self.csv, notes, emit);
             }
-            (None, _) => match text.skip_whitespace()? {
+            (None, _) => match text.reopen().skip_whitespace()? {
                 Some(b'{' | b'[') => None,
-                _ => return csv_file::read(text, notes, emit),
+                // The export of an empty range.
+                None if self.spool.is_some() => return Ok(()),
+                _ => return csv_file::read(text, &self.csv, notes, emit),
             },
         };
+        if self.csv.is_used() {
+            return Err(CSV_ONLY.into());
+        }
         json_file::read(text, dialect, notes, emit)
     }
+}
+
+/// The extension in lower case, or the one before `.gz`.
+fn extension(path: &Path) -> String {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let name = name.strip_suffix(".gz").unwrap_or(&name);
+    name.rsplit_once('.').unwrap_or_default().1.to_owned()
 }
 
 fn check_limits(record: &Record) -> Result<(), String> {
     match record.key.len() {
         0 => Err("the key is empty; an export without its prefix needs --prefix here".to_owned()),
-        bytes if bytes > KEY_BYTES => {
-            Err(format!("the key has {bytes} bytes, and the limit is {KEY_BYTES}"))
-        }
+        bytes if bytes > KEY_BYTES => Err(format!(
+            "the key exceeds the limit of {KEY_BYTES} bytes; pass --skip-large to skip such keys"
+        )),
         _ if record.value.len() > VALUE_BYTES => Err(format!(
             "the value exceeds the limit of {VALUE_BYTES} bytes; pass --skip-large to skip such values"
         )),

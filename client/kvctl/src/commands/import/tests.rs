@@ -1,5 +1,7 @@
 //! Tests of the readers, on real files.
 
+mod inputs;
+
 use std::fs;
 
 use annulus_runtime::Random;
@@ -181,7 +183,7 @@ fn errors_name_the_line_and_the_cause() {
         ("csv", b"\xff\xfek\0\n\0\x00\xd8a\0", "line 2: the text is not valid UTF-16LE"),
         ("csv", b"PK\x03\x04", "line 1: the file is a workbook"),
         ("csv", large.as_bytes(), "line 2: the value exceeds the limit of 1048576 bytes"),
-        ("csv", long.as_bytes(), "line 2: the key has 4097 bytes"),
+        ("csv", long.as_bytes(), "line 2: the key exceeds the limit of 4096 bytes"),
         ("jsonl", b"\r\r{\"key\": \"a\"}", "line 3: \"value\" is missing"),
         ("jsonl", b"{\"key\": \"a\", \"key\": \"b\"}", "line 1: \"key\" occurs twice"),
         ("jsonl", b"{\"key\": \"a\n\"}", "line 1: a string, array or object is never closed"),

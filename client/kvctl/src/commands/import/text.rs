@@ -3,12 +3,13 @@
 //! A byte order mark decides the encoding, then `--encoding`, then a guess. Decoding is strict: invalid bytes are an
 //! error with their line, never a replacement character.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek};
-use std::path::Path;
+use std::io::{self, BufRead, BufReader, Read};
+use std::rc::Rc;
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
+use super::content::{Content, foreign_format};
+use super::failure::Failure;
 use super::record::Notes;
 
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -23,7 +24,9 @@ pub fn parse_encoding(label: &str) -> Result<&'static Encoding, String> {
 }
 
 pub struct Text {
-    file: BufReader<File>,
+    content: Rc<Content>,
+    encoding: &'static Encoding,
+    file: BufReader<Box<dyn Read>>,
     decoder: Decoder,
     /// The decoder's state after it produced `decoded`. `None` if there is more to decode.
     end: Option<DecoderResult>,
@@ -35,18 +38,34 @@ pub struct Text {
 
 impl Text {
     pub fn open(
-        path: &Path,
+        content: Content,
         encoding: Option<&'static Encoding>,
         notes: &mut Notes,
-    ) -> Result<Self, String> {
-        let file = File::open(path).map_err(|error| error.to_string())?;
-        let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
-        let detected = detect(&mut file, encoding).map_err(|error| error.to_string())?;
+    ) -> Result<Self, Failure> {
+        let detected = detect(&content, encoding)?;
         if encoding.is_none() && detected == WINDOWS_1252 {
             notes.add("the file is not UTF-8 and was read as Windows-1252 (see --encoding)");
         }
-        let decoder = detected.new_decoder_with_bom_removal();
-        Ok(Self { file, decoder, end: None, decoded: Vec::new(), offset: 0, line: 1, previous: 0 })
+        Ok(Self::new(Rc::new(content), detected))
+    }
+
+    fn new(content: Rc<Content>, encoding: &'static Encoding) -> Self {
+        Self {
+            file: content.reader(),
+            content,
+            encoding,
+            decoder: encoding.new_decoder_with_bom_removal(),
+            end: None,
+            decoded: Vec::new(),
+            offset: 0,
+            line: 1,
+            previous: 0,
+        }
+    }
+
+    /// Another reader of the same text, from its start.
+    pub fn reopen(&self) -> Self {
+        Self::new(Rc::clone(&self.content), self.encoding)
     }
 
     /// The line of the next byte, counted from 1.
@@ -55,7 +74,7 @@ impl Text {
     }
 
     /// The next byte, or `None` at the end of the file.
-    pub fn peek(&mut self) -> Result<Option<u8>, String> {
+    pub fn peek(&mut self) -> Result<Option<u8>, Failure> {
         if self.offset == self.decoded.len() {
             self.refill()?;
         }
@@ -71,7 +90,7 @@ impl Text {
     }
 
     /// Like [`Self::peek`], after consuming whitespace.
-    pub fn skip_whitespace(&mut self) -> Result<Option<u8>, String> {
+    pub fn skip_whitespace(&mut self) -> Result<Option<u8>, Failure> {
         while self.peek()?.is_some_and(|byte| byte.is_ascii_whitespace()) {
             self.advance();
         }
@@ -79,11 +98,12 @@ impl Text {
     }
 
     #[cold]
-    fn refill(&mut self) -> Result<(), String> {
+    fn refill(&mut self) -> Result<(), Failure> {
         self.decoded.clear();
         self.offset = 0;
         while self.decoded.is_empty() && self.end.is_none() {
-            let raw = self.file.fill_buf().map_err(|error| error.to_string())?;
+            let raw =
+                self.file.fill_buf().map_err(|error| Failure::read(&self.content.name, &error))?;
             let is_last = raw.is_empty();
             self.decoded.resize(BUFFER_BYTES, 0);
             let (result, read, written) =
@@ -98,35 +118,32 @@ impl Text {
             return Err(format!(
                 "line {}: the text is not valid {}; save the file as UTF-8, or pass its --encoding",
                 self.line,
-                self.decoder.encoding().name()
-            ));
+                self.encoding.name()
+            )
+            .into());
         }
         Ok(())
     }
 }
 
 fn detect(
-    file: &mut BufReader<File>,
+    content: &Content,
     chosen: Option<&'static Encoding>,
-) -> io::Result<&'static Encoding> {
-    let start = file.fill_buf()?;
-    let unsupported = |why: &str| Err(io::Error::other(format!("line 1: {why}")));
-    match (start, Encoding::for_bom(start).map(|(marked, _)| marked).or(chosen)) {
+) -> Result<&'static Encoding, Failure> {
+    let start = content.start()?;
+    if let Some(what) = foreign_format(&start) {
+        return Err(format!("line 1: the file is {what}").into());
+    }
+    match (&start[..], Encoding::for_bom(&start).map(|(marked, _)| marked).or(chosen)) {
         ([0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..], _) => {
-            unsupported("UTF-32 is not supported; save the file as UTF-8")
-        }
-        ([0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..], _) => {
-            unsupported("the file is compressed; unpack it first")
-        }
-        ([b'P', b'K', 3, 4, ..] | [0xd0, 0xcf, 0x11, 0xe0, ..], _) => {
-            unsupported("the file is a workbook or an archive; save it as CSV, or unpack it")
+            Err("line 1: UTF-32 is not supported; save the file as UTF-8".into())
         }
         (_, Some(encoding)) => Ok(encoding),
         ([1..=255, 0, ..], None) => Ok(UTF_16LE),
         ([0, 1..=255, ..], None) => Ok(UTF_16BE),
         _ => {
-            let is_western = is_windows_1252(file)?;
-            file.rewind()?;
+            let is_western = is_windows_1252(&mut content.reader())
+                .map_err(|error| Failure::read(&content.name, &error))?;
             Ok(if is_western { WINDOWS_1252 } else { UTF_8 })
         }
     }

@@ -1,0 +1,136 @@
+//! The loader against a store that refuses puts, loses their replies, and applies them late.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use annulus_client::ClusterId;
+use annulus_types::{Revision, ShardId, Token};
+use bytes::Bytes;
+
+use super::*;
+
+#[derive(Default)]
+struct State {
+    keys: BTreeMap<Bytes, Bytes>,
+    /// By sequence number: the outcome of each put whose reply was lost, and the put if it is still on its way.
+    lost: Vec<(OpState, Option<(Record, bool)>)>,
+    in_flight: usize,
+    calls: usize,
+}
+
+impl State {
+    fn apply(&mut self, record: Record, if_absent: bool) -> OpState {
+        if if_absent && self.keys.contains_key(&record.key) {
+            return OpState::Failed;
+        }
+        self.keys.insert(record.key, record.value);
+        OpState::Applied
+    }
+}
+
+struct Flaky {
+    state: RefCell<State>,
+    random: RefCell<fastrand::Rng>,
+    /// All calls after this many fail.
+    outage_after: usize,
+}
+
+impl Flaky {
+    fn new(seed: u64, outage_after: usize) -> Self {
+        let random = fastrand::Rng::with_seed(seed).into();
+        Self { state: RefCell::default(), random, outage_after }
+    }
+
+    async fn load(&self, records: &[Record], if_absent: bool) -> (Result<(), Error>, Progress) {
+        let (sender, batches) = mpsc::channel(records.len());
+        for batch in (0..).zip(records.iter().cloned()).collect::<Batch>().chunks(20) {
+            sender.try_send(without_superseded(batch.to_vec(), if_absent)).unwrap();
+        }
+        drop(sender);
+        let (progress, watched) = watch::channel(Progress::default());
+        let loader = Loader { store: self, if_absent, timeout: Duration::from_secs(5) };
+        let result = loader.put_all(batches, &progress).await;
+        let mut state = self.state.borrow_mut();
+        for (record, if_absent) in std::mem::take(&mut state.lost).into_iter().filter_map(|it| it.1)
+        {
+            state.apply(record, if_absent);
+        }
+        (result, *watched.borrow())
+    }
+}
+
+impl Store for Flaky {
+    async fn write(&self, record: Record, if_absent: bool) -> Result<(), Error> {
+        self.state.borrow_mut().in_flight += 1;
+        let is_crowded = self.state.borrow().in_flight > 1;
+        tokio::task::yield_now().await;
+        let mut state = self.state.borrow_mut();
+        state.in_flight -= 1;
+        state.calls += 1;
+        let lost = match self.random.borrow_mut().u8(..40) {
+            _ if state.calls > self.outage_after => {
+                return Err(Error::refused(ErrorKind::NoQuorum));
+            }
+            0 | 1 => return Err(Error::refused(ErrorKind::Overloaded)),
+            2..8 if is_crowded => (state.apply(record, if_absent), None),
+            8..14 if is_crowded => (OpState::NotApplied, Some((record, if_absent))),
+            _ if state.apply(record, if_absent) == OpState::Applied => return Ok(()),
+            _ => return Err(Error::refused(ErrorKind::PreconditionFailed { current: None })),
+        };
+        let op = OpIdText {
+            cluster: ClusterId::default(),
+            shard: ShardId(1),
+            writer: Revision(1),
+            seq: state.lost.len() as u64,
+            token: Token(0),
+        };
+        state.lost.push(lost);
+        Err(Error { op: Some(op), ..Error::unknown(ErrorKind::OutcomeUnknown) })
+    }
+
+    async fn status(&self, op: OpIdText) -> Result<OpState, Error> {
+        if self.random.borrow_mut().u8(..8) == 0 {
+            return Err(Error::refused(ErrorKind::Overloaded));
+        }
+        let (outcome, on_its_way) = &mut self.state.borrow_mut().lost[op.seq as usize];
+        *on_its_way = None;
+        Ok(*outcome)
+    }
+}
+
+fn records(seed: u64) -> Vec<Record> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let record = |number: u32| Record {
+        key: random.u8(..40).to_string().into(),
+        value: number.to_string().into(),
+        ttl: None,
+    };
+    (0..80).map(record).collect()
+}
+
+#[tokio::test]
+async fn overload_and_lost_replies_change_neither_the_winning_record_nor_the_counts() {
+    for seed in 0..40 {
+        let (store, records, if_absent) =
+            (Flaky::new(seed, usize::MAX), records(seed), seed % 2 == 0);
+        let existing = BTreeMap::from([(records[7].key.clone(), Bytes::from("old"))]);
+        store.state.borrow_mut().keys = existing.clone();
+        let mut model = State { keys: existing, ..State::default() };
+        let applied = records.iter().map(|record| model.apply(record.clone(), if_absent));
+        let created = applied.filter(|state| *state == OpState::Applied).count() as u64;
+
+        let (result, progress) = store.load(&records, if_absent).await;
+        assert_eq!(result, Ok(()), "seed {seed}");
+        assert_eq!(store.state.borrow().keys, model.keys, "seed {seed}");
+        assert!(!if_absent || progress.created == created, "seed {seed}: {progress:?}");
+    }
+}
+
+#[tokio::test]
+async fn outage_stops_the_import_and_the_error_says_whether_anything_was_written() {
+    for (calls, expected) in [(0, MayHaveApplied::No), (30, MayHaveApplied::Unknown)] {
+        let (result, progress) = Flaky::new(1, calls).load(&records(1), false).await;
+        assert_eq!(result.unwrap_err().may_have_applied, expected);
+        assert!(progress.written < 80);
+    }
+}
