@@ -3,9 +3,10 @@
 //! A node coordinates each attempt, so the pause of writes does not depend on the client's network. The leaders then
 //! keep their shards in temporary files, which the client reads at its own pace. `nodes` sends the requests.
 
+mod epochs;
 mod nodes;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ pub struct Backup {
     write_pause: Duration,
     attempts: u32,
     shards: Vec<BackupShard>,
+    recovery_epochs: BTreeMap<ShardId, u64>,
 }
 
 /// A shard at the instant of a [`Backup`].
@@ -101,7 +103,9 @@ impl Client {
         let holders: BTreeSet<NodeId> = shards.iter().map(|shard| shard.node).collect();
         let nodes = Nodes::spawn(self, reply.backup_id, &holders);
         let write_pause = Duration::from_micros(reply.write_pause_us);
-        Ok(Backup { nodes, cluster, write_pause, attempts, shards })
+        let epoch = |shard: &v1::BackupShard| Some((ShardId(shard.id), shard.recovery_epoch?));
+        let recovery_epochs = reply.shards.iter().filter_map(epoch).collect();
+        Ok(Backup { nodes, cluster, write_pause, attempts, shards, recovery_epochs })
     }
 }
 
@@ -128,6 +132,16 @@ impl Backup {
     #[must_use]
     pub fn shards(&self) -> &[BackupShard] {
         &self.shards
+    }
+
+    /// A number that rises with every disaster recovery of a shard, and is 0 before the first. Splits and moves do not
+    /// change it. A recovery may lose writes, so a revision of an earlier backup is valid for `omit_up_to` in
+    /// [`Self::read`] only if that backup has the same recovery epoch.
+    ///
+    /// `None` if the shard's node runs release 0.1.3 or earlier, and the routing table leaves the number in doubt.
+    #[must_use]
+    pub fn recovery_epoch(&self, shard: &BackupShard) -> Option<u64> {
+        self.recovery_epochs.get(&shard.id).copied()
     }
 
     /// Reads all keys of a shard. For an incremental backup, `omit_up_to` omits the values of keys with a version up to

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::BackupShard;
+use super::{BackupShard, epochs};
 use crate::channels::{Channel, Deadline, Limits, ReplyFuture, timed};
 use crate::retry::{Access, Backoff, Failure};
 use crate::{Client, Error};
@@ -34,6 +34,7 @@ const MAX_READS: usize = 8;
 /// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
 pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), Error> {
     let (mut hold_ms, mut pause, mut reason) = (DEFAULT_HOLD_MS, MIN_PAUSE, String::new());
+    let routes = client.cached_routes(None).await.ok();
     let coordinators = Addresses::new(client, None);
     let span = client.default_deadline();
     for attempt in 1..=MAX_ATTEMPTS {
@@ -48,7 +49,11 @@ pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), 
             Box::pin(async move { BackupClient::new(channel).take(request).await })
         };
         let failure = match coordinators.call(client, span, span, send).await {
-            Ok(reply) => return Ok((reply, attempt)),
+            Ok(mut reply) => {
+                let (coordinator, shards) = (coordinators.current(), &mut reply.shards);
+                Box::pin(epochs::complete(client, coordinator, routes.as_deref(), shards)).await;
+                return Ok((reply, attempt));
+            }
             Err(failure) => failure,
         };
         let is_reply = matches!(failure, Failure::Reported(_));
@@ -181,6 +186,11 @@ struct Addresses {
 impl Addresses {
     fn new(client: &Client, node: Option<NodeId>) -> Self {
         Self { all: client.addresses_for(node), turn: AtomicUsize::new(0) }
+    }
+
+    /// The address that was tried last.
+    fn current(&self) -> &str {
+        &self.all[self.turn.load(Relaxed) % self.all.len()]
     }
 
     /// Sends one request, to the first address from the current one on that accepts a connection.

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_runtime::Env;
-use annulus_types::NodeId;
+use annulus_types::{NodeId, RoutingTable};
 
 use super::Client;
-use crate::channels::{Channel, Limits, ReplyFuture};
+use super::discovery::send_routes;
+use crate::channels::{Channel, Deadline, Limits, ReplyFuture};
 use crate::retry::Failure;
 
 impl Client {
@@ -17,6 +18,13 @@ impl Client {
 
     pub(crate) fn default_deadline(&self) -> Duration {
         self.inner.deadline
+    }
+
+    /// The routing table of the node at `addr`, if it provides one.
+    pub(crate) async fn routes_at(&self, addr: &str) -> Option<RoutingTable> {
+        let span = self.default_deadline();
+        let limits = Deadline::after(&self.env().clock, span).limits(span);
+        self.call_at(addr, limits, send_routes).await.ok()?.try_into().ok()
     }
 
     /// All known addresses of the cluster, best first, starting with the addresses of `node`.

@@ -170,7 +170,7 @@ fn adopt(
     }
 }
 
-fn send_routes(
+pub(super) fn send_routes(
     channel: Channel,
     header: v1::RequestHeader,
     limit: Limits,

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_raft::cut::{CutFiles, FileCursor, FileStart};
 use annulus_types::NodeId;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::token::{MICRO_SLICES, slice_bounds};
 
 use crate::shards::snapshot::{exported_head, exported_key};
@@ -37,6 +38,7 @@ pub(super) fn describe(
             keys: head.keys,
             bytes: head.bytes,
             node: node.0,
+            recovery_epoch: Some(head.epoch.0 / RECOVERY_EPOCH_GAP),
         });
     }
     Ok((shards, times_ms))
