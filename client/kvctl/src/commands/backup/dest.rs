@@ -1,25 +1,42 @@
 //! The destination of backups: a local directory or a path in an S3 bucket, with one subdirectory per backup.
 //!
-//! A successful write is atomic and durable. A missing or damaged file is a `BadRequest` for the field `file`
-//! ([`damage`]), and any other failure is one for `dest`. Both name the path.
+//! The directory of a single backup also serves as a destination for reading, under any name ([`open`]).
+//!
+//! Invariants:
+//! - A successful write is atomic and durable.
+//! - Only files with the names of a backup's files are listed or deleted.
+//! - [`damage`] means that the store has answered, and that a backup's file is missing or damaged. Every other error is
+//!   a [`StorageFailure`] or a `BadRequest` for the field `dest`. All of them name the path.
+//!
+//! An outage is reported only after [`retry`] has given up.
+
+mod bucket;
+mod local;
+mod open;
+mod place;
+mod retry;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
-use annulus_runtime::disk::{RealDisk, create_dir_durably};
+use annulus_runtime::Clock;
 use bytes::Bytes;
 use clap::Args;
-use object_store::local::LocalFileSystem;
-use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
 
-use super::manifest::BackupId;
-use super::s3;
+pub use self::local::Claim;
+use self::local::Writer;
+use self::place::{Content, Entry, Place};
+use super::manifest::{BackupId, DATA_SUFFIX, MANIFEST, MARKER};
+use crate::errors::StorageFailure;
 
-const MAX_CAUSE_CHARS: usize = 300;
+/// The files of a backup other than its data files.
+const NAMED_FILES: [&str; 4] = [MANIFEST, "configuration", "damaged", MARKER];
+/// An unfinished backup counts as abandoned once none of its files has changed for this long.
+const ABANDONED_AFTER_MS: u64 = 6 * 3_600_000;
+/// No count of backups reaches this number.
+const IMPLAUSIBLE_NUMBER: u64 = 1_000_000_000;
 
 #[derive(Debug, Args)]
 pub struct Location {
@@ -33,65 +50,45 @@ pub struct Location {
 
 #[derive(Debug)]
 pub struct Dest {
-    store: Box<dyn ObjectStore>,
-    root: Path,
+    root: Place,
     /// The destination as the user wrote it.
     pub name: String,
-    /// The S3 endpoint, or `None` for a directory.
-    endpoint: Option<String>,
-    timeout: Duration,
+    /// The backup whose own directory is `root`.
+    single: Option<BackupId>,
 }
 
 impl Dest {
-    /// Opens the destination. With `create`, a missing directory is created.
-    pub async fn open(location: &Location, create: bool, timeout: Duration) -> Result<Self, Error> {
-        let text = location.dest.to_string_lossy();
-        let name = text.trim_end_matches('/').replace(char::is_control, "\u{fffd}");
-        let invalid = |why: &dyn Display| Error::bad_request("dest", format!("{name}: {why}"));
-        if let Some(rest) = text.strip_prefix("s3://") {
-            let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-            let root = Path::parse(path).map_err(|error| invalid(&error))?;
-            let (store, endpoint) = s3::open(bucket, location.s3_role, timeout).await?;
-            let endpoint = Some(endpoint);
-            return Ok(Self { store: Box::new(store), root, name, endpoint, timeout });
-        }
-        if text.contains("://") || text.to_ascii_lowercase().starts_with("s3:") {
-            return Err(invalid(&"expected a directory or s3://BUCKET/PATH"));
-        }
-        if create && !location.dest.exists() {
-            create_dir_durably(&RealDisk, &location.dest).map_err(|error| invalid(&error))?;
-        }
-        if !location.dest.metadata().map_err(|error| invalid(&error))?.is_dir() {
-            return Err(invalid(&"not a directory"));
-        }
-        let store = LocalFileSystem::new_with_prefix(&location.dest).map_err(|e| invalid(&e))?;
-        // By default, the local store syncs neither files nor directories.
-        let store = Box::new(store.with_fsync(true).with_automatic_cleanup(true));
-        Ok(Self { store, root: Path::default(), name, endpoint: None, timeout })
+    /// Whether the user named the directory of one backup. Its bases are then looked up next to it.
+    pub fn is_single(&self) -> bool {
+        self.single.is_some()
+    }
+
+    /// From now on, retries an outage for an hour, and says so on standard error.
+    pub fn be_patient(&self) {
+        self.root.retries.be_patient();
     }
 
     /// Lists the backups, complete or not, oldest first. Other files and directories are ignored.
     pub async fn ids(&self) -> Result<Vec<BackupId>, Error> {
-        // Every command starts with this request, so an unresponsive server is reported early.
-        let listing = self.store.list_with_delimiter(Some(&self.root));
-        let listing = tokio::time::timeout(self.timeout, listing)
-            .await
-            .map_err(|_| self.failed("list", &self.name, "no response within --timeout"))?
-            .map_err(|error| self.failed("list", &self.name, &cause(&error)))?;
-        let names = listing.common_prefixes.iter().filter_map(Path::filename);
-        let mut ids: Vec<BackupId> =
-            names.filter_map(|name| name.to_owned().try_into().ok()).collect();
+        if let Some(id) = &self.single {
+            return Ok(vec![id.clone()]);
+        }
+        let mut ids = Vec::new();
+        for id in self.root.list().await?.iter().filter_map(id_of) {
+            // A stray directory must not use up the sequence numbers.
+            if id.number < IMPLAUSIBLE_NUMBER || !self.files(&id).await?.is_empty() {
+                ids.push(id);
+            }
+        }
         ids.sort();
         Ok(ids)
     }
 
     /// Lists the files of a backup with their sizes.
     pub async fn files(&self, id: &BackupId) -> Result<BTreeMap<String, u64>, Error> {
-        let dir = self.root.clone().join(id.to_string());
-        let listing = self.store.list_with_delimiter(Some(&dir)).await;
-        let listing = listing.map_err(|e| self.failed("list", &self.show(id, ""), &cause(&e)))?;
-        let files = listing.objects.iter();
-        Ok(files.filter_map(|file| Some((file.location.filename()?.into(), file.size))).collect())
+        let entries = self.dir(id).list().await?.into_iter();
+        let files = entries.filter(|entry| !entry.is_dir && is_backup_file(&entry.name));
+        Ok(files.map(|file| (file.name, file.bytes)).collect())
     }
 
     /// Reads a whole file. Returns `None` if it does not exist.
@@ -101,57 +98,137 @@ impl Dest {
         file: &str,
         max_bytes: u64,
     ) -> Result<Option<Bytes>, Error> {
-        let failed = |error| self.failed("read", &self.show(id, file), &cause(&error));
-        match self.store.get(&self.path(id, file)).await {
-            Ok(found) if found.meta.size > max_bytes => {
-                let size = found.meta.size;
-                let problem = format!("is corrupt: it has {size} bytes, more than {max_bytes}");
+        match self.dir(id).join(file).read(max_bytes).await? {
+            Content::Missing => Ok(None),
+            Content::Whole(data) => Ok(Some(data)),
+            Content::TooLarge { bytes } => {
+                let problem = format!("is corrupt: it has {bytes} bytes, more than {max_bytes}");
                 Err(self.damaged(id, file, problem))
             }
-            Ok(found) => found.bytes().await.map(Some).map_err(failed),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(failed(error)),
         }
     }
 
     pub async fn write(&self, id: &BackupId, file: &str, data: Vec<u8>) -> Result<(), Error> {
-        let written = self.store.put(&self.path(id, file), data.into()).await;
-        written.map(drop).map_err(|e| self.failed("write", &self.show(id, file), &cause(&e)))
+        self.dir(id).join(file).write(data.into()).await
     }
 
-    /// Deletes the files of a backup that `is_unused` selects. It stops at the first failure: unused files are
-    /// harmless, and a bucket may forbid deletes.
-    pub async fn remove_unused(&self, id: &BackupId, is_unused: impl Fn(&str) -> bool) {
-        for file in self.files(id).await.unwrap_or_default().keys() {
-            if is_unused(file) && self.store.delete(&self.path(id, file)).await.is_err() {
-                return;
-            }
+    /// Marks a backup as incomplete. It counts as running while the claim lives.
+    pub async fn begin(&self, id: &BackupId) -> Result<Claim, Error> {
+        if BackupId::try_from(id.to_string()).is_err() {
+            let problem =
+                "has a directory with the highest possible backup number; move it elsewhere";
+            return Err(Error::bad_request("dest", format!("{} {problem}", self.name)));
         }
+        self.dir(id).join(MARKER).claim().await
+    }
+
+    /// Whether a backup has no manifest and will never get one.
+    pub async fn is_abandoned(&self, id: &BackupId) -> Result<bool, Error> {
+        let dir = self.dir(id);
+        // The listing comes second, so that it includes the manifest of a writer that has just finished.
+        let writer = dir.join(MARKER).writer().await?;
+        let entries = dir.list().await?;
+        if writer == Writer::Running || entries.iter().any(|entry| entry.name == MANIFEST) {
+            return Ok(false);
+        }
+        let changes = entries.iter().filter(|entry| is_own(entry)).map(|file| file.modified_ms);
+        let changed_ms = match changes.max() {
+            Some(changed_ms) => changed_ms,
+            None => dir.modified_ms().await?,
+        };
+        let idle_ms = Clock::real().wall_ms().saturating_sub(changed_ms);
+        Ok(writer == Writer::Gone || idle_ms >= ABANDONED_AFTER_MS)
+    }
+
+    /// Deletes a file if it exists. A backup that is only linked into the destination keeps its manifest and data.
+    pub async fn remove(&self, id: &BackupId, file: &str) -> Result<(), Error> {
+        let dir = self.dir(id);
+        if file != "damaged" && dir.is_link().await? {
+            return Ok(());
+        }
+        dir.join(file).remove().await
+    }
+
+    /// Deletes the files of a backup, and its directory if that leaves it empty. Returns the names of the unrelated
+    /// files that remain. Of a symbolic link, only the link is deleted.
+    pub async fn remove_rest(&self, id: &BackupId) -> Result<Vec<String>, Error> {
+        let dir = self.dir(id);
+        if dir.is_link().await? {
+            return dir.remove().await.map(|()| Vec::new());
+        }
+        let foreign = self.remove_files(id, |_| true).await?;
+        dir.remove_if_empty().await?;
+        Ok(foreign)
+    }
+
+    /// Deletes the files of a backup that `is_unused` selects, and its directory if that leaves it empty. It stops at
+    /// the first failure: unused files are harmless, and a bucket may forbid deletes.
+    pub async fn remove_unused(&self, id: &BackupId, is_unused: impl Fn(&str) -> bool) {
+        let dir = self.dir(id);
+        if dir.is_link().await == Ok(false) && self.remove_files(id, is_unused).await.is_ok() {
+            let _ = dir.remove_if_empty().await;
+        }
+    }
+
+    /// Deletes the manifest first and the marker last, so that an interruption leaves no backup that looks complete.
+    /// Returns the names of the unrelated files.
+    async fn remove_files(
+        &self,
+        id: &BackupId,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<Vec<String>, Error> {
+        let dir = self.dir(id);
+        let (mut own, foreign): (Vec<_>, Vec<_>) = dir.list().await?.into_iter().partition(is_own);
+        own.retain(|file| is_selected(&file.name));
+        own.sort_by_key(|file| (file.name != MANIFEST, file.name == MARKER));
+        for file in own {
+            dir.join(&file.name).remove().await?;
+        }
+        Ok(foreign.into_iter().map(|entry| entry.name).collect())
     }
 
     /// The error for a damaged file. `problem` continues a sentence whose subject is the file.
     pub fn damaged(&self, id: &BackupId, file: &str, problem: impl Display) -> Error {
-        Error::bad_request("file", format!("{} {problem}", self.show(id, file)))
-    }
-
-    fn path(&self, id: &BackupId, file: &str) -> Path {
-        self.root.clone().join(id.to_string()).join(file)
-    }
-
-    fn show(&self, id: &BackupId, file: &str) -> String {
-        format!("{}/{id}/{file}", self.name)
-    }
-
-    fn failed(&self, action: &str, path: &str, cause: &str) -> Error {
-        let message = match &self.endpoint {
-            Some(endpoint) => format!(
-                "cannot {action} {path} at {endpoint}: {cause}; check the bucket name, AWS_ENDPOINT_URL, \
-                 AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-            ),
-            None => format!("cannot {action} {path}: {cause}"),
+        let remedy = if self.single.as_ref().is_some_and(|single| single != id) {
+            "; an incremental backup needs its bases next to it, in directories named by their ids"
+        } else {
+            ""
         };
-        Error::bad_request("dest", message)
+        Error::bad_request("file", format!("{}/{file} {problem}{remedy}", self.dir(id).name))
     }
+
+    fn dir(&self, id: &BackupId) -> Place {
+        match &self.single {
+            Some(single) if single == id => self.root.clone(),
+            Some(_) => self.root.parent().join(&id.to_string()),
+            None => self.root.join(&id.to_string()),
+        }
+    }
+}
+
+/// Returns the id of `entry` if it is named like the directory of a backup.
+fn id_of(entry: &Entry) -> Option<BackupId> {
+    let time = entry.name.split('-').nth(1)?.replace(|c: char| c.is_ascii_digit(), "0");
+    let id = entry.name.clone().try_into().ok();
+    id.filter(|_| entry.is_dir && time == "00000000T000000Z")
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+fn is_data_file(name: &str) -> bool {
+    name.strip_suffix(DATA_SUFFIX).is_some_and(is_number)
+}
+
+fn is_backup_file(name: &str) -> bool {
+    NAMED_FILES.contains(&name) || is_data_file(name)
+}
+
+/// Whether `entry` is a file of a backup, or `NAME#NUMBER`, which is left by an interrupted write of one.
+fn is_own(entry: &Entry) -> bool {
+    let staged = entry.name.split_once('#').filter(|(_, number)| is_number(number));
+    !entry.is_dir && is_backup_file(staged.map_or(&entry.name, |(name, _)| name))
 }
 
 /// Returns the message of `error` if it reports a missing or damaged file.
@@ -162,15 +239,11 @@ pub fn damage(error: &Error) -> Option<&str> {
     }
 }
 
-/// Describes the innermost cause. An S3 error document is reduced to its code and message, because the rest can echo
-/// the session token.
-fn cause(error: &object_store::Error) -> String {
-    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
-    let text = chain.last().map(ToString::to_string).unwrap_or_default();
-    let element = |name: &str| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
-    match (element("Code"), element("Message")) {
-        (Some(code), Some(message)) => format!("{code} ({})", message.trim_end_matches('.')),
-        (Some(code), None) => code.to_owned(),
-        _ => text.chars().take(MAX_CAUSE_CHARS).collect(),
-    }
+/// Whether the destination has failed, as opposed to the cluster or a backup's file. Another attempt will not help.
+pub fn is_dest_failure(error: &Error) -> bool {
+    StorageFailure::of(error).is_some()
+        || matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "dest")
 }
+
+#[cfg(test)]
+mod tests;

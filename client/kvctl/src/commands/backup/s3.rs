@@ -9,13 +9,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_client::Error;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::{BackoffConfig, Certificate, ClientOptions, RetryConfig};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::{Certificate, ClientOptions, RetryConfig};
 
 use crate::values::read_file;
 
-/// Added to `--timeout` for the transfer of a data file.
-const TRANSFER_TIME: Duration = Duration::from_secs(60);
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
 const CREDENTIALS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
 /// In order of precedence.
@@ -24,12 +22,12 @@ const REGIONS: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 
 type Variables = BTreeMap<String, String>;
 
-/// Returns the store for `bucket`, and a description of its endpoint for errors. Sends no request.
-pub async fn open(
+/// Returns the settings for `bucket`, and a description of its endpoint for errors.
+pub async fn settings(
     bucket: &str,
     use_role: bool,
     timeout: Duration,
-) -> Result<(AmazonS3, String), Error> {
+) -> Result<(AmazonS3Builder, String), Error> {
     let variables = variables();
     check(&variables, bucket, use_role).map_err(invalid)?;
     let endpoint = endpoint(&variables).map_err(invalid)?;
@@ -41,7 +39,7 @@ pub async fn open(
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut options = ClientOptions::new()
         .with_connect_timeout(timeout)
-        .with_timeout(timeout.saturating_add(TRANSFER_TIME))
+        .with_timeout_disabled()
         .with_allow_http(endpoint.as_ref().is_some_and(|url| url.starts_with("http://")));
     if let Some(path) = variables.get("AWS_CA_BUNDLE") {
         let pem = read_file("AWS_CA_BUNDLE", path.as_ref(), MAX_CA_BUNDLE_BYTES).await?;
@@ -49,10 +47,13 @@ pub async fn open(
             .map_err(|error| invalid(format!("AWS_CA_BUNDLE is not a PEM file: {error}")))?;
         options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
     }
-    // The retries take about two seconds, so a refused connection is reported before the default timeout.
-    let backoff = BackoffConfig { max_backoff: Duration::from_millis(800), ..Default::default() };
-    let retry = RetryConfig { backoff, max_retries: 5, ..Default::default() };
-    let mut builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+    // The destination times and retries whole requests itself, and signs each attempt anew.
+    let retry = RetryConfig { max_retries: 0, ..Default::default() };
+    // Unlike a bulk delete, a plain one needs no checksum, and every server has it.
+    let mut builder = AmazonS3Builder::new()
+        .with_client_options(options)
+        .with_retry(retry)
+        .with_disable_bulk_delete(true);
     for (name, value) in &variables {
         if let Ok(key) = name.to_ascii_lowercase().parse() {
             builder = builder.with_config(key, value);
@@ -61,9 +62,7 @@ pub async fn open(
     if let Some(url) = &endpoint {
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, url);
     }
-    let store = builder.with_bucket_name(bucket).build();
-    let store = store.map_err(|error| invalid(format!("invalid AWS_* settings: {error}")))?;
-    Ok((store, endpoint.unwrap_or_else(|| "Amazon S3".to_owned())))
+    Ok((builder.with_bucket_name(bucket), endpoint.unwrap_or_else(|| "Amazon S3".to_owned())))
 }
 
 fn invalid(message: String) -> Error {
