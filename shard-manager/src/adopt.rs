@@ -38,6 +38,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
 use crate::command::splits::{MIN_VERSION, hosted_by, publish};
@@ -141,7 +142,8 @@ pub fn adopt(
         counter: counter.unwrap_or(0).max(FIRST_COUNTER),
         shards_total: count(shards.len()),
         lanes: from.map_or(count(groups.len().div_ceil(storage.max(1))), |from| from.lanes),
-        replication: from.map_or(replication_of(&groups, storage), |from| from.replication),
+        replication: from
+            .map_or(replication_of(&groups, &shards, storage), |from| from.replication),
         settings: Some(from.and_then(|from| from.settings).unwrap_or(DEFAULT_SETTINGS)),
         table_version: newest.version.0.max(known_version) + VERSION_GAP,
         nodes,
@@ -196,7 +198,7 @@ fn growth_of(
 
 /// The export's record of past recoveries.
 fn recovery_of(exported: &v1::Recovery, groups: &[v1::GroupRecord]) -> v1::Recovery {
-    // An idle recovery destroys the abandoned replicas, which have the only copies until every shard is rebuilt.
+    // An idle recovery freezes the abandoned groups, and the next one would not rebuild them.
     let is_rebuilt = groups.iter().all(|group| !exported.abandoned.contains(&group.id));
     let abandoned = if is_rebuilt { exported.abandoned.clone() } else { Vec::new() };
     v1::Recovery {
@@ -208,8 +210,9 @@ fn recovery_of(exported: &v1::Recovery, groups: &[v1::GroupRecord]) -> v1::Recov
 }
 
 /// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
-/// have an extra voter during a move. If the number of nodes caps the voter count, the result is at least the default.
-fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
+/// have an extra voter during a move. The result is at least the default if the number of nodes caps the voter count,
+/// or if a recovery has rebuilt groups, which start with one voter.
+fn replication_of(groups: &[v1::GroupRecord], shards: &[v1::ShardRoute], storage: usize) -> u32 {
     let mut frequency: BTreeMap<usize, usize> = BTreeMap::new();
     for group in groups {
         let voters = group.members.iter().filter(|member| !member.learner).count();
@@ -219,7 +222,8 @@ fn replication_of(groups: &[v1::GroupRecord], storage: usize) -> u32 {
     let common = common
         .map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
     let has_few_nodes = u32::try_from(storage).is_ok_and(|storage| storage <= common);
-    if has_few_nodes { common.max(DEFAULT_REPLICATION) } else { common }
+    let was_recovered = shards.iter().any(|shard| shard.epoch >= RECOVERY_EPOCH_GAP);
+    if has_few_nodes || was_recovered { common.max(DEFAULT_REPLICATION) } else { common }
 }
 
 fn cluster_of_all(surveys: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {

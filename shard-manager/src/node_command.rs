@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
+use annulus_types::limits::RECOVERY_REVISION_JUMP;
 use annulus_types::{Error, ErrorKind};
 
 /// The prefix of the error with which a node rejects a command that it is already executing. Release 0.1.1 has no
@@ -103,7 +104,8 @@ pub struct CommandKey {
     pub kind: CommandKind,
     /// The affected replica or, for a transfer, the node that should lead.
     pub about: u64,
-    /// The log index of the membership that the command is based on, or 0 if there is none.
+    /// The log index of the membership that the command is based on, or 0 if there is none. A freeze that announces a
+    /// rebuild has its revision here, counted in jumps, so that it is repeated after a jump but not after every write.
     pub index: u64,
 }
 
@@ -135,7 +137,10 @@ impl NodeCommand {
             Command::Retire(retire) => (retire.replica, retire.membership_index),
             Command::Cancel(cancel) => (cancel.replica, 0),
             Command::Split(split) => (split.child, split.membership_index),
-            Command::Freeze(freeze) => (freeze.replica, 0),
+            Command::Freeze(freeze) if freeze.rebuild_epoch == 0 => (freeze.replica, 0),
+            Command::Freeze(freeze) => {
+                (freeze.replica, 1 + freeze.highest_revision / RECOVERY_REVISION_JUMP)
+            }
             Command::Rebuild(rebuild) => (rebuild.replica, 0),
             Command::Discard(discard) => (discard.replica, 0),
         };

@@ -84,8 +84,10 @@ pub enum CommandStatus<'a> {
     },
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct CommandRecord {
+    /// When the command was last sent.
+    sent_ms: u64,
     /// The time of the first of the consecutive failures.
     failing_since_ms: Option<u64>,
     /// The time and content of the latest response, or `None` while the command is in flight.
@@ -349,8 +351,14 @@ impl ObservedState {
         if key.kind == CommandKind::Transfer {
             self.transfers.insert(key.group, now_ms);
         }
-        let run = self.commands.entry(key);
-        run.or_insert(CommandRecord { failing_since_ms: None, response: None }).response = None;
+        let run = self.commands.entry(key).or_default();
+        (run.sent_ms, run.response) = (now_ms, None);
+    }
+
+    /// When the command was last sent, or 0 if that is unknown.
+    #[must_use]
+    pub fn sent_ms(&self, key: &CommandKey) -> u64 {
+        self.commands.get(key).map_or(0, |run| run.sent_ms)
     }
 
     /// Records a command's result. A report in the reply also updates the replica's state.
@@ -365,8 +373,10 @@ impl ObservedState {
             }
             latest.replicas.insert(report.replica, seen);
         }
-        let run = CommandRecord { failing_since_ms: None, response: None };
-        let run = self.commands.entry(key).or_insert(run);
+        if let Response::Done(v1::CommandReply { frozen: Some(frozen), .. }) = &response {
+            self.highest_revision = self.highest_revision.max(frozen.highest_revision);
+        }
+        let run = self.commands.entry(key).or_default();
         let fails = match &response {
             Response::Done(_) => false,
             // "In progress" is not a failure for a long command, which the node times out itself. A new leader of group

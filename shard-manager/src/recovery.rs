@@ -9,16 +9,21 @@
 //! 2. Every node that is up stores the routing table, and with it rejects the lost data directories (N1).
 //! 3. The surviving replicas are frozen. A split at the end of a log creates a child, which is abandoned too.
 //! 4. One lease later, no old leader can serve a read. The manager chooses the copies and stores its choice.
-//! 5. Each chosen node creates its group. The manager records it once it has a leader.
-//! 6. The replicas of abandoned groups are destroyed, also on nodes that return later.
+//! 5. The frozen replicas store the new epoch and the highest revision. Each chosen node then creates its group, which
+//!    the manager records once it has a leader.
+//! 6. The other frozen replicas are spare copies for a further recovery. They are destroyed once repair has replaced
+//!    them, also on nodes that return later, and also by a manager that did not run the recovery.
 //!
 //! # Invariants
 //!
 //! - Only an operator starts a recovery, and only with nodes that are down or have lost their data directory.
 //! - Copies are chosen only after every surviving member is frozen, so no survivor has a newer one. A replica that
-//!   is reported open after its freeze is frozen again.
+//!   is reported open after its freeze is frozen again. So is one without shards, if a later freeze on its node may
+//!   have created it.
+//! - A copy from before an earlier recovery is chosen only if no copy from after it survives.
+//! - The new epochs and revisions exceed those of every rebuild that a surviving frozen replica was told of.
 //! - The choice is stored before it is executed, so each shard is rebuilt once, even if the manager's leader changes.
-//! - No replica is destroyed before every rebuilt group has committed an entry.
+//! - No copy of a shard is destroyed before its new group has as many copies as survived.
 //! - A shard is recreated without its keys only if the operator allowed it.
 //!
 //! # Failure
@@ -27,10 +32,11 @@
 //! survivor that is down until the node returns or is declared lost too. A choice is void if its node loses its data
 //! directory, and steps 3 to 5 are then repeated.
 //!
-//! `survey` finds the lost groups, `copies` chooses among the frozen replicas, and `steps` drives steps 2 to 6. All
-//! three are pure.
+//! `survey` finds the lost groups, `copies` chooses among the frozen replicas, `spares` decides when they can go, and
+//! `steps` drives steps 2 to 6. All four are pure.
 
 mod copies;
+mod spares;
 mod steps;
 mod survey;
 

@@ -51,6 +51,7 @@ pub use group::{Group, GroupStatus, ReadGrant};
 pub use host::Host;
 pub use host::open::GroupSpec;
 pub use host::options::Options;
+pub use host::recovery::FrozenRecord;
 pub use machine::{ApplyContext, FileSpec, Import, Machine};
 pub use membership::Change;
 pub use metrics::stages::{LATENCY_BUCKETS, WriteStages};

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - A majority applies the split before any voter can skip it (S4). All voters have the log up to the entry, so one
-//!   can skip it only if the log is purged or the membership changes. Both wait for a majority's checkpoint.
+//!   can skip it only if the log is purged or the membership changes. Both wait for a majority's checkpoint, to
+//!   which a voter that has skipped the split does not count (`replica::checkpoints`).
 //! - The parent never waits for the child, which might have no leader or disk space.
 //!
 //! # Failure

@@ -79,6 +79,8 @@ pub(crate) enum Weaken {
     SplitWithoutAllVoters,
     /// S4: change the membership before a majority has a checkpoint after the last split.
     ChangeBeforeCheckpoint,
+    /// S4: count the checkpoint of a replica that has skipped a split.
+    SkippedSplitCounts,
     /// S5: do not create the child's replica on a node that skipped the split.
     ForgetSkippedChild,
 }

@@ -90,6 +90,8 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
 /// A recovery raises a shard's epoch to the next multiple of this, beyond any epoch that only lost nodes knew.
 pub const RECOVERY_EPOCH_GAP: u64 = 1 << 20;
+/// A recovery raises a shard's revision by at least this, which is more than a shard reaches in a year.
+pub const RECOVERY_REVISION_JUMP: u64 = 1 << 40;
 
 // Aliases that keep the names of earlier releases working.
 #[doc(hidden)]

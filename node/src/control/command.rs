@@ -195,7 +195,7 @@ async fn execute(
         }
         Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
         Command::Freeze(wanted) => {
-            let frozen = Box::pin(node.freeze(host, id, ReplicaId(wanted.replica))).await?;
+            let frozen = Box::pin(node.freeze(host, id, wanted)).await?;
             outcome.frozen = Some(frozen);
         }
         Command::Rebuild(wanted) => Box::pin(node.rebuild(host, id, &wanted)).await?,

@@ -28,9 +28,10 @@ impl Node {
         self: &Arc<Self>,
         host: &Arc<Host>,
         group: GroupId,
-        replica: ReplicaId,
+        wanted: v1::FreezeReplica,
     ) -> Result<v1::FrozenReplica, Error> {
         check_storage_group(group)?;
+        let replica = ReplicaId(wanted.replica);
         let _change_guard = self.change_lock.lock().await;
         self.open_children(host).await;
         let frozen = Box::pin(self.freeze_locked(host, group, replica)).await.map_err(failed)?;
@@ -39,7 +40,16 @@ impl Node {
         };
         // The end of the log may have held a split.
         self.open_children(host).await;
-        Ok(v1::FrozenReplica { term, leader: leader.0, index, shards: self.shard_epochs(group) })
+        let noted = host.note_rebuild(group, wanted.rebuild_epoch, wanted.highest_revision);
+        let record = Box::pin(noted).await.map_err(failed)?;
+        Ok(v1::FrozenReplica {
+            term,
+            leader: leader.0,
+            index,
+            shards: self.shard_epochs(group),
+            rebuild_epoch: record.rebuild_epoch,
+            highest_revision: record.highest_revision,
+        })
     }
 
     async fn freeze_locked(

@@ -53,6 +53,7 @@ impl Node {
             membership_committed: membership.committed,
             copies: group.copies(),
             machine_version: group.machine_version().into(),
+            frozen: false,
         }
     }
 
@@ -118,8 +119,17 @@ impl Node {
         let why = "the routing table assigns this replica to the node, but it never existed there";
         let missing = missing.into_iter().map(|(group, replica)| (group, replica, why.to_owned()));
         let absent = closed.into_iter().chain(missing).map(|(group, replica, halted)| {
-            let (group, replica) = (group.0, replica.0);
-            v1::GroupReport { group, replica, halted, ..Default::default() }
+            // After an engine error the manager asks with a freeze, as it does for older releases.
+            let record = host.frozen_record(group, replica).ok().flatten();
+            v1::GroupReport {
+                group: group.0,
+                replica: replica.0,
+                halted,
+                frozen: record.is_some(),
+                shards: record.map(|_| self.shard_epochs(group)).unwrap_or_default(),
+                last_write_ms: record.map_or(0, |record| record.last_write_ms),
+                ..Default::default()
+            }
         });
         v1::HeartbeatRequest {
             groups: reports.collect(),

@@ -11,16 +11,13 @@ use std::collections::BTreeMap;
 
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;
-use annulus_types::limits::RECOVERY_EPOCH_GAP;
+use annulus_types::limits::{RECOVERY_EPOCH_GAP, RECOVERY_REVISION_JUMP};
 use annulus_types::token::MICRO_SLICES;
 use annulus_types::{Epoch, GroupId, Revision, ShardId};
 
 use super::{ShardMachine, ShardState, Shards, records};
 use crate::stored::ShardHead;
 use crate::weaken::Weaken;
-
-/// The increase of a revision in a recovery: more than a shard reaches in a year.
-const REVISION_JUMP: u64 = 1 << 40;
 
 impl ShardMachine {
     /// Moves `shards` to group `to`, or drops them if there is none.
@@ -46,7 +43,7 @@ impl ShardMachine {
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         // This replica may have missed a restore, which advances all shards to the same revision.
-        let floor = rebuild.highest_revision.saturating_add(REVISION_JUMP);
+        let floor = rebuild.highest_revision.saturating_add(RECOVERY_REVISION_JUMP);
         let mut heads = BTreeMap::new();
         for wanted in &rebuild.shards {
             let (shard, epoch) = (ShardId(wanted.shard), Epoch(wanted.epoch));
@@ -127,7 +124,8 @@ impl Shards {
 
 /// The increase of a revision that covers all recoveries between two epochs, even those that this replica has missed.
 fn jump(from: Epoch, to: Epoch) -> u64 {
-    (to.0 / RECOVERY_EPOCH_GAP - from.0 / RECOVERY_EPOCH_GAP).max(1).saturating_mul(REVISION_JUMP)
+    let recoveries = to.0 / RECOVERY_EPOCH_GAP - from.0 / RECOVERY_EPOCH_GAP;
+    recoveries.max(1).saturating_mul(RECOVERY_REVISION_JUMP)
 }
 
 fn invalid(wanted: &v1::RebuiltShard) -> EngineError {

@@ -239,6 +239,16 @@ fn replica_that_its_node_does_not_report_is_marked_lost() {
 }
 
 #[test]
+fn groups_that_a_recovery_has_rebuilt_do_not_lower_the_replication_factor() {
+    let mut before = from_plan(&v1::Plan { replication: 1, ..plan_of(4) }).unwrap();
+    for (epoch, replication) in [(1, 1), (RECOVERY_EPOCH_GAP, 3)] {
+        before.shards[0].epoch = epoch;
+        let all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
+        assert_eq!(adopt(&all, None, 4, 6).unwrap().replication, replication);
+    }
+}
+
+#[test]
 fn learner_does_not_count_towards_the_inferred_replication_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
     let mut all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
@@ -349,7 +359,8 @@ fn replication_factor_is_inferred_from_the_most_common_voter_count() {
         (vec![2, 2], 5, 2),
         (vec![5, 5], 5, 5),
     ] {
-        assert_eq!(replication_of(&groups(&voters), nodes), expected, "{voters:?} on {nodes}");
+        let inferred = replication_of(&groups(&voters), &[], nodes);
+        assert_eq!(inferred, expected, "{voters:?} on {nodes}");
     }
 }
 

@@ -11,7 +11,7 @@ use super::{
     COPY_TIMEOUT_MS, CallStatus, MOVE_TIMEOUT_MS, Round, TargetNode, is_caught_up, reported_member,
 };
 use crate::observed::ReplicaObservation;
-use crate::state::{StateExt, is_up};
+use crate::state::{StateExt, is_up, members_on};
 
 /// How long a move may stay in SEED without reported progress. For a group leader that reports none, it allows two slow
 /// attempts, plus one that an earlier leader of group 0 started.
@@ -51,6 +51,10 @@ impl Round<'_> {
             return;
         }
         let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
+        // The new replica erases a failed one on its node, which a recovery needs if the group has lost its majority.
+        if members_on(record, to.node).next().is_some() && self.leader(step.group).is_none() {
+            return self.wait(step, "a group leader");
+        }
         let command = Command::Create(v1::CreateReplica { replica: to.replica });
         let request = self.request(to.node, record, command);
         match self.attempt(request) {

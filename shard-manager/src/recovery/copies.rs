@@ -1,9 +1,10 @@
 //! Chooses the frozen replica from which each shard is rebuilt. Pure.
 //!
-//! Of a group's replicas, only the one with the highest last log id counts: by Raft's election rule, it has every
-//! committed entry that any of them has. Among groups, a shard's highest surviving epoch wins. That may be the epoch of
-//! a parent that missed the split.
+//! A shard's highest surviving epoch wins. That may be the epoch of a parent that missed the split, or of a spare copy
+//! from before an earlier recovery. Among the replicas with that epoch, the highest last log id wins: by Raft's
+//! election rule, that replica has every committed entry that any of them has.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
@@ -38,36 +39,33 @@ pub(super) fn choose(
 ) -> Vec<v1::PendingRebuild> {
     let owners = survey.owners(copies.iter().map(|it| (it.group, it.state.shards.as_slice())));
     let void = recovery.rebuilds.iter().flat_map(|it| &it.command).flat_map(|it| &it.shards);
-    let epochs = owners.values().map(|it| it.epoch).chain(void.map(|it| it.epoch));
+    let announced = copies.iter().map(|it| it.state.rebuild_epoch);
+    let epochs = owners.values().map(|it| it.epoch).chain(void.map(|it| it.epoch)).chain(announced);
     let epoch = (epochs.max().unwrap_or(0) / RECOVERY_EPOCH_GAP + 1) * RECOVERY_EPOCH_GAP;
 
-    let mut newest: BTreeMap<u64, &FrozenCopy<'_>> = BTreeMap::new();
-    for copy in copies.iter().filter(|it| !it.state.shards.is_empty()) {
-        let known = newest.entry(copy.group).or_insert(copy);
-        if copy.last_log_id() > known.last_log_id() {
-            *known = copy;
-        }
-    }
-    // Keyed by the source group, or else by the abandoned owner, and by whether there is a source.
-    let mut shards: BTreeMap<(u64, bool), Vec<v1::RebuiltShard>> = BTreeMap::new();
+    // Keyed by the position of the source in `copies`, or else by the abandoned owner.
+    let mut shards: BTreeMap<Result<usize, u64>, Vec<v1::RebuiltShard>> = BTreeMap::new();
     for (&shard, owner) in owners.iter().filter(|(_, it)| recovery.abandoned.contains(&it.group)) {
-        let rank = |copy: &FrozenCopy<'_>| {
+        let rank = |(at, copy): (usize, &FrozenCopy<'_>)| {
+            let (epoch, last) = (copy.epoch_of(shard)?, copy.last_log_id());
             // If an older replica has given the shard away and the newest has not, that split was never committed.
-            let mut others = copies.iter().filter(|it| it.group == copy.group);
-            let overrules_split =
-                others.any(|it| !it.state.shards.is_empty() && it.epoch_of(shard).is_none());
-            Some((overrules_split, copy.epoch_of(shard)?, copy.group))
+            let mut peers =
+                copies.iter().filter(|it| it.group == copy.group && !it.state.shards.is_empty());
+            let overrules_split = peers.clone().all(|it| it.last_log_id() <= last)
+                && peers.any(|it| it.last_log_id() < last && it.epoch_of(shard).is_none());
+            let recoveries = epoch / RECOVERY_EPOCH_GAP;
+            Some((recoveries, overrules_split, epoch, copy.group, last, Reverse(at)))
         };
-        let source = newest.values().filter_map(|copy| rank(copy)).max();
-        let key = source.map_or((owner.group, false), |(.., group)| (group, true));
+        let source = copies.iter().enumerate().filter_map(rank).max();
+        let key = source.map(|(.., Reverse(at))| at).ok_or(owner.group);
         shards.entry(key).or_default().push(v1::RebuiltShard { shard, epoch, slice: owner.slice });
     }
 
     let stores_data = |node: &&v1::NodeRecord| node.info.as_ref().is_some_and(|it| it.storage);
     let storage: Vec<u32> = survey.up_nodes().filter(stores_data).map(id_of).collect();
     let mut storage = storage.into_iter().cycle();
-    let rebuild = |((group, has_source), shards)| {
-        let source = newest.get(&group).filter(|_| has_source);
+    let rebuild = |(key, shards): (Result<usize, u64>, _)| {
+        let source = key.ok().map(|at| &copies[at]);
         let node = source.map(|it| it.node).or_else(|| storage.next()).unwrap_or(0);
         let command = v1::RebuildGroup {
             replica: 0,

@@ -1,6 +1,6 @@
 //! Computes the next actions of a recovery from the stored and the observed state. Pure and stateless.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -8,6 +8,7 @@ use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::recovery_command::Command as Change;
 
 use super::copies::{FrozenCopy, choose};
+use super::spares::{self, Spare};
 use super::survey::Survey;
 use crate::executor::Action;
 use crate::node_command::NodeCommand;
@@ -41,7 +42,9 @@ pub(crate) fn next(
 }
 
 pub(super) fn progress(survey: Survey<'_>, lease: Duration) -> Progress {
-    let Some(recovery) = &survey.state.recovery else { return Progress::default() };
+    // An adoption may have lost the record of a recovery whose frozen replicas are still there.
+    let unrecorded = v1::Recovery::default();
+    let recovery = survey.state.recovery.as_ref().unwrap_or(&unrecorded);
     let mut round = Round { survey, recovery, progress: Progress::default() };
     if recovery.phase() == v1::RecoveryPhase::Idle {
         round.discard();
@@ -49,6 +52,10 @@ pub(super) fn progress(survey: Survey<'_>, lease: Duration) -> Progress {
         round.progress.waiting = round.rebuild().unwrap_or_else(|| round.freeze_and_choose(lease));
     }
     round.progress
+}
+
+fn freeze_command(replica: u64) -> Command {
+    Command::Freeze(v1::FreezeReplica { replica, ..Default::default() })
 }
 
 struct Round<'a> {
@@ -61,12 +68,15 @@ impl<'a> Round<'a> {
     /// Executes the stored choice. Returns what it waits for, or `None` if no rebuild is pending.
     fn rebuild(&mut self) -> Option<String> {
         let (survey, mut waiting) = (self.survey, None);
+        let mut announced = None;
         for v1::PendingRebuild { group, node, command, .. } in survey.rebuilds() {
             if survey.has_leader(*group) {
                 self.propose(Change::Record(*group));
             } else if let Some(unreported) = survey.unreported_node() {
                 // A new manager leader does not know the highest revision yet.
                 return Some(format!("a heartbeat from node {unreported}"));
+            } else if let Err(node) = *announced.get_or_insert_with(|| self.announce_rebuilds()) {
+                return Some(format!("node {node} to store the new epoch"));
             } else {
                 let mut command = command.clone().unwrap_or_default();
                 command.highest_revision = survey.observed.highest_revision;
@@ -75,6 +85,24 @@ impl<'a> Round<'a> {
             waiting.get_or_insert_with(|| format!("node {node} to rebuild its groups"));
         }
         waiting
+    }
+
+    /// Has every frozen copy store the epoch and revision of the rebuilds, because a further recovery may find nothing
+    /// else that knows them. Fails with a node that has not replied.
+    fn announce_rebuilds(&mut self) -> Result<(), u32> {
+        let survey = self.survey;
+        let shards = survey.rebuilds().flat_map(|it| &it.command).flat_map(|it| &it.shards);
+        let rebuild_epoch = shards.map(|it| it.epoch).max().unwrap_or(0);
+        let highest_revision = survey.observed.highest_revision;
+        let mut pending = None;
+        for seen in survey.reports().filter(|it| it.report.frozen && !it.report.shards.is_empty()) {
+            let v1::GroupReport { group, replica, .. } = seen.report;
+            let freeze = v1::FreezeReplica { replica, rebuild_epoch, highest_revision };
+            if self.call(seen.node, group, self.generation(), Command::Freeze(freeze)).is_none() {
+                pending = pending.or(Some(seen.node));
+            }
+        }
+        pending.map_or(Ok(()), Err)
     }
 
     /// Freezes the survivors and proposes a choice of copies. Returns what it waits for.
@@ -134,14 +162,30 @@ impl<'a> Round<'a> {
             replicas.extend(reports.map(|it| (group, it.report.replica, it.node)));
         }
         let (mut copies, mut last_ms, mut pending) = (Vec::new(), 0, None);
+        // When each node last replied for a replica with shards, whose freeze may have applied a split.
+        let mut applied_ms: BTreeMap<u32, u64> = BTreeMap::new();
         for (group, replica, node) in replicas {
-            match self.freeze(node, group, replica) {
-                Some((at_ms, reply)) => {
-                    last_ms = last_ms.max(at_ms);
-                    let frozen = reply.frozen.as_ref();
-                    copies.extend(frozen.map(|state| FrozenCopy { group, replica, node, state }));
-                }
-                None => pending = pending.or(Some(node)),
+            let Some((at_ms, reply)) = self.freeze(node, group, replica) else {
+                pending = pending.or(Some(node));
+                continue;
+            };
+            last_ms = last_ms.max(at_ms);
+            let Some(state) = &reply.frozen else { continue };
+            if !state.shards.is_empty() {
+                applied_ms.entry(node).and_modify(|ms| *ms = at_ms.max(*ms)).or_insert(at_ms);
+            }
+            copies.push(FrozenCopy { group, replica, node, state });
+        }
+        for copy in copies.iter().filter(|it| it.state.shards.is_empty()) {
+            let freeze = freeze_command(copy.replica);
+            let request = self.request(copy.node, copy.group, self.generation(), freeze);
+            let (Some(request), Some(applied_ms)) = (request, applied_ms.get(&copy.node)) else {
+                continue;
+            };
+            // Replies can overtake each other, so only the time of sending proves the order.
+            if self.survey.observed.sent_ms(&request.key()) <= *applied_ms {
+                self.progress.actions.push(Action::NodeCommand(request));
+                pending = pending.or(Some(copy.node));
             }
         }
         pending.map_or(Ok((copies, last_ms)), Err)
@@ -153,25 +197,48 @@ impl<'a> Round<'a> {
         group: u64,
         replica: u64,
     ) -> Option<(u64, &'a v1::CommandReply)> {
-        self.call(node, group, self.generation(), Command::Freeze(v1::FreezeReplica { replica }))
+        self.call(node, group, self.generation(), freeze_command(replica))
     }
 
-    /// Destroys the replicas of abandoned groups, which would otherwise pin their node's log.
+    /// Destroys the frozen replicas that repair has replaced.
     fn discard(&mut self) {
         let (survey, abandoned) = (self.survey, &self.recovery.abandoned);
-        for seen in survey.reports().filter(|seen| abandoned.contains(&seen.report.group)) {
-            let (node, group, replica) = (seen.node, seen.report.group, seen.report.replica);
-            // A node that was down during the recovery may still run a replica that had left the group.
-            if seen.absent || self.freeze(node, group, replica).is_some() {
-                let command = Command::Discard(v1::DiscardReplica { replica });
-                self.call(node, group, self.generation(), command);
+        let mut all = Vec::new();
+        for seen in survey.reports() {
+            let v1::GroupReport { group, replica, frozen, .. } = seen.report;
+            if frozen {
+                all.push(Spare { seen, shards: Some(&seen.report.shards) });
+            } else if abandoned.contains(&group) {
+                // The node runs release 0.1.3, or it was down during the recovery and its replica is not frozen yet.
+                let reply = self.freeze(seen.node, group, replica).map(|(_, reply)| reply);
+                let shards = reply.and_then(|it| it.frozen.as_ref()).map(|it| &it.shards[..]);
+                all.push(Spare { seen, shards });
             }
+        }
+        if all.is_empty() {
+            return;
+        }
+        for seen in spares::replaced(survey, &all) {
+            let command = Command::Discard(v1::DiscardReplica { replica: seen.report.replica });
+            self.call(seen.node, seen.report.group, self.generation(), command);
         }
     }
 
     /// Differs in each round, so that no reply from before a rebuild is used after it.
     fn generation(&self) -> u64 {
         FIRST_GENERATION + self.recovery.round
+    }
+
+    /// Addresses a command to a node, unless that node is not up.
+    fn request(
+        &self,
+        node: u32,
+        group: u64,
+        generation: u64,
+        command: Command,
+    ) -> Option<NodeCommand> {
+        let incarnation = self.survey.state.node(node).filter(|it| is_up(it))?.incarnation;
+        Some(NodeCommand { node, incarnation, group, generation, command })
     }
 
     /// Returns the time and content of the command's successful reply, or else sends the command if it is due.
@@ -182,9 +249,8 @@ impl<'a> Round<'a> {
         generation: u64,
         command: Command,
     ) -> Option<(u64, &'a v1::CommandReply)> {
-        let Survey { state, observed, now_ms } = self.survey;
-        let incarnation = state.node(node).filter(|it| is_up(it))?.incarnation;
-        let request = NodeCommand { node, incarnation, group, generation, command };
+        let Survey { observed, now_ms, .. } = self.survey;
+        let request = self.request(node, group, generation, command)?;
         let is_due = match observed.command_status(&request.key()) {
             CommandStatus::Done(at_ms, _) if self.has_opened_since(&request, at_ms) => true,
             CommandStatus::Done(at_ms, reply) => return Some((at_ms, reply)),

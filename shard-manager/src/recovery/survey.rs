@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{Error, GroupId};
 
 use crate::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
@@ -78,7 +79,7 @@ impl<'a> Survey<'a> {
         self.state.recovery.as_ref().is_some_and(|it| it.lost.contains(&node))
     }
 
-    fn is_reporting(self, node: &v1::NodeRecord) -> bool {
+    pub fn is_reporting(self, node: &v1::NodeRecord) -> bool {
         self.observed.heartbeat_age_ms(node, self.now_ms).is_some_and(|ms| ms <= REPORT_TTL_MS)
     }
 
@@ -204,10 +205,17 @@ impl<'a> Survey<'a> {
     /// Describes those of the groups that own shards. Only freezing a replica shows which shards it really has.
     fn describe(self, groups: &BTreeSet<u64>) -> Vec<v1::LostGroup> {
         let mut described: BTreeMap<u64, v1::LostGroup> = BTreeMap::new();
-        let holds_data = |seen: &&ReplicaObservation| seen.absent || seen.report.last_index > 0;
+        let holds_data = |seen: &&ReplicaObservation| {
+            let report = &seen.report;
+            // The shards of other closed replicas are unknown.
+            !report.shards.is_empty() || (!report.frozen && (seen.absent || report.last_index > 0))
+        };
         let copies = self.reports().filter(|seen| groups.contains(&seen.report.group));
         let copies: Vec<&ReplicaObservation> = copies.filter(holds_data).collect();
-        for (shard, Owner { slice, group, .. }) in self.owners(std::iter::empty()) {
+        // A source stops reporting its shards before the new group starts to.
+        let sources = self.rebuilds().flat_map(|it| &it.command).filter(|it| it.source_group != 0);
+        let given: BTreeSet<u64> = sources.flat_map(|it| &it.shards).map(|it| it.shard).collect();
+        for (shard, Owner { slice, group, epoch }) in self.owners(std::iter::empty()) {
             if !groups.contains(&group) {
                 continue;
             }
@@ -215,21 +223,28 @@ impl<'a> Survey<'a> {
             let new = || v1::LostGroup { group, home, lane, ..Default::default() };
             let entry = described.entry(group).or_insert_with(new);
             entry.slices.push(slice);
-            let mut has_copy = false;
+            let mut newest = given.contains(&shard).then_some(epoch);
             for ReplicaObservation { report, node, .. } in &copies {
-                if report.group == group || report.shards.iter().any(|it| it.shard == shard) {
-                    has_copy = true;
+                let listed = report.shards.iter().find(|it| it.shard == shard).map(|it| it.epoch);
+                let presumed = (report.group == group).then_some(epoch);
+                if let Some(epoch) = listed.or(presumed) {
+                    newest = newest.max(Some(epoch));
                     entry.survivors.push(*node);
                     entry.last_write_ms = entry.last_write_ms.max(report.last_write_ms);
                 }
             }
-            if !has_copy {
-                entry.empty_slices.push(slice);
+            match newest {
+                None => entry.empty_slices.push(slice),
+                Some(copy) if copy / RECOVERY_EPOCH_GAP < epoch / RECOVERY_EPOCH_GAP => {
+                    entry.outdated_slices.push(slice);
+                }
+                Some(_) => {}
             }
         }
         for entry in described.values_mut() {
             entry.slices.sort_unstable();
             entry.empty_slices.sort_unstable();
+            entry.outdated_slices.sort_unstable();
             entry.survivors.sort_unstable();
             entry.survivors.dedup();
         }

@@ -1,5 +1,7 @@
 //! Tests of whole recoveries, with the real state machine and a model of the nodes.
 
+mod spares;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,6 +41,8 @@ struct World {
     unopened: BTreeMap<u64, Replica>,
     /// The table version that nodes report, if they lag behind.
     stale_table: Option<u64>,
+    /// Whether nodes behave like release 0.1.3, which reports nothing about its frozen replicas.
+    is_old_release: bool,
     /// The commands that nodes have executed, with their times.
     executed: Vec<(u64, NodeCommand)>,
 }
@@ -53,7 +57,8 @@ impl World {
             let hosted = state.shards.iter().filter(|it| it.group == group.id);
             let shards =
                 hosted.map(|it| v1::ShardEpoch { shard: it.id, epoch: it.epoch }).collect();
-            let log = v1::FrozenReplica { term: 2, leader: 1, index: 50, shards };
+            let log =
+                v1::FrozenReplica { term: 2, leader: 1, index: 50, shards, ..Default::default() };
             for member in &group.members {
                 let (group, id, log) = (group.id, member.replica, log.clone());
                 let replica = Replica { group, id, log, is_frozen: false, leads: false };
@@ -61,9 +66,17 @@ impl World {
             }
         }
         let (observed, executed) = (ObservedState::new(0), Vec::new());
-        let unopened = BTreeMap::new();
-        let mut world =
-            Self { state, observed, now_ms: 0, nodes, unopened, stale_table: None, executed };
+        let (unopened, stale_table, is_old_release) = (BTreeMap::new(), None, false);
+        let mut world = Self {
+            state,
+            observed,
+            now_ms: 0,
+            nodes,
+            unopened,
+            stale_table,
+            is_old_release,
+            executed,
+        };
         down.iter().for_each(|node| world.stop(*node));
         world.send_heartbeats();
         world
@@ -88,7 +101,14 @@ impl World {
             replica: it.id,
             last_index: it.log.index,
             gate_open: it.leads,
-            shards: if it.is_frozen { Vec::new() } else { it.log.shards.clone() },
+            role: if it.leads { v1::Role::Leader } else { v1::Role::Follower }.into(),
+            membership_index: self.state.group(it.group).map_or(0, |it| it.membership_index),
+            frozen: it.is_frozen && !self.is_old_release,
+            shards: if it.is_frozen && self.is_old_release {
+                Vec::new()
+            } else {
+                it.log.shards.clone()
+            },
             ..Default::default()
         };
         for node in self.state.nodes.iter().filter(|node| is_up(node)) {
@@ -135,7 +155,12 @@ impl World {
             NodeAction::Freeze(freeze) => {
                 reply.frozen = Some(v1::FrozenReplica::default());
                 if let Some(replica) = replicas.iter_mut().find(|it| it.id == freeze.replica) {
-                    replica.is_frozen = true;
+                    (replica.is_frozen, replica.leads) = (true, false);
+                    let log = &mut replica.log;
+                    log.rebuild_epoch = log.rebuild_epoch.max(freeze.rebuild_epoch);
+                    if freeze.rebuild_epoch != 0 {
+                        log.highest_revision = log.highest_revision.max(freeze.highest_revision);
+                    }
                     reply.frozen = Some(replica.log.clone());
                     replicas.extend(self.unopened.remove(&freeze.replica));
                 }
@@ -145,6 +170,10 @@ impl World {
                 let shards = given.map(|it| v1::ShardEpoch { shard: it.shard, epoch: it.epoch });
                 let log = v1::FrozenReplica { shards: shards.collect(), ..Default::default() };
                 let (group, id) = (request.group, rebuild.replica);
+                for source in replicas.iter_mut().filter(|it| it.id == rebuild.source_replica) {
+                    let is_given = |shard| rebuild.shards.iter().any(|it| it.shard == shard);
+                    source.log.shards.retain(|it| !is_given(it.shard));
+                }
                 if replicas.iter().all(|it| it.id != id) {
                     replicas.push(Replica { group, id, log, is_frozen: false, leads: true });
                 }
@@ -155,6 +184,7 @@ impl World {
             }
             other => panic!("unexpected command {other:?}"),
         }
+        self.observed.sent(request.key(), self.now_ms);
         self.observed.record_response(request.key(), Response::Done(reply), self.now_ms);
         self.executed.push((self.now_ms, request));
     }
@@ -216,7 +246,13 @@ impl World {
         assert!(!is_recovering(&self.state));
         let abandoned = &self.state.recovery.as_ref().unwrap().abandoned;
         assert!(self.state.groups.iter().all(|group| !abandoned.contains(&group.id)));
-        assert!(self.survey().reports().all(|seen| !abandoned.contains(&seen.report.group)));
+        let mut left = self.nodes.iter().filter(|(id, _)| self.state.node(**id).is_some_and(is_up));
+        let is_spare = |it: &Replica| it.is_frozen && !it.log.shards.is_empty();
+        assert!(
+            left.all(|(_, all)| all
+                .iter()
+                .all(|it| !abandoned.contains(&it.group) || is_spare(it)))
+        );
         assert_eq!(self.survey().lost_groups(&[]), BTreeSet::new());
         crate::state::check(&self.state).unwrap();
     }
@@ -419,11 +455,13 @@ fn choice_is_made_again_if_its_node_is_lost_too() {
 }
 
 #[test]
-fn child_that_opens_after_its_freeze_is_frozen_again() {
-    for splits in 1..=3 {
+fn child_that_is_created_after_its_freeze_is_frozen_again() {
+    // A child that fails to open is reported as absent, so only the order of the freezes reveals it.
+    for (splits, opens) in (1..=3).flat_map(|splits| [(splits, true), (splits, false)]) {
         let mut world = World::new(3, 3, &[2, 3]);
         let (_, shard) = world.split_on(1);
         let mut child = world.nodes.get_mut(&1).unwrap().pop().unwrap();
+        child.is_frozen = !opens;
         let mut parent = world.nodes[&1][0].id;
         // Each child has a lower id than its parent, so it is frozen first.
         for _ in 1..splits {
@@ -444,7 +482,7 @@ fn child_that_opens_after_its_freeze_is_frozen_again() {
         world.recover(&[2, 3], true);
         world.run();
         world.assert_recovered();
-        assert_eq!(world.sources()[&shard], (1, group), "{splits} splits");
+        assert_eq!(world.sources()[&shard], (1, group), "{splits} splits, opens: {opens}");
     }
 }
 

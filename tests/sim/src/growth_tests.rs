@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_client::Client as Library;
 use annulus_proto::v1;
 use annulus_types::NodeId;
 use tokio::time::{Instant, sleep};
@@ -113,6 +114,97 @@ fn large_group_splits_without_sending_a_snapshot() {
     });
 }
 
+fn lose(world: &Arc<World>, nodes: &[u32]) {
+    for node in nodes.iter().copied().map(NodeId) {
+        world.machine(node).set_in_service(false);
+        world.end_process(node, None, Exit::PowerCut);
+    }
+}
+
+async fn adopt_at(world: &World, node: u32) {
+    let survivor = [client_addr(NodeId(node))];
+    until_solved(world, async || {
+        let adopted = operator::request_adoption(world, &survivor[0], &survivor).await;
+        adopted.err().map(|status| status.message().to_owned())
+    })
+    .await;
+}
+
+async fn recover(world: &World, library: &Library, lost: &[u32]) {
+    let recover = async |dry_run| {
+        let request = v1::RecoverRequest { lost: lost.to_vec(), dry_run, ..Default::default() };
+        Box::pin(library.admin().recover(request)).await.map_err(|error| error.to_string())
+    };
+    until_solved(world, async || recover(false).await.err()).await;
+    until_solved(world, async || match recover(true).await {
+        Ok(reply) => reply.running.then_some(reply.waiting),
+        Err(error) => Some(error),
+    })
+    .await;
+}
+
+/// Two of five copies survive, and a recovery rebuilds each group on node 1 or 2. Repair is paused.
+async fn recover_two_of_five(world: &Arc<World>) -> Library {
+    settle(world).await;
+    let library = find_cluster(world).await;
+    for key in (0..20).map(key_name) {
+        library.put(key.clone(), key).await.unwrap();
+    }
+    Box::pin(library.admin().pause_rebalance(true, false)).await.unwrap();
+    lose(world, &[3, 4, 5]);
+    recover(world, &library, &[3, 4, 5]).await;
+    library
+}
+
+fn five_voters() -> Plan {
+    Plan::quiet(Size { voters: 5, initial_nodes: 5, nodes: 5 }, Growth::FromStart)
+}
+
+#[test]
+fn second_survivor_recovers_again_if_the_first_is_lost_before_the_repair() {
+    simulate(five_voters(), |world| async move {
+        let library = Box::pin(recover_two_of_five(&world)).await;
+        let mut versions = Vec::new();
+        for key in (20..40).map(key_name) {
+            versions.push((key.clone(), library.put(key, "first").await.unwrap().version));
+        }
+        sleep(Duration::from_secs(5)).await;
+        lose(&world, &[1]);
+        adopt_at(&world, 2).await;
+        recover(&world, &library, &[1]).await;
+        for key in (0..20).map(key_name) {
+            assert_eq!(library.get(key.clone()).await.unwrap().value.unwrap(), key);
+        }
+        let mut lost = 0;
+        for (key, first) in versions {
+            lost += usize::from(library.get(key.clone()).await.unwrap().value.is_none());
+            assert!(library.put(key, "second").await.unwrap().version > first);
+        }
+        assert!(lost > 0, "no spare copy was used");
+    });
+}
+
+#[test]
+fn spare_copies_are_destroyed_after_the_repair_on_their_own_node() {
+    simulate(five_voters(), |world| async move {
+        let library = Box::pin(recover_two_of_five(&world)).await;
+        let has_frozen =
+            || world.processes().iter().any(|it| !it.host().unwrap().absent().is_empty());
+        sleep(Duration::from_secs(5)).await;
+        assert!(has_frozen());
+        Box::pin(library.admin().pause_rebalance(false, false)).await.unwrap();
+        assert!(world.wait_until(TIMEOUT, || !has_frozen()).await, "a frozen replica stays");
+        settle(&world).await;
+
+        lose(&world, &[1]);
+        adopt_at(&world, 2).await;
+        recover(&world, &library, &[1]).await;
+        for key in (0..20).map(key_name) {
+            assert_eq!(library.get(key.clone()).await.unwrap().value.unwrap(), key);
+        }
+    });
+}
+
 #[test]
 fn survivor_of_three_nodes_recovers_its_data_and_returns_to_three_copies() {
     simulate(growing(3, 5), |world| async move {
@@ -122,26 +214,9 @@ fn survivor_of_three_nodes_recovers_its_data_and_returns_to_three_copies() {
             library.put(key.clone(), key).await.unwrap();
         }
         // All links are equally fast, so node 1 has logged every write, but may not know that it is committed.
-        for node in [2, 3].map(NodeId) {
-            world.machine(node).set_in_service(false);
-            world.end_process(node, None, Exit::PowerCut);
-        }
-        let survivor = [client_addr(NodeId(1))];
-        until_solved(&world, async || {
-            let adopted = operator::request_adoption(&world, &survivor[0], &survivor).await;
-            adopted.err().map(|status| status.message().to_owned())
-        })
-        .await;
-        let recover = async |dry_run| {
-            let request = v1::RecoverRequest { lost: vec![2, 3], dry_run, ..Default::default() };
-            Box::pin(library.admin().recover(request)).await.map_err(|error| error.to_string())
-        };
-        until_solved(&world, async || recover(false).await.err()).await;
-        until_solved(&world, async || match recover(true).await {
-            Ok(reply) => reply.running.then_some(reply.waiting),
-            Err(error) => Some(error),
-        })
-        .await;
+        lose(&world, &[2, 3]);
+        adopt_at(&world, 1).await;
+        recover(&world, &library, &[2, 3]).await;
         for key in (0..20).map(key_name) {
             assert_eq!(library.get(key.clone()).await.unwrap().value.unwrap(), key);
         }

@@ -65,6 +65,8 @@ struct GroupView {
     slices: Vec<u32>,
     /// The slices of which no copy survives.
     empty_slices: Vec<u32>,
+    /// The slices that survive only in a copy from before an earlier recovery.
+    outdated_slices: Vec<u32>,
     survivors: Vec<u32>,
     last_write_ms: Option<u64>,
 }
@@ -79,6 +81,7 @@ impl RecoverView {
             },
             slices: it.slices,
             empty_slices: it.empty_slices,
+            outdated_slices: it.outdated_slices,
             survivors: it.survivors,
             last_write_ms: Some(it.last_write_ms).filter(|ms| *ms != 0),
         };
@@ -167,8 +170,8 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     view.recovered = true;
     Ok(Answer::one(context.format, &view, |view| {
         format!(
-            "Recovered {} shards. Each has one copy until the manager has added replicas: start more nodes if \
-                needed, and run `kvctl moves --wait`.\n",
+            "Recovered {} shards. Each has one up-to-date copy until the manager has added replicas: start more \
+                nodes if needed, and run `kvctl moves --wait`.\n",
             view.shards()
         )
     }))
@@ -262,6 +265,13 @@ fn consequences(view: &RecoverView) -> String {
         text +=
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
     }
+    let outdated: usize = view.groups.iter().map(|it| it.outdated_slices.len()).sum();
+    if outdated > 0 {
+        text += &format!(
+            "{outdated} shards survive only in a copy from before an earlier recovery. All writes to them since that \
+                recovery are lost, and deleted keys return.\n"
+        );
+    }
     if view.upgrades {
         text +=
             "The cluster gets state machine version 3, which rules out a downgrade below 0.1.3.\n";
@@ -298,6 +308,7 @@ mod tests {
             lane: 1,
             slices: vec![4, 5],
             empty_slices: vec![5],
+            outdated_slices: vec![4],
             survivors: vec![1],
             last_write_ms: 1_700_000_000_000,
         };
@@ -306,6 +317,7 @@ mod tests {
         for part in ["2/1", "2023-11-14T22:13:20Z", "acknowledged", "--allow-empty", "downgrade"] {
             assert!(text.contains(part), "{part}: {text}");
         }
+        assert!(text.contains("1 shards survive only in a copy from before"), "{text}");
         let text = preview_text(&RecoverView::new(&args, v1::RecoverReply::default()));
         assert!(text.starts_with("Every group has a majority"), "{text}");
     }

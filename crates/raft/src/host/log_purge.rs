@@ -11,6 +11,7 @@
 //! # Invariants
 //!
 //! - The applied index is read before the engine is synced, never after: the sync may miss entries applied meanwhile.
+//! - A replica that has skipped a split has no checkpoint at or after it until its child has the shards (S4).
 //! - An engine serves as a checkpoint only if it never loses synced data. For other engines `checkpointer` writes
 //!   snapshot files, which are retained when the log is purged.
 //!
@@ -28,6 +29,7 @@ use annulus_wal::StreamId;
 use crate::group::Group;
 use crate::group::members::MembershipView;
 use crate::host::Host;
+use crate::storage::children::BASE;
 use crate::weaken::Weaken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +71,13 @@ impl Purger {
     async fn check(&mut self, host: &Host) -> std::io::Result<()> {
         let groups = host.groups();
         // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
-        groups.iter().for_each(|group| group.replica.update_majority_checkpoint());
+        for group in &groups {
+            let last_split = group.last_split();
+            let uncommitted = host.first_split_with_child_below(group, BASE.index + 1)?;
+            let settled = uncommitted.map_or(last_split, |index| index - 1);
+            group.replica.checkpoints.settle_splits(settled);
+            group.replica.update_majority_checkpoint();
+        }
         let lacks_split = |group: &Arc<Group>| group.replica.checkpoints.own() < group.last_split();
         if host.engine.is_crash_safe() && groups.iter().any(lacks_split) {
             // Membership changes wait for this checkpoint (S4).
@@ -93,6 +101,10 @@ impl Purger {
                 .wal
                 .oldest_segment_within(budget.saturating_mul(MAX_RETENTION_BUDGETS))
                 .is_none();
+            // The log of a frozen replica may be needed to rebuild an engine that loses data, so it goes last.
+            if trusts_engine || !retain_for_followers {
+                host.purge_frozen(segment).await?;
+            }
             for group in groups {
                 let (checkpoints, now) = (&group.replica.checkpoints, host.env.clock.boot());
                 if !trusts_engine {
@@ -141,13 +153,35 @@ impl Host {
             .max(self.wal.corrupt_segment().map(|number| number + 1))
     }
 
+    /// The log index of the group's first split whose child has applied less than `index` on this node.
+    fn first_split_with_child_below(
+        &self,
+        group: &Group,
+        index: u64,
+    ) -> std::io::Result<Option<u64>> {
+        if self.weaken.is(Weaken::SkippedSplitCounts) {
+            return Ok(None);
+        }
+        let mut splits = group.replica.splits.lock().clone();
+        splits.retain(|split| split.index > group.replica.checkpoints.settled_splits());
+        for split in splits {
+            let applied = self.children.applied_index(&split, group.replica());
+            if applied.map_err(std::io::Error::other)?.is_some_and(|applied| applied < index) {
+                return Ok(Some(split.index));
+            }
+        }
+        Ok(None)
+    }
+
     /// Syncs the engine and records the new checkpoint of each replica.
     async fn take_checkpoints(&self) -> std::io::Result<()> {
-        let applied = |group: Arc<Group>| {
+        let mut applied = Vec::new();
+        for group in self.groups() {
+            // Read first: a split is listed before its index is published as applied.
             let index = group.replica.progress.applied().id.index;
-            (group, index)
-        };
-        let applied: Vec<_> = self.groups().into_iter().map(applied).collect();
+            let skipped = self.first_split_with_child_below(&group, BASE.index)?;
+            applied.push((group, skipped.map_or(index, |split| index.min(split - 1))));
+        }
         if !self.weaken.is(Weaken::PurgeWithoutCheckpoint) {
             self.sync_engine().await?;
         }

@@ -12,7 +12,7 @@ mod log_purge;
 pub(crate) mod open;
 pub(crate) mod options;
 mod polls;
-mod recovery;
+pub(crate) mod recovery;
 mod registry;
 mod replica_tasks;
 mod start;
@@ -90,7 +90,10 @@ impl Host {
             }
             None => {
                 let lost = self.registry.absent(stream);
-                lost.map(|(_, reason)| format!("the replica's state is lost: {reason}"))
+                lost.map(|(_, reason)| match reason.as_str() {
+                    recovery::FROZEN => reason,
+                    _ => format!("the replica's state is lost: {reason}"),
+                })
             }
         };
         let absent = streams.filter_map(|s| Some((s.group, s.replica, reason(s)?)));

@@ -1,7 +1,8 @@
 //! One node's part in the recovery of a group whose majority is lost for good (H8).
 //!
 //! The manager *freezes* the surviving replicas and picks the newest. That replica gives its shards to a new group with
-//! one voter, as in a split but without a log entry. All replicas of the abandoned group are then discarded.
+//! one voter, as in a split but without a log entry. The other frozen replicas stay as spare copies until the
+//! manager discards them, which may take hours. Their logs are purged meanwhile.
 //!
 //! # Invariants
 //!
@@ -17,8 +18,10 @@ use std::io;
 use std::sync::Arc;
 
 use annulus_engine::{Batch, EngineError};
+use annulus_types::limits::{RECOVERY_EPOCH_GAP, RECOVERY_REVISION_JUMP};
 use annulus_types::{Error, GroupId, ReplicaId};
-use annulus_wal::{EntryId, StreamId};
+use annulus_wal::{EntryId, GroupLog, StreamId};
+use bytes::Buf as _;
 use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 
@@ -32,9 +35,21 @@ use crate::storage::ownership;
 use crate::types::group_state::GroupState;
 use crate::types::{Payload, entry_from_log, entry_id};
 
-const FROZEN: &str = "frozen for a recovery";
+/// The reason why a frozen replica is absent.
+pub(super) const FROZEN: &str = "frozen by a recovery, and kept until its shards have new copies";
 /// How many entries at the end of the log are searched for a timestamp. Elections and membership changes have none.
 const MAX_ENTRIES_SEARCHED: u64 = 16;
+
+/// The facts that a later recovery needs about a frozen replica. They outlive its log and the manager.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FrozenRecord {
+    /// The wall time of the newest write, or 0 if it is unknown.
+    pub last_write_ms: u64,
+    /// The highest epoch with which a recovery may have rebuilt the shards, or 0.
+    pub rebuild_epoch: u64,
+    /// The revision that a rebuild with that epoch must jump past.
+    pub highest_revision: u64,
+}
 
 impl Host {
     /// Permanently closes a replica and keeps its state. Returns `false` if it has no state here. Not cancel-safe.
@@ -53,7 +68,90 @@ impl Host {
         self.sync_engine().await?;
         self.registry.set_absent(stream, 0, FROZEN);
         Box::pin(self.close(stream)).await.map_err(io::Error::other)?;
+        let last_write_ms = self.wal.log(stream).ok().and_then(|log| last_entry_wall_ms(&log));
+        if let Some(last_write_ms) = last_write_ms {
+            let record = self.frozen_record(group, replica)?.unwrap_or_default();
+            self.store_frozen_record(group, FrozenRecord { last_write_ms, ..record })?;
+        }
         Ok(true)
+    }
+
+    /// The record of a replica, or `None` unless it is frozen. May read from disk.
+    ///
+    /// # Errors
+    /// If the engine fails.
+    pub fn frozen_record(
+        &self,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> Result<Option<FrozenRecord>, HostError> {
+        if ownership::frozen(self.engine.as_ref(), group)? != Some(replica) {
+            return Ok(None);
+        }
+        let found = self.engine.get(&[&ownership::frozen_record_key(group)])?;
+        let mut row = found.into_iter().next().flatten().unwrap_or_default();
+        let [last_write_ms, rebuild_epoch, highest_revision] =
+            std::array::from_fn(|_| row.try_get_u64().unwrap_or(0));
+        Ok(Some(FrozenRecord { last_write_ms, rebuild_epoch, highest_revision }))
+    }
+
+    fn store_frozen_record(&self, group: GroupId, record: FrozenRecord) -> Result<(), EngineError> {
+        let fields = [record.last_write_ms, record.rebuild_epoch, record.highest_revision];
+        let mut batch = Batch::default();
+        batch.put(ownership::frozen_record_key(group), fields.map(u64::to_be_bytes).concat());
+        self.engine.apply(batch)
+    }
+
+    /// Durably notes in a frozen replica that shards are about to be rebuilt with `epoch`, and with revisions above
+    /// `highest_revision`. Returns the resulting record. Epoch 0 changes nothing.
+    ///
+    /// # Errors
+    /// If the replica is not frozen, or the engine fails.
+    pub async fn note_rebuild(
+        &self,
+        group: GroupId,
+        epoch: u64,
+        highest_revision: u64,
+    ) -> Result<FrozenRecord, HostError> {
+        let _one_at_a_time = self.registry.lifecycle.lock().await;
+        let replica = self.frozen_replica(group)?;
+        let mut record = self.frozen_record(group, replica)?.unwrap_or_default();
+        if epoch == 0 {
+            return Ok(record);
+        }
+        if epoch > record.rebuild_epoch {
+            // The previous rebuild jumped at most once per recovery up to its own.
+            let jumps = record.rebuild_epoch / RECOVERY_EPOCH_GAP;
+            let jump = jumps.saturating_mul(RECOVERY_REVISION_JUMP);
+            record.highest_revision = record.highest_revision.saturating_add(jump);
+            record.rebuild_epoch = epoch;
+        }
+        record.highest_revision = record.highest_revision.max(highest_revision);
+        self.store_frozen_record(group, record)?;
+        self.sync_engine().await?;
+        Ok(record)
+    }
+
+    /// Purges the applied entries of the frozen replicas that have entries in a log segment below `segment`.
+    pub(super) async fn purge_frozen(&self, segment: u64) -> io::Result<()> {
+        // A freeze in progress reads the log. The next check tries again.
+        let Ok(_one_at_a_time) = self.registry.lifecycle.try_lock() else { return Ok(()) };
+        let engine = self.engine.as_ref();
+        for stream in self.wal.streams().into_iter().filter(|it| self.group(it.group).is_none()) {
+            let Ok(log) = self.wal.log(stream) else { continue };
+            let frozen = ownership::frozen(engine, stream.group).map_err(io::Error::other)?;
+            let pins_log = log.last_below(segment).is_some() || log.keeps_dropped();
+            if frozen != Some(stream.replica) || !pins_log {
+                continue;
+            }
+            let state = GroupState::load(engine, stream.group).map_err(io::Error::other)?;
+            let Some(applied) = state.applied.as_ref().map(entry_id) else { continue };
+            if log.id_at(applied.index) == Some(applied) {
+                self.sync_engine().await?;
+                log.purge(applied);
+            }
+        }
+        Ok(())
     }
 
     /// Applies the rest of a frozen replica's log, and returns the last applied entry. If the log is corrupt or an
@@ -152,14 +250,18 @@ impl Group {
     /// The wall time at which the newest entry in the log was proposed, if that is known. May read from disk.
     #[must_use]
     pub fn last_entry_wall_ms(&self) -> Option<u64> {
-        let last = self.log.state().last?.index;
-        (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
-            let entry = self.log.entries(index..index + 1, 1).ok()?.pop()?;
-            let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
-            match Decoded::read(command.0).ok()? {
-                Decoded::Operations(body) => Some(body.wall_ms),
-                _ => None,
-            }
-        })
+        last_entry_wall_ms(&self.log)
     }
+}
+
+fn last_entry_wall_ms(log: &GroupLog) -> Option<u64> {
+    let last = log.state().last?.index;
+    (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
+        let entry = log.entries(index..index + 1, 1).ok()?.pop()?;
+        let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
+        match Decoded::read(command.0).ok()? {
+            Decoded::Operations(body) => Some(body.wall_ms),
+            _ => None,
+        }
+    })
 }

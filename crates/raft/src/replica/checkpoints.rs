@@ -6,6 +6,10 @@
 //!
 //! Followers report their checkpoints in their polls, and the leader replies with the majority's.
 //!
+//! A replica that skips a split through a snapshot lacks the shards that were given away, so its checkpoint stays
+//! before the split until its child has them (S4). Release 0.1.3 does not hold its checkpoint back. A leader therefore
+//! counts no receiver of its own snapshots beyond a split until the child has committed an entry.
+//!
 //! With an engine that may lose synced data, the checkpoint is a set of snapshot files instead (`host::checkpointer`).
 //! These are as reliable as the log itself, so they need no majority.
 
@@ -29,6 +33,10 @@ pub(crate) struct Checkpoints {
     reported: Mutex<BTreeMap<ReplicaId, u64>>,
     /// For each snapshot receiver: the snapshot's last index, and when its log retention expires.
     awaited: Mutex<BTreeMap<ReplicaId, (u64, BootTime)>>,
+    /// The last index of the newest snapshot that this process has sent to each replica.
+    snapshots_sent: Mutex<BTreeMap<ReplicaId, u64>>,
+    /// The children of all splits up to this index have committed an entry, or are not on this node.
+    settled_splits: AtomicU64,
     /// Locked while the retained snapshot is replaced or verified. Holds the index of the last snapshot that this
     /// process retained.
     pub(crate) retained_index: tokio::sync::Mutex<u64>,
@@ -58,9 +66,21 @@ impl Checkpoints {
         }
     }
 
-    /// The last checkpoint that `replica` reported.
-    pub(crate) fn of(&self, replica: ReplicaId) -> u64 {
-        self.reported.lock().get(&replica).copied().unwrap_or(0)
+    /// The last checkpoint that `replica` reported, but before the split at index `unsettled` if it may have skipped
+    /// that split.
+    pub(crate) fn of(&self, replica: ReplicaId, unsettled: Option<u64>) -> u64 {
+        let reported = self.reported.lock().get(&replica).copied().unwrap_or(0);
+        let sent = self.snapshots_sent.lock().get(&replica).copied().unwrap_or(0);
+        let skipped = unsettled.filter(|split| *split <= sent);
+        skipped.map_or(reported, |split| reported.min(split - 1))
+    }
+
+    pub(crate) fn settled_splits(&self) -> u64 {
+        self.settled_splits.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn settle_splits(&self, index: u64) {
+        self.settled_splits.fetch_max(index, Ordering::SeqCst);
     }
 
     /// The last known checkpoint of a majority of voters.
@@ -81,6 +101,7 @@ impl Checkpoints {
     /// Retains the log after `index` for a replica that is receiving, or has just received, a snapshot up to it.
     pub(crate) fn await_receiver(&self, replica: ReplicaId, index: u64, now: BootTime) {
         self.awaited.lock().insert(replica, (index, now.plus(RETENTION_GRACE)));
+        self.snapshots_sent.lock().insert(replica, index);
     }
 
     /// The highest index that may be purged. `retain_for_followers` keeps the entries that snapshot receivers need.

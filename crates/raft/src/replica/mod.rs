@@ -152,9 +152,11 @@ impl ReplicaState {
 
     /// On a leader, recomputes the highest checkpoint that a majority of voters has reached.
     pub(crate) fn update_majority_checkpoint(&self) {
+        let checkpoints = &self.checkpoints;
+        let settled = checkpoints.settled_splits();
+        let unsettled = self.splits.lock().iter().map(|it| it.index).find(|it| *it > settled);
         let checkpoint_of = |replica| {
-            let checkpoints = &self.checkpoints;
-            if replica == self.me { checkpoints.own() } else { checkpoints.of(replica) }
+            if replica == self.me { checkpoints.own() } else { checkpoints.of(replica, unsettled) }
         };
         if self.lease.view().leading.is_some()
             && let Some(index) = self.lease.quorum(checkpoint_of)

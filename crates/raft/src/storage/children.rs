@@ -32,7 +32,7 @@ use crate::types::{MemberNode, Membership, StoredMembership, log_id};
 use crate::weaken::{Weaken, Weakened};
 
 /// The log id of every base state. Index 0 would be mistaken for a group that the cluster's bootstrap creates.
-const BASE: EntryId = EntryId { term: 0, leader: ReplicaId(0), index: 1 };
+pub(crate) const BASE: EntryId = EntryId { term: 0, leader: ReplicaId(0), index: 1 };
 
 /// The base state of a group with these voters. It takes its clock, version and caught-up flag from `parent`.
 pub(crate) fn base_state(
@@ -138,6 +138,23 @@ impl Children {
             }
         }
         Ok(())
+    }
+
+    /// The applied index of the child that `split` gives to replica `parent`; 0 while that child is empty. `None` if
+    /// the split names no such child, or if it has left this node.
+    pub(crate) fn applied_index(
+        &self,
+        split: &v1::AppliedSplit,
+        parent: ReplicaId,
+    ) -> Result<Option<u64>, EngineError> {
+        let Some(child) = child_of(split, parent) else { return Ok(None) };
+        let owner = ownership::owner(self.engine.as_ref(), child.group)?;
+        let is_replaced = owner.is_some_and(|owner| owner != child.replica);
+        if is_replaced || self.wal.tombstones().iter().any(|gone| gone.group == child.group) {
+            return Ok(None);
+        }
+        let state = GroupState::load(self.engine.as_ref(), child.group)?;
+        Ok(Some(state.applied.map_or(0, |id| id.index)))
     }
 
     /// The waiting replicas. With `claim`, their rows no longer change until they are open.

@@ -6,6 +6,7 @@
 //! ```text
 //! group | part 1      the owner: replica u64, big-endian
 //! group | part 2      present only if the owner is frozen for a recovery (H8): replica u64, big-endian
+//! group | part 3      with part 2, except from release 0.1.3: the fields of `FrozenRecord`, each u64, big-endian
 //! ```
 //!
 //! Rows outlive their replica: briefly after its tombstone is written, or indefinitely if it can never be opened again.
@@ -38,6 +39,7 @@ use crate::machine::Machine;
 /// The key suffix of the row that names the replica owning a group's rows.
 const OWNER: u8 = 1;
 const FROZEN: u8 = 2;
+const FROZEN_RECORD: u8 = 3;
 const PAGE_ROWS: usize = 256;
 
 pub(crate) fn owner_key(group: GroupId) -> Bytes {
@@ -46,6 +48,10 @@ pub(crate) fn owner_key(group: GroupId) -> Bytes {
 
 pub(crate) fn frozen_key(group: GroupId) -> Bytes {
     key::group(group, FROZEN, &[])
+}
+
+pub(crate) fn frozen_record_key(group: GroupId) -> Bytes {
+    key::group(group, FROZEN_RECORD, &[])
 }
 
 /// The replica whose state the engine holds for a group.

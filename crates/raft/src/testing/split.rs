@@ -132,6 +132,15 @@ async fn set(group: &Group, shard: u64, value: u8) {
     group.propose(ShardId(shard), Bytes::from(vec![value]), TIMEOUT).await.unwrap();
 }
 
+/// Drops the log up to the last split without waiting for checkpoints, as a power cut can (L7).
+async fn purge_split(parent: &Group) {
+    parent.raft.trigger().snapshot().await.unwrap();
+    while parent.log.state().purged.is_none() {
+        parent.raft.trigger().purge_log(parent.last_split()).await.unwrap();
+        pass(ms(10)).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn child_elects_a_leader_from_its_base_state_without_a_snapshot() {
     for nodes in [&[1][..], &[1, 2, 3]] {
@@ -269,6 +278,46 @@ async fn s4_no_voter_can_skip_a_split_before_a_majority_has_applied_it() {
     assert!(Box::pin(changes_members_after_an_unapplied_split(early)).await);
 }
 
+/// Of five voters, only the leader applies the split, and two skip it. Returns whether these two claim a checkpoint
+/// after the split, and whether the leader would believe them, as it must not if they run release 0.1.3.
+async fn counts_voters_that_skipped_a_split(weaken: Weakened) -> (bool, bool) {
+    let mut family = Box::pin(Family::new(5, weaken)).await;
+    let _held = (family.hold_apply(2).await, family.hold_apply(3).await);
+    for node in [4, 5] {
+        family.0.stop(node, Crash::Kill).await;
+    }
+    family.split(family.command()).await.unwrap();
+    let parent = family.group(1, PARENT);
+    let (split, checkpoints) = (parent.last_split(), &parent.replica.checkpoints);
+    purge_split(&parent).await;
+    for node in [4, 5] {
+        family.restart(node, Rows::Kept).await;
+        until("the node has the snapshot", || family.group(node, PARENT).last_split() > 0).await;
+    }
+    pass(ms(3_000)).await;
+    let claims = |node| family.group(node, PARENT).replica.checkpoints.own() >= split;
+    let has_claimed = claims(4) || claims(5);
+    for node in [4, 5] {
+        checkpoints.record_report(replica(PARENT, node), split);
+    }
+    parent.replica.update_majority_checkpoint();
+    let has_believed = checkpoints.majority() >= split;
+
+    family.open_children(&[1, 4, 5]).await;
+    until("they count once the child has reached them", || {
+        claims(4) && claims(5) && checkpoints.majority() >= split
+    })
+    .await;
+    (has_claimed, has_believed)
+}
+
+#[tokio::test(start_paused = true)]
+async fn s4_voter_that_skipped_a_split_does_not_count_towards_a_purge() {
+    let counts = |weaken| Box::pin(counts_voters_that_skipped_a_split(weaken));
+    assert_eq!(counts(Weakened::default()).await, (false, false));
+    assert_eq!(counts(Weakened::by(Weaken::SkippedSplitCounts)).await, (true, true));
+}
+
 /// Node 3 misses the split, and is then removed from the parent or sent a snapshot. Node 1 dies for good. Returns
 /// whether the child still has a majority.
 async fn child_survives_a_skipped_split(is_removed: bool, weaken: Weakened) -> bool {
@@ -284,12 +333,7 @@ async fn child_survives_a_skipped_split(is_removed: bool, weaken: Weakened) -> b
         let retired = family.0.host(3).retire(PARENT, replica(PARENT, 3), &[], 0, TIMEOUT).await;
         assert_eq!(retired.is_ok(), family.0.host(3).pending_children().is_empty(), "{retired:?}");
     } else {
-        parent.raft.trigger().snapshot().await.unwrap();
-        parent.raft.trigger().purge_log(parent.last_split()).await.unwrap();
-        while parent.log.state().purged.is_none() {
-            parent.raft.trigger().purge_log(parent.last_split()).await.unwrap();
-            pass(ms(10)).await;
-        }
+        purge_split(&parent).await;
         family.restart(3, Rows::Kept).await;
         until("node 3 has the snapshot", || family.group(3, PARENT).last_split() > 0).await;
     }
@@ -347,6 +391,37 @@ async fn frozen_replica_applies_its_whole_log_and_seeds_a_new_group() {
     host.discard(PARENT, frozen).await.unwrap();
     assert_eq!(family.values(2, CHILD), [(1, 8), (2, 7)]);
     assert!(matches!(family.open(2, PARENT).await, Err(HostError::Tombstone(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_replica_frees_the_log_and_remembers_rebuilds_across_a_power_cut() {
+    const EPOCH: u64 = 1 << 20;
+    let mut family = Box::pin(Family::new(1, Weakened::default())).await;
+    family.0.stop(1, Crash::Kill).await;
+    family.0.set_log_budget(1, 1 << 20);
+    family.restart(1, Rows::Kept).await;
+    let (host, frozen) = (family.0.host(1), replica(PARENT, 1));
+    assert!(host.freeze(PARENT, frozen).await.unwrap());
+    let last = host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap();
+    let noted = host.note_rebuild(PARENT, EPOCH, 50).await.unwrap();
+    assert!(noted.last_write_ms > 0);
+    assert_eq!(host.note_rebuild(PARENT, EPOCH, 40).await.unwrap(), noted);
+
+    family.0.leader_among(&[1]).await;
+    for number in 0..1_000 {
+        family.0.propose(1, "register", number, TIMEOUT).await.unwrap();
+    }
+    until("the log is purged", || host.wal().stats().bytes_on_disk <= 2 << 20).await;
+
+    family.0.stop(1, Crash::PowerCut).await;
+    family.0.restart(1, Rows::SyncedOnly).await.unwrap();
+    let host = family.0.host(1);
+    assert!(host.freeze(PARENT, frozen).await.unwrap());
+    assert_eq!(host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(), last);
+    assert_eq!(family.values(1, PARENT), [(1, 1), (2, 1)]);
+    assert_eq!(host.frozen_record(PARENT, frozen).unwrap(), Some(noted));
+    let next = host.note_rebuild(PARENT, 2 * EPOCH, 0).await.unwrap();
+    assert_eq!((next.rebuild_epoch, next.highest_revision), (2 * EPOCH, 50 + (1 << 40)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -81,6 +81,23 @@ fn move_times_out_in_every_state_if_its_group_has_no_leader() {
 }
 
 #[test]
+fn failed_replica_is_not_erased_while_its_group_has_no_leader() {
+    let mut world = World::new(5, 3);
+    let (group, old) = (world.state.groups[0].id, world.state.groups[0].members[2]);
+    let replicas = &mut world.nodes.get_mut(&old.node).unwrap().replicas;
+    replicas.get_mut(&old.replica).unwrap().halted = true;
+    let step = replacement(&world, Some(2), Some(old.node));
+    let id = add(&mut world, vec![step])[0];
+    run(&mut world, id, reached(id, MoveState::Create));
+    world.leaderless.insert(group);
+    pass(&mut world, 10_000);
+    assert_eq!(move_of(&world, id).state(), MoveState::Create);
+    world.leaderless.clear();
+    until(&mut world, 30_000, ended(id));
+    assert_eq!(move_of(&world, id).state(), MoveState::Done);
+}
+
+#[test]
 fn move_resumes_if_a_leader_is_elected_in_time() {
     use MoveState::{CatchUp, Create, Lead, Retire, Seed, Swap, Verify};
     for state in [Create, Seed, CatchUp, Verify, Lead, Swap, Retire] {
