@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Backup, BackupEntry, Client, Error, ErrorKind};
@@ -9,7 +10,7 @@ use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::{PortBlock, wait_until};
 use annulus_proto::v1::backup_client::BackupClient;
 use annulus_proto::v1::{self, BackupAction};
-use annulus_runtime::{Disk as _, RealDisk};
+use annulus_runtime::{Disk as _, Open, RealDisk};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
@@ -34,9 +35,15 @@ async fn read_all(backup: &Backup, base: Option<&Backup>) -> Result<Vec<BackupEn
     pages.map_ok(|page| page.entries).try_concat().await
 }
 
+/// The directories of a node's copies.
+fn copies(cluster: &Cluster, node: u16) -> Vec<PathBuf> {
+    let root = cluster.data_dir(node).join("snapshots");
+    let names = RealDisk.list(&root).unwrap_or_default();
+    names.iter().filter(|name| name.starts_with("backup-")).map(|name| root.join(name)).collect()
+}
+
 fn has_copies(cluster: &Cluster) -> bool {
-    let names = |node| RealDisk.list(&cluster.data_dir(node).join("snapshots")).unwrap_or_default();
-    cluster.nodes().flat_map(names).any(|name| !name.starts_with("kept-"))
+    cluster.nodes().any(|node| !copies(cluster, node).is_empty())
 }
 
 /// Writes the keys 1, 2, 3, ..., each after the previous one is acknowledged. They hash to different shards.
@@ -195,6 +202,7 @@ async fn single_node_backs_up_values_versions_and_ttls_on_every_engine() {
         assert_eq!((entries[2].expires_in, entries[3].version), (None, written.version));
         assert!((ttl - READY..=ttl).contains(&entries[3].expires_in.unwrap()));
         let shard = full.shards().iter().find(|shard| shard.keys > 0).unwrap();
+        assert_eq!(full.recovery_epoch(shard), Some(0));
         assert_eq!((shard.keys, shard.bytes, shard.revision), (4, (2 << 20) + 26, written.version));
 
         let changes = read_all(&later, Some(&full)).await.unwrap();
@@ -214,7 +222,10 @@ async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_mis
     for number in 1..=20 {
         client.put(number.to_string(), "").deadline(READY).await.unwrap();
     }
-    let first = client.backup().await.unwrap();
+    // This client waits only 12 s for a missing node.
+    let impatient = Client::builder().endpoints([cluster.endpoint(3)]);
+    let impatient = Box::pin(impatient.deadline(Duration::from_secs(1)).connect()).await.unwrap();
+    let first = impatient.backup().await.unwrap();
     let nodes: BTreeSet<u32> = first.shards().iter().map(|shard| shard.node.0).collect();
     assert!(nodes.len() > 1, "some reads must be relayed");
     assert_eq!(read_all(&first, None).await.unwrap().len(), 20);
@@ -224,7 +235,7 @@ async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_mis
     assert_eq!(read_all(&second, None).await.unwrap().len(), 20);
 
     cluster.kill(2).unwrap();
-    let (read, taken) = tokio::join!(read_all(&first, None), client.backup());
+    let (read, taken) = tokio::join!(read_all(&first, None), impatient.backup());
     let error = read.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("from node"), "{error}");
     let ErrorKind::NotReady { reason } = taken.unwrap_err().kind else {
@@ -232,4 +243,51 @@ async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_mis
     };
     println!("{error}\n{reason}");
     assert!(reason.contains("node 1: ") && reason.contains("node 2: "), "{reason}");
+}
+
+#[tokio::test]
+async fn reads_and_cuts_wait_for_restarting_nodes_which_keep_their_finished_copies() {
+    let (mut cluster, client) = start("cut-restart", Layout::default()).await;
+    cluster.wait_homes(&client).await.unwrap();
+    for number in 1..=60 {
+        client.put(number.to_string(), "v").ttl(READY * 100).deadline(READY).await.unwrap();
+    }
+    let backup = client.backup().await.unwrap();
+    let read = || async {
+        let mut entries = read_all(&backup, None).await?;
+        entries.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok::<_, Error>(entries)
+    };
+    let before = read().await.unwrap();
+    let has_index = |dir: &PathBuf| RealDisk.exists(&dir.join("index")).unwrap();
+    let finished =
+        || async { cluster.nodes().all(|it| copies(&cluster, it).iter().any(has_index)) };
+    wait_until("every node has a finished copy", READY, finished).await.unwrap();
+
+    cluster.stop(1).await.unwrap();
+    cluster.kill(2).unwrap();
+    let mut waiting = Box::pin(async { tokio::try_join!(read(), client.backup()) });
+    // This is longer than the client's deadline, and than ten attempts to take a cut.
+    let early = timeout(Duration::from_secs(13), &mut waiting).await;
+    assert!(early.is_err(), "{early:?}");
+    (1..=2).for_each(|node| cluster.start_node(node).unwrap());
+    let (after, second) = waiting.await.unwrap();
+    assert_eq!((after.len(), &after), (60, &before));
+    second.release().await;
+
+    // A power failure may tear the files.
+    cluster.kill(2).unwrap();
+    for dir in copies(&cluster, 2) {
+        for name in RealDisk.list(&dir).unwrap().iter().filter(|name| *name != "index") {
+            let file = RealDisk.open(&dir.join(name), Open::Write).unwrap();
+            file.write_all_at(&[0; 8], 1).unwrap();
+        }
+    }
+    cluster.start_node(2).unwrap();
+    let error = read().await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("node 2 has lost"), "{error}");
+    backup.release().await;
+    wait_until("the copies are deleted", READY * 3, || async { !has_copies(&cluster) })
+        .await
+        .unwrap();
 }

@@ -81,7 +81,8 @@ impl Client {
     /// Takes a consistent cut across all shards. Writes pause for about one round trip between the nodes, and for at
     /// most a second. Each leader needs disk space for a copy of its shards.
     ///
-    /// A failed cut is retried up to ten times. The client's deadline applies to each request, not to the whole call.
+    /// A failed cut is attempted at least ten times, and for a minute while a group has no leader. The client's
+    /// deadline applies to each request, not to the whole call; one below 5 s shortens that minute in proportion.
     ///
     /// # Errors
     /// `NotReady` if the last attempt fails; the reason names the slow, missing or full nodes. `BadRequest` if a node
@@ -148,8 +149,9 @@ impl Backup {
     /// that revision. Shards may be read concurrently, in any order, and more than once.
     ///
     /// The stream checks each value against its checksum, and the number of keys against [`BackupShard::keys`]. It ends
-    /// after its first error. `NotReady` means that the node has failed or lost its copy, and that a new backup is
-    /// needed.
+    /// after its first error. It waits for an unreachable node as long as [`Client::backup`] waits for a leader, because
+    /// a finished copy survives a restart. `NotReady` means that the node has stayed away or has lost its copy, and
+    /// that a new backup is needed.
     pub fn read(
         &self,
         shard: &BackupShard,

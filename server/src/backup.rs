@@ -30,20 +30,19 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
 use self::coordinator::Coordinator;
-use self::copies::Copies;
+pub use self::copies::Copies;
 pub use self::peers::Dial;
 use self::peers::Peers;
 use crate::deadline::{deadline_of, working_limit};
 use crate::kv::{ReplyBudget, Serving, ServingCell, caller_of};
 
-/// The size of the largest page: a chunk of a file, plus a value that crosses its end.
+/// The memory for a page: a chunk of a file or one longer row, and the encoded reply.
 const PAGE_BYTES: usize = 2 * VALUE_BYTES;
 
 /// The implementation of the `Backup` gRPC service.
 #[derive(Clone)]
 pub struct BackupService {
     serving: Arc<ServingCell>,
-    copies: Arc<Copies>,
     peers: Arc<Peers>,
     on_stored: Arc<dyn Fn() + Send + Sync>,
 }
@@ -57,12 +56,7 @@ impl BackupService {
         dial: Dial,
         on_stored: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            serving,
-            copies: Arc::default(),
-            peers: Arc::new(Peers::new(dial)),
-            on_stored: Arc::new(on_stored),
-        }
+        Self { serving, peers: Arc::new(Peers::new(dial)), on_stored: Arc::new(on_stored) }
     }
 
     fn serving(&self, header: Option<&v1::RequestHeader>) -> Result<&Arc<Serving>, Error> {
@@ -104,12 +98,12 @@ impl BackupService {
         }
         if request.stored
             && request.action() == v1::BackupAction::Release
-            && self.copies.has(request.backup_id)
+            && serving.backups.has(request.backup_id)
         {
             (self.on_stored)();
         }
-        let done = timeout_at(deadline, Box::pin(self.copies.control(serving, &request))).await;
-        done.unwrap_or_else(|_| Err(late(node)))
+        let control = Box::pin(serving.backups.control(serving, &request));
+        timeout_at(deadline, control).await.unwrap_or_else(|_| Err(late(node)))
     }
 
     async fn serve_read(
@@ -123,7 +117,7 @@ impl BackupService {
         let mut reader = None;
         if !is_for_another(serving, node, request.relayed)? {
             let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            reader = self.copies.reader(request.backup_id, request.shard, patience).await?;
+            reader = serving.backups.reader(request.backup_id, request.shard, patience).await?;
             if reader.is_none() {
                 let next = Some(request.cursor.unwrap_or_default());
                 return Ok(Response::new(v1::ReadBackupReply { entries: Vec::new(), next }));

@@ -55,6 +55,7 @@ pub(crate) use self::readers::Readers;
 use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
+use crate::backup::Copies;
 use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
@@ -71,6 +72,7 @@ pub struct Serving {
     /// Decides what each caller may do.
     pub authority: Arc<Authority>,
     pub leases: Leases,
+    pub backups: Arc<Copies>,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster.

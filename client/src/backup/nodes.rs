@@ -2,10 +2,12 @@
 //!
 //! A request goes to the advertised address of the node that has the copy. If that fails, it goes to any other node,
 //! which relays it. The address that worked is used for the next request.
+//!
+//! A new cut may cost all that has been read, so requests wait for a node that restarts: see [`patience`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use annulus_proto::v1::backup_client::BackupClient;
@@ -15,15 +17,16 @@ use annulus_types::limits::{DEFAULT_HOLD_MS, MAX_HOLD_MS};
 use annulus_types::{ErrorKind, NodeId, Revision};
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{BackupShard, epochs};
 use crate::channels::{Channel, Deadline, Limits, ReplyFuture, timed};
 use crate::retry::{Access, Backoff, Failure};
 use crate::{Client, Error};
 
-const MAX_ATTEMPTS: u32 = 10;
-/// The pauses between attempts add up to 11 s, which outlasts a failover.
+/// The number of attempts after which a cut is given up, unless it is only waiting for leaders.
+const ATTEMPTS: u32 = 10;
+/// The pauses between ten attempts add up to 11 s, which outlasts a failover.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// Nodes drop a backup after a minute without contact.
@@ -31,19 +34,20 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Further reads wait in the client, so that they do not time out behind each other.
 const MAX_READS: usize = 8;
 
+/// How long to wait for a node or a leader: a minute, or less for a client whose deadline is below the default.
+fn patience(client: &Client) -> Duration {
+    client.default_deadline().saturating_mul(12).min(Duration::from_secs(60))
+}
+
 /// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
 pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), Error> {
-    let (mut hold_ms, mut pause, mut reason) = (DEFAULT_HOLD_MS, MIN_PAUSE, String::new());
+    let (mut hold_ms, mut pause, started) = (DEFAULT_HOLD_MS, MIN_PAUSE, Instant::now());
     let routes = client.cached_routes(None).await.ok();
     let coordinators = Addresses::new(client, None);
     let span = client.default_deadline();
-    for attempt in 1..=MAX_ATTEMPTS {
-        if attempt > 1 {
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
-            // The coordinator may be the node that is slow or isolated.
-            coordinators.turn.fetch_add(1, Relaxed);
-        }
+    let (mut attempt, mut lapses) = (0, 0);
+    loop {
+        attempt += 1;
         let send = |channel, header, limits| -> ReplyFuture<_> {
             let request = timed(v1::TakeBackupRequest { header: Some(header), hold_ms }, limits);
             Box::pin(async move { BackupClient::new(channel).take(request).await })
@@ -60,15 +64,25 @@ pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), 
         let error = failure.into_error();
         match &error.kind {
             ErrorKind::DeadlineExceeded { .. } if is_reply => {
-                hold_ms = MAX_HOLD_MS.min(hold_ms * 2)
+                hold_ms = MAX_HOLD_MS.min(hold_ms * 2);
+                lapses += 1;
             }
-            ErrorKind::BadRequest { .. } => return Err(error.into()),
+            ErrorKind::BadRequest { .. } | ErrorKind::Unauthenticated | ErrorKind::Forbidden => {
+                return Err(error.into());
+            }
             _ => {}
         }
-        reason = reason_of(&error);
+        let reason = reason_of(&error);
         tracing::debug!(attempt, reason, "failed to take a cut");
+        // A hold that lapses has paused writes, so those are not repeated for long.
+        if attempt >= ATTEMPTS && (lapses >= ATTEMPTS || started.elapsed() >= patience(client)) {
+            return Err(not_ready(format!("the backup failed {attempt} times: {reason}")));
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(MAX_PAUSE);
+        // The coordinator may be the node that is slow or isolated.
+        coordinators.turn.fetch_add(1, Relaxed);
     }
-    Err(not_ready(format!("the backup failed {MAX_ATTEMPTS} times: {reason}")))
 }
 
 /// The nodes that have the copies of one backup.
@@ -124,7 +138,7 @@ impl Nodes {
         join_all(calls).await;
     }
 
-    /// Reads one page, retrying until the client's deadline.
+    /// Reads one page, retrying while the node is unreachable, starting or busy.
     pub(super) async fn read(
         &self,
         shard: &BackupShard,
@@ -147,17 +161,19 @@ impl Nodes {
             let request = timed(message, limits);
             Box::pin(async move { BackupClient::new(channel).read(request).await })
         };
-        let _permit = self.reads.acquire().await;
         let span = self.client.default_deadline();
-        let deadline = Deadline::after(&env.clock, span);
         let (mut work, mut backoff) = (Access::Read.attempt_limit(span), Backoff::new());
-        let mut reason = String::new();
-        while let Some(left) = deadline.left() {
+        let mut first_attempt = None;
+        loop {
+            // Reads that wait for one node must not use up the permits.
+            let permit = self.reads.acquire().await;
+            let started = *first_attempt.get_or_insert_with(Instant::now);
             let turn = addresses.turn.load(Relaxed);
-            let error = match addresses.call(&self.client, work, left, send).await {
+            let error = match addresses.call(&self.client, work, span, send).await {
                 Ok(reply) => return Ok(reply),
                 Err(failure) => failure.into_error(),
             };
+            drop(permit);
             match &error.kind {
                 ErrorKind::BadRequest { field, message } if field == "backup_id" => {
                     return Err(not_ready(format!("node {node} has lost the backup: {message}")));
@@ -165,14 +181,21 @@ impl Nodes {
                 ErrorKind::BadRequest { field, .. } if field == "shard" => {
                     return Err(Error::refused(error.kind));
                 }
+                ErrorKind::Unauthenticated | ErrorKind::Forbidden => return Err(error.into()),
                 ErrorKind::Overloaded => {}
                 _ => drop(addresses.turn.fetch_max(turn + 1, Relaxed)),
             }
-            reason = reason_of(&error);
-            work = left.min(work * 2);
-            sleep(backoff.pause(env.random.u64()).min(deadline.left().unwrap_or_default())).await;
+            // The node has left the cluster, or has gone back to a release without backups.
+            let is_gone = matches!(error.kind, ErrorKind::BadRequest { .. });
+            if started.elapsed() >= if is_gone { span } else { patience(&self.client) } {
+                let reason = reason_of(&error);
+                return Err(not_ready(format!(
+                    "cannot read the backup from node {node}: {reason}"
+                )));
+            }
+            work = span.min(work * 2);
+            sleep(backoff.pause(env.random.u64())).await;
         }
-        Err(not_ready(format!("cannot read the backup from node {node}: {reason}")))
     }
 }
 
@@ -181,11 +204,28 @@ impl Nodes {
 struct Addresses {
     all: Vec<String>,
     turn: AtomicUsize,
+    /// Whether the node was found to be down. `None` if any node will do.
+    was_down: Option<AtomicBool>,
 }
 
 impl Addresses {
     fn new(client: &Client, node: Option<NodeId>) -> Self {
-        Self { all: client.addresses_for(node), turn: AtomicUsize::new(0) }
+        let was_down = node.map(|_| AtomicBool::new(false));
+        Self { all: client.addresses_for(node), turn: AtomicUsize::new(0), was_down }
+    }
+
+    /// Goes back to the node's own address when the node is up again, so that its pages are no longer relayed.
+    fn note_reply<R>(&self, turn: usize, reply: &Result<R, Failure>) {
+        let Some(was_down) = &self.was_down else { return };
+        match reply {
+            Ok(_) if was_down.swap(false, Relaxed) => {
+                self.turn.fetch_max(turn.next_multiple_of(self.all.len()), Relaxed);
+            }
+            Err(Failure::Reported(error)) if matches!(error.kind, ErrorKind::NotReady { .. }) => {
+                was_down.store(true, Relaxed);
+            }
+            _ => {}
+        }
     }
 
     /// The address that was tried last.
@@ -220,7 +260,10 @@ impl Addresses {
                     let error = annulus_types::Error::not_ready(format!("no reply from {addr}"));
                     return Err(Failure::NoReply(error));
                 }
-                result => return result,
+                reply => {
+                    self.note_reply(turn, &reply);
+                    return reply;
+                }
             }
         }
         Err(Failure::combine(failures))

@@ -15,7 +15,9 @@
 //! # Failure
 //!
 //! A cut fails if its hold has lapsed or the leadership has changed. Dropping any of these types undoes it: writes
-//! resume, views close and files are deleted. The files are temporary snapshots, so a restart deletes them too.
+//! resume, views close and files are deleted. Complete files survive a restart (`files`).
+
+mod files;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,13 +31,14 @@ use annulus_wal::Vote;
 use futures_util::future::try_join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+pub use self::files::CutFiles;
 use crate::group::Group;
 use crate::host::Host;
 use crate::proposal::batcher::HoldGuard;
 use crate::snapshot::SnapshotView;
 pub use crate::snapshot::files::FileCursor;
-use crate::snapshot::files::StoredSnapshot;
 use crate::snapshot::store::SnapshotStore;
+use crate::snapshot::throttle::ExportPace;
 use crate::storage::state_machine::StateMachine;
 use crate::types::entry_id;
 use crate::weaken::Weaken;
@@ -207,16 +210,32 @@ impl Cut {
         self.store.run(read).await
     }
 
-    /// Writes the views to files and closes them. If cancelled or failed, it leaves nothing on disk.
-    pub async fn export(self) -> io::Result<CutFiles> {
+    /// The files that [`Self::export`] will write. They keep `id`, and a time for each file.
+    #[must_use]
+    pub fn files(&self, id: u64, times_ms: BTreeMap<u64, u64>) -> CutFiles {
+        CutFiles::new(&self.store, id, times_ms)
+    }
+
+    /// Writes the views to `files` and closes them.
+    pub async fn export(self, files: &CutFiles) -> io::Result<()> {
         // One period for all groups, so that the throttle delays the last view by at most a minute (E2).
         let period = self.store.throttle.begin().shortened();
-        let mut files = BTreeMap::new();
+        let mut pace = ExportPace::new(period, self.views.iter().map(|it| it.min_bytes()).sum());
+        let mut pending = BTreeMap::new();
         for view in &self.views {
-            let stored = view.export(period).await?;
-            files.extend(stored.manifest().files.iter().map(|file| (file.id, Arc::clone(&stored))));
+            pending.extend(view.file_ids().into_iter().map(|file| (file, view)));
         }
-        Ok(CutFiles(files))
+        files.dir.create().await?;
+        let mut last = 0;
+        while let Some((&ahead, _)) = pending.range(last..).chain(&pending).next() {
+            // Readers usually continue with the next higher id.
+            let file = files.next_wanted().unwrap_or(ahead);
+            if let Some(view) = pending.remove(&file) {
+                files.set_ready(view.export_file(&files.dir, file, period, &mut pace).await?);
+                last = file;
+            }
+        }
+        files.seal().await
     }
 }
 
@@ -224,18 +243,5 @@ impl Drop for Cut {
     fn drop(&mut self) {
         // Closing a view may touch the disk.
         in_place(|| self.views.clear());
-    }
-}
-
-/// The exported files of a cut, by id.
-pub struct CutFiles(BTreeMap<u64, Arc<StoredSnapshot>>);
-
-impl CutFiles {
-    /// Reads about 1 MiB of rows, and returns the next position unless the file has ended. Blocks on the disk.
-    ///
-    /// # Errors
-    /// If the file is unknown or corrupt. A wrong checksum is detected with the last rows.
-    pub fn rows(&self, file: u64, at: FileCursor) -> io::Result<(Vec<Row>, Option<FileCursor>)> {
-        self.0.get(&file).ok_or(io::ErrorKind::NotFound)?.rows(file, at)
     }
 }

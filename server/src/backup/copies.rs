@@ -5,20 +5,21 @@
 //! # Failure
 //!
 //! A copy is dropped when it is released, after a minute without contact, or when the node runs low on disk space (N4).
-//! Copies are not durable: a restart deletes their files. A reader of a lost copy must take a new backup.
+//! A restart loses only a copy that was still being written. A reader of a lost copy must take a new backup.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, Hold};
-use annulus_runtime::OnEnd;
+use annulus_runtime::{OnEnd, Tasks};
 use annulus_types::{Error, ErrorKind, GroupId};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::hold_limit;
@@ -27,22 +28,20 @@ use crate::kv::Serving;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_COPIES: usize = 16;
-/// The longest time that a read waits for the export before it returns an empty page.
+/// The longest time that a read waits for its shard's file before it returns an empty page.
 const MAX_EXPORT_WAIT: Duration = Duration::from_secs(1);
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The holds and copies of a node, by backup id.
 #[derive(Default)]
-pub(super) struct Copies {
+pub struct Copies {
     holds: Mutex<BTreeMap<u64, Hold>>,
     copies: Mutex<BTreeMap<u64, Arc<NodeCopy>>>,
 }
 
 struct NodeCopy {
-    /// The replicated clock of each shard at the cut.
-    shard_times_ms: BTreeMap<u64, u64>,
-    /// `None` during the export. An error says why the files are gone.
-    files: watch::Sender<Option<Result<Arc<CutFiles>, String>>>,
+    /// One file per shard, with the shard's replicated clock at the cut. An error says why the files are gone.
+    files: Mutex<Result<Arc<CutFiles>, String>>,
     contact: Notify,
     released: Notify,
 }
@@ -53,6 +52,16 @@ pub(super) fn lost(reason: impl Into<String>) -> Error {
 }
 
 impl Copies {
+    /// Takes over the copies that the node had before its restart. Each gets another minute to be claimed.
+    pub async fn inherit(tasks: &Tasks, host: &Arc<Host>) -> Arc<Self> {
+        let copies = Arc::new(Self::default());
+        for files in host.inherit_cuts().await {
+            tracing::info!(backup = files.id(), "kept the copy of a backup through a restart");
+            copies.spawn(tasks, host, files, None);
+        }
+        copies
+    }
+
     pub(super) async fn control(
         self: &Arc<Self>,
         serving: &Serving,
@@ -130,67 +139,84 @@ impl Copies {
             "took a cut for a backup"
         );
 
-        let (files, contact, released) = (watch::Sender::new(None), Notify::new(), Notify::new());
-        let copy = Arc::new(NodeCopy { shard_times_ms, files, contact, released });
+        self.spawn(&serving.env.tasks, &serving.host, cut.files(id, shard_times_ms), Some(cut));
+        Ok(v1::ControlBackupReply { groups: Vec::new(), shards, write_pause_us })
+    }
+
+    /// Starts the task that owns a copy. `cut` is `None` if an earlier process has written the files.
+    fn spawn(self: &Arc<Self>, tasks: &Tasks, host: &Arc<Host>, files: CutFiles, cut: Option<Cut>) {
+        let (id, files) = (files.id(), Arc::new(files));
+        let (contact, released) = (Notify::new(), Notify::new());
+        let copy =
+            Arc::new(NodeCopy { files: Mutex::new(Ok(Arc::clone(&files))), contact, released });
         self.copies.lock().insert(id, Arc::clone(&copy));
-        let (copies, host) = (Arc::clone(self), Arc::clone(&serving.host));
-        let tasks = serving.env.tasks.clone();
-        serving.env.tasks.spawn("backup copy", OnEnd::Ignore, async move {
+        let fill = async move {
+            match cut {
+                Some(cut) => cut.export(&files).await,
+                None => files.verify().await,
+            }
+        };
+        let (copies, host, stop) = (Arc::clone(self), Arc::clone(host), tasks.clone());
+        tasks.spawn("backup copy", OnEnd::Ignore, async move {
             tokio::select! {
                 biased;
                 () = copy.released.notified() => {}
-                _ = tasks.stop_requested() => {}
+                _ = stop.stop_requested() => {
+                    // The copy stays listed, so that no reader is told that it is lost.
+                    if copy.files.lock().as_ref().is_ok_and(|files| files.keep_for_restart()) {
+                        return;
+                    }
+                }
                 () = abandoned(&copy.contact) => {
                     tracing::info!(backup = id, "dropped a backup after a minute without contact");
                 }
-                never = Box::pin(copy.keep(id, cut, &host)) => match never {},
+                never = Box::pin(copy.keep(id, fill, &host)) => match never {},
             }
-            copy.files.send_replace(Some(Err("the backup was dropped".to_owned())));
             copies.copies.lock().remove(&id);
         });
-        Ok(v1::ControlBackupReply { groups: Vec::new(), shards, write_pause_us })
     }
 
     /// Looks up a copy and postpones its expiry.
     fn touch(&self, id: u64) -> Result<Arc<NodeCopy>, Error> {
         let copy = self.copies.lock().get(&id).cloned().ok_or_else(|| {
-            lost("the node has restarted, or has dropped the backup after a minute without contact")
+            lost("the node has restarted too early to keep its copy, or has dropped it after a minute without contact")
         })?;
         copy.contact.notify_one();
         Ok(copy)
     }
 
-    /// Returns a reader for a shard, or `None` if the export does not finish within `patience`.
+    /// Returns a reader for a shard, or `None` if its file is not ready within `patience`.
     pub(super) async fn reader(
         &self,
         id: u64,
         shard: u64,
         patience: Duration,
     ) -> Result<Option<ShardReader>, Error> {
-        let copy = self.touch(id)?;
-        let Some(&time_ms) = copy.shard_times_ms.get(&shard) else {
+        let files = self.touch(id)?.files.lock().clone().map_err(lost)?;
+        let Some(time_ms) = files.time_ms(shard) else {
             return Err(Error::bad_request(
                 "shard",
                 format!("this node did not copy shard {shard}"),
             ));
         };
-        let mut files = copy.files.subscribe();
-        // The state is read below, whether or not the wait timed out.
-        let _ = timeout(patience.min(MAX_EXPORT_WAIT), files.wait_for(Option::is_some)).await;
-        let files = files.borrow().clone().transpose().map_err(lost)?;
-        Ok(files.map(|files| ShardReader { files, shard, time_ms }))
+        let ready = timeout(patience.min(MAX_EXPORT_WAIT), files.await_file(shard)).await;
+        Ok(ready.ok().map(|()| ShardReader { files, shard, time_ms }))
     }
 }
 
 impl NodeCopy {
-    /// Exports the cut and keeps its files while the disk has room. After a failure, only the reason is kept.
-    async fn keep(&self, id: u64, cut: Cut, host: &Host) -> Infallible {
+    /// Runs `fill`, and keeps the files while the disk has room. After a failure, only the reason is kept.
+    async fn keep(
+        &self,
+        id: u64,
+        fill: impl Future<Output = io::Result<()>>,
+        host: &Host,
+    ) -> Infallible {
         let export = async {
-            match cut.export().await {
-                Ok(files) => drop(self.files.send_replace(Some(Ok(Arc::new(files))))),
-                Err(error) => return format!("its copy could not be written: {error}"),
+            match fill.await {
+                Ok(()) => std::future::pending().await,
+                Err(error) => format!("its copy could not be written or is damaged: {error}"),
             }
-            std::future::pending().await
         };
         let disk_is_low = async {
             while !host.is_short_of_disk() {
@@ -204,7 +230,7 @@ impl NodeCopy {
             reason = export => reason,
         };
         tracing::warn!(backup = id, reason, "dropped the copy of a backup");
-        self.files.send_replace(Some(Err(reason)));
+        *self.files.lock() = Err(reason);
         std::future::pending().await
     }
 }

@@ -152,6 +152,18 @@ pub(crate) fn put_row(out: &mut BytesMut, name: &[u8], value: &[u8]) -> io::Resu
     Ok(())
 }
 
+/// The lengths of the name and the value of the row at the start of `bytes`, if those fields are complete.
+fn row_lengths(mut bytes: &[u8]) -> Result<Option<(usize, usize)>, Malformed> {
+    if bytes.len() < ROW_HEAD {
+        return Ok(None);
+    }
+    let (name_bytes, value_bytes) = (usize::from(bytes.get_u16()), bytes.get_u32() as usize);
+    if value_bytes > MAX_VALUE_BYTES {
+        return Err(Malformed("snapshot row is too long"));
+    }
+    Ok(Some((name_bytes, value_bytes)))
+}
+
 /// An incremental parser for the rows of a snapshot file.
 #[derive(Debug, Default)]
 pub(crate) struct RowReader {
@@ -170,16 +182,9 @@ impl RowReader {
             self.begun = true;
         }
         let mut rows = Vec::new();
-        while self.buffer.len() >= ROW_HEAD {
-            let mut head = &self.buffer[..ROW_HEAD];
-            let name_bytes = usize::from(head.get_u16());
-            let value_bytes = head.get_u32() as usize;
-            if value_bytes > MAX_VALUE_BYTES {
-                return Err(Malformed("snapshot row is too long"));
-            }
-            if self.buffer.len() < ROW_HEAD + name_bytes + value_bytes {
-                break;
-            }
+        while let Some((name_bytes, value_bytes)) = row_lengths(&self.buffer)?
+            && self.buffer.len() >= ROW_HEAD + name_bytes + value_bytes
+        {
             self.buffer.advance(ROW_HEAD);
             // Copy, because a retained slice would pin the whole chunk.
             let name = Bytes::copy_from_slice(&self.buffer[..name_bytes]);
@@ -271,6 +276,45 @@ impl FileReader {
     pub(crate) fn is_finished(&self) -> bool {
         self.at == self.entry.bytes
     }
+
+    /// Reads the rows that end in the chunk at `at`, or else one longer row. They share one buffer. Also returns the
+    /// next position, unless the file has ended.
+    pub(crate) fn rows(&self, at: FileCursor) -> io::Result<(Vec<Row>, Option<FileCursor>)> {
+        let left = self.entry.bytes.checked_sub(at.offset).filter(|&left| left > 0);
+        let left = left.ok_or_else(|| invalid("position outside of the snapshot file"))?;
+        let read = |bytes: usize| {
+            let mut data = vec![0; usize::try_from(left).map_or(bytes, |left| left.min(bytes))];
+            self.file.read_exact_at(&mut data, at.offset).map(|()| Bytes::from(data))
+        };
+        let lengths = |bytes: &[u8]| row_lengths(bytes).map_err(|Malformed(what)| invalid(what));
+        let (mut chunk, mut end) = (read(CHUNK_BYTES)?, usize::from(at.offset == 0));
+        if at.offset == 0 && chunk[0] != VERSION {
+            return Err(invalid("unknown snapshot file version"));
+        }
+        let first = lengths(&chunk[end..])?;
+        let first_end = first.map_or(0, |(name, value)| end + ROW_HEAD + name + value);
+        if first_end > chunk.len() {
+            chunk = read(first_end)?;
+        }
+        let mut rows = Vec::new();
+        while let Some((name_bytes, value_bytes)) = lengths(&chunk[end..])?
+            && end + ROW_HEAD + name_bytes + value_bytes <= chunk.len()
+        {
+            let (name, value) = (end + ROW_HEAD, end + ROW_HEAD + name_bytes);
+            end = value + value_bytes;
+            rows.push((chunk.slice(name..value), chunk.slice(value..end)));
+        }
+        // An incomplete row at the end of the chunk is read again for the next page.
+        let mut crc = crc32fast::Hasher::new_with_initial(at.crc);
+        crc.update(&chunk[..end]);
+        let next = FileCursor { offset: at.offset + end as u64, crc: crc.finalize() };
+        match (next.offset == self.entry.bytes, next.crc == self.entry.crc) {
+            (true, true) => Ok((rows, None)),
+            (true, false) => Err(invalid("snapshot file checksum mismatch")),
+            (false, _) if rows.is_empty() => Err(invalid("truncated snapshot file")),
+            (false, _) => Ok((rows, Some(next))),
+        }
+    }
 }
 
 /// An `InvalidData` error, for corrupt data on disk or from a peer.
@@ -315,37 +359,6 @@ impl StoredSnapshot {
         FileReader::open(self.snapshot_dir.store().disk().as_ref(), self.snapshot_dir.path(), entry)
     }
 
-    /// Reads the rows that end in the chunk at `at`, or else one longer row. Also returns the next position, unless the
-    /// file has ended. Blocks on the disk.
-    pub(crate) fn rows(
-        &self,
-        id: u64,
-        at: FileCursor,
-    ) -> io::Result<(Vec<Row>, Option<FileCursor>)> {
-        let entry = self.manifest.files.iter().find(|it| it.id == id && at.offset < it.bytes);
-        let entry = *entry.ok_or_else(|| invalid("position outside of the snapshot file"))?;
-        let mut crc = crc32fast::Hasher::new_with_initial(at.crc);
-        let mut reader = FileReader { at: at.offset, crc: crc.clone(), ..self.read(entry)? };
-        let mut parser = RowReader { begun: at.offset > 0, ..RowReader::default() };
-        let malformed = |Malformed(what)| invalid(what);
-        loop {
-            let chunk = reader.chunk()?;
-            let rows = parser.feed(&chunk).map_err(malformed)?;
-            if reader.is_finished() {
-                return parser.finish().map(|()| (rows, None)).map_err(malformed);
-            }
-            if rows.is_empty() {
-                crc.update(&chunk);
-                continue;
-            }
-            // The incomplete row at the end of the chunk is read again for the next page.
-            let rest = parser.buffer.len();
-            crc.update(&chunk[..chunk.len() - rest]);
-            let next = FileCursor { offset: reader.at - rest as u64, crc: crc.finalize() };
-            return Ok((rows, Some(next)));
-        }
-    }
-
     /// Reads all files back and checks them against the manifest.
     pub(crate) async fn verify(&self) -> io::Result<()> {
         verify(self.snapshot_dir.store(), self.snapshot_dir.path(), &self.manifest).await
@@ -359,12 +372,23 @@ pub(super) async fn verify(
     manifest: &Manifest,
 ) -> io::Result<()> {
     for entry in manifest.files.iter().copied() {
-        let (disk, dir) = (store.disk(), dir.to_owned());
-        let mut reader = store.run(move || FileReader::open(disk.as_ref(), &dir, entry)).await?;
-        while !reader.is_finished() {
-            reader = store.run(move || reader.chunk().map(|_| reader)).await?;
-            store.activity.copied(manifest.group, 0);
-        }
+        verify_file(store, dir, entry, || store.activity.copied(manifest.group, 0)).await?;
+    }
+    Ok(())
+}
+
+/// Checks the length and checksum of one file, and calls `on_progress` after each chunk.
+pub(crate) async fn verify_file(
+    store: &SnapshotStore,
+    dir: &Path,
+    entry: FileEntry,
+    on_progress: impl Fn(),
+) -> io::Result<()> {
+    let (disk, dir) = (store.disk(), dir.to_owned());
+    let mut reader = store.run(move || FileReader::open(disk.as_ref(), &dir, entry)).await?;
+    while !reader.is_finished() {
+        reader = store.run(move || reader.chunk().map(|_| reader)).await?;
+        on_progress();
     }
     Ok(())
 }

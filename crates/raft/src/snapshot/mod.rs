@@ -212,13 +212,26 @@ impl SnapshotView {
 
     /// The snapshot files for a transfer, written on first use. Cancel-safe.
     pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
-        let export = || self.export(self.store.throttle.begin());
+        let export = || self.copy(Purpose::Transfer(self.store.throttle.begin()));
         self.stored.get_or_try_init(export).await.map(Arc::clone)
     }
 
-    /// Writes temporary snapshot files that only the caller owns, and closes the engine views.
-    pub(crate) async fn export(&self, period: ThrottlePeriod) -> io::Result<Arc<StoredSnapshot>> {
-        self.copy(Purpose::Transfer(period)).await
+    /// The ids of the files, or nothing after the export.
+    pub(crate) fn file_ids(&self) -> Vec<u64> {
+        self.views.lock().iter().flat_map(|views| &views.parts).map(|part| part.id).collect()
+    }
+
+    /// Writes one file to `dir`. The engine views stay open.
+    pub(crate) async fn export_file(
+        &self,
+        dir: &SnapshotDir,
+        id: u64,
+        period: ThrottlePeriod,
+        pace: &mut ExportPace,
+    ) -> io::Result<FileEntry> {
+        let views = self.views.lock().clone().ok_or(io::ErrorKind::NotFound)?;
+        let part = views.parts.iter().find(|part| part.id == id).ok_or(io::ErrorKind::NotFound)?;
+        self.copy_part(dir, part, Purpose::Transfer(period), pace).await
     }
 
     /// The first row of each file, by id, or nothing after the export. Blocks on the engine.
@@ -316,7 +329,8 @@ fn copy_rows(
     range: Range<Bytes>,
     writer: &mut FileWriter,
 ) -> io::Result<Option<Range<Bytes>>> {
-    let mut out = BytesMut::new();
+    // The last rows end beyond the chunk.
+    let mut out = BytesMut::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
     let rest = read_rows(machine, file, view, range, &mut out)?;
     writer.write(&out)?;
     Ok(rest)

@@ -32,7 +32,7 @@ use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 
 use super::files::{MANIFEST, Manifest, StoredSnapshot, file_name, invalid, verify};
-use super::store::SnapshotStore;
+use super::store::{CUT_PREFIX, SnapshotStore};
 
 const RETAINED_PREFIX: &str = "kept-";
 
@@ -154,8 +154,8 @@ pub(super) fn find(disk: &dyn Disk, root: &Path, stream: StreamId) -> io::Result
     Ok(newest.map(|retained| root.join(retained.to_string())))
 }
 
-/// Removes the directories in `root` that `should_keep` rejects; it gets `None` for temporary snapshots. Blocks
-/// on the disk. Failures only waste space and are logged.
+/// Removes the directories in `root` that `should_keep` rejects; it gets `None` for temporary snapshots. Those of
+/// backups stay. Blocks on the disk. Failures only waste space and are logged.
 pub(super) fn clear(
     disk: &dyn Disk,
     root: &Path,
@@ -165,7 +165,8 @@ pub(super) fn clear(
         tracing::warn!(folder = %root.display(), %error, "cannot list old snapshots");
         Vec::new()
     });
-    for name in names.iter().filter(|name| !should_keep(RetainedName::parse(name))) {
+    let snapshots = names.iter().filter(|name| !name.starts_with(CUT_PREFIX));
+    for name in snapshots.filter(|name| !should_keep(RetainedName::parse(name))) {
         let dir = root.join(name);
         if let Err(error) = disk.remove_dir_all(&dir) {
             tracing::warn!(folder = %dir.display(), %error, "cannot remove old snapshot");

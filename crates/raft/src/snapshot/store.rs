@@ -2,21 +2,21 @@
 //!
 //! Snapshots that are being sent or received are temporary: they are not synced, and leftovers are deleted at startup.
 //! Installed snapshots are retained (`retained`), and are deleted at startup only if the log no longer knows their
-//! replica.
+//! replica. The files of backups are here too, and `cut` deletes their leftovers.
 //!
 //! # Invariants
 //!
 //! - At most two groups hold engine views for a snapshot, at most two for a digest, and at most two snapshots are being
 //!   received (E2). At most two backups hold views. Each peer node is sent one snapshot at a time.
-//! - A [`SnapshotDir`] is deleted when it is dropped, unless it was renamed to be retained. A process never reuses a
-//!   name, so a new snapshot cannot disturb the transfer of an older one.
+//! - A [`SnapshotDir`] is deleted when it is dropped, unless it was kept or renamed. A process never reuses a name,
+//!   so a new snapshot cannot disturb the transfer of an older one.
 //! - Disk access never blocks a runtime thread: see [`SnapshotStore::run`].
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_runtime::disk::Space;
 use annulus_runtime::{Blocking, Disk};
@@ -38,6 +38,8 @@ const MAX_DIGESTS: usize = 2;
 const MAX_CUTS: usize = 2;
 /// Writing a snapshot leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
+/// Starts the name of a directory with the files of a backup.
+pub(super) const CUT_PREFIX: &str = "backup-";
 
 /// Manages the snapshots of all groups on a node.
 pub(crate) struct SnapshotStore {
@@ -56,7 +58,7 @@ pub(crate) struct SnapshotStore {
     next: AtomicU64,
     /// For tests: whether to flip a bit in the next snapshot chunk sent.
     #[cfg(test)]
-    corrupt_next: std::sync::atomic::AtomicBool,
+    corrupt_next: AtomicBool,
 }
 
 impl SnapshotStore {
@@ -81,7 +83,7 @@ impl SnapshotStore {
             activity: Activity::default(),
             next: AtomicU64::new(0),
             #[cfg(test)]
-            corrupt_next: std::sync::atomic::AtomicBool::new(false),
+            corrupt_next: AtomicBool::new(false),
         })
     }
 
@@ -186,8 +188,23 @@ impl SnapshotStore {
     /// Reserves a directory name for a snapshot of `group` at entry `index`, without creating it.
     pub(crate) fn reserve_dir(self: &Arc<Self>, group: GroupId, index: u64) -> SnapshotDir {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let path = self.dir.join(format!("{group}-{index}-{number}"));
-        SnapshotDir { store: Arc::clone(self), path }
+        self.own_dir(&format!("{group}-{index}-{number}"))
+    }
+
+    /// Reserves a directory name for the files of a backup, without creating it.
+    pub(crate) fn reserve_cut_dir(self: &Arc<Self>, id: u64) -> SnapshotDir {
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        self.own_dir(&format!("{CUT_PREFIX}{id}-{number}"))
+    }
+
+    /// Takes ownership of the existing directories of backups. Blocks on the disk.
+    pub(crate) fn cut_dirs(self: &Arc<Self>) -> io::Result<Vec<SnapshotDir>> {
+        let names = self.disk.list(&self.dir)?.into_iter();
+        Ok(names.filter(|name| name.starts_with(CUT_PREFIX)).map(|it| self.own_dir(&it)).collect())
+    }
+
+    fn own_dir(self: &Arc<Self>, name: &str) -> SnapshotDir {
+        SnapshotDir { store: Arc::clone(self), path: self.dir.join(name), is_kept: false.into() }
     }
 
     /// The number of snapshots that this node has started to write or receive.
@@ -221,12 +238,18 @@ impl SnapshotStore {
 pub(crate) struct SnapshotDir {
     store: Arc<SnapshotStore>,
     path: PathBuf,
+    is_kept: AtomicBool,
 }
 
 impl SnapshotDir {
     pub(crate) async fn create(&self) -> io::Result<()> {
         let (disk, path) = (self.store.disk(), self.path.clone());
         self.store.run(move || disk.create_dir_all(&path)).await
+    }
+
+    /// Prevents the deletion.
+    pub(crate) fn keep(&self) {
+        self.is_kept.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -240,6 +263,9 @@ impl SnapshotDir {
 
 impl Drop for SnapshotDir {
     fn drop(&mut self) {
+        if *self.is_kept.get_mut() {
+            return;
+        }
         let (disk, path) = (self.store.disk(), std::mem::take(&mut self.path));
         let remove = move || match disk.remove_dir_all(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -1,11 +1,13 @@
 //! Tests of holds and cuts (R6). A coordinator knows only that its instant lies between the hold and the cut, so a cut
 //! must have every write acknowledged until then, and none requested since the hold.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_runtime::Disk as _;
+use annulus_runtime::{Disk as _, Open};
 use annulus_types::{Error, ErrorKind, NodeId, ShardId};
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use crate::cut::{CutFiles, FileCursor, Hold};
@@ -24,7 +26,10 @@ fn hold(cluster: &TestCluster, limit: Duration) -> Hold {
 }
 
 async fn export(hold: Hold) -> Result<CutFiles, Error> {
-    Ok(hold.cut().await?.export().await.expect("the disk works"))
+    let cut = hold.cut().await?;
+    let files = cut.files(7, BTreeMap::from([(1, 99)]));
+    cut.export(&files).await.expect("the disk works");
+    Ok(files)
 }
 
 /// Cuts, and returns the names of the registers in the first file.
@@ -149,7 +154,8 @@ async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
     let _second = hold(&cluster, ms(250)).cut().await.unwrap();
     assert!(cluster.host(1).prepare_cut().await.is_err());
     assert!(cluster.host(1).hold(&[GROUP], ms(250)).is_err());
-    let _files = first.export().await.unwrap();
+    let files = first.files(7, BTreeMap::new());
+    first.export(&files).await.unwrap();
     assert_eq!(cluster.host(1).prepare_cut().await, Ok(vec![GROUP]));
     assert_eq!(cluster.host(2).prepare_cut().await, Ok(Vec::new()));
 }
@@ -165,17 +171,49 @@ async fn leader_does_not_prepare_a_cut_that_would_use_its_disk_reserve() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn files_are_deleted_when_they_are_dropped_and_after_a_restart() {
+async fn restart_keeps_complete_files_until_they_are_dropped_and_detects_damage() {
     let mut cluster = cluster_with_a_write(308, Weakened::default()).await;
-    let dropped = export(hold(&cluster, ms(250))).await.unwrap();
-    let leftover = export(hold(&cluster, ms(250))).await.unwrap();
-    assert_eq!(snapshot_dirs(&cluster), 2);
-    drop(dropped);
-    assert_eq!(snapshot_dirs(&cluster), 1);
+    let mut cuts = Vec::new();
+    for _ in 0..4 {
+        cuts.push(export(hold(&cluster, ms(250))).await.unwrap());
+    }
+    let rows = cuts.pop().unwrap().rows(1, FileCursor::default()).unwrap();
+    let (disk, root) = (cluster.disk(1), cluster.host(1).snapshots.dir().to_owned());
+    let dirs: Vec<_> = disk.list(&root).unwrap().iter().map(|name| root.join(name)).collect();
+    assert_eq!(dirs.len(), 3);
+    disk.open(&dirs[0].join("1.rows"), Open::Write).unwrap().write_all_at(b"\xff", 8).unwrap();
+    disk.remove_file(&dirs[1].join("index")).unwrap();
+    assert!(cuts.drain(..).all(|files| files.keep_for_restart()));
     cluster.stop(1, Crash::Kill).await;
     cluster.restart(1, Rows::Kept).await.unwrap();
+
+    let [torn, intact] = cluster.host(1).inherit_cuts().await.try_into().ok().unwrap();
+    assert_eq!(snapshot_dirs(&cluster), 2);
+    assert_eq!(torn.await_file(1).now_or_never(), None);
+    assert!(torn.verify().await.is_err() && torn.rows(1, FileCursor::default()).is_err());
+    tokio::join!(intact.verify(), intact.await_file(1)).0.unwrap();
+    assert_eq!((intact.id(), intact.time_ms(1)), (7, Some(99)));
+    assert_eq!(intact.rows(1, FileCursor::default()).unwrap(), rows);
+    drop((torn, intact));
     assert_eq!(snapshot_dirs(&cluster), 0);
-    drop(leftover);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_file_is_exported_first_and_can_be_read_before_the_others() {
+    let cluster = Box::pin(TestCluster::new(1, 311, Weakened::default())).await;
+    for name in ["a", "z"] {
+        let body = Bytes::from(format!("{name}={}", "1".repeat(1 << 20)));
+        cluster.group(1).propose(ShardId(1), body, TIMEOUT).await.unwrap();
+    }
+    let cut = hold(&cluster, ms(250)).cut().await.unwrap();
+    let files = cut.files(7, BTreeMap::new());
+    let read = async {
+        files.await_file(2).await;
+        assert_eq!(files.rows(2, FileCursor::default()).unwrap().0.len(), 1);
+        assert!(files.rows(1, FileCursor::default()).is_err() && !files.keep_for_restart());
+    };
+    tokio::join!(biased; read, cut.export(&files)).1.unwrap();
+    assert_eq!(files.rows(1, FileCursor::default()).unwrap().0.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
