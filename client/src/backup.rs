@@ -149,9 +149,9 @@ impl Backup {
     /// that revision. Shards may be read concurrently, in any order, and more than once.
     ///
     /// The stream checks each value against its checksum, and the number of keys against [`BackupShard::keys`]. It ends
-    /// after its first error. It waits for an unreachable node as long as [`Client::backup`] waits for a leader, because
-    /// a finished copy survives a restart. `NotReady` means that the node has stayed away or has lost its copy, and
-    /// that a new backup is needed.
+    /// after its first error. It waits for an unreachable node as long as [`Client::backup`] waits for a leader,
+    /// because a finished copy survives a restart. `NotReady` means that the node has stayed away or has lost its copy,
+    /// and that a new backup is needed.
     pub fn read(
         &self,
         shard: &BackupShard,
