@@ -12,7 +12,7 @@ mod budget;
 
 use std::time::Duration;
 
-use annulus_types::{Error, ErrorKind, MayHaveApplied};
+use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied};
 
 pub(crate) use self::budget::RetryBudget;
 
@@ -266,7 +266,11 @@ impl Retry {
 
     /// Records a timeout that applied nothing, unless an earlier failure is more informative.
     fn timed_out(&mut self, error: Error) {
-        if !matches!(self.last, Some(Error { kind: ErrorKind::TooStale { .. }, .. })) {
+        let is_explained = self.last.as_ref().is_some_and(|last| {
+            matches!(last.kind, ErrorKind::TooStale { .. })
+                || (last.limit() == Some(Limit::Rate) && !self.saw_outage)
+        });
+        if !is_explained {
             self.last =
                 Some(if self.saw_outage { Error::refused(ErrorKind::NoQuorum) } else { error });
         }

@@ -11,12 +11,14 @@ mod merge;
 mod page_token;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_types::limits::{KEY_BYTES, SCAN_SLICES};
 use annulus_types::token::MICRO_SLICES;
-use annulus_types::{Consistency, KeyRange, Receipt, Revision, Token};
+use annulus_types::{Consistency, ErrorKind, KeyRange, Receipt, Revision, Token};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -132,6 +134,8 @@ struct Source {
     consistency: Consistency,
     strict: bool,
     deadline: Option<Duration>,
+    /// The number of requests that have succeeded.
+    served: Arc<AtomicU64>,
 }
 
 /// Adjacent micro-slices of one shard.
@@ -152,7 +156,8 @@ impl Partition {
 impl Source {
     fn new(client: &Client, range: KeyRange) -> Self {
         let consistency = client.default_consistency();
-        Self { client: client.clone(), range, consistency, strict: false, deadline: None }
+        let (client, served) = (client.clone(), Arc::default());
+        Self { client, range, consistency, strict: false, deadline: None, served }
     }
 
     /// Divides the slices that can hold keys of the range into partitions of at most `max_slices`.
@@ -170,11 +175,18 @@ impl Source {
         Ok(firsts.map(|first| Partition { first, slices }).collect())
     }
 
+    /// Under a rate limit, a request can lose to the others of its scan until its deadline. It then starts again.
     async fn read(&self, request: v1::ScanSlicesRequest) -> Result<SlicesRead, Error> {
-        let Self { client, consistency, strict, .. } = self;
-        client
-            .run(&ScanSlices { client, consistency, strict: *strict, request }, self.deadline)
-            .await
+        let Self { client, consistency, strict, served, .. } = self;
+        let call = ScanSlices { client, consistency, strict: *strict, request };
+        loop {
+            let before = served.load(Relaxed);
+            match client.run(&call, self.deadline).await {
+                Err(Error { kind: ErrorKind::Overloaded, .. })
+                    if served.load(Relaxed) != before => {}
+                read => return read.inspect(|_| _ = served.fetch_add(1, Relaxed)),
+            }
+        }
     }
 }
 
@@ -240,6 +252,7 @@ impl Scan {
     }
 
     /// Sets the deadline of each request, including retries. The scan as a whole has none. Capped at 60 s.
+    /// Under a rate limit, a request fails only if no other request of the scan succeeds within that time.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.source.deadline = Some(deadline);
         self

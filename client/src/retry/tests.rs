@@ -52,6 +52,16 @@ fn mutation_is_retried_after_retryable_rejections() {
 }
 
 #[test]
+fn rate_limit_explains_a_last_attempt_that_ran_out_of_time() {
+    let mut retry = Retry::new(Access::Read, false);
+    retry.after(Failure::Reported(Error::overloaded(Limit::Rate, 100)), false, 0);
+    retry.after(Failure::Delayed("waiting for a reply".to_owned()), false, 0);
+    assert_eq!(retry.give_up().limit(), Some(Limit::Rate));
+    retry.after(unreachable(), false, 0);
+    assert_eq!(retry.give_up().kind, ErrorKind::NoQuorum);
+}
+
+#[test]
 fn permanent_errors_are_not_retried() {
     for access in [Access::Read, Access::Write] {
         for kind in [

@@ -1,5 +1,6 @@
 //! Runs scans and counts for callers without a routing table. Used by nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::convert::{range_of, shared_header_of};
@@ -58,6 +59,7 @@ impl Client {
             consistency,
             strict,
             deadline: Some(deadline),
+            served: Arc::default(),
         })
     }
 }

@@ -16,7 +16,7 @@ impl Source {
         &self,
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
     ) -> Result<R, Error> {
-        let Self { client, range, consistency, strict, deadline } = self;
+        let Self { client, range, consistency, strict, deadline, .. } = self;
         range.check()?;
         client.check_session()?;
         let (session, consistency) = (client.session_for(consistency), consistency.clone());

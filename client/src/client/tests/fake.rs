@@ -366,8 +366,14 @@ impl Kv for Node {
         Err(Status::unimplemented("Count"))
     }
 
-    async fn scan_slices(&self, _: Request<v1::ScanSlicesRequest>) -> Answer<v1::ScanSlicesReply> {
-        Err(Status::unimplemented("ScanSlices"))
+    /// Finds no keys.
+    async fn scan_slices(
+        &self,
+        request: Request<v1::ScanSlicesRequest>,
+    ) -> Answer<v1::ScanSlicesReply> {
+        let revision = self.serve(request.into_inner().header, |shard| Ok(shard.revision)).await?;
+        let receipt = self.receipt(Mode::Linearizable, revision);
+        Ok(Response::new(v1::ScanSlicesReply { receipt, ..Default::default() }))
     }
 
     async fn multi_get(&self, request: Request<v1::MultiGetRequest>) -> Answer<v1::MultiGetReply> {

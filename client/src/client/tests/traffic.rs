@@ -1,5 +1,9 @@
 //! Tests how the client limits the requests that it sends to struggling nodes.
 
+use annulus_types::{KeyRange, Limit};
+use futures_util::TryStreamExt as _;
+
+use super::fake::PipelineMode;
 use super::*;
 
 #[tokio::test(start_paused = true)]
@@ -40,4 +44,19 @@ async fn replica_that_refuses_reads_is_skipped_until_it_recovers() {
     assert_eq!(read_30_times().await, 5);
     tokio::time::advance(Duration::from_secs(1)).await;
     assert_eq!(read_30_times().await, 15);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scan_slows_down_under_a_rate_limit_and_fails_only_without_progress() {
+    let cluster = Cluster::start(Some(table(1, Some(1))));
+    (1..=3).for_each(|id| cluster.node(id).state.lock().pipeline_mode = PipelineMode::Unknown);
+    let client = cluster.client().await;
+    let scan = client.scan(KeyRange::all()).unordered().deadline(Duration::from_secs(2));
+    let limited = Action::Reject(NodeError::overloaded(Limit::Rate, 100));
+    let one_in_16 = |n| if n % 16 == 15 { Action::RunFirst(|_| {}) } else { limited.clone() };
+    cluster.script(1, (0..1_000).map(one_in_16));
+    assert_eq!(scan.clone().stream().try_next().await, Ok(None));
+
+    cluster.script_all(&limited);
+    assert_eq!(scan.stream().try_next().await.unwrap_err().limit(), Some(Limit::Rate));
 }
