@@ -45,13 +45,16 @@ impl Fixture {
     }
 
     /// Runs `kvctl` until it exits or `should_kill` holds. Returns its exit code and JSON output, or `None` if killed.
+    /// `line` may end in `< FILE`.
     fn run_until(&self, line: &str, should_kill: impl Fn() -> bool) -> Option<(i32, Value)> {
         let started = Instant::now();
+        let (line, input) = line.split_once(" < ").unwrap_or((line, "/dev/null"));
         let mut child = Command::new(KVCTL)
             .args(["--timeout", "60s", "--endpoints", &self.cluster.endpoint(1)])
             .args(line.split(' '))
             .current_dir(self.dir.path())
             .env("XDG_STATE_HOME", self.path("state"))
+            .stdin(File::open(self.path(input)).unwrap())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -254,4 +257,34 @@ async fn import_validates_first_keeps_the_last_duplicate_and_never_resumes_wrong
     assert_eq!(exported().unwrap(), json!({"key": "p:first", "value": "b"}));
     fixture.run(&format!("{export} --strip-prefix --force"), 0);
     assert_eq!(exported().unwrap(), json!({"key": "", "value": "b"}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standard_input_is_validated_first_and_if_absent_resumes_without_overwriting() {
+    let fixture = Fixture::start("import-stdin").await;
+    let mut rows = "kept,new\n".to_owned();
+    for number in 0..700 {
+        writeln!(rows, "k{number},v\nrepeated,{number}").unwrap();
+    }
+    fs::write(fixture.path("rows"), &rows).unwrap();
+    fs::write(fixture.path("cut"), rows + "k,\"v").unwrap();
+    fixture.client.put("kept", "old").deadline(READY).await.unwrap();
+
+    let error = fixture.run("import - --no-header < cut", 2);
+    assert!(error["message"].as_str().unwrap().starts_with("standard input: line 1402"), "{error}");
+    assert_eq!(fixture.run("import /dev/stdin --no-header --dry-run < rows", 0)["imported"], 1401);
+    assert_eq!(fixture.value("kept").await.unwrap(), "old");
+    assert!(fixture.value("k0").await.is_none() && !fixture.path("state").exists());
+
+    let counts = |output: Value| [output["imported"].clone(), output["existing"].clone()];
+    assert_eq!(counts(fixture.run("import - --no-header --if-absent < rows", 0)), [701, 700]);
+    assert_eq!(fixture.value("kept").await.unwrap(), "old");
+
+    let line = "import - --no-header --if-absent --prefix p: < rows";
+    fixture.client.put("p:kept", "old").deadline(READY).await.unwrap();
+    fixture.interrupt(line, 1);
+    assert!(fixture.run(line, 0)["resumed"].as_u64() > Some(0));
+    for (key, value) in [("p:kept", "old"), ("p:repeated", "0"), ("p:k699", "v")] {
+        assert_eq!(fixture.value(key).await.unwrap(), value);
+    }
 }

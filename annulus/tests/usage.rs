@@ -126,6 +126,8 @@ async fn kvctl_gives_a_token_access_to_one_prefix() {
     assert!(node.ok(SHOP, "get shop/calls")["expires_in_ms"].is_u64());
     node.write("in.jsonl", "{\"key\": \"a\", \"value\": \"1\"}\n");
     node.ok(SHOP, "import in.jsonl --prefix shop/in/");
+    node.write("mixed.csv", "key,value\nshop/in/b,1\nother,2\n");
+    assert_eq!(node.run(SHOP, "import mixed.csv").0, 5);
     node.ok(SHOP, "export out.jsonl --prefix shop/");
     assert_eq!(node.ok(SHOP, "delete --prefix shop/in/ --yes")["deleted"], 1);
 

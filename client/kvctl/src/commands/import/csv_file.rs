@@ -32,6 +32,7 @@ pub fn read(
     } else {
         find_header(&mut text, options, notes)?
     };
+    let mut may_be_title = options.no_header;
     while text.peek()?.is_some() {
         let line = text.line();
         let at_line = |why| format!("line {line}: {why}");
@@ -41,6 +42,10 @@ pub fn read(
         };
         if is_name(&fields.key, "key") && is_name(&fields.value, "value") {
             notes.count("rows that look like a header, imported as keys");
+        }
+        let is_empty = fields.value.as_deref() == Some("") && fields.value_base64.is_none();
+        if std::mem::take(&mut may_be_title) && is_empty {
+            notes.add(format!("line {line} has no value and may be a title, but counts as a key"));
         }
         if fields.key.is_none() && fields.key_base64.is_none() {
             return Err(at_line("the key is empty".to_owned()).into());

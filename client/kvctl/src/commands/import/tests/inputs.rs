@@ -124,6 +124,8 @@ fn unclear_columns_and_delimiters_are_refused() {
     ] {
         assert_eq!(parse_csv(flags, content).unwrap().0, [expected], "{flags}");
     }
+    assert!(parse_csv("--no-header", "Title,\na,1\n").unwrap().1.contains("may be a title"));
+    assert!(parse_csv("--no-header", "Key,Value\n").unwrap().1.contains("look like a header"));
 }
 
 #[test]
