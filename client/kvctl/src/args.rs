@@ -223,7 +223,7 @@ Example: transfer money between two accounts, unless either has changed since yo
     /// Load keys from a directory, a .jsonl or .csv file, or an etcd or Consul dump
     #[command(after_help = import::HELP)]
     Import(import::Import),
-    /// Save keys to a directory, or to a .jsonl or .csv file
+    /// Save keys to a directory, a .jsonl or .csv file, or standard output
     #[command(after_help = export::HELP)]
     Export(export::Export),
     /// Take or verify a consistent backup of the whole cluster

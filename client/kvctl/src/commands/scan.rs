@@ -19,12 +19,14 @@ use crate::args::parse_consistency;
 use crate::commands::Context;
 use crate::commands::data::ReceiptView;
 use crate::commands::session::CommandSession;
+use crate::files::io_error;
 use crate::output::{Answer, Format, Table, json_line, numbers, or_dash, words};
 use crate::values::{Encoding, json_forms};
 
 pub const SCAN_HELP: &str = "\
 A key that exists throughout the scan is listed exactly once; a scan is not a snapshot. A prefix with a
-{tag} reads one shard instead of all. --timeout applies to each request.
+{tag} reads one shard instead of all. --timeout applies to each request. To copy keys through a pipe,
+use `kvctl export -`.
 
 Examples:
   kvctl scan --prefix user:
@@ -108,6 +110,9 @@ struct EntryView {
     expires_in_ms: Option<u128>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_prefix: bool,
+    /// Whether the key is attached to a lease. `import` skips such keys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    lease: bool,
 }
 
 /// Builds a range from `--prefix`, `--from` and `--to`.
@@ -185,9 +190,7 @@ pub async fn scan(context: &Context, args: &Scan) -> Result<Answer, Error> {
         match io::stdout().write_all(&printer.page(&page.entries)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(Answer::default()),
-            Err(error) => {
-                return Err(Error::bad_request("output", format!("cannot write: {error}")));
-            }
+            Err(error) => return Err(io_error("write to", "standard output", &error)),
         }
         receipts.extend(page.receipts.into_iter().map(|receipt| (receipt.shard, receipt)));
         token = page.next_page_token.map(|token| BASE64_URL_SAFE_NO_PAD.encode(token));
@@ -284,9 +287,9 @@ impl Printer {
 fn entry_view(entry: &ScanEntry, has_value: bool) -> EntryView {
     let (key, key_base64) = json_forms(&entry.key);
     let (value, value_base64) = if has_value { json_forms(&entry.value) } else { (None, None) };
-    let (version, is_prefix) = (entry.version.0, entry.is_prefix);
+    let (version, is_prefix, lease) = (entry.version.0, entry.is_prefix, entry.has_lease);
     let expires_in_ms = entry.expires_in.map(|left| left.as_millis());
-    EntryView { key, key_base64, value, value_base64, version, expires_in_ms, is_prefix }
+    EntryView { key, key_base64, value, value_base64, version, expires_in_ms, is_prefix, lease }
 }
 
 fn receipt_views(receipts: &[Receipt]) -> serde_json::Value {

@@ -1,16 +1,19 @@
 //! The progress of an export, and the locked work directory that stores it.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use annulus_runtime::{RealDisk, disk};
 use serde::{Deserialize, Serialize};
 
 use crate::commands::import::directory::CHECKPOINT_FILE;
 use crate::commands::import::record::Record;
+use crate::files::{create_private_dir, private_options_for};
 use crate::output::json_line;
 
+const NEW_CHECKPOINT_FILE: &str = "checkpoint.new";
 const MAX_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 
 /// The state of an export after a whole number of pages.
@@ -18,7 +21,11 @@ const MAX_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 pub struct Progress {
     /// Identifies the cluster and the options. Only the same job may resume.
     pub job: String,
+    /// When the first run started, in seconds since 1970.
+    pub started_s: u64,
     pub keys: u64,
+    /// The number of keys that were left out because they have a lease.
+    pub leased: u64,
     pub value_bytes: u64,
     /// The length of the output, if it is a file.
     pub file_bytes: u64,
@@ -28,8 +35,17 @@ pub struct Progress {
 
 impl Progress {
     pub fn new(job: &str) -> Self {
-        Self { job: job.to_owned(), ..Self::default() }
+        Self { job: job.to_owned(), started_s: now_s(), ..Self::default() }
     }
+
+    /// The age of the oldest records.
+    pub fn age(&self) -> Duration {
+        Duration::from_secs(now_s().saturating_sub(self.started_s))
+    }
+}
+
+fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 /// The output of an export. After a kill, it accepts the records since the last checkpoint again.
@@ -37,14 +53,20 @@ pub trait Target: Send {
     fn write(&mut self, record: &Record) -> io::Result<()>;
     /// Saves `progress`, which must describe exactly the records written so far.
     fn checkpoint(&mut self, progress: &Progress) -> io::Result<()>;
+    /// Ends an export whose scan did not finish.
+    fn abandon(&mut self, progress: &Progress) -> io::Result<()> {
+        self.checkpoint(progress)
+    }
     /// Completes the output and removes the checkpoint.
     fn finish(self: Box<Self>) -> io::Result<()>;
 }
 
-/// A directory for the checkpoint and temporary files, which one process uses at a time.
+/// A directory for the checkpoint and temporary files, which one process uses at a time. It is removed on drop if it
+/// is empty.
 pub struct WorkDir {
     path: PathBuf,
-    _lock: File,
+    /// Holds the lock.
+    handle: File,
 }
 
 impl WorkDir {
@@ -55,7 +77,7 @@ impl WorkDir {
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             return Err(io::Error::other("another export is writing to this path"));
         }
-        Ok(Self { path, _lock: lock })
+        Ok(Self { path, handle: lock })
     }
 
     pub fn join(&self, name: &str) -> PathBuf {
@@ -69,14 +91,26 @@ impl WorkDir {
     }
 
     pub fn save(&self, progress: &Progress) -> io::Result<()> {
-        disk::replace_file(&RealDisk, &self.path, CHECKPOINT_FILE, json_line(progress).as_bytes())
+        let new = self.join(NEW_CHECKPOINT_FILE);
+        let mut file = recreate(&new)?;
+        file.write_all(json_line(progress).as_bytes())?;
+        file.sync_data()?;
+        fs::rename(new, self.join(CHECKPOINT_FILE))?;
+        self.handle.sync_all()
     }
 
-    /// Removes the checkpoint, and the directory if that leaves it empty.
-    pub fn remove(self) -> io::Result<()> {
-        fs::remove_file(self.join(CHECKPOINT_FILE))?;
+    pub fn remove_checkpoint(&self) -> io::Result<()> {
+        match fs::remove_file(self.join(CHECKPOINT_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}
+
+impl Drop for WorkDir {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(self.join(NEW_CHECKPOINT_FILE));
         let _ = fs::remove_dir(&self.path);
-        Ok(())
     }
 }
 
@@ -85,15 +119,16 @@ pub fn create_real_dir(path: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_dir()) {
         return Err(io::Error::other(format!("{} is not a directory; remove it", path.display())));
     }
-    fs::create_dir_all(path)
+    create_private_dir(path)
 }
 
-/// Creates an empty file in place of any file or symbolic link at `path`.
+/// Creates an empty, private file in place of any file or symbolic link at `path`.
 pub fn recreate(path: &Path) -> io::Result<File> {
-    match File::create_new(path) {
+    let create = || private_options_for(path).create_new(true).open(path);
+    match create() {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             fs::remove_file(path)?;
-            File::create_new(path)
+            create()
         }
         created => created,
     }

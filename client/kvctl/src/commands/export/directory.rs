@@ -9,8 +9,9 @@
 //!   so writing a record again after a kill is harmless.
 //! - Files appear atomically, and metadata appears before its file.
 
-use std::fs::{self, FileType};
+use std::fs::{self, DirBuilder, FileType};
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_encode_byte;
@@ -35,25 +36,47 @@ pub struct DirectoryTarget {
     root: PathBuf,
     meta: PathBuf,
     work: WorkDir,
+    /// Creates directories with the permissions of `meta`, and without syncing them.
+    dirs: DirBuilder,
     /// The file system treats some different names as equal, so a path does not identify its key.
     folds_names: bool,
 }
 
 impl DirectoryTarget {
-    pub fn open(root: &Path, job: &str) -> io::Result<(Box<dyn Target>, Progress)> {
-        let files = || walk(root).flatten().filter(|entry| !entry.file_type().is_dir());
-        if !root.join(WORK_DIR).join(CHECKPOINT_FILE).exists() && files().next().is_some() {
-            return Err(io::Error::other("the directory is not empty; choose a new or empty one"));
+    /// Fails unless `root` is new or empty, or holds an interrupted export that may be resumed.
+    pub fn check(root: &Path, force: bool) -> io::Result<()> {
+        if files(root).next().is_none() {
+            Ok(())
+        } else if !root.join(WORK_DIR).join(CHECKPOINT_FILE).exists() {
+            Err(io::Error::other("the directory is not empty; choose a new or empty one"))
+        } else if force {
+            Err(io::Error::other(
+                "the directory holds an interrupted export, and --force never deletes a directory; delete \
+                 it to start afresh, or omit --force to resume",
+            ))
+        } else {
+            Ok(())
         }
+    }
+
+    pub fn open(root: &Path, job: &str, force: bool) -> io::Result<(Box<dyn Target>, Progress)> {
+        Self::check(root, force)?;
+        let is_new = !root.exists();
+        // Without a checkpoint, an empty directory would pass for the export of no keys.
+        Self::lock(root, job).inspect_err(|_| _ = is_new && fs::remove_dir(root).is_ok())
+    }
+
+    fn lock(root: &Path, job: &str) -> io::Result<(Box<dyn Target>, Progress)> {
         let work = WorkDir::lock(root.join(WORK_DIR))?;
         let meta = work.join(META_DIR);
-        create_real_dir(&meta)?;
         // Syncing every file would be too slow, so a checkpoint is valid only until the machine restarts.
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let job = format!("{job} {}", boot.trim());
-        let present = files().count() as u64;
+        let present = files(root).count() as u64;
         let progress = if present == 0 {
-            fs::remove_dir_all(&meta).and_then(|()| fs::create_dir(&meta))?;
+            if kind_of(&meta)?.is_some() {
+                fs::remove_dir_all(&meta)?;
+            }
             Progress::new(&job)
         } else {
             work.load(&job).filter(|progress| progress.keys <= present).ok_or_else(|| {
@@ -64,8 +87,11 @@ impl DirectoryTarget {
             })?
         };
         work.save(&progress)?;
+        create_real_dir(&meta)?;
+        let mut dirs = DirBuilder::new();
+        dirs.recursive(true).mode(meta.metadata()?.permissions().mode() & 0o777);
         let folds_names = folds_names(&work);
-        Ok((Box::new(Self { root: root.to_owned(), meta, work, folds_names }), progress))
+        Ok((Box::new(Self { root: root.to_owned(), meta, work, dirs, folds_names }), progress))
     }
 
     /// Stores `record` at the path `names`, or at a variant of it that is free.
@@ -84,7 +110,7 @@ impl DirectoryTarget {
         }
         let meta = self.meta.join(&path);
         if self.folds_names || record.ttl.is_some() || !is_path_of(&path, record) {
-            fs::create_dir_all(meta.parent().unwrap_or(&self.meta))?;
+            self.dirs.create(meta.parent().unwrap_or(&self.meta))?;
             self.replace(&meta, json_line(&Fields::metadata(record)).as_bytes())?;
         } else if kind_of(&meta)?.is_some() {
             // The key has lost its TTL since an interrupted run.
@@ -100,7 +126,7 @@ impl DirectoryTarget {
         }
         match kind_of(&self.root.join(path))? {
             Some(kind) => Ok(kind.is_dir()),
-            None => fs::create_dir(self.root.join(path)).map(|()| true),
+            None => self.dirs.create(self.root.join(path)).map(|()| true),
         }
     }
 
@@ -143,8 +169,12 @@ impl Target for DirectoryTarget {
         // The file exists only if a killed run left it, and the directory is removed only if it is empty.
         let _ = fs::remove_file(self.work.join(TEMPORARY_FILE));
         let _ = fs::remove_dir(&self.meta);
-        self.work.remove()
+        self.work.remove_checkpoint()
     }
+}
+
+fn files(root: &Path) -> impl Iterator<Item = walkdir::DirEntry> {
+    walk(root).flatten().filter(|entry| !entry.file_type().is_dir())
 }
 
 fn is_path_of(path: &Path, record: &Record) -> bool {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::time::Duration;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::time::{Duration, SystemTime};
 
 use annulus_runtime::Random;
 use bytes::Bytes;
 
+use super::rows::Layout;
 use super::*;
 use crate::commands::import::directory::walk;
 use crate::commands::import::source::Source;
@@ -19,7 +20,7 @@ fn record(key: &str, value: &str) -> Record {
 }
 
 fn start(path: &Path, job: &str) -> io::Result<(Box<dyn Target>, Progress)> {
-    open(path, file_format(path).unwrap(), job, false)
+    open(path, Output::of(path, None, false).unwrap(), job, false)
 }
 
 /// Writes `records`, and stops like a killed process that saved a checkpoint after the first `saved`.
@@ -176,4 +177,129 @@ fn only_the_same_job_with_an_intact_output_resumes() {
     fs::remove_file(tree.join("b")).unwrap();
     assert_eq!((complete(&tree, "job", &old), read(&tree).unwrap()), (0, old.to_vec()));
     assert!(error(&tree, "job").contains("not empty"));
+}
+
+fn start_forced(path: &Path) -> io::Result<(Box<dyn Target>, Progress)> {
+    open(path, Output::of(path, None, false).unwrap(), "job", true)
+}
+
+fn mode(path: &Path) -> u32 {
+    path.metadata().unwrap().permissions().mode() & 0o777
+}
+
+#[test]
+fn force_never_resumes_and_replaces_the_file_only_when_it_finishes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, tree) = (dir.path().join("out.csv"), dir.path().join("out"));
+    let (old, new) = ([record("a", "old")], record("a", "new"));
+    interrupt(&file, &old, 1);
+    let (mut target, progress) = start_forced(&file).unwrap();
+    assert_eq!(progress.keys, 0);
+    target.write(&new).unwrap();
+    target.finish().unwrap();
+
+    let (mut failed, progress) = start_forced(&file).unwrap();
+    failed.write(&old[0]).unwrap();
+    failed.abandon(&Progress { keys: 1, ..progress }).unwrap();
+    drop(failed);
+    assert_eq!((read(&file).unwrap(), walk(dir.path()).count()), (vec![new], 1));
+
+    interrupt(&tree, &old, 1);
+    assert!(start_forced(&tree).err().unwrap().to_string().contains("delete it to start afresh"));
+}
+
+#[test]
+fn outputs_and_checkpoints_are_private_and_force_never_widens_permissions() {
+    let dir = tempfile::tempdir().unwrap();
+    let records = [Record { ttl: Some(Duration::from_secs(1)), ..record("a/b", "1") }];
+    let assert_private = || {
+        for entry in walkdir::WalkDir::new(&dir).min_depth(1).into_iter().flatten() {
+            assert_eq!(mode(entry.path()) & 0o077, 0, "{entry:?}");
+        }
+    };
+    for path in OUTPUTS.map(|name| dir.path().join("new").join(name)) {
+        interrupt(&path, &records, 1);
+        assert_private();
+        complete(&path, "job", &records);
+        assert_private();
+    }
+    let file = dir.path().join("new/out.csv");
+    for (before, after) in [(0o644, 0o600), (0o400, 0o400)] {
+        fs::set_permissions(&file, fs::Permissions::from_mode(before)).unwrap();
+        start_forced(&file).unwrap().0.finish().unwrap();
+        assert_eq!(mode(&file), after);
+    }
+}
+
+#[test]
+fn only_old_interrupted_exports_that_nobody_runs_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["old.csv", "running.csv", "recent.csv"].map(|name| dir.path().join(name));
+    paths.iter().for_each(|path| interrupt(path, &[record("a", "1")], 1));
+    let _running = start(&paths[1], "job").unwrap();
+    for file in paths[..2].iter().flat_map(|path| fs::read_dir(work_dir_of(path)).unwrap()) {
+        File::open(file.unwrap().path()).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    assert_eq!(remove_abandoned(&dir.path().join("today.csv")), [work_dir_of(&paths[0])]);
+    assert_eq!(paths.map(|path| work_dir_of(&path).join("partial").exists()), [false, true, true]);
+}
+
+#[test]
+fn abandoned_stream_cannot_be_imported() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, format) in [("out.jsonl", FileFormat::Jsonl), ("out.csv", FileFormat::Csv)] {
+        let (path, layout) = (dir.path().join(name), Layout { format, has_header: true });
+        let mut target = StreamTarget::open(File::create(&path).unwrap(), layout).unwrap();
+        target.write(&record("a", "1")).unwrap();
+        target.checkpoint(&Progress::default()).unwrap();
+        assert_eq!(read(&path).unwrap(), [record("a", "1")]);
+        target.abandon(&Progress::default()).unwrap();
+        assert!(read(&path).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn path_selects_the_output_or_is_refused_with_a_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    let at = |name: &str| dir.path().join(name);
+    fs::create_dir(at("dir.csv")).unwrap();
+    fs::write(at("plain"), "").unwrap();
+    symlink("plain", at("link.csv")).unwrap();
+    symlink("missing", at("dangling")).unwrap();
+    let [jsonl, csv] =
+        [FileFormat::Jsonl, FileFormat::Csv].map(|format| Layout { format, has_header: true });
+    let as_csv = Some(FileFormat::Csv);
+    for (path, format, expected) in [
+        ("-".into(), None, Output::Stdout(jsonl)),
+        ("/dev/stdout".into(), as_csv, Output::Stdout(csv)),
+        ("/dev/null".into(), None, Output::Pipe(jsonl)),
+        (at("ALL.CSV"), None, Output::File(csv)),
+        (at(".jsonl"), None, Output::File(jsonl)),
+        (at("all.txt"), as_csv, Output::File(csv)),
+        (at("dir.csv/"), None, Output::Directory),
+        (at("example.com"), None, Output::Directory),
+        (at("2027.01.31"), None, Output::Directory),
+    ] {
+        assert_eq!(Output::of(&path, format, false), Ok(expected), "{path:?}");
+    }
+    for (path, format, no_header, remedy) in [
+        ("s3://bucket/all.jsonl".into(), None, false, "kvctl export -"),
+        ("~/all.jsonl".into(), None, false, "full path"),
+        ("-".into(), None, true, "--format csv"),
+        (at("all.jsonl.gz"), None, false, "| gzip"),
+        (at("all.BZ2"), as_csv, false, "| gzip"),
+        (at("all.jsnol"), None, false, "ends in .jsonl"),
+        (at("all.csv.1"), None, false, "ends in .jsonl"),
+        (at("all.parquet"), None, false, "ends in .jsonl"),
+        (at("plain"), None, false, "ends in .jsonl"),
+        (at("new"), None, true, "ends in .jsonl"),
+        (at("all.jsonl"), as_csv, false, "contradicts"),
+        (at("dir.csv"), None, false, "add /"),
+        (at("new/"), as_csv, false, "need a file"),
+        (at("link.csv"), None, false, "remove the link"),
+        (at("dangling"), None, false, "remove the link"),
+    ] {
+        let error = Output::of(&path, format, no_header).unwrap_err();
+        assert!(error.to_string().contains(remedy), "{path:?}: {error}");
+    }
 }
