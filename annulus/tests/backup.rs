@@ -7,7 +7,10 @@
 
 #![expect(clippy::disallowed_methods, reason = "the tests inspect and damage real files")]
 
+mod chains;
 mod files;
+mod model;
+mod packing;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -188,15 +191,14 @@ async fn backups_under_load_restore_into_other_cluster_shapes() {
     assert_eq!((&copy["base"], &copy["digest"]), (&Value::Null, &full["digest"]));
 }
 
-/// Starts an incremental backup, and stops it with SIGSTOP once backup `number` starts to write its first data file.
-async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize) -> Process {
-    let mut backup =
-        spawn(cluster, &format!("backup-{number}"), &["backup", dest, "--incremental"]);
+/// Starts a full backup, and stops it with SIGSTOP once backup `number` starts to write `file`.
+async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize, file: &str) -> Process {
+    let mut backup = spawn(cluster, &format!("backup-{number}"), &["backup", dest]);
     let has_file = || async {
         let dirs = files::list(Path::new(dest));
         // The file has a suffix until it is synced. On a slow disk, the copy can get far ahead in that time.
-        let is_first = |file: &PathBuf| file.to_string_lossy().contains("000000.data");
-        dirs.get(number - 1).is_some_and(|dir| files::list(dir).iter().any(is_first))
+        let is_it = |path: &PathBuf| path.to_string_lossy().contains(file);
+        dirs.get(number - 1).is_some_and(|dir| files::list(dir).iter().any(is_it))
     };
     wait_until("the backup has a data file", TIMEOUT, has_file).await.unwrap();
     backup.pause().unwrap();
@@ -204,38 +206,49 @@ async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize) -> Proc
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_survives_a_node_failure_and_an_interrupted_one_is_skipped() {
-    let mut cluster = start(3, 32).await;
+async fn backup_keeps_its_progress_through_a_new_cut_and_an_interrupted_one_is_removed() {
+    // The rate limit keeps a backup from finishing before it is paused.
+    let flags = vec!["--snapshot-rate".to_owned(), "4MiB".to_owned()];
+    let layout = Layout { nodes: 3, lanes: 1, flags, ..Layout::default() };
+    let mut cluster = start_with_shards("backup", &layout, 64).await;
     let dest = &*cluster.path().join("backups").display().to_string();
-    let empty = kvctl(&cluster, &["backup", dest, "--incremental"]).await;
-    empty.assert(0, "no complete backup");
-    let client = connect(&cluster).await;
-    fill(&client, 240, 100_000).await;
-    // The fill can cause elections, and the node that is killed below must be the leader at the cut.
-    cluster.wait_homes(&client).await.unwrap();
+    kvctl(&cluster, &["backup", dest, "--incremental"]).await.assert(0, "no complete backup");
+    fill(&connect(&cluster).await, 640, 100_000).await;
 
-    let mut backup = pause_during_copy(&cluster, dest, 2).await;
-    // The copy proceeds in token order, so it has yet to reach this key.
-    let keys = (0..240).map(|number| format!("data:{number}"));
-    let last = keys.map(|key| annulus_types::token_of(key.as_bytes())).max().unwrap();
-    let table = client.routes().await.unwrap();
-    let shard = table.shard_of(last).unwrap();
-    cluster.kill(table.group(shard.group).unwrap().home.0.try_into().unwrap()).unwrap();
+    // Four parts are copied at a time, so one is complete when the fifth file appears.
+    let mut backup = pause_during_copy(&cluster, dest, 2, "000004.data").await;
+    cluster.kill_all().unwrap();
+    for node in cluster.nodes() {
+        let dirs = files::list(&cluster.data_dir(node).join("snapshots"));
+        let is_copy = |dir: &&PathBuf| dir.to_string_lossy().contains("snapshots/backup-");
+        dirs.iter().filter(is_copy).for_each(|dir| std::fs::remove_dir_all(dir).unwrap());
+        cluster.start_node(node).unwrap();
+    }
     backup.resume().unwrap();
     let has_ended = || std::future::ready(!backup.is_running());
     wait_until("the backup ends", TIMEOUT, has_ended).await.unwrap();
     let log = std::fs::read_to_string(backup.log()).unwrap();
     assert!(backup.kill9().unwrap().success() && log.contains("a new cut"), "{log}");
     let second = kvctl(&cluster, &["backup", "verify", dest]).await.json();
-    assert_eq!((&second["keys"], &second["base"]), (&Value::from(240), &empty.printed()["id"]));
-    assert!(!files::list(Path::new(dest))[1].join("000000.data").exists(), "a stale file remains");
+    assert_eq!(second["keys"], 640);
+    let stored = files::list(&files::list(Path::new(dest))[1]);
+    assert!(stored[0].file_name().unwrap() < "000004.data", "nothing was kept: {stored:?}");
+    let data = stored.iter().filter(|file| file.extension().is_some_and(|it| it == "data"));
+    let bytes: u64 = data.map(|file| file.metadata().unwrap().len()).sum();
+    assert_eq!(second["stored_bytes"], bytes, "a stale file remains");
 
-    fill(&client, 240, 100_000).await;
-    pause_during_copy(&cluster, dest, 3).await.kill9().unwrap();
+    let mut stopped = pause_during_copy(&cluster, dest, 3, "000000.data").await;
+    stopped.resume().unwrap();
+    assert_eq!(stopped.stop(TIMEOUT).await.unwrap().code(), Some(3));
+    kvctl(&cluster, &["backup", "prune", dest, "--keep", "9", "--yes"]).await.json();
+    pause_during_copy(&cluster, dest, 3, "000000.data").await.kill9().unwrap();
     let verified = kvctl(&cluster, &["backup", "verify", dest]).await;
     verified.assert(0, "skipped backup 000003");
     assert_eq!(verified.printed(), second);
     let third = kvctl(&cluster, &["backup", "verify", dest, "--id", "3"]).await;
     third.assert(1, "manifest is missing");
     assert_eq!(kvctl(&cluster, &["backup", "list", dest]).await.json()[2]["state"], "incomplete");
+    let next = kvctl(&cluster, &["backup", dest, "--incremental", "--trust-base"]).await;
+    next.assert(0, "removed the interrupted backup 000003");
+    assert_eq!(files::list(Path::new(dest)).len(), 3);
 }

@@ -45,7 +45,7 @@ async fn lose_two_of_three(name: &str) -> Cluster {
     cluster
 }
 
-fn adopt(cluster: &Cluster) {
+pub fn adopt(cluster: &Cluster) {
     let output = annulus(cluster, "init --adopt --force --yes");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -61,7 +61,7 @@ async fn assert_serves_all_keys(client: &Client) {
 }
 
 /// Waits until every group, including the manager's, has three voters, and no old replica is left.
-async fn wait_for_three_copies(client: &Client) {
+pub async fn wait_for_three_copies(client: &Client) {
     let is_repaired = || async {
         let Ok(status) = client.status(false).await else { return false };
         let (Some(table), Some(overview)) = (&status.table, &status.overview) else { return false };

@@ -41,7 +41,8 @@ STARTED = time.monotonic()
 VALID = {
     "default": "",
     "TLS": "tls.enabled=true,spread.zones=DoNotSchedule,storage.className=fast,settings.wal.budget=1GiB",
-    "backup to a volume": "backup.enabled=true,backup.claim=backups,backup.incremental=true",
+    "backup to a volume": "backup.enabled=true,backup.claim=backups,backup.incremental=true,"
+    "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
     "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
     "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
 }
@@ -52,6 +53,7 @@ INVALID = {
     "memory=1Gi": "memory",
     "memory=32MiB": "at least 64MiB",
     "settings.node-id=1": "the chart controls",
+    "backup.keepWithin=30": "keepWithin",
     "backup.enabled=true": "exactly one",
     "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
 }

@@ -115,5 +115,5 @@ async fn invalid_s3_settings_are_refused_before_any_request() {
         verify(dest, variables).await.assert(2, message);
     }
     assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
-    verify("s3://b/p", &[id, secret]).await.assert(2, &format!("at {url}: no response"));
+    verify("s3://b/p", &[id, secret]).await.assert(3, &format!("at {url}: no response"));
 }

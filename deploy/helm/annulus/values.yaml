@@ -50,6 +50,12 @@ backup:
   enabled: false
   schedule: "0 3 * * *"
   incremental: false
+  compress: false
+  # Public keys from age-keygen.
+  encryptTo: []
+  # If either is set, the job deletes old backups. It keeps this many, and those younger than an age such as 30d.
+  keep: 0
+  keepWithin: ""
   # The destination is either an existing PersistentVolumeClaim or an S3 URL.
   claim: ""
   s3:

@@ -1,28 +1,40 @@
-//! `backup`, `backup verify` and `backup list`.
+//! `backup` and its subcommands.
 //!
-//! A destination ([`dest`]) holds any number of backups. Each consists of data files ([`record`]) and a [`manifest`].
-//! [`writer`] creates a backup, [`catalog`] finds one, and [`reader`] reads it for `verify` and `restore`.
-//! `docs/backup-format.md` specifies the files.
+//! A destination ([`dest`]) holds any number of backups. Each consists of data files ([`record`]), a [`configuration`]
+//! and a [`manifest`]. [`writer`] creates a backup, [`catalog`] finds one, and [`reader`] reads it for `verify` and
+//! `restore`. `docs/backup-format.md` specifies the files.
 
 pub mod catalog;
+pub mod configuration;
+mod copy;
 pub mod dest;
 pub mod manifest;
+mod packing;
+mod prune;
 pub mod reader;
 pub mod record;
 mod s3;
+mod survey;
+mod verify;
 mod writer;
+
+use std::path::PathBuf;
 
 use annulus_client::Error;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use self::catalog::Chain;
-use self::dest::{Dest, Location, damage};
+use self::dest::{Dest, Location};
 use self::manifest::{BackupId, Manifest, time_text};
+use self::packing::{Identities, Packing};
+use self::prune::{Plan, Prune, Retention};
 use self::record::Contents;
+use self::verify::Verify;
+use self::writer::Options;
 use crate::commands::Context;
-use crate::errors::{self, exit};
-use crate::output::{Answer, Table, numbers, words};
+use crate::errors;
+use crate::output::Answer;
 use crate::units::human_bytes;
 
 pub const HELP: &str = "\
@@ -34,22 +46,11 @@ AWS_REGION and AWS_ENDPOINT_URL.
 
 Examples:
   kvctl backup backups
-  kvctl backup backups --incremental
+  kvctl backup backups --incremental --keep 14
+  kvctl backup backups --compress --encrypt-to \"$(age-keygen -y key.txt)\"
   kvctl backup s3://my-bucket/annulus
   kvctl backup list backups
   kvctl backup verify backups";
-
-const VERIFY_HELP: &str = "\
-Reads every file of the backup and of the earlier backups that it depends on. Needs no cluster.
-
-Examples:
-  kvctl backup verify backups
-  kvctl backup verify backups --id 3
-
-Exit codes:
-  0  the backup can be restored
-  1  a file is missing, truncated or corrupt
-See `kvctl --help` for the other codes.";
 
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true, disable_help_subcommand = true)]
@@ -58,19 +59,23 @@ pub struct Backup {
     command: Option<BackupCommand>,
     #[command(flatten)]
     location: Option<Location>,
-    /// Store only the values that changed since the latest backup in DEST
-    #[arg(long)]
-    incremental: bool,
+    #[command(flatten)]
+    options: Options,
+    #[command(flatten)]
+    retention: Retention,
 }
 
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
     /// Check that a backup is complete and undamaged; exits with 1 if it is not
-    #[command(after_help = VERIFY_HELP)]
-    Verify(Selection),
+    #[command(after_help = verify::HELP)]
+    Verify(Verify),
     /// List the backups in DEST, oldest first
     #[command(after_help = "Example:\n  kvctl backup list backups", visible_alias = "ls")]
     List(Location),
+    /// Delete old backups, without breaking a chain
+    #[command(after_help = prune::HELP)]
+    Prune(Prune),
 }
 
 /// The arguments that select one backup.
@@ -81,13 +86,21 @@ pub struct Selection {
     /// Id or number of the backup, from `kvctl backup list` [default: the latest complete backup]
     #[arg(long)]
     id: Option<String>,
+    /// File with the secret key of an encrypted backup, from `age-keygen`; may be repeated
+    #[arg(long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
 }
 
 impl Selection {
     pub async fn open(&self, context: &Context) -> Result<(Dest, Chain), Error> {
+        let identities = Identities::load(&self.identity).await?;
         let dest = Dest::open(&self.location, false, context.limit).await?;
-        let chain = Chain::find(&dest, self.id.as_deref()).await?;
+        let chain = Chain::find(&dest, self.id.as_deref()).await?.unlock(&identities, "")?;
         Ok((dest, chain))
+    }
+
+    pub fn has_id(&self) -> bool {
+        self.id.is_some()
     }
 }
 
@@ -100,6 +113,8 @@ pub struct Summary {
     #[serde(flatten)]
     contents: Contents,
     stored_bytes: u64,
+    #[serde(flatten)]
+    packing: Packing,
 }
 
 impl Summary {
@@ -110,6 +125,7 @@ impl Summary {
             created: time_text(manifest.created_ms),
             contents: manifest.contents,
             stored_bytes: manifest.stored_bytes(),
+            packing: manifest.packing.clone(),
         }
     }
 }
@@ -136,80 +152,56 @@ pub fn report(context: &Context, verb: &str, manifest: &Manifest, pause_ms: Opti
     })
 }
 
+/// Formats messages for standard error, one per line.
+fn lines(label: &str, messages: impl IntoIterator<Item = String>) -> String {
+    let line = |text: String| format!("{label}: {}\n", text.replace(char::is_control, " "));
+    messages.into_iter().map(line).collect()
+}
+
 pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
-    match (&args.command, &args.location, args.incremental) {
-        (None, Some(location), incremental) => take(context, location, incremental).await,
-        (Some(BackupCommand::Verify(selection)), None, false) => verify(context, selection).await,
-        (Some(BackupCommand::List(location)), None, false) => list(context, location).await,
+    let has_options = args.options != Options::default() || args.retention != Retention::default();
+    match (&args.command, &args.location, has_options) {
+        (None, Some(location), _) => Box::pin(take(context, location, args)).await,
+        (Some(BackupCommand::Verify(args)), None, false) => verify::verify(context, args).await,
+        (Some(BackupCommand::Prune(args)), None, false) => prune::prune(context, args).await,
+        (Some(BackupCommand::List(location)), None, false) => {
+            let dest = Dest::open(location, false, context.limit).await?;
+            Ok(survey::list(context.format, &survey::survey(&dest).await?))
+        }
         _ => Err(Error::bad_request(
             "arguments",
-            "expected `backup DEST [--incremental]`, `backup verify DEST` or `backup list DEST`",
+            "expected `backup DEST [OPTIONS]` or `backup verify|list|prune DEST [OPTIONS]`",
         )),
     }
 }
 
-async fn take(context: &Context, location: &Location, incremental: bool) -> Result<Answer, Error> {
+async fn take(context: &Context, location: &Location, args: &Backup) -> Result<Answer, Error> {
+    let options = Options { packing: args.options.packing.checked()?, ..args.options };
     let dest = Dest::open(location, true, context.limit).await?;
     let client = context.connect_for_bulk().await?;
-    let taken = Box::pin(writer::take(&client, &dest, incremental)).await?;
+    let (configuration, mut notes) = configuration::capture(context).await?;
+    let taken = Box::pin(writer::take(&client, &dest, &options, configuration)).await?;
+    notes.extend(taken.notes);
     let pause_ms = taken.write_pause.as_micros() as f64 / 1_000.0;
-    let note = |text: &String| format!("note: {}\n", text.replace(char::is_control, " "));
-    let err = taken.notes.iter().map(note).collect();
-    Ok(Answer { err, ..report(context, "created", &taken.manifest, Some(pause_ms)) })
-}
-
-async fn verify(context: &Context, selection: &Selection) -> Result<Answer, Error> {
-    let verified = async {
-        let (dest, chain) = selection.open(context).await?;
-        reader::verify(&dest, &chain).await.map(|()| chain)
-    };
-    match verified.await {
-        Ok(chain) => {
-            Ok(Answer { err: chain.warnings(), ..report(context, "verified", &chain.backup, None) })
-        }
-        Err(error) if damage(&error).is_some() => {
-            Ok(Answer { code: exit::NO, ..errors::answer(&error, context.format, &[], "") })
-        }
-        Err(error) => Err(error),
-    }
-}
-
-async fn list(context: &Context, location: &Location) -> Result<Answer, Error> {
-    #[derive(Serialize)]
-    struct Row {
-        id: BackupId,
-        state: &'static str,
-        #[serde(flatten)]
-        summary: Option<Summary>,
-    }
-    fn cell(row: &Row, text: fn(&Summary) -> Option<String>) -> String {
-        row.summary.as_ref().and_then(text).unwrap_or_else(|| "-".to_owned())
-    }
-    let dest = Dest::open(location, false, context.limit).await?;
-    let mut rows = Vec::new();
-    for id in dest.ids().await? {
-        let (state, summary) = match catalog::load(&dest, &id).await {
-            Ok(Some(manifest)) => ("complete", Some(Summary::of(&manifest))),
-            Ok(None) => ("incomplete", None),
-            Err(error) if damage(&error).is_some() => ("unreadable", None),
-            Err(error) => return Err(error),
+    let mut answer = report(context, "created", &taken.manifest, Some(pause_ms));
+    if args.retention != Retention::default() {
+        let pruned = async {
+            let mut plan = Plan::new(&dest, &args.retention).await?;
+            plan.run(&dest).await.map(|()| plan)
         };
-        rows.push(Row { id, state, summary });
+        match pruned.await {
+            Ok(plan) => {
+                notes.push(format!("deleted {}", plan.summary()));
+                notes.extend(plan.notes);
+            }
+            Err(error) => {
+                notes.push("the backup is complete, but deleting old ones failed".to_owned());
+                let failure = errors::answer(&error, context.format, &[], "");
+                answer = Answer { out: answer.out, ..failure };
+            }
+        }
     }
-    Ok(Answer::list(context.format, &rows, |rows| {
-        let table = Table::of(
-            rows,
-            [
-                (words("ID"), |row| row.id.to_string()),
-                (words("STATE"), |row| row.state.to_owned()),
-                (numbers("BASE"), |row| cell(row, |s| Some(s.base.as_ref()?.number.to_string()))),
-                (numbers("KEYS"), |row| cell(row, |s| Some(s.contents.keys.to_string()))),
-                (numbers("SIZE"), |row| cell(row, |s| Some(human_bytes(s.stored_bytes)))),
-                (words("DIGEST"), |row| cell(row, |s| Some(s.contents.digest.to_string()))),
-            ],
-        );
-        table.to_string()
-    }))
+    Ok(Answer { err: lines("note", notes) + &answer.err, ..answer })
 }
 
 #[cfg(test)]

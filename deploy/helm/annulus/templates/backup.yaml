@@ -7,6 +7,10 @@
 {{- $pod := dict "root" . "component" "backup" "pods" 3 "tlsSecret" $backup.tlsSecret }}
 {{- $args := list "kvctl" "backup" ($s3.url | default "/backups") "--timeout=30s" }}
 {{- if $backup.incremental }}{{ $args = append $args "--incremental" }}{{ end }}
+{{- if $backup.compress }}{{ $args = append $args "--compress" }}{{ end }}
+{{- range $backup.encryptTo }}{{ $args = append $args (printf "--encrypt-to=%s" .) }}{{ end }}
+{{- with $backup.keep }}{{ $args = append $args (printf "--keep=%d" (int .)) }}{{ end }}
+{{- with $backup.keepWithin }}{{ $args = append $args (printf "--keep-within=%s" .) }}{{ end }}
 {{- if $backup.claim }}
 {{- $_ := set $pod "volumes" (list (dict "name" "backups" "persistentVolumeClaim" (dict "claimName" $backup.claim))) }}
 {{- $_ := set $pod "mounts" (list (dict "name" "backups" "mountPath" "/backups")) }}

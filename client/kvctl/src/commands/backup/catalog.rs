@@ -6,7 +6,10 @@
 use annulus_client::Error;
 
 use super::dest::Dest;
-use super::manifest::{BackupId, DATA_SUFFIX, MANIFEST, MARKER, MAX_MANIFEST_BYTES, Manifest};
+use super::manifest::{
+    BackupId, DAMAGE_MARK, DATA_SUFFIX, MANIFEST, MARKER, MAX_MANIFEST_BYTES, Manifest,
+};
+use super::packing::Identities;
 
 /// The maximum number of backups in a chain. A reader holds one data file of each in memory.
 pub const MAX_CHAIN: usize = 32;
@@ -19,6 +22,9 @@ pub struct Chain {
     pub bases: Vec<Manifest>,
     /// Newer backups that were skipped because they are incomplete.
     pub skipped: Vec<BackupId>,
+    /// The backups of the chain that failed their last verification. They may have been repaired since.
+    pub marked: Vec<BackupId>,
+    pub identities: Identities,
 }
 
 impl Chain {
@@ -41,15 +47,11 @@ impl Chain {
             (None, Some(id)) => {
                 Err(dest.damaged(id, MANIFEST, "is missing: the backup is interrupted or running"))
             }
-            (None, None) => Err(Error::bad_request(
-                "dest",
-                format!("{name} holds no backup; use the same DEST as for `kvctl backup`"),
-            )),
+            (None, None) => Err(dest.no_backup().await),
         }
     }
 
-    /// Loads the latest complete backup among `ids`, and checks that its files and those of its bases have the right
-    /// sizes.
+    /// Loads the latest complete backup among `ids`.
     pub async fn latest(dest: &Dest, ids: &[BackupId]) -> Result<Option<Self>, Error> {
         let mut skipped = Vec::new();
         for id in ids.iter().rev() {
@@ -57,13 +59,31 @@ impl Chain {
                 skipped.push(id.clone());
                 continue;
             };
-            let chain = Self { bases: load_bases(dest, &backup).await?, backup, skipped };
-            for manifest in chain.manifests() {
-                check_sizes(dest, manifest).await?;
-            }
-            return Ok(Some(chain));
+            return Ok(Some(Self { skipped, ..Self::of(dest, backup).await? }));
         }
         Ok(None)
+    }
+
+    /// Loads the bases of `backup`, and checks that all files of the chain have the right sizes.
+    pub async fn of(dest: &Dest, backup: Manifest) -> Result<Self, Error> {
+        let bases = load_bases(dest, &backup).await?;
+        let mut marked = Vec::new();
+        for manifest in bases.iter().chain([&backup]) {
+            if check_sizes(dest, manifest).await? {
+                marked.push(manifest.id.clone());
+            }
+        }
+        Ok(Self { backup, bases, skipped: Vec::new(), marked, identities: Identities::default() })
+    }
+
+    /// Adds the secret keys, and fails if the backup needs one but there is none. `alternative` ends that error.
+    pub fn unlock(self, identities: &Identities, alternative: &str) -> Result<Self, Error> {
+        if identities.is_empty() && self.backup.packing.is_encrypted() {
+            let id = &self.backup.id;
+            let message = format!("backup {id} is encrypted; pass --identity FILE{alternative}");
+            return Err(Error::bad_request("identity", message));
+        }
+        Ok(Self { identities: identities.clone(), ..self })
     }
 
     /// All manifests, oldest first.
@@ -115,9 +135,10 @@ async fn load_bases(dest: &Dest, backup: &Manifest) -> Result<Vec<Manifest>, Err
     Ok(bases)
 }
 
-async fn check_sizes(dest: &Dest, manifest: &Manifest) -> Result<(), Error> {
+/// Checks the sizes of a backup's own files. Returns whether it has a [`DAMAGE_MARK`].
+pub async fn check_sizes(dest: &Dest, manifest: &Manifest) -> Result<bool, Error> {
     let sizes = dest.files(&manifest.id).await?;
-    for file in &manifest.files {
+    for file in manifest.all_files() {
         let problem = match sizes.get(&file.name) {
             Some(&size) if size == file.bytes => continue,
             Some(&size) => {
@@ -128,5 +149,5 @@ async fn check_sizes(dest: &Dest, manifest: &Manifest) -> Result<(), Error> {
         };
         return Err(dest.damaged(&manifest.id, &file.name, problem));
     }
-    Ok(())
+    Ok(sizes.contains_key(DAMAGE_MARK))
 }

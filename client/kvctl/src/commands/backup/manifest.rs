@@ -7,20 +7,30 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+use super::packing::Packing;
 use super::record::{Contents, Hash};
 
 pub const MANIFEST: &str = "manifest";
-/// An empty file that exists while a backup is being written. It distinguishes an interrupted backup from a complete
+/// A file that exists while a backup is being written. It distinguishes an interrupted backup from a complete
 /// one that has lost its manifest.
 pub const MARKER: &str = "incomplete";
+/// A file that a failed verification leaves in a backup, with the reason.
+pub const DAMAGE_MARK: &str = "damaged";
+/// The file with users, roles and settings.
+pub const CONFIGURATION: &str = "configuration";
 pub const DATA_SUFFIX: &str = ".data";
 pub const MAX_MANIFEST_BYTES: u64 = 256 << 20;
 /// A restore lifts revisions by at least this much, which is more than writes can add between two backups.
 pub const REVISION_JUMP: u64 = 1 << 40;
 
+/// The limit on a file other than the manifest, both stored and unpacked.
+pub const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The end of the error for a manifest of a later release.
+pub const NEWER_FORMAT: &str = "use a newer kvctl";
+
 const MAGIC: &str = "annulus-backup";
-const FORMAT_VERSION: u32 = 1;
-const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Version 2 adds [`Packing`], and is written only for a backup that uses it.
+const MAX_FORMAT_VERSION: u32 = 2;
 const MAX_REVISION: u64 = 1 << 62;
 /// The end of the year 9999.
 const MAX_TIME_MS: u64 = 253_402_300_799_999;
@@ -38,6 +48,10 @@ pub struct Manifest {
     pub shards: Vec<Shard>,
     /// The data files, in record order.
     pub files: Vec<DataFile>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub configuration: Option<DataFile>,
+    #[serde(flatten)]
+    pub packing: Packing,
 }
 
 /// A shard's revision at the cut.
@@ -47,6 +61,9 @@ pub struct Shard {
     pub first_token: u32,
     pub last_token: u32,
     pub revision: u64,
+    /// Changes with every recovery of the shard. `None` if it was not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_epoch: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,17 +76,18 @@ pub struct DataFile {
 impl Manifest {
     pub fn encode(&self) -> Vec<u8> {
         let body = crate::output::json_line(self);
-        format!("{MAGIC} {FORMAT_VERSION} {}\n{body}", Hash::of(body.as_bytes())).into_bytes()
+        let version = if self.packing == Packing::default() { 1 } else { MAX_FORMAT_VERSION };
+        format!("{MAGIC} {version} {}\n{body}", Hash::of(body.as_bytes())).into_bytes()
     }
 
     /// Decodes the manifest of backup `id`. An error continues a sentence whose subject is the file.
     pub fn decode(id: &BackupId, bytes: &[u8]) -> Result<Self, String> {
         let (version, checksum, body) =
             split_header(bytes).ok_or("is truncated or corrupt: it has no valid header")?;
-        if version != FORMAT_VERSION {
+        if version > MAX_FORMAT_VERSION {
             return Err(format!(
-                "has format version {version}, but this kvctl reads only version {FORMAT_VERSION}; \
-                 use a newer kvctl"
+                "has format version {version}, but this kvctl reads only versions up to \
+                 {MAX_FORMAT_VERSION}; {NEWER_FORMAT}"
             ));
         }
         if checksum != Hash::of(body).to_string() {
@@ -77,6 +95,9 @@ impl Manifest {
         }
         let manifest: Self =
             serde_json::from_slice(body).map_err(|error| format!("is invalid: {error}"))?;
+        if version != 1 + u32::from(manifest.packing != Packing::default()) {
+            return Err(format!("is corrupt: its fields do not fit format version {version}"));
+        }
         manifest.validate(id).map_err(|problem| format!("is invalid: {problem}"))?;
         Ok(manifest)
     }
@@ -95,16 +116,26 @@ impl Manifest {
         if self.highest_revision() > MAX_REVISION {
             return Err(format!("a revision exceeds {MAX_REVISION}"));
         }
-        for DataFile { name, bytes, .. } in &self.files {
+        if self.configuration.as_ref().is_some_and(|file| file.name != CONFIGURATION) {
+            return Err(format!("its configuration is not in the file {CONFIGURATION:?}"));
+        }
+        for DataFile { name, .. } in &self.files {
             let number = name.strip_suffix(DATA_SUFFIX).unwrap_or_default();
             if !(1..=20).contains(&number.len()) || !number.bytes().all(|b| b.is_ascii_digit()) {
                 return Err(format!("{name:?} is not the name of a data file"));
             }
+        }
+        for DataFile { name, bytes, .. } in self.all_files() {
             if !(1..=MAX_FILE_BYTES).contains(bytes) {
                 return Err(format!("{name} has {bytes} bytes, not 1 to {MAX_FILE_BYTES}"));
             }
         }
         Ok(())
+    }
+
+    /// The data files and the configuration.
+    pub fn all_files(&self) -> impl Iterator<Item = &DataFile> {
+        self.files.iter().chain(&self.configuration)
     }
 
     pub fn highest_revision(&self) -> u64 {

@@ -3,16 +3,22 @@
 //! All backups list their records in the same order, so one merge pass resolves every omitted value, with one file per
 //! backup in memory. A file is checked against its manifest before any of its records is used. Counts and digests are
 //! checked at the end, so a backup is valid only once [`Reader::next`] has returned `None`.
+//!
+//! Damage is recorded in the destination, if that is writable, for the commands that read no data.
 
 use annulus_client::Error;
 use bytes::{Buf, Bytes};
+use futures_util::{TryStreamExt, stream};
 use indicatif::ProgressBar;
 
 use super::catalog::Chain;
-use super::dest::Dest;
-use super::manifest::{DataFile, MANIFEST, Manifest};
+use super::dest::{Dest, damage};
+use super::manifest::{BackupId, DAMAGE_MARK, DataFile, MANIFEST, Manifest};
+use super::packing::Identities;
 use super::record::{Contents, Hash, Position, Record};
 use crate::output::progress_line;
+
+const CONCURRENT_CHECKS: usize = 4;
 
 /// Creates a progress bar that counts bytes.
 pub fn progress_bar(label: &'static str, total_bytes: u64) -> ProgressBar {
@@ -23,9 +29,84 @@ pub fn progress_bar(label: &'static str, total_bytes: u64) -> ProgressBar {
 
 /// Reads every file of `chain`, and fails at the first one that is damaged.
 pub async fn verify(dest: &Dest, chain: &Chain) -> Result<(), Error> {
+    for manifest in chain.manifests() {
+        if let Some(file) = &manifest.configuration {
+            let read = read_unpacked(dest, manifest, file, &chain.identities).await;
+            mark_if_damaged(dest, &manifest.id, read).await?;
+        }
+    }
     let mut reader = Reader::open(dest, chain, "verifying").await?;
     while reader.next().await?.is_some() {}
+    for id in &chain.marked {
+        // In a read-only destination the mark stays, which errs on the safe side.
+        let _ = dest.remove(id, DAMAGE_MARK).await;
+    }
     Ok(())
+}
+
+/// Compares every file of `chain` with its checksum. It needs no secret key.
+pub async fn verify_checksums(dest: &Dest, chain: &Chain) -> Result<(), Error> {
+    let progress = &progress_bar("checking", chain.manifests().map(Manifest::stored_bytes).sum());
+    for manifest in chain.manifests() {
+        let files = stream::iter(manifest.all_files().map(Ok));
+        let read = files.try_for_each_concurrent(CONCURRENT_CHECKS, |file| async move {
+            read_stored(dest, &manifest.id, file).await.map(|_| progress.inc(file.bytes))
+        });
+        mark_if_damaged(dest, &manifest.id, read.await).await?;
+    }
+    Ok(())
+}
+
+/// Reads the users, roles and settings of the newest backup. Returns `None` for a backup without them.
+pub async fn configuration(dest: &Dest, chain: &Chain) -> Result<Option<Bytes>, Error> {
+    let Some(file) = &chain.backup.configuration else { return Ok(None) };
+    let read = read_unpacked(dest, &chain.backup, file, &chain.identities).await;
+    mark_if_damaged(dest, &chain.backup.id, read).await.map(Some)
+}
+
+async fn mark_if_damaged<T>(
+    dest: &Dest,
+    id: &BackupId,
+    read: Result<T, Error>,
+) -> Result<T, Error> {
+    if let Some(reason) = read.as_ref().err().and_then(damage)
+        && let Ok(files) = dest.files(id).await
+        // Without a manifest, the backup is still being written, or is being deleted.
+        && files.contains_key(MANIFEST)
+        && !files.contains_key(DAMAGE_MARK)
+    {
+        // The caller reports the damage, also if the destination is read-only.
+        let _ = dest.write(id, DAMAGE_MARK, format!("{reason}\n").into_bytes()).await;
+    }
+    read
+}
+
+async fn read_stored(dest: &Dest, id: &BackupId, file: &DataFile) -> Result<Bytes, Error> {
+    let problem = match dest.read(id, &file.name, file.bytes).await? {
+        Some(data) if Hash::of(&data) == file.xxh3 => return Ok(data),
+        Some(_) => "is corrupt: its checksum does not match the manifest",
+        None => "is missing",
+    };
+    Err(dest.damaged(id, &file.name, problem))
+}
+
+async fn read_unpacked(
+    dest: &Dest,
+    manifest: &Manifest,
+    file: &DataFile,
+    identities: &Identities,
+) -> Result<Bytes, Error> {
+    let id = &manifest.id;
+    match manifest.packing.unpack(read_stored(dest, id, file).await?, identities) {
+        Ok(Some(data)) => Ok(data),
+        Ok(None) => Err(Error::bad_request(
+            "identity",
+            format!(
+                "no such key decrypts backup {id}; `kvctl backup list -o json` shows its recipients"
+            ),
+        )),
+        Err(error) => Err(dest.damaged(id, &file.name, format!("is corrupt: {error}"))),
+    }
 }
 
 pub struct Reader<'a> {
@@ -46,6 +127,7 @@ impl<'a> Reader<'a> {
             let mut cursor = Cursor {
                 dest,
                 manifest,
+                identities: &chain.identities,
                 progress: progress.clone(),
                 files: manifest.files.iter(),
                 file: MANIFEST,
@@ -53,7 +135,7 @@ impl<'a> Reader<'a> {
                 head: None,
                 seen: Contents::default(),
             };
-            cursor.advance(None).await?;
+            mark_if_damaged(dest, &manifest.id, cursor.advance(None).await).await?;
             cursors.push(cursor);
         }
         Ok(Self { cursors })
@@ -64,7 +146,8 @@ impl<'a> Reader<'a> {
         while let Some(position) = self.cursors.iter().filter_map(Cursor::position).min().cloned() {
             let mut record = None;
             for cursor in &mut self.cursors {
-                record = cursor.take(&position, record).await?;
+                let taken = cursor.take(&position, record).await;
+                record = mark_if_damaged(cursor.dest, &cursor.manifest.id, taken).await?;
             }
             if record.is_some() {
                 return Ok(record);
@@ -78,6 +161,7 @@ impl<'a> Reader<'a> {
 struct Cursor<'a> {
     dest: &'a Dest,
     manifest: &'a Manifest,
+    identities: &'a Identities,
     progress: ProgressBar,
     files: std::slice::Iter<'a, DataFile>,
     /// The name of the file that `head` and `unread` come from.
@@ -125,11 +209,7 @@ impl Cursor<'_> {
             self.file = &file.name;
             // Free the previous file first.
             self.unread = Bytes::new();
-            let data = self.dest.read(&self.manifest.id, &file.name, file.bytes).await?;
-            self.unread = data.ok_or_else(|| self.damaged("is missing"))?;
-            if Hash::of(&self.unread) != file.xxh3 {
-                return Err(self.damaged("is corrupt: its checksum does not match the manifest"));
-            }
+            self.unread = read_unpacked(self.dest, self.manifest, file, self.identities).await?;
             self.progress.inc(file.bytes);
         }
         let mut rest = &self.unread[..];

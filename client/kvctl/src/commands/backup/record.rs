@@ -9,6 +9,9 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+/// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
+pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";
+
 /// One key. A data file is a sequence of length-delimited records.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Record {
@@ -74,6 +77,13 @@ impl Contents {
             let hash = Hash::of(&[key, &value_crc32.to_be_bytes()].concat());
             self.digest.0 = self.digest.0.wrapping_add(hash.0);
         }
+    }
+
+    /// Adds the keys of `other`.
+    pub fn merge(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.keys_with_ttl += other.keys_with_ttl;
+        self.digest.0 = self.digest.0.wrapping_add(other.digest.0);
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 
-use super::dest::{Dest, Location};
+use super::dest::{Dest, Location, damage};
 use super::manifest::{DataFile, MANIFEST, REVISION_JUMP, Shard};
 use super::record::{Hash, Record};
 use super::*;
@@ -20,8 +20,16 @@ fn manifest(number: u64) -> Manifest {
         cluster: "0f".repeat(16),
         created_ms: 1_800_000_000_000,
         contents: Contents::default(),
-        shards: vec![Shard { id: 0, first_token: 0, last_token: u32::MAX, revision: 10 }],
+        shards: vec![Shard {
+            id: 0,
+            first_token: 0,
+            last_token: u32::MAX,
+            revision: 10,
+            recovery_epoch: Some(0),
+        }],
         files: vec![DataFile { name: "000000.data".into(), bytes: 1, xxh3: Hash::of(b"x") }],
+        configuration: None,
+        packing: Packing::default(),
     }
 }
 
@@ -120,7 +128,7 @@ fn manifest_with_an_unsafe_field_is_refused() {
     for text in ["..", "1-../../../../abcd-00000abc", "+1-20270115T080000Z-00000abc", ""] {
         assert!(BackupId::try_from(text.to_owned()).is_err(), "{text}");
     }
-    let problem = Manifest::decode(&id(2), b"annulus-backup 2 0\n{}").unwrap_err();
+    let problem = Manifest::decode(&id(2), b"annulus-backup 3 0\n{}").unwrap_err();
     assert!(problem.contains("use a newer kvctl"), "{problem}");
 }
 
@@ -155,6 +163,59 @@ fn mutated_record_never_yields_another_value() {
 }
 
 #[test]
+fn packed_file_unpacks_only_within_the_size_limit() {
+    let none = Identities::default();
+    let compressed = Packing { compressed: true, recipients: Vec::new() };
+    let unpack = |bytes| compressed.unpack(compressed.pack(vec![0; bytes]).unwrap().into(), &none);
+    assert_eq!(unpack(16 << 20).unwrap().unwrap().len(), 16 << 20);
+    assert!(unpack((16 << 20) + 1).unwrap_err().to_string().contains("more than"));
+}
+
+/// Returns the numbers of the backups that a prune keeps. `history` has a word per backup, one day apart and oldest
+/// first: its cluster, then any of `i` (incremental), `e` (empty) and `d` (damaged). `r` is running, and `x` abandoned.
+fn kept(history: &str, keep: Option<u32>, days: Option<u64>) -> Vec<u64> {
+    const DAY_MS: u64 = 86_400_000;
+    let entry = |(number, word): (u64, &str)| {
+        let manifest = Manifest {
+            base: word.contains('i').then(|| id(number - 1)),
+            cluster: word[..1].to_owned(),
+            created_ms: number * DAY_MS,
+            contents: Contents { keys: u64::from(!word.contains('e')), ..Contents::default() },
+            ..manifest(number)
+        };
+        let manifest = (!matches!(word, "r" | "x")).then_some(manifest);
+        survey::Entry { id: id(number), manifest, problem: word.contains('d').then(String::new) }
+    };
+    let entries: Vec<_> = (1..).zip(history.split(' ')).map(entry).collect();
+    let running = entries.iter().zip(history.split(' ')).filter(|(_, word)| *word == "r");
+    let running = running.map(|(entry, _)| &entry.id).collect();
+    let keep_within = days.map(|days| crate::units::Duration::from_millis(days * DAY_MS));
+    let now_ms = (entries.len() as u64 + 1) * DAY_MS - 1;
+    let plan = Plan::choose(&entries, &running, &Retention { keep, keep_within }, now_ms);
+    plan.kept.iter().rev().map(|id| id.number).collect()
+}
+
+#[test]
+fn prune_keeps_chains_and_the_last_data_of_every_cluster() {
+    for (history, keep, days, expected) in [
+        ("a a a a", Some(2), None, &[3, 4][..]),
+        ("a a a a", None, Some(3), &[2, 3, 4]),
+        ("a a a a", Some(3), Some(1), &[2, 3, 4]),
+        ("a a a a", Some(1), Some(2), &[3, 4]),
+        ("a a a a", None, Some(0), &[4]),
+        ("a a ai ai a", Some(2), None, &[2, 3, 4, 5]),
+        ("a a b b b", Some(1), None, &[2, 5]),
+        ("a a be be", None, Some(1), &[2, 4]),
+        ("a a ae ae", Some(1), None, &[2, 4]),
+        ("ad a a ad ad", Some(1), None, &[3, 4, 5]),
+        ("a x a x", Some(2), None, &[1, 3]),
+        ("a a ai r a", Some(1), None, &[2, 3, 4, 5]),
+    ] {
+        assert_eq!(kept(history, keep, days), expected, "{history}, {keep:?}, {days:?}");
+    }
+}
+
+#[test]
 fn base_is_usable_only_if_the_cluster_continues_its_history() {
     let is_usable = |edit: fn(&mut Manifest)| {
         let mut next = manifest(2);
@@ -165,6 +226,9 @@ fn base_is_usable_only_if_the_cluster_continues_its_history() {
     assert!(is_usable(|m| m.shards[0].revision += REVISION_JUMP - 1));
     assert!(!is_usable(|m| m.shards[0].revision += REVISION_JUMP));
     assert!(!is_usable(|m| m.shards[0].revision -= 1));
+    assert!(!is_usable(|m| m.shards[0].recovery_epoch = Some(1)));
+    assert!(!is_usable(|m| m.shards[0].recovery_epoch = None));
+    assert!(!is_usable(|m| m.packing.compressed = true));
     assert!(!is_usable(|m| m.shards[0].last_token = 7));
     assert!(!is_usable(|m| m.cluster = "aa".repeat(16)));
 }
