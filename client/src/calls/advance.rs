@@ -11,7 +11,8 @@ use super::{Call, receipt, unexpected_answer};
 use crate::client::Client;
 use crate::error::Error;
 
-const MAX_CONCURRENT_ADVANCES: usize = 128;
+/// Low enough that a rate limit lets all of them through within one deadline.
+const MAX_CONCURRENT_ADVANCES: usize = 16;
 
 impl Client {
     /// Raises the revision of every shard to at least `min`, so that all later versions are above it. This changes no

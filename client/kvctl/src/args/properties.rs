@@ -70,7 +70,7 @@ impl Action {
             Self::Import(_) => {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }
-            Self::Restore(_) => Properties { mutates: true, ..bulk("add --force") },
+            Self::Restore(args) => Properties { mutates: true, ..bulk(args.check_hint()) },
             Self::Export(_) | Self::Backup(_) | Self::Doctor => bulk("check `kvctl status`"),
             Self::Upgrade(args) => Properties {
                 is_bounded: args.consent().is_none(),

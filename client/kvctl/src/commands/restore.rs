@@ -1,175 +1,216 @@
-//! `restore`: loads a backup into an empty cluster with ordinary puts, so the number of nodes and shards may differ.
+//! `restore`: loads a backup with ordinary writes, so the number of nodes and shards may differ.
+//!
+//! [`choice`] checks that the latest backup is the one that the user means. [`full`] replaces all keys, and [`prefix`]
+//! puts some back into a live cluster. [`setup`] restores the access policy and the settings.
 //!
 //! Invariants:
-//! - The cluster is not changed until the whole backup has been verified.
-//! - Keys are deleted only with `--force` and the user's confirmation.
-//! - Revisions are advanced before the first put, so a version from before the restore never matches a restored key.
-//! - The command succeeds only if a scan of the cluster has the backup's digest.
+//! - The cluster is not changed until the backup has been verified, and the cluster is known to accept the restore.
+//! - Keys are deleted or overwritten only with `--force` and the user's confirmation.
+//! - The access policy is restored before the keys that it protects.
 //!
-//! A failure or Ctrl-C after the first change exits with 4. The cluster then holds a part of the backup, and `--force`
-//! starts again.
+//! A failure or a stop signal after the first change exits with 4. The command can then be run again.
 
-use std::time::Duration;
+mod access;
+mod choice;
+mod full;
+mod pace;
+mod prefix;
+mod setup;
 
-use annulus_client::{Client, Error, ErrorKind, KeyRange, MayHaveApplied, Revision};
+use std::io::{IsTerminal, Write};
+
+use annulus_client::{Client, Error, ErrorKind, MayHaveApplied};
 use annulus_runtime::Clock;
-use clap::Args;
-use futures_util::{TryStreamExt, stream};
-use tokio::sync::Semaphore;
+use clap::{ArgGroup, Args};
+use serde_json::json;
 
+use self::choice::Candidate;
+use self::full::Target;
+use self::setup::Setup;
 use crate::args::Consent;
-use crate::commands::backup::manifest::{Manifest, REVISION_JUMP};
-use crate::commands::backup::reader::{self, Reader};
-use crate::commands::backup::record::{Contents, Record};
-use crate::commands::backup::{Selection, report};
+use crate::commands::backup::catalog::Chain;
+use crate::commands::backup::dest::{Dest, damage};
+use crate::commands::backup::{Selection, reader, report};
 use crate::commands::{Context, consent};
 use crate::errors::nothing_applied;
-use crate::output::{Answer, progress_line};
+use crate::files::stop_signal;
+use crate::output::Answer;
 
 pub const HELP: &str = "\
 The cluster can have any number of nodes and shards. Stop its clients first. The backup is verified before
 anything is written, and the cluster is checked against the backup's digest afterwards. Keys get new versions,
-and the TTLs that they had left at the time of the backup. --timeout applies to each request.
+and the TTLs that they had left at the time of the backup. If a restore is interrupted, run it again with --force.
 
-If a restore is interrupted, run it again with --force. See `kvctl backup --help` for the S3 settings.
+With --prefix, clients can keep running. Only the missing keys with that prefix are created, and none is deleted.
+
+--timeout applies to each request. See `kvctl backup --help` for the S3 settings.
 
 Examples:
   kvctl restore backups
-  kvctl restore backups --id 3
-  kvctl restore s3://my-bucket/annulus --force --yes";
-
-const MAX_PUTS_IN_FLIGHT: usize = 2_048;
-/// The limit on the values in flight. It must exceed the largest value.
-const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
-/// The client retries within `--timeout`. Further attempts carry a long restore through a longer outage.
-const MAX_PUT_ATTEMPTS: u32 = 3;
+  kvctl restore backups --id 3 --access --settings
+  kvctl restore s3://my-bucket/annulus --force --yes
+  kvctl restore backups --prefix user: --dry-run";
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("setup").multiple(true).conflicts_with("prefix"))]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Restore {
     #[command(flatten)]
     selection: Selection,
-    /// Delete all keys in the cluster first
+    /// Only create the missing keys that start with this prefix; the cluster may be in use
+    #[arg(long, value_name = "P")]
+    prefix: Option<String>,
+    /// Delete all keys in the cluster first. With --prefix, delete nothing, but overwrite the keys that differ
     #[arg(long)]
     force: bool,
+    /// Also restore users, roles and API tokens, and enable access control if it was enabled
+    #[arg(long, group = "setup")]
+    access: bool,
+    /// Also restore the cluster settings, except `paused`
+    #[arg(long, group = "setup")]
+    settings: bool,
+    /// Restore only what --access and --settings select, and leave the keys alone
+    #[arg(long, requires = "setup", conflicts_with_all = ["force", "prefix"])]
+    no_keys: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
+impl Restore {
+    /// Says what to do before a restore with an unknown outcome is run again.
+    #[must_use]
+    pub fn check_hint(&self) -> &'static str {
+        if self.prefix.is_some() || self.no_keys { "check `kvctl status`" } else { "add --force" }
+    }
+}
+
+/// The chosen backup and the cluster that it is restored into.
+struct Job<'a> {
+    context: &'a Context,
+    args: &'a Restore,
+    client: Client,
+    /// The cluster's id, as a manifest has it.
+    cluster: String,
+    dest: Dest,
+    chain: Chain,
+    /// The backup's id, age, cluster and key count.
+    description: String,
+    /// Lines for standard error that have not been printed yet.
+    notes: String,
+}
+
 pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error> {
-    let (dest, chain) = args.selection.open(context).await?;
-    let backup = &chain.backup;
-    let client = context.connect_for_bulk().await?;
+    let prefix = args.prefix.as_deref().map(|text| prefix::parse(context.encoding, text));
+    let prefix = prefix.transpose()?;
+    let mut job = Box::pin(Job::open(context, args)).await.map_err(nothing_applied)?;
+    let answer = match prefix {
+        Some(prefix) => Box::pin(prefix::restore(&mut job, &prefix)).await,
+        None if args.no_keys => Box::pin(restore_setup(&mut job)).await,
+        None => Box::pin(restore_all(&mut job)).await,
+    };
+    if answer
+        .as_ref()
+        .is_err_and(|it| damage(it).is_some() && it.may_have_applied == MayHaveApplied::No)
+    {
+        // This marks the backup as damaged, so that no later one builds on it.
+        let _ = Box::pin(reader::verify(&job.dest, &job.chain)).await;
+    }
+    let answer = answer?;
+    Ok(Answer { err: job.notes + &answer.err, ..answer })
+}
+
+async fn restore_all(job: &mut Job<'_>) -> Result<Answer, Error> {
+    let args = job.args;
     // Refuse or ask before the verification, which can take long.
-    let (keys, _) = inspect(&client, args.force).await?;
-    if keys > 0 {
-        let change = format!("delete all {keys} keys and restore backup {}", backup.id);
-        if !consent::confirm(&args.consent, &change).await? {
-            return Ok(consent::declined());
-        }
+    let before = Target::inspect(job, args.force).await?;
+    before.check(job).await?;
+    if before.has_marker() {
+        job.notes
+            .push_str("note: this takes over from a restore that is running or was interrupted\n");
     }
-    reader::verify(&dest, &chain).await?;
+    let setup = Setup::plan(job).await?;
+    let keys = before.keys();
+    let delete = (keys > 0).then(|| format!("delete all {} and ", choice::keys_text(keys)));
+    let change =
+        format!("{}restore {}{}", delete.unwrap_or_default(), job.description, setup.text());
+    if !job.confirm(keys > 0 || args.access || args.settings, &change).await? {
+        return Ok(consent::declined());
+    }
+    full::verify(job).await?;
+    let backup = &job.chain.backup;
     if args.consent.dry_run {
-        let err = format!("{}dry run: {keys} keys would be deleted first\n", chain.warnings());
-        return Ok(Answer { err, ..report(context, "would restore", backup, None) });
+        let err = format!("dry run: would {change}\n");
+        return Ok(Answer { err, ..report(job.context, "would restore", backup, None) });
     }
-    let (keys, revision) = inspect(&client, args.force && (args.consent.yes || keys > 0)).await?;
-    // This precedes the delete, because it fails on a cluster that has not finished its upgrade.
-    client.advance_revisions(first_revision(backup, revision, Clock::real().wall_ms())).await?;
-    let replace = async {
-        if keys > 0 {
-            client.delete_range(KeyRange::all()).await?;
-        }
-        load(&client, Reader::open(&dest, &chain, "restoring").await?).await?;
-        check(&client, backup.contents).await
+    let target = before.refresh(job, args.force && (args.consent.yes || keys > 0)).await?;
+    let work = async {
+        setup.apply(job).await?;
+        let marked = target.mark(job).await;
+        let marker = if setup.is_empty() { marked? } else { marked.map_err(partly_applied)? };
+        target.replace(job, marker).await.map_err(partly_applied)
     };
-    let replaced = tokio::select! {
-        replaced = Box::pin(replace) => replaced,
-        Ok(()) = tokio::signal::ctrl_c() => Err(Error::refused(ErrorKind::Cancelled)),
-    };
-    replaced.map_err(|error| Error {
-        may_have_applied: MayHaveApplied::Unknown,
-        op: None,
-        ..error
-    })?;
-    Ok(Answer { err: chain.warnings(), ..report(context, "restored", backup, None) })
+    job.change("run it again with --force", Box::pin(work)).await?;
+    Ok(Answer { err: setup.summary(), ..report(job.context, "restored", backup, None) })
 }
 
-/// Returns the cluster's key count and highest revision. Fails if it has keys, unless they may be deleted.
-async fn inspect(client: &Client, may_delete: bool) -> Result<(u64, u64), Error> {
-    let counted = client.count(KeyRange::all()).await.map_err(nothing_applied)?;
-    if counted.count > 0 && !may_delete {
-        let message = format!(
-            "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
-             including those of an interrupted restore",
-            counted.count
-        );
-        return Err(Error::bad_request("force", message));
+async fn restore_setup(job: &mut Job<'_>) -> Result<Answer, Error> {
+    let setup = Setup::plan(job).await?;
+    let change = format!("restore no keys of {}{}", job.description, setup.text());
+    if !job.confirm(true, &change).await? {
+        return Ok(consent::declined());
     }
-    let revisions = counted.receipts.iter().map(|receipt| receipt.revision.0);
-    Ok((counted.count, revisions.max().unwrap_or(0)))
+    let dry_run = job.args.consent.dry_run;
+    if !dry_run {
+        job.change("run it again", Box::pin(setup.apply(job))).await?;
+    }
+    let view = json!({ "id": job.chain.backup.id, "changes": setup.steps, "dry_run": dry_run });
+    Ok(Answer::one(job.context.format, &view, |_| {
+        if dry_run { format!("would {change}\n") } else { setup.summary() }
+    }))
 }
 
-/// A revision above any that the backed-up cluster or an earlier restore can have reached since the backup. A shard
-/// uses less than one revision per microsecond.
-fn first_revision(backup: &Manifest, cluster_revision: u64, now_ms: u64) -> Revision {
-    let age_us = now_ms.saturating_sub(backup.created_ms).saturating_mul(1_000);
-    let highest = backup.highest_revision().saturating_add(age_us).max(cluster_revision);
-    Revision(highest.saturating_add(REVISION_JUMP))
-}
-
-async fn load(client: &Client, reader: Reader<'_>) -> Result<(), Error> {
-    let budget = &Semaphore::new(MAX_BYTES_IN_FLIGHT);
-    let records = stream::try_unfold(reader, |mut reader| async move {
-        let Some(record) = reader.next().await? else { return Ok(None) };
-        let bytes = record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
-        // The semaphore is never closed.
-        let permit = budget.acquire_many(bytes as u32).await.ok();
-        Ok(Some(((record, permit), reader)))
-    });
-    let loaded = records.try_for_each_concurrent(MAX_PUTS_IN_FLIGHT, |(record, permit)| async {
-        let stored = put(client, record).await;
-        drop(permit);
-        stored
-    });
-    loaded.await
-}
-
-async fn put(client: &Client, record: Record) -> Result<(), Error> {
-    let value = record.value.unwrap_or_default();
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let mut put = client.put(record.key.clone(), value.clone());
-        if record.ttl_ms > 0 {
-            put = put.ttl(Duration::from_millis(record.ttl_ms));
+impl<'a> Job<'a> {
+    async fn open(context: &'a Context, args: &'a Restore) -> Result<Self, Error> {
+        let (dest, chain) = args.selection.open(context).await?;
+        let client = context.connect_for_bulk().await?;
+        let cluster = client.routes().await?.cluster.to_string();
+        let (chosen, now_ms) = (Candidate::of(&chain.backup), Clock::real().wall_ms());
+        let mut notes = chain.warnings();
+        if !args.selection.has_id() {
+            let earlier = choice::earlier(&dest, &chosen).await?;
+            notes.extend(choice::check(&chosen, &earlier, &cluster, args.no_keys, now_ms)?);
         }
-        match put.await {
-            Err(error)
-                if error.may_have_applied == MayHaveApplied::No && attempts < MAX_PUT_ATTEMPTS => {}
-            done => return done.map(drop),
+        let description = format!("backup {} ({})", chosen.id, chosen.facts(&cluster, now_ms));
+        Ok(Self { context, args, client, cluster, dest, chain, description, notes })
+    }
+
+    /// Shows the notes so far to a user at a terminal, and asks for confirmation if it `is_needed`.
+    async fn confirm(&mut self, is_needed: bool, change: &str) -> Result<bool, Error> {
+        let mut err = std::io::stderr();
+        if err.is_terminal() && err.write_all(self.notes.as_bytes()).is_ok() {
+            self.notes.clear();
+        }
+        Ok(!is_needed || consent::confirm(&self.args.consent, change).await?)
+    }
+
+    /// Runs the `work` that changes the cluster until it ends or a stop signal arrives.
+    async fn change<T>(
+        &self,
+        remedy: &str,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.dest.be_patient();
+        tokio::select! {
+            () = stop_signal() => {
+                let reason = format!("the restore was interrupted and is incomplete; {remedy}");
+                Err(Error::unknown(ErrorKind::NotReady { reason }))
+            }
+            done = work => done,
         }
     }
 }
 
-/// Scans the cluster and compares it with the backup. Keys with a TTL may already have expired.
-async fn check(client: &Client, expected: Contents) -> Result<(), Error> {
-    let progress = progress_line("checking {wide_bar} {human_pos}/{human_len} keys");
-    progress.set_length(expected.keys);
-    let mut found = Contents::default();
-    let mut pages = client.scan(KeyRange::all()).unordered().keys_only().pages();
-    while let Some(page) = pages.try_next().await? {
-        for entry in &page.entries {
-            found.add(&entry.key, entry.value_crc32, entry.expires_in.is_some());
-        }
-        progress.set_position(found.keys);
-    }
-    if found.digest == expected.digest && found.keys_with_ttl <= expected.keys_with_ttl {
-        return Ok(());
-    }
-    let message = format!(
-        "the restored cluster has {} keys with digest {}, but the backup has {} with digest {}; \
-         stop all clients that write to the cluster",
-        found.keys, found.digest, expected.keys, expected.digest
-    );
-    Err(Error::bad_request("cluster", message))
+/// Marks an error that follows a change. The operation id of one write would say nothing about the others.
+fn partly_applied(error: Error) -> Error {
+    Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error }
 }
