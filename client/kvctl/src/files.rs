@@ -4,13 +4,13 @@
 //! directory. Its group may then read them too, as far as the umask allows.
 
 use std::fmt::Display;
-use std::fs::{DirBuilder, OpenOptions};
-use std::io;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use annulus_client::Error;
-use annulus_runtime::disk::{RealDisk, create_dir_durably};
+use annulus_runtime::disk::{Disk, RealDisk, create_dir_durably};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -22,19 +22,20 @@ const SET_GROUP_ID: u32 = 0o2000;
 /// The error `cannot ACTION PATH: CAUSE`. A full disk and an I/O failure exit with 3, a missing permission with 5, and
 /// a wrong path with 2.
 pub fn io_error(action: &str, path: impl Display, error: &io::Error) -> Error {
-    use io::ErrorKind as Kind;
     let message = format!("cannot {action} {path}: {error}");
     let failure = match error.kind() {
-        Kind::StorageFull | Kind::QuotaExceeded | Kind::FileTooLarge => StorageFailure::Full,
-        Kind::PermissionDenied | Kind::ReadOnlyFilesystem => StorageFailure::Denied,
-        Kind::NotFound
-        | Kind::AlreadyExists
-        | Kind::NotADirectory
-        | Kind::IsADirectory
-        | Kind::DirectoryNotEmpty
-        | Kind::InvalidFilename
-        | Kind::InvalidInput
-        | Kind::InvalidData => return Error::bad_request("path", message),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
+            StorageFailure::Full
+        }
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => StorageFailure::Denied,
+        ErrorKind::NotFound
+        | ErrorKind::AlreadyExists
+        | ErrorKind::NotADirectory
+        | ErrorKind::IsADirectory
+        | ErrorKind::DirectoryNotEmpty
+        | ErrorKind::InvalidFilename
+        | ErrorKind::InvalidInput
+        | ErrorKind::InvalidData => return Error::bad_request("path", message),
         _ if Errno::from_io_error(error) == Some(Errno::LOOP) => {
             return Error::bad_request("path", message);
         }
@@ -102,6 +103,43 @@ pub fn private_options_for(path: impl AsRef<Path>) -> OpenOptions {
         options.mode(0o640);
     }
     options
+}
+
+/// Atomically and durably creates or replaces a private file. A crash may leave `PATH#NUMBER` behind.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "these are the user's files, which are not simulated"
+)]
+pub fn write_private(path: &Path, data: &[u8]) -> io::Result<()> {
+    let mut number = 0;
+    let (staged, mut file) = loop {
+        number += 1;
+        let mut staged = path.as_os_str().to_owned();
+        staged.push(format!("#{number}"));
+        match private_options_for(path).create_new(true).open(&staged) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            file => break (staged, file?),
+        }
+    };
+    let written = file.write_all(data).and_then(|()| file.sync_all());
+    // Some network file systems cannot rename an open file.
+    drop(file);
+    written
+        .and_then(|()| fs::rename(&staged, path))
+        .inspect_err(|_| _ = fs::remove_file(&staged))?;
+    sync_parent(path)
+}
+
+/// Makes the creation, renaming or deletion of `path` durable.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    let path = Path::new(".").join(path);
+    match path.parent().map_or(Ok(()), |dir| RealDisk.sync_dir(dir)) {
+        // Some file systems cannot sync a directory.
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
+            Ok(())
+        }
+        synced => synced,
+    }
 }
 
 /// Whether the nearest existing directory above `path` is set-group-id.
@@ -196,7 +234,7 @@ mod tests {
             std::fs::create_dir(&plain).unwrap();
             let allowed_by_umask = mode(&plain);
             create_private_dir(&dir).unwrap();
-            private_options_for(&file).create_new(true).open(&file).unwrap();
+            write_private(&file, b"").unwrap();
             assert_eq!(mode(&dir), dir_mode & allowed_by_umask);
             assert_eq!(mode(&file), file_mode & allowed_by_umask);
         }

@@ -1,12 +1,9 @@
 //! Admin commands: requests to the manager, and their output. [`super::change`] describes a change, and
 //! [`super::consent`] confirms it.
 
-use std::path::Path;
-
 use annulus_client::{Admin, Client, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_proto::v1::explain_request::About;
-use annulus_runtime::{RealDisk, disk};
 use serde::Serialize;
 
 use crate::args::{
@@ -21,6 +18,7 @@ use crate::commands::plan::{
     DecisionView, MoveView, PlanView, decisions_lines, moves_table, plan_table,
 };
 use crate::commands::{Context, growth, wait};
+use crate::files::{check_local, io_error, write_private};
 use crate::names::GroupNames;
 use crate::output::{Answer, Format, pairs};
 use crate::units::ByteSize;
@@ -239,27 +237,17 @@ fn settings_table(view: &SettingsView) -> String {
     pairs(&lines)
 }
 
-/// Runs `kvctl manager`. Fails with `BadRequest` if the file cannot be written.
+/// Runs `kvctl manager`.
 pub async fn manager(context: &Context, args: &Manager) -> Result<Answer, Error> {
     let ManagerCommand::Export(args) = &args.command;
+    check_local("file", &args.file)?;
     let exported = admin(context).await?.export_manager().await?;
-    write_file(&args.file, &exported.state)?;
+    write_private(&args.file, &exported.state)
+        .map_err(|error| io_error("write", args.file.display(), &error))?;
     let view = ExportView { file: args.file.display().to_string(), bytes: exported.state.len() };
     Ok(Answer::one(context.format, &view, |view| {
         format!("{} bytes written to {}\n", view.bytes, view.file)
     }))
-}
-
-fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    let failed = |why: String| Error::bad_request("file", format!("{}: {why}", path.display()));
-    let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
-        return Err(failed("not a valid file name".to_owned()));
-    };
-    let dir = match path.parent() {
-        Some(dir) if !dir.as_os_str().is_empty() => dir,
-        _ => Path::new("."),
-    };
-    disk::replace_file(&RealDisk, dir, name, bytes).map_err(|error| failed(error.to_string()))
 }
 
 /// Runs `kvctl explain shard|group|node|move`. Fails with `BadRequest` if the subject does not exist.

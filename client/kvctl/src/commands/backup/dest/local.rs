@@ -19,7 +19,7 @@ use rustix::fs::OFlags;
 
 use super::is_backup_file;
 use super::place::{Content, Entry};
-use crate::files::{create_private_dir, private_options_for};
+use crate::files::{create_private_dir, private_options_for, sync_parent, write_private};
 
 const LOCK_ATTEMPTS: u32 = 50;
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
@@ -82,23 +82,7 @@ pub fn read(path: &Path, max_bytes: u64) -> io::Result<Content> {
 
 pub fn write(path: &Path, data: &[u8]) -> io::Result<()> {
     create_parent(path)?;
-    let mut number = 0;
-    let (staged, mut file) = loop {
-        number += 1;
-        let mut staged = path.as_os_str().to_owned();
-        staged.push(format!("#{number}"));
-        match private_options_for(path).create_new(true).open(&staged) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            file => break (staged, file?),
-        }
-    };
-    let written = file.write_all(data).and_then(|()| file.sync_all());
-    // Some network file systems cannot rename an open file.
-    drop(file);
-    written
-        .and_then(|()| fs::rename(&staged, path))
-        .inspect_err(|_| _ = fs::remove_file(&staged))?;
-    sync_parent(path)
+    write_private(path, data)
 }
 
 pub fn remove(path: &Path) -> io::Result<()> {
@@ -175,14 +159,4 @@ fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 fn create_parent(path: &Path) -> io::Result<()> {
     path.parent().filter(|dir| !dir.is_dir()).map_or(Ok(()), create_private_dir)
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    match path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all()) {
-        // Some file systems cannot sync a directory.
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-            Ok(())
-        }
-        synced => synced,
-    }
 }
