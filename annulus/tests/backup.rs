@@ -208,7 +208,7 @@ async fn pause_during_copy(cluster: &Cluster, dest: &str, number: usize, file: &
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_keeps_its_progress_through_a_new_cut_and_an_interrupted_one_is_removed() {
     // The rate limit keeps a backup from finishing before it is paused.
-    let flags = vec!["--snapshot-rate".to_owned(), "4MiB".to_owned()];
+    let flags = vec!["--snapshot-rate".to_owned(), "8MiB".to_owned()];
     let layout = Layout { nodes: 3, lanes: 1, flags, ..Layout::default() };
     let mut cluster = start_with_shards("backup", &layout, 64).await;
     let dest = &*cluster.path().join("backups").display().to_string();

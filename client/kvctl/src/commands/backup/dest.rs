@@ -6,7 +6,7 @@
 //! - A successful write is atomic and durable.
 //! - Only files with the names of a backup's files are listed or deleted.
 //! - [`damage`] means that the store has answered, and that a backup's file is missing or damaged. Every other error is
-//!   a [`StorageFailure`] or a `BadRequest` for the field `dest`. All of them name the path.
+//!   a `StorageFailure` or a `BadRequest` for the field `dest`. All of them name the path.
 //!
 //! An outage is reported only after [`retry`] has given up.
 
@@ -28,11 +28,10 @@ use clap::Args;
 pub use self::local::Claim;
 use self::local::Writer;
 use self::place::{Content, Entry, Place};
-use super::manifest::{BackupId, DATA_SUFFIX, MANIFEST, MARKER};
-use crate::errors::StorageFailure;
+use super::manifest::{BackupId, CONFIGURATION, DAMAGE_MARK, DATA_SUFFIX, MANIFEST, MARKER};
 
 /// The files of a backup other than its data files.
-const NAMED_FILES: [&str; 4] = [MANIFEST, "configuration", "damaged", MARKER];
+const NAMED_FILES: [&str; 4] = [MANIFEST, CONFIGURATION, DAMAGE_MARK, MARKER];
 /// An unfinished backup counts as abandoned once none of its files has changed for this long.
 const ABANDONED_AFTER_MS: u64 = 6 * 3_600_000;
 /// No count of backups reaches this number.
@@ -53,16 +52,11 @@ pub struct Dest {
     root: Place,
     /// The destination as the user wrote it.
     pub name: String,
-    /// The backup whose own directory is `root`.
+    /// The backup whose own directory is `root`. Its bases are looked up next to it.
     single: Option<BackupId>,
 }
 
 impl Dest {
-    /// Whether the user named the directory of one backup. Its bases are then looked up next to it.
-    pub fn is_single(&self) -> bool {
-        self.single.is_some()
-    }
-
     /// From now on, retries an outage for an hour, and says so on standard error.
     pub fn be_patient(&self) {
         self.root.retries.be_patient();
@@ -143,7 +137,7 @@ impl Dest {
     /// Deletes a file if it exists. A backup that is only linked into the destination keeps its manifest and data.
     pub async fn remove(&self, id: &BackupId, file: &str) -> Result<(), Error> {
         let dir = self.dir(id);
-        if file != "damaged" && dir.is_link().await? {
+        if file != DAMAGE_MARK && dir.is_link().await? {
             return Ok(());
         }
         dir.join(file).remove().await
@@ -237,12 +231,6 @@ pub fn damage(error: &Error) -> Option<&str> {
         ErrorKind::BadRequest { field, message } if field == "file" => Some(message),
         _ => None,
     }
-}
-
-/// Whether the destination has failed, as opposed to the cluster or a backup's file. Another attempt will not help.
-pub fn is_dest_failure(error: &Error) -> bool {
-    StorageFailure::of(error).is_some()
-        || matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "dest")
 }
 
 #[cfg(test)]

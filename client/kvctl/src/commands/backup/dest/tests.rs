@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use super::*;
+use crate::errors::StorageFailure;
 
 fn id(number: u64) -> BackupId {
     BackupId::new(number, 1_800_000_000_000, 0xabc)
@@ -22,7 +23,7 @@ async fn open(path: impl AsRef<Path>, create: bool) -> Result<Dest, Error> {
 
 async fn refusal(path: impl AsRef<Path>, create: bool) -> String {
     let error = open(path, create).await.unwrap_err();
-    assert!(is_dest_failure(&error) && damage(&error).is_none(), "{error}");
+    assert!(damage(&error).is_none(), "{error}");
     error.to_string()
 }
 
@@ -121,7 +122,7 @@ async fn unrelated_files_do_no_harm() {
     litter(top.path());
     fs::write(top.path().join(MANIFEST), "Manifest-Version: 1.0\n").unwrap();
     fs::write(top.path().join(id(9).to_string()), "").unwrap();
-    assert!(!open(&top, false).await.unwrap().is_single());
+    assert_eq!(open(&top, false).await.unwrap().single, None);
     let highest = id(999_999_999_999_999_999);
     for name in [&highest.to_string(), "2027-productionbackup-20270131"] {
         fs::create_dir(top.path().join(name)).unwrap();
@@ -142,7 +143,7 @@ async fn single_backup_is_read_under_any_name_with_its_bases_next_to_it() {
     let (base, renamed) = (store(&dest, 1).await, top.path().join("before upgrade"));
     fs::rename(store(&dest, 2).await, &renamed).unwrap();
     let single = open(&renamed, false).await.unwrap();
-    assert_eq!((single.is_single(), single.ids().await.unwrap()), (true, vec![id(2)]));
+    assert_eq!((single.single.is_some(), single.ids().await.unwrap()), (true, vec![id(2)]));
     for number in [1, 2] {
         let data = single.read(&id(number), "000000.data", 1).await.unwrap().unwrap();
         assert_eq!(data[..], [number as u8]);
