@@ -92,6 +92,7 @@ impl ShardMachine {
             expiries_left: expiry_limit(*min_expiry_limit, &steps),
             leased_keys_left: MAX_LEASED_KEYS_PER_ENTRY,
             key_states,
+            sorted_keys: None,
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();

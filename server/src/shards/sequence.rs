@@ -55,15 +55,17 @@ impl ShardState {
         &self,
         append: &Append,
         first: i64,
-        entry: &Entry<'_>,
+        entry: &mut Entry<'_>,
     ) -> Result<Option<i64>, EngineError> {
         let range = self.entry_key(append, first).bytes..self.entry_key(append, i64::MAX).bytes;
         let digits = range.start.len() - APPEND_DIGITS..range.start.len();
         let number_of = |row: &[u8]| parse_number(row.get(digits.clone())?);
         // The engine does not have the changes of this log entry yet.
         let states = &entry.key_states;
-        let loaded = states.iter().filter(|(row, state)| state.is_some() && range.contains(*row));
-        let loaded = loaded.filter_map(|(row, _)| number_of(row)).max();
+        let sorted = entry.sorted_keys.get_or_insert_with(|| states.keys().cloned().collect());
+        let exists = |row: &&_| states.get(*row).is_some_and(Option::is_some);
+        let loaded =
+            sorted.range(range.clone()).rev().filter(exists).find_map(|row| number_of(row));
         let stored = in_place(|| {
             let reader = entry.shards.engine.reader(std::slice::from_ref(&range));
             let rows = reader.rows(range.clone(), true).map(|row| row.map(|(row, _)| row));

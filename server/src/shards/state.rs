@@ -1,6 +1,6 @@
 //! The in-memory state of one shard, and how operations and expiries change it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use annulus_engine::key::DATA_HEADER;
@@ -55,6 +55,8 @@ pub(super) struct Entry<'a> {
     /// How many more keys of ended leases may be removed.
     pub(super) leased_keys_left: usize,
     pub(super) key_states: HashMap<Bytes, Option<KeyState>>,
+    /// The keys that may exist according to `key_states`, in order. Built only if an append searches them.
+    pub(super) sorted_keys: Option<BTreeSet<Bytes>>,
     pub(super) batch: &'a mut Batch,
 }
 
@@ -217,6 +219,9 @@ impl ShardState {
             }
         }
         keys.extend(self.load_appended_key(&op, &keys, entry)?);
+        if let Some(sorted) = &mut entry.sorted_keys {
+            sorted.extend(keys.iter().map(|key| key.bytes.clone()));
+        }
         let outcome = self.run(op, &keys, entry);
         if let Some(mutation) = &mutation {
             self.writers.record(&mutation.id, mutation.hash, outcome);

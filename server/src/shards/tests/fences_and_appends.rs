@@ -116,6 +116,8 @@ fn append_continues_after_the_highest_entry_if_its_counter_is_missing_or_behind(
         (vec![with_item(5), with_item(9), put("{q}", "4")], 10),
         (vec![with_item(5), with_item(9), put("{q}", "20")], 21),
         (vec![with_item(5), with_item(9), delete(&item(9))], 6),
+        (vec![append("x", 0), append("y", 0), delete("{q}")], 3),
+        (vec![append("x", 0), with_item(7), delete("{q}")], 8),
     ];
     for (changes, expected) in cases {
         // The changes from `stored` on share a log entry with the appends, so the engine does not have them yet.
