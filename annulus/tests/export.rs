@@ -75,6 +75,22 @@ async fn streams_hold_only_rows(fixture: &Fixture) {
     let closed = fixture.shell("(kvctl export -; echo \"exit $?\" >&2) | true").await;
     closed.assert(0, "standard output");
     closed.assert(0, "exit 3");
+
+    // An export that cannot connect must not pass for the export of no keys.
+    let unconnected = "kvctl export - --ca missing.pem 2>/dev/null | kvctl import -";
+    fixture.shell(unconnected).await.assert(2, "kvctl export failed");
+
+    // Without a header, the first key must not be taken for JSON or a byte order mark.
+    for key in ["{tag}a", "\u{feff}a"] {
+        fixture.client.put(key, "1").await.unwrap();
+        let export = format!("kvctl export - --format csv --no-header --prefix '{key}'");
+        let script = format!("{export} | kvctl import - --no-header --prefix copy:");
+        fixture.shell(&script).await.assert(0, "");
+        for key in [key.to_owned(), format!("copy:{key}")] {
+            assert!(fixture.client.get(key.clone()).await.unwrap().value.is_some(), "{key:?}");
+            fixture.client.delete(key).await.unwrap();
+        }
+    }
 }
 
 async fn dry_run_writes_nothing(fixture: &Fixture) {

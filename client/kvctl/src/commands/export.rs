@@ -42,7 +42,7 @@ use self::directory::DirectoryTarget;
 use self::file::{FileTarget, check_replaceable, remove_abandoned, work_dir_of};
 use self::output::Output;
 use self::rows::FileFormat;
-use self::stream::{Discard, StreamTarget};
+use self::stream::{Discard, StreamTarget, mark_stdout};
 use crate::commands::Context;
 use crate::commands::import::directory::{CHECKPOINT_FILE, WORK_DIR};
 use crate::commands::import::record::{FIELD_NAMES, Record, quoted};
@@ -117,12 +117,16 @@ pub async fn export(context: &Context, args: &Export) -> Result<Answer, Error> {
     let output = Output::of(&args.path, args.format, args.no_header)?;
     let is_relative = args.strip_prefix || output == Output::Directory;
     let removed_bytes = if is_relative { prefix.len() } else { 0 };
-    let client = context.connect_for_bulk().await?;
-    let cluster = client.routes().await?.cluster;
-    let job = format!("{cluster} {} {removed_bytes} {output:?}", hex::encode(&prefix));
+    let mark = |_: &Error| {
+        if matches!(output, Output::Stdout(_)) && !args.dry_run {
+            mark_stdout();
+        }
+    };
+    let client = context.connect_for_bulk().await.inspect_err(mark)?;
+    let cluster = client.routes().await.inspect_err(mark)?.cluster.to_string();
 
     let mut notes = Vec::new();
-    let copied = copy(&client, args, output, job, &prefix, removed_bytes, &mut notes);
+    let copied = copy(&client, args, output, cluster, &prefix, removed_bytes, &mut notes);
     let (progress, resumed) = match Box::pin(copied).await {
         Ok(copied) => copied,
         Err(error) => {
@@ -169,11 +173,12 @@ async fn copy(
     client: &Client,
     args: &Export,
     output: Output,
-    job: String,
+    cluster: String,
     prefix: &Bytes,
     removed_bytes: usize,
     notes: &mut Vec<String>,
 ) -> Result<(Progress, u64), Error> {
+    let job = format!("{cluster} {} {removed_bytes} {output:?}", hex::encode(prefix));
     let work = match output {
         Output::File(_) if !args.dry_run => Some(work_dir_of(&args.path)),
         Output::Directory if !args.dry_run => Some(args.path.join(WORK_DIR)),
@@ -199,7 +204,7 @@ async fn copy(
     }
     if work.is_some() && output != Output::Directory {
         let path = args.path.clone();
-        for dir in on_files(&args.path, move || Ok(remove_abandoned(&path))).await? {
+        for dir in on_files(&args.path, move || Ok(remove_abandoned(&path, &cluster))).await? {
             notes.push(format!(
                 "removed {}, an export that was interrupted over a week ago",
                 dir.display()

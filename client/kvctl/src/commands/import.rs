@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, MayHaveApplied};
-use bytes::Bytes;
+use annulus_proto::v1::PrefixGrant;
 use clap::Args;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -156,8 +156,10 @@ pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     if args.restart && !args.dry_run {
         checkpoint.remove();
     }
-    let writable = if context.uses_tls() { writable_prefixes(&client).await } else { None };
-    let (mut summary, resume) = validate(&source, checkpoint.clone(), writable).await?;
+    let caller = if context.uses_tls() { client.who_am_i().await.ok() } else { None };
+    let grants = caller.filter(|caller| caller.enabled).map(|caller| caller.grants);
+    let (mut summary, resume) =
+        validate(&source, checkpoint.clone(), grants, args.if_absent).await?;
     if args.dry_run {
         return Ok(report(context.format, args, summary, 0, None));
     }
@@ -207,18 +209,19 @@ fn report(
     with_notes(Answer::one(format, &view, |_| parts.join(", ") + "\n"), format, &view.notes)
 }
 
-/// The prefixes that the caller may write, or `None` if no restriction is known.
-async fn writable_prefixes(client: &Client) -> Option<Vec<Bytes>> {
-    let caller = client.who_am_i().await.ok().filter(|caller| caller.enabled)?;
-    Some(caller.grants.into_iter().filter(|grant| grant.write).map(|grant| grant.prefix).collect())
+/// Whether `grants` allow writing `key`. The condition of `--if-absent` needs read access too.
+fn is_allowed(grants: &[PrefixGrant], key: &[u8], if_absent: bool) -> bool {
+    let covering = || grants.iter().filter(|grant| key.starts_with(&grant.prefix));
+    covering().any(|grant| grant.write) && (!if_absent || covering().any(|grant| grant.read))
 }
 
-/// The first pass: reads the whole input without writing. It also checks that every key is `writable`, because a
-/// refusal can no longer promise that nothing was applied once puts are in flight.
+/// The first pass: reads the whole input without writing. It also checks every key against the caller's `grants`, if
+/// they are known, because a refusal can no longer promise that nothing was applied once puts are in flight.
 async fn validate(
     source: &Arc<Source>,
     checkpoint: Checkpoint,
-    writable: Option<Vec<Bytes>>,
+    grants: Option<Vec<PrefixGrant>>,
+    if_absent: bool,
 ) -> Result<(Summary, Resume), Error> {
     let input = Arc::clone(source);
     reading(&source.path, move || {
@@ -227,8 +230,8 @@ async fn validate(
         let summary = input.read(|number, record| {
             progress.inc(1);
             resume.observe(number, &record);
-            let covers = |prefix: &Bytes| record.key.starts_with(prefix);
-            is_forbidden = writable.as_ref().is_some_and(|prefixes| !prefixes.iter().any(covers));
+            is_forbidden =
+                grants.as_ref().is_some_and(|it| !is_allowed(it, &record.key, if_absent));
             if is_forbidden { Err(String::new()) } else { Ok(()) }
         });
         if is_forbidden {
@@ -285,7 +288,8 @@ async fn track(
         let (position, fingerprint) = (*written.borrow_and_update(), summary.fingerprint);
         progress.set_position(position.written);
         let checkpoint = checkpoint.clone();
-        saved = blocking(move || checkpoint.save(fingerprint, position)).await;
+        let saving = tokio::task::spawn_blocking(move || checkpoint.save(fingerprint, position));
+        saved = saving.await.unwrap_or_else(|error| Err(error.to_string()));
         let mut end = written.clone();
         let _ = tokio::time::timeout(CHECKPOINT_INTERVAL, end.wait_for(|_| false)).await;
     }
@@ -303,13 +307,6 @@ fn interrupted(context: &Context, error: Error, written: u64, records: u64) -> A
     let answer = errors::answer(&error, context.format, &context.endpoints, hint);
     let note = format!("run the same command again to resume after {written} of {records} keys");
     with_notes(answer, context.format, &[note])
-}
-
-/// Runs file I/O outside the runtime's threads.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
 pub(super) fn file_error(path: &Path, why: &str) -> Error {

@@ -18,8 +18,9 @@ const MAX_CHECKPOINT_BYTES: u64 = 1024 * 1024;
 
 /// The state of an export after a whole number of pages.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Progress {
-    /// Identifies the cluster and the options. Only the same job may resume.
+    /// The cluster, a space, and the options. Only the same job may resume.
     pub job: String,
     /// When the first run started, in seconds since 1970.
     pub started_s: u64,
@@ -84,10 +85,10 @@ impl WorkDir {
         self.path.join(name)
     }
 
-    /// The saved progress, if it is intact and belongs to `job`.
-    pub fn load(&self, job: &str) -> Option<Progress> {
+    /// The saved progress, if it is intact.
+    pub fn load(&self) -> Option<Progress> {
         let saved = disk::read_file(&RealDisk, &self.join(CHECKPOINT_FILE), MAX_CHECKPOINT_BYTES);
-        serde_json::from_slice(&saved.ok()?).ok().filter(|progress: &Progress| progress.job == job)
+        serde_json::from_slice(&saved.ok()?).ok()
     }
 
     pub fn save(&self, progress: &Progress) -> io::Result<()> {

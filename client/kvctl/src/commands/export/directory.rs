@@ -79,7 +79,7 @@ impl DirectoryTarget {
             }
             Progress::new(&job)
         } else {
-            work.load(&job).filter(|progress| progress.keys <= present).ok_or_else(|| {
+            work.load().filter(|it| it.job == job && it.keys <= present).ok_or_else(|| {
                 io::Error::other(
                     "cannot resume the export in this directory, because the cluster, the options \
                      or the files have changed, or the machine has restarted; delete the directory",

@@ -55,7 +55,7 @@ impl FileTarget {
         let length =
             fs::symlink_metadata(&partial).ok().filter(|it| it.is_file()).map(|it| it.len());
         let is_intact = |it: &Progress| it.file_bytes > 0 && Some(it.file_bytes) <= length;
-        let saved = dir.load(job).filter(|it| !force && is_intact(it));
+        let saved = dir.load().filter(|it| !force && it.job == job && is_intact(it));
         let work = Partial { dir, is_resumable: saved.is_some() };
         let progress = saved.unwrap_or_else(|| Progress::new(job));
         let mut file = if work.is_resumable {
@@ -125,9 +125,10 @@ fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Removes the abandoned exports next to `path`, and returns their work directories. Exports with a date in their name
-/// are never run again, so nothing else would remove them.
-pub fn remove_abandoned(path: &Path) -> Vec<PathBuf> {
+/// Removes the abandoned exports of `cluster` next to `path`, and returns their work directories. Exports with a date
+/// in their name are never run again, so nothing else would remove them. The rows of another cluster stay, because they
+/// may be all that is left of it.
+pub fn remove_abandoned(path: &Path, cluster: &str) -> Vec<PathBuf> {
     let is_abandoned = |work: &PathBuf| {
         let age =
             |name| fs::symlink_metadata(work.join(name)).ok()?.modified().ok()?.elapsed().ok();
@@ -138,6 +139,9 @@ pub fn remove_abandoned(path: &Path) -> Vec<PathBuf> {
     };
     let remove = |work: &PathBuf| {
         let Ok(dir) = WorkDir::lock(work.clone()) else { return false };
+        if dir.load().is_none_or(|saved| saved.job.split(' ').next() != Some(cluster)) {
+            return false;
+        }
         drop(Partial { dir, is_resumable: false });
         !work.exists()
     };

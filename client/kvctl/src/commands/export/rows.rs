@@ -81,8 +81,10 @@ fn io_cause(error: csv::Error) -> io::Error {
 /// The cells of `record`, in the order of [`FIELD_NAMES`].
 fn csv_row(record: &Record) -> [String; 5] {
     let (key, key_base64) = match csv_cells(&record.key) {
-        // Import skips a blank row.
-        (text, base64) if base64.is_empty() && text.trim().is_empty() => {
+        // Import skips a blank row, and a byte order mark at the start of a file without a header.
+        (text, base64)
+            if base64.is_empty() && (text.trim().is_empty() || text.starts_with('\u{feff}')) =>
+        {
             (String::new(), base64_cell(&record.key))
         }
         cells => cells,

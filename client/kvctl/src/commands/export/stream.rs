@@ -3,7 +3,7 @@
 //! If the scan fails, the stream ends with [`INCOMPLETE_MARK`], so that its reader fails too.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 
 use super::checkpoint::{Progress, Target};
 use super::rows::{Layout, Rows};
@@ -11,6 +11,14 @@ use crate::commands::import::record::Record;
 
 /// The quote is never closed, which is invalid in both JSON and CSV.
 const INCOMPLETE_MARK: &[u8] = b"\"kvctl export failed, so this output is incomplete\n";
+
+/// Marks standard output after a failure that precedes the scan. It would otherwise pass for the export of no keys.
+pub fn mark_stdout() {
+    if !io::stdout().is_terminal() {
+        // The export fails in any case.
+        let _ = io::stdout().write_all(INCOMPLETE_MARK);
+    }
+}
 
 pub struct StreamTarget(Rows);
 

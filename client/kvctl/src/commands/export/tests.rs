@@ -232,7 +232,7 @@ fn outputs_and_checkpoints_are_private_and_force_never_widens_permissions() {
 }
 
 #[test]
-fn only_old_interrupted_exports_that_nobody_runs_are_removed() {
+fn only_old_interrupted_exports_of_the_same_cluster_that_nobody_runs_are_removed() {
     let dir = tempfile::tempdir().unwrap();
     let paths = ["old.csv", "running.csv", "recent.csv"].map(|name| dir.path().join(name));
     paths.iter().for_each(|path| interrupt(path, &[record("a", "1")], 1));
@@ -240,7 +240,9 @@ fn only_old_interrupted_exports_that_nobody_runs_are_removed() {
     for file in paths[..2].iter().flat_map(|path| fs::read_dir(work_dir_of(path)).unwrap()) {
         File::open(file.unwrap().path()).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
-    assert_eq!(remove_abandoned(&dir.path().join("today.csv")), [work_dir_of(&paths[0])]);
+    let today = dir.path().join("today.csv");
+    assert!(remove_abandoned(&today, "other").is_empty());
+    assert_eq!(remove_abandoned(&today, "job"), [work_dir_of(&paths[0])]);
     assert_eq!(paths.map(|path| work_dir_of(&path).join("partial").exists()), [false, true, true]);
 }
 

@@ -140,10 +140,12 @@ impl Source {
             (Some(InputFormat::Csv), _) | (None, "csv" | "tsv") => {
                 return csv_file::read(text, &self.csv, notes, emit);
             }
-            (None, _) => match text.reopen().skip_whitespace()? {
-                Some(b'{' | b'[') => None,
+            (None, _) => match first_bytes(text.reopen())? {
+                [Some(b'{'), Some(b'"')] | [Some(b'['), _] => None,
+                // Without a header, CSV can start with a key such as `{tag}a`.
+                [Some(b'{'), _] if !self.csv.is_used() => None,
                 // The export of an empty range.
-                None if self.spool.is_some() => return Ok(()),
+                [None, _] if self.spool.is_some() => return Ok(()),
                 _ => return csv_file::read(text, &self.csv, notes, emit),
             },
         };
@@ -152,6 +154,12 @@ impl Source {
         }
         json_file::read(text, dialect, notes, emit)
     }
+}
+
+/// The first two bytes that are not whitespace.
+fn first_bytes(mut text: Text) -> Result<[Option<u8>; 2], Failure> {
+    let first = text.skip_whitespace()?.inspect(|_| text.advance());
+    Ok([first, text.skip_whitespace()?])
 }
 
 /// The extension in lower case, or the one before `.gz`.

@@ -198,3 +198,13 @@ fn read_errors_keep_their_class() {
         assert_eq!(errors::exit_code(&Failure::read("in", &errno.into()).into_error("in")), code);
     }
 }
+
+#[test]
+fn if_absent_needs_read_access_too() {
+    let grant =
+        |prefix: &'static str, read| PrefixGrant { prefix: prefix.into(), read, write: !read };
+    let grants = [grant("a", false), grant("ab", true), grant("c", true)];
+    let allowed =
+        |if_absent| ["a", "ab", "c"].map(|key| is_allowed(&grants, key.as_bytes(), if_absent));
+    assert_eq!([allowed(false), allowed(true)], [[true, true, false], [false, true, false]]);
+}
