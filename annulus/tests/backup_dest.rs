@@ -76,9 +76,12 @@ async fn argument_that_is_not_meant_as_a_directory_creates_none() {
 async fn backups_in_a_bucket_are_found_under_any_name_and_among_unrelated_keys() {
     let bucket = Bucket::start();
     upload_golden(&bucket, "all", |id| id);
-    for key in ["all/", "all//x", "all/./x", "all/manifest"] {
+    let pruned = "all/000000-20260101T000000Z-00000000/";
+    for key in ["all/", "all//x", "all/./x", "all/manifest", pruned] {
         bucket.insert(key, Vec::new());
     }
+    let listed = kvctl(&bucket, "--timeout 30s backup list s3://b/all").await.json();
+    assert_eq!(listed.as_array().unwrap().len(), 2);
     let latest = kvctl(&bucket, "--timeout 30s backup verify s3://b/all").await.json();
 
     upload_golden(&bucket, "next", |id| if id.starts_with("000002") { "renamed" } else { id });
@@ -151,6 +154,10 @@ async fn backup_and_restore_outlast_outages_and_adapt_to_the_checksums_that_a_se
     assert_eq!(restored.json()["id"], taken.json()["id"]);
     restored.assert(0, "retrying for up to an hour");
     assert_eq!(client.count(KeyRange::all()).await.unwrap().count, 1);
+
+    let archived = Reply::Error(403, "InvalidObjectState");
+    bucket.fail(move |it| it.key.starts_with("p/000001-").then_some(archived));
+    assert_eq!(on_cluster("restore s3://b/p --force --yes").await.json()["id"], taken.json()["id"]);
 }
 
 #[tokio::test]

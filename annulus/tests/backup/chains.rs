@@ -49,6 +49,7 @@ async fn damage_is_listed_and_neither_built_on_nor_kept_in_place_of_an_intact_ba
     assert_eq!(third.printed()["base"], Value::Null);
     assert_eq!(states(&run("list DEST").await), "damaged damaged complete");
     flip(dest, 1);
+    run("verify DEST --all --checksums-only").await.assert(1, "failed its last verification");
     assert_eq!(states(&run("verify DEST --all").await), "complete complete complete");
     assert_eq!(states(&run("list DEST").await), "complete complete complete");
 
@@ -70,6 +71,10 @@ async fn damage_is_listed_and_neither_built_on_nor_kept_in_place_of_an_intact_ba
     assert_eq!(states(&run("verify DEST --all").await), "complete complete");
     run("DEST --keep 1").await.assert(0, "deleted 2 of 3 backups");
     assert_eq!(files::list(Path::new(dest)).len(), 1);
+
+    fs::write(files::list(Path::new(dest))[0].join(".DS_Store"), "").unwrap();
+    run("DEST --keep 1").await.assert(0, "left the unknown file");
+    assert_eq!(states(&run("list DEST").await), "complete");
 }
 
 /// After a rollback, such as to a snapshot of the volume, the same versions name other values.

@@ -88,20 +88,10 @@ pub fn create_private_dir(path: impl AsRef<Path>) -> io::Result<()> {
     create_dir_durably(&RealDisk, path)
 }
 
-/// Options for writing a file that only its owner can read, wherever it is. Add `create` or `create_new`. For a backup
-/// or an export, use [`private_options_for`], which allows sharing.
-pub fn private_options() -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.write(true).mode(0o600);
-    options
-}
-
-/// Like [`private_options`], but the group may read the file at `path` if its directory is set-group-id.
+/// Options for writing a private file at `path`. Add `create` or `create_new`.
 pub fn private_options_for(path: impl AsRef<Path>) -> OpenOptions {
-    let mut options = private_options();
-    if is_shared(path.as_ref()) {
-        options.mode(0o640);
-    }
+    let mut options = OpenOptions::new();
+    options.write(true).mode(if is_shared(path.as_ref()) { 0o640 } else { 0o600 });
     options
 }
 

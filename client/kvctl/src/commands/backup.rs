@@ -20,7 +20,7 @@ mod writer;
 
 use std::path::PathBuf;
 
-use annulus_client::Error;
+use annulus_client::{Error, ErrorKind};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -34,6 +34,7 @@ use self::verify::Verify;
 use self::writer::Options;
 use crate::commands::Context;
 use crate::errors;
+use crate::files::stop_signal;
 use crate::output::Answer;
 use crate::units::human_bytes;
 
@@ -189,7 +190,12 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
             let mut plan = Plan::new(&dest, &args.retention).await?;
             plan.run(&dest).await.map(|()| plan)
         };
-        match pruned.await {
+        // The copy has listened for these signals, so they no longer end the process.
+        let pruned = tokio::select! {
+            () = stop_signal() => Err(Error::refused(ErrorKind::Cancelled)),
+            pruned = Box::pin(pruned) => pruned,
+        };
+        match pruned {
             Ok(plan) => {
                 notes.push(format!("deleted {}", plan.summary()));
                 notes.extend(plan.notes);

@@ -29,7 +29,7 @@ use self::full::Target;
 use self::setup::Setup;
 use crate::args::Consent;
 use crate::commands::backup::catalog::Chain;
-use crate::commands::backup::dest::{Dest, damage};
+use crate::commands::backup::dest::Dest;
 use crate::commands::backup::{Selection, reader, report};
 use crate::commands::{Context, consent};
 use crate::errors::nothing_applied;
@@ -107,15 +107,7 @@ pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error>
         Some(prefix) => Box::pin(prefix::restore(&mut job, &prefix)).await,
         None if args.no_keys => Box::pin(restore_setup(&mut job)).await,
         None => Box::pin(restore_all(&mut job)).await,
-    };
-    if answer
-        .as_ref()
-        .is_err_and(|it| damage(it).is_some() && it.may_have_applied == MayHaveApplied::No)
-    {
-        // This marks the backup as damaged, so that no later one builds on it.
-        let _ = Box::pin(reader::verify(&job.dest, &job.chain)).await;
-    }
-    let answer = answer?;
+    }?;
     Ok(Answer { err: job.notes + &answer.err, ..answer })
 }
 
@@ -136,7 +128,7 @@ async fn restore_all(job: &mut Job<'_>) -> Result<Answer, Error> {
     if !job.confirm(keys > 0 || args.access || args.settings, &change).await? {
         return Ok(consent::declined());
     }
-    full::verify(job).await?;
+    reader::verify_records(&job.dest, &job.chain).await?;
     let backup = &job.chain.backup;
     if args.consent.dry_run {
         let err = format!("dry run: would {change}\n");

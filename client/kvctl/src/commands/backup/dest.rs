@@ -27,7 +27,7 @@ use clap::Args;
 
 pub use self::local::Claim;
 use self::local::Writer;
-use self::place::{Content, Entry, Place};
+use self::place::{Address, Content, Entry, Place};
 use super::manifest::{BackupId, CONFIGURATION, DAMAGE_MARK, DATA_SUFFIX, MANIFEST, MARKER};
 
 /// The files of a backup other than its data files.
@@ -116,9 +116,20 @@ impl Dest {
         self.dir(id).join(MARKER).claim().await
     }
 
-    /// Whether a backup has no manifest and will never get one.
+    /// Whether a directory is only what remains of a deleted backup: unrelated files, or an empty prefix that some S3
+    /// servers keep. An empty local directory may be about to get its marker.
+    pub async fn is_unrelated(&self, id: &BackupId) -> Result<bool, Error> {
+        let entries = self.dir(id).list().await?;
+        let is_bucket = matches!(self.root.address, Address::S3(..));
+        Ok((is_bucket || !entries.is_empty()) && !entries.iter().any(is_own))
+    }
+
+    /// Whether a backup has no manifest and will never get one. A link may lead to a volume that is not mounted.
     pub async fn is_abandoned(&self, id: &BackupId) -> Result<bool, Error> {
         let dir = self.dir(id);
+        if dir.is_link().await? || self.is_unrelated(id).await? {
+            return Ok(false);
+        }
         // The listing comes second, so that it includes the manifest of a writer that has just finished.
         let writer = dir.join(MARKER).writer().await?;
         let entries = dir.list().await?;
@@ -134,15 +145,6 @@ impl Dest {
         Ok(writer == Writer::Gone || idle_ms >= ABANDONED_AFTER_MS)
     }
 
-    /// Deletes a file if it exists. A backup that is only linked into the destination keeps its manifest and data.
-    pub async fn remove(&self, id: &BackupId, file: &str) -> Result<(), Error> {
-        let dir = self.dir(id);
-        if file != DAMAGE_MARK && dir.is_link().await? {
-            return Ok(());
-        }
-        dir.join(file).remove().await
-    }
-
     /// Deletes the files of a backup, and its directory if that leaves it empty. Returns the names of the unrelated
     /// files that remain. Of a symbolic link, only the link is deleted.
     pub async fn remove_rest(&self, id: &BackupId) -> Result<Vec<String>, Error> {
@@ -155,13 +157,10 @@ impl Dest {
         Ok(foreign)
     }
 
-    /// Deletes the files of a backup that `is_unused` selects, and its directory if that leaves it empty. It stops at
-    /// the first failure: unused files are harmless, and a bucket may forbid deletes.
+    /// Deletes the files of a backup that `is_unused` selects. It stops at the first failure: unused files are
+    /// harmless, and a bucket may forbid deletes.
     pub async fn remove_unused(&self, id: &BackupId, is_unused: impl Fn(&str) -> bool) {
-        let dir = self.dir(id);
-        if dir.is_link().await == Ok(false) && self.remove_files(id, is_unused).await.is_ok() {
-            let _ = dir.remove_if_empty().await;
-        }
+        let _ = self.remove_files(id, is_unused).await;
     }
 
     /// Deletes the manifest first and the marker last, so that an interruption leaves no backup that looks complete.

@@ -127,7 +127,7 @@ impl Plan {
         // For each cluster: the number of newer complete backups, and whether one of them has keys.
         let mut newer: BTreeMap<&str, (u32, bool)> = BTreeMap::new();
         let mut needed = BTreeSet::new();
-        let mut may_be_base = false;
+        let mut possible_bases = 0_u32;
         for entry in entries.iter().rev() {
             let id = &entry.id;
             let is_kept = if let Some(manifest) = &entry.manifest {
@@ -138,9 +138,9 @@ impl Plan {
                 let is_kept = is_newest
                     || retention.keep.is_some_and(|keep| *count < keep)
                     || retention.keep_within.is_some_and(|limit| age < limit)
-                    || may_be_base
+                    || possible_bases > 0
                     || needed.contains(id);
-                may_be_base = false;
+                possible_bases = possible_bases.saturating_sub(1);
                 if entry.problem.is_none() {
                     plan.replacements.extend(is_newest.then(|| manifest.clone()));
                     (*count, *has_keys) = (*count + 1, *has_keys || manifest.contents.keys > 0);
@@ -156,8 +156,11 @@ impl Plan {
                     .push(format!("{problem}; remove its directory unless you can repair it"));
                 true
             } else {
-                // A running incremental backup builds on the latest backup before it.
-                may_be_base |= running.contains(id);
+                // A running incremental backup builds on the latest backup before it, or on the one before that if the
+                // latest was still running at the time.
+                if running.contains(id) {
+                    possible_bases = 2;
+                }
                 running.contains(id) || needed.contains(id)
             };
             if is_kept { &mut plan.kept } else { &mut plan.deleted }.push(id.clone());
@@ -208,8 +211,7 @@ pub async fn remove_abandoned(dest: &Dest, ids: &[BackupId]) -> Vec<String> {
             return None;
         }
         Some(match dest.remove_rest(id).await {
-            Ok(foreign) if foreign.is_empty() => format!("removed the interrupted backup {id}"),
-            Ok(_) => format!("the interrupted backup {id} has unknown files; remove its directory"),
+            Ok(_) => format!("removed the interrupted backup {id}"),
             Err(error) => format!("cannot remove the interrupted backup {id}: {}", error.kind),
         })
     };

@@ -15,7 +15,7 @@ use super::catalog::Chain;
 use super::dest::{Dest, damage};
 use super::manifest::{BackupId, DAMAGE_MARK, DataFile, MANIFEST, Manifest};
 use super::packing::Identities;
-use super::record::{Contents, Hash, Position, Record};
+use super::record::{Contents, Hash, Position, RESTORE_MARKER, Record};
 use crate::output::progress_line;
 
 const CONCURRENT_CHECKS: usize = 4;
@@ -27,21 +27,35 @@ pub fn progress_bar(label: &'static str, total_bytes: u64) -> ProgressBar {
     bar.with_message(label).with_finish(indicatif::ProgressFinish::AndClear)
 }
 
-/// Reads every file of `chain`, and fails at the first one that is damaged.
-pub async fn verify(dest: &Dest, chain: &Chain) -> Result<(), Error> {
+/// Like [`verify_records`], but also reads the configurations, and removes the marks of a chain that passes.
+pub async fn verify(dest: &Dest, chain: &Chain) -> Result<Vec<BackupId>, Error> {
     for manifest in chain.manifests() {
         if let Some(file) = &manifest.configuration {
             let read = read_unpacked(dest, manifest, file, &chain.identities).await;
             mark_if_damaged(dest, &manifest.id, read).await?;
         }
     }
-    let mut reader = Reader::open(dest, chain, "verifying").await?;
-    while reader.next().await?.is_some() {}
+    let restorable = verify_records(dest, chain).await?;
     for id in &chain.marked {
         // In a read-only destination the mark stays, which errs on the safe side.
-        let _ = dest.remove(id, DAMAGE_MARK).await;
+        dest.remove_unused(id, |file| file == DAMAGE_MARK).await;
     }
-    Ok(())
+    Ok(restorable)
+}
+
+/// Reads every data file of `chain`, and fails unless its newest backup can be restored. Returns all that can be.
+pub async fn verify_records(dest: &Dest, chain: &Chain) -> Result<Vec<BackupId>, Error> {
+    let mut reader = Reader::open(dest, chain, "verifying").await?;
+    while reader.next().await?.is_some() {}
+    // A backup that an older `kvctl` took during a restore is still a valid base, so it gets no mark.
+    let whole = reader.cursors.iter().filter(|cursor| !cursor.has_restore_marker);
+    let restorable: Vec<_> = whole.map(|cursor| cursor.manifest.id.clone()).collect();
+    let id = &chain.backup.id;
+    if !restorable.contains(id) {
+        let problem = "was taken during a restore, so it lacks keys; choose another with --id";
+        return Err(Error::bad_request("file", format!("backup {id} {problem}")));
+    }
+    Ok(restorable)
 }
 
 /// Compares every file of `chain` with its checksum. It needs no secret key.
@@ -134,6 +148,7 @@ impl<'a> Reader<'a> {
                 unread: Bytes::new(),
                 head: None,
                 seen: Contents::default(),
+                has_restore_marker: false,
             };
             mark_if_damaged(dest, &manifest.id, cursor.advance(None).await).await?;
             cursors.push(cursor);
@@ -170,6 +185,7 @@ struct Cursor<'a> {
     /// The next record, or `None` at the end.
     head: Option<(Position, Record)>,
     seen: Contents,
+    has_restore_marker: bool,
 }
 
 impl Cursor<'_> {
@@ -191,9 +207,13 @@ impl Cursor<'_> {
                 (base.version, base.value_crc32) == (record.version, record.value_crc32)
             };
             let Some(base) = base.filter(is_same) else {
-                let key = record.key.escape_ascii();
+                // The message goes into the damage mark, which is never encrypted.
+                let key = match self.manifest.packing.is_encrypted() {
+                    true => "a key".to_owned(),
+                    false => format!("key \"{}\"", record.key.escape_ascii()),
+                };
                 return Err(self.damaged(format!(
-                    "omits the value of key \"{key}\", but its base backup does not have that value"
+                    "omits the value of {key}, but its base backup does not have that value"
                 )));
             };
             record.value = base.value;
@@ -222,6 +242,7 @@ impl Cursor<'_> {
             return Err(self.damaged("is corrupt: its keys are out of order"));
         }
         self.seen.add(&record.key, record.value_crc32, record.ttl_ms > 0);
+        self.has_restore_marker |= record.key == RESTORE_MARKER;
         self.head = Some((position, record));
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The state of every backup in a destination, as far as it is known without reading data, and `backup list`.
 
 use annulus_client::Error;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future, stream};
 use serde::Serialize;
 
 use super::dest::{Dest, damage};
@@ -49,7 +49,8 @@ impl Entry {
 /// Describes all backups, oldest first.
 pub async fn survey(dest: &Dest) -> Result<Vec<Entry>, Error> {
     let entries = stream::iter(dest.ids().await?).map(|id| Box::pin(inspect(dest, id)));
-    let mut entries: Vec<Entry> = entries.buffered(CONCURRENT_LOOKUPS).try_collect().await?;
+    let entries = entries.buffered(CONCURRENT_LOOKUPS).try_filter_map(future::ok);
+    let mut entries: Vec<Entry> = entries.try_collect().await?;
     for index in 0..entries.len() {
         let Some(manifest) = entries[index].complete() else { continue };
         let Some(base) = &manifest.base else { continue };
@@ -68,14 +69,17 @@ pub async fn survey(dest: &Dest) -> Result<Vec<Entry>, Error> {
     Ok(entries)
 }
 
-async fn inspect(dest: &Dest, id: BackupId) -> Result<Entry, Error> {
+async fn inspect(dest: &Dest, id: BackupId) -> Result<Option<Entry>, Error> {
     let loaded = catalog::load(dest, &id).await;
+    if matches!(loaded, Ok(None)) && dest.is_unrelated(&id).await? {
+        return Ok(None);
+    }
     let mut entry = Entry { id, manifest: None, problem: None };
-    let Some(manifest) = entry.note(loaded)?.flatten() else { return Ok(entry) };
+    let Some(manifest) = entry.note(loaded)?.flatten() else { return Ok(Some(entry)) };
     if entry.note(catalog::check_sizes(dest, &manifest).await)? == Some(true) {
         entry.problem = Some("it failed its last verification".to_owned());
     }
-    Ok(Entry { manifest: Some(manifest), ..entry })
+    Ok(Some(Entry { manifest: Some(manifest), ..entry }))
 }
 
 /// Formats `entries`, with a warning for each problem.

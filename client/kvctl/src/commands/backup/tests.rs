@@ -1,12 +1,13 @@
 //! Tests of the backup format on invalid input, and of the choice between an incremental and a full backup.
 
+use std::path::Path;
 use std::time::Duration;
 
 use prost::Message;
 
 use super::dest::{Dest, Location, damage};
-use super::manifest::{DataFile, MANIFEST, REVISION_JUMP, Shard};
-use super::record::{Hash, Record};
+use super::manifest::{DAMAGE_MARK, DataFile, MANIFEST, REVISION_JUMP, Shard};
+use super::record::{Hash, RESTORE_MARKER, Record};
 use super::*;
 
 fn id(number: u64) -> BackupId {
@@ -48,23 +49,33 @@ fn omitted(name: &str, version: u64, value: &'static str) -> Record {
     Record { value: None, ..record(name, version, value) }
 }
 
-/// Stores a chain with valid checksums, and reads the newest backup.
-async fn read_chain(backups: &[&[Record]], edit: fn(&mut Manifest)) -> Result<Vec<Record>, Error> {
-    let dir = tempfile::tempdir().unwrap();
-    let location = Location { dest: dir.path().to_owned(), s3_role: false };
+/// Stores a chain with valid checksums.
+async fn store_chain(
+    dir: &Path,
+    backups: &[&[Record]],
+    edit: fn(&mut Manifest),
+) -> Result<(Dest, Chain), Error> {
+    let location = Location { dest: dir.to_owned(), s3_role: false };
     let dest = Dest::open(&location, false, Duration::from_secs(60)).await?;
     for (number, records) in (1..).zip(backups) {
         let mut manifest = Manifest { files: Vec::new(), ..manifest(number) };
+        edit(&mut manifest);
         for (index, record) in records.iter().enumerate() {
             manifest.contents.add(&record.key, record.value_crc32, false);
             let (name, data) = (format!("{index}.data"), record.encode_length_delimited_to_vec());
+            let data = manifest.packing.pack(data)?;
             dest.write(&manifest.id, &name, data.clone()).await?;
             manifest.files.push(DataFile { name, bytes: data.len() as u64, xxh3: Hash::of(&data) });
         }
-        edit(&mut manifest);
         dest.write(&manifest.id, MANIFEST, manifest.encode()).await?;
     }
-    let chain = Chain::find(&dest, None).await?;
+    Chain::find(&dest, None).await.map(|chain| (dest, chain))
+}
+
+/// Stores a chain, and reads its newest backup.
+async fn read_chain(backups: &[&[Record]], edit: fn(&mut Manifest)) -> Result<Vec<Record>, Error> {
+    let dir = tempfile::tempdir().unwrap();
+    let (dest, chain) = store_chain(dir.path(), backups, edit).await?;
     let mut reader = reader::Reader::open(&dest, &chain, "").await?;
     let mut records = Vec::new();
     while let Some(record) = reader.next().await? {
@@ -100,10 +111,38 @@ async fn inconsistent_backup_with_valid_file_checksums_is_refused() {
         let error = read_chain(backups, |_| ()).await.unwrap_err();
         assert!(damage(&error).unwrap().contains(expected), "{error}");
     }
-    let error = read_chain(&[&[a()]], |manifest| manifest.files.clear()).await.unwrap_err();
+    let error = read_chain(&[&[a()]], |manifest| manifest.contents.keys = 1).await.unwrap_err();
     assert!(error.to_string().contains("manifest does not match its data files"), "{error}");
     let error = read_chain(&[&[][..]; catalog::MAX_CHAIN + 1], |_| ()).await.unwrap_err();
     assert!(error.to_string().contains("more than 32 backups"), "{error}");
+}
+
+#[tokio::test]
+async fn backup_with_the_restore_marker_fails_its_verification_but_serves_as_a_base() {
+    let dir = tempfile::tempdir().unwrap();
+    let partial = [Record { key: RESTORE_MARKER.into(), ..record("", 1, "") }];
+    let (dest, chain) = store_chain(dir.path(), &[&partial, &[]], |_| ()).await.unwrap();
+    assert_eq!(reader::verify(&dest, &chain).await, Ok(vec![id(2)]));
+    let chain = Chain::find(&dest, Some("1")).await.unwrap();
+    let error = reader::verify(&dest, &chain).await.unwrap_err();
+    assert!(damage(&error).unwrap().contains("during a restore"), "{error}");
+}
+
+#[tokio::test]
+async fn damage_mark_of_an_encrypted_backup_names_no_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let encrypt = |manifest: &mut Manifest| {
+        let public_key = "age1u8h9xz5zensqcznen532ez5c9wntw9ktpesqvf6hf5nmye30xgfq3w7dca";
+        manifest.packing.recipients.push(public_key.to_owned());
+    };
+    let key_file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../annulus/testdata/backup/v2/key.txt");
+    let identities = Identities::load(&[key_file.into()]).await.unwrap();
+    let stored = store_chain(dir.path(), &[&[omitted("secret", 1, "")]], encrypt).await;
+    let (dest, chain) = stored.unwrap();
+    reader::verify(&dest, &chain.unlock(&identities, "").unwrap()).await.unwrap_err();
+    let mark = dest.read(&id(1), DAMAGE_MARK, 4_096).await.unwrap().unwrap();
+    let mark = String::from_utf8_lossy(&mark);
+    assert!(mark.contains("omits the value") && !mark.contains("secret"), "{mark}");
 }
 
 #[test]
@@ -210,6 +249,7 @@ fn prune_keeps_chains_and_the_last_data_of_every_cluster() {
         ("ad a a ad ad", Some(1), None, &[3, 4, 5]),
         ("a x a x", Some(2), None, &[1, 3]),
         ("a a ai r a", Some(1), None, &[2, 3, 4, 5]),
+        ("a a a r", Some(1), None, &[2, 3, 4]),
     ] {
         assert_eq!(kept(history, keep, days), expected, "{history}, {keep:?}, {days:?}");
     }

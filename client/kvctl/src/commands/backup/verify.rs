@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::catalog::Chain;
 use super::dest::{Dest, damage};
+use super::manifest::BackupId;
 use super::packing::Identities;
 use super::{Selection, lines, reader, report, survey};
 use crate::commands::Context;
@@ -25,7 +26,7 @@ Examples:
 
 Exit codes:
   0  the backup can be restored
-  1  a file is missing, truncated or corrupt
+  1  it cannot, for example because a file is missing, truncated or corrupt
 See `kvctl --help` for the other codes.";
 
 #[derive(Debug, Args)]
@@ -48,9 +49,9 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
             return args.verify_all(context, &dest, &identities).await;
         }
         let chain = Chain::find(&dest, args.selection.id.as_deref()).await?;
-        let chain = args.check(&dest, chain, &identities).await?;
         let verb = if args.checksums_only { "verified the checksums of" } else { "verified" };
-        Ok(Answer { err: chain.warnings(), ..report(context, verb, &chain.backup, None) })
+        let answer = Answer { err: chain.warnings(), ..report(context, verb, &chain.backup, None) };
+        args.check(&dest, chain, &identities).await.map(|_| answer)
     };
     match Box::pin(verified).await {
         Err(error) if damage(&error).is_some() => {
@@ -61,12 +62,23 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
 }
 
 impl Verify {
-    async fn check(&self, dest: &Dest, chain: Chain, keys: &Identities) -> Result<Chain, Error> {
+    /// Returns the backups of `chain` that pass, and fails unless the newest is among them.
+    async fn check(
+        &self,
+        dest: &Dest,
+        chain: Chain,
+        keys: &Identities,
+    ) -> Result<Vec<BackupId>, Error> {
         if !self.checksums_only {
-            let chain = chain.unlock(keys, ", or --checksums-only")?;
-            return reader::verify(dest, &chain).await.map(|()| chain);
+            return reader::verify(dest, &chain.unlock(keys, ", or --checksums-only")?).await;
         }
-        reader::verify_checksums(dest, &chain).await.map(|()| chain)
+        reader::verify_checksums(dest, &chain).await?;
+        // The mark may stand for damage that no checksum shows.
+        if let Some(id) = chain.marked.first() {
+            let problem = "failed its last verification; verify it without --checksums-only";
+            return Err(Error::bad_request("file", format!("backup {id} {problem}")));
+        }
+        Ok(chain.manifests().map(|manifest| manifest.id.clone()).collect())
     }
 
     async fn verify_all(
@@ -87,9 +99,7 @@ impl Verify {
             if !intact.contains(&entry.id) {
                 let checked =
                     async { self.check(dest, Chain::of(dest, manifest).await?, identities).await };
-                if let Some(chain) = entry.note(checked.await)? {
-                    intact.extend(chain.manifests().map(|manifest| manifest.id.clone()));
-                }
+                intact.extend(entry.note(checked.await)?.unwrap_or_default());
             }
         }
         let mut answer = survey::list(context.format, &entries);

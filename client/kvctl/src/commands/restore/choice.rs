@@ -14,6 +14,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::commands::backup::catalog;
 use crate::commands::backup::dest::{Dest, damage};
 use crate::commands::backup::manifest::{BackupId, Manifest, REVISION_JUMP};
+use crate::errors::{exit, exit_code};
 
 const CONCURRENT_READS: usize = 8;
 const MAX_LISTED: usize = 5;
@@ -78,6 +79,8 @@ pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> 
         match catalog::load(dest, &id).await {
             Ok(manifest) => Ok((manifest.as_ref().map(Candidate::of), false)),
             Err(error) if damage(&error).is_some() => Ok((None, true)),
+            // An older backup may belong to another user, or be in an archive's storage class.
+            Err(error) if exit_code(&error) == exit::DENIED => Ok((None, true)),
             Err(error) => Err(error),
         }
     };

@@ -169,21 +169,6 @@ async fn advance(job: &Job<'_>, min: Revision) -> Result<(), Error> {
     retry(job.context.limit, advance).await
 }
 
-/// Reads the whole backup. Fails if it is damaged, or if an older `kvctl` took it during a restore.
-pub async fn verify(job: &Job<'_>) -> Result<(), Error> {
-    let mut reader = Reader::open(&job.dest, &job.chain, "verifying").await?;
-    while let Some(record) = reader.next().await? {
-        if record.key == RESTORE_MARKER {
-            let message = format!(
-                "{} was taken during a restore, so it lacks keys; choose an earlier one with --id",
-                job.description
-            );
-            return Err(Error::bad_request("id", message));
-        }
-    }
-    Ok(())
-}
-
 async fn load(job: &Job<'_>) -> Result<(), Error> {
     let (reader, limit) =
         (Reader::open(&job.dest, &job.chain, "restoring").await?, job.context.limit);

@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - Every write is conditional, and no key is deleted.
-//! - `--force` overwrites a key only if it has no lease, and has not been written since the pass began.
+//! - `--force` overwrites a key only if it has no lease, and has not been written since the first pass began.
 //! - A key expires when it would have expired had it never been deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,12 @@ pub async fn restore(job: &mut Job<'_>, range: &KeyRange) -> Result<Answer, Erro
     let (args, dry_run) = (job.args, job.args.consent.dry_run);
     let text = args.prefix.as_deref().unwrap_or_default();
     check_access(job, range.key_prefix()).await?;
-    let mut counts = pass(job, range, false).await.map_err(nothing_applied)?;
+    let mut replaceable = Replaceable::default();
+    if args.force {
+        let read = retry(job.context.limit, |deadline| Replaceable::read(job, range, deadline));
+        replaceable = read.await.map_err(nothing_applied)?;
+    }
+    let mut counts = pass(job, range, &replaceable, false).await.map_err(nothing_applied)?;
     if counts.get() == [0; 5] {
         let pattern = if text.ends_with('*') { " (a prefix is not a pattern)" } else { "" };
         let message = format!(
@@ -81,7 +86,7 @@ pub async fn restore(job: &mut Job<'_>, range: &KeyRange) -> Result<Answer, Erro
         return Ok(consent::declined());
     }
     if !dry_run && missing + different > 0 {
-        let write = async { pass(job, range, true).await.map_err(partly_applied) };
+        let write = async { pass(job, range, &replaceable, true).await.map_err(partly_applied) };
         counts = job.change("run it again", Box::pin(write)).await?;
     }
     Ok(answer(job, &counts))
@@ -159,17 +164,18 @@ impl Replaceable {
 }
 
 /// Reads the whole backup, and counts the outcome of each key in `range`. Changes the cluster only if `writes` is set.
-async fn pass(job: &Job<'_>, range: &KeyRange, writes: bool) -> Result<Counts, Error> {
+async fn pass(
+    job: &Job<'_>,
+    range: &KeyRange,
+    replaceable: &Replaceable,
+    writes: bool,
+) -> Result<Counts, Error> {
     let limit = job.context.limit;
-    let mut replaceable = Replaceable::default();
-    if job.args.force {
-        replaceable = retry(limit, |deadline| Replaceable::read(job, range, deadline)).await?;
-    }
     let (counts, clock) = (Counts::default(), Clock::real());
     let label = if writes { "restoring" } else { "verifying" };
     let reader = Reader::open(&job.dest, &job.chain, label).await?;
     let visit = |Record { key, value, ttl_ms, .. }| {
-        let (counts, replaceable, value) = (&counts, &replaceable, value.unwrap_or_default());
+        let (counts, value) = (&counts, value.unwrap_or_default());
         let age_ms = clock.wall_ms().saturating_sub(job.chain.backup.created_ms);
         let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms.saturating_sub(age_ms)));
         async move {

@@ -99,12 +99,14 @@ async fn removal_spares_unrelated_files_and_the_targets_of_links() {
     assert_eq!(dest.remove_rest(&id(1)).await, Ok(vec![]));
     assert_eq!(dest.remove_rest(&id(2)).await.unwrap(), ["link", "notes.data"]);
     let _claim = dest.begin(&id(3)).await.unwrap();
-    dest.remove(&id(3), MANIFEST).await.unwrap();
-    dest.remove_unused(&id(3), |_| true).await;
     assert_eq!(dest.remove_rest(&id(3)).await, Ok(vec![]));
-    assert_eq!(dest.remove(&id(1), MANIFEST).await, Ok(()));
     assert_eq!(dest.ids().await.unwrap(), [id(2)]);
     assert_eq!(fs::read_dir(elsewhere).unwrap().count(), 2);
+
+    age(&second, 7);
+    symlink("unmounted", first).unwrap();
+    assert_eq!(dest.is_abandoned(&id(1)).await, Ok(false));
+    assert_eq!(dest.is_abandoned(&id(2)).await, Ok(false));
 }
 
 #[tokio::test]
