@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use annulus_proto::v1::backup_client::BackupClient;
@@ -204,28 +204,11 @@ impl Nodes {
 struct Addresses {
     all: Vec<String>,
     turn: AtomicUsize,
-    /// Whether the node was found to be down. `None` if any node will do.
-    was_down: Option<AtomicBool>,
 }
 
 impl Addresses {
     fn new(client: &Client, node: Option<NodeId>) -> Self {
-        let was_down = node.map(|_| AtomicBool::new(false));
-        Self { all: client.addresses_for(node), turn: AtomicUsize::new(0), was_down }
-    }
-
-    /// Goes back to the node's own address when the node is up again, so that its pages are no longer relayed.
-    fn note_reply<R>(&self, turn: usize, reply: &Result<R, Failure>) {
-        let Some(was_down) = &self.was_down else { return };
-        match reply {
-            Ok(_) if was_down.swap(false, Relaxed) => {
-                self.turn.fetch_max(turn.next_multiple_of(self.all.len()), Relaxed);
-            }
-            Err(Failure::Reported(error)) if matches!(error.kind, ErrorKind::NotReady { .. }) => {
-                was_down.store(true, Relaxed);
-            }
-            _ => {}
-        }
+        Self { all: client.addresses_for(node), turn: AtomicUsize::new(0) }
     }
 
     /// The address that was tried last.
@@ -260,10 +243,7 @@ impl Addresses {
                     let error = annulus_types::Error::not_ready(format!("no reply from {addr}"));
                     return Err(Failure::NoReply(error));
                 }
-                reply => {
-                    self.note_reply(turn, &reply);
-                    return reply;
-                }
+                reply => return reply,
             }
         }
         Err(Failure::combine(failures))
