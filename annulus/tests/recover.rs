@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use annulus_client::Client;
-use annulus_harness::cluster::{Cluster, READY};
+use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_runtime::{Disk as _, RealDisk};
 use serde_json::{Value, json};
@@ -87,6 +87,8 @@ async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_j
 
     let (code, error) = recover(&cluster, "--lost 1,2 --yes --timeout 20s");
     assert!(code == 2 && error.to_string().contains("node 1 is alive"), "{error}");
+    let (code, error) = recover(&cluster, "--lost 2 --dry-run --timeout 20s");
+    assert!(code == 2 && error.to_string().contains("node 3 are unavailable too"), "{error}");
     let (code, error) = recover(&cluster, "--lost 2,3 --timeout 20s");
     assert_eq!((code, &error["field"]), (2, &json!("yes")));
     let (code, preview) = recover(&cluster, "--lost 2,3 --dry-run --timeout 20s");
@@ -113,6 +115,39 @@ async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_j
     cluster.start_node(3).unwrap();
     wait_for_three_copies(&client).await;
     assert_serves_all_keys(&client).await;
+}
+
+#[tokio::test]
+async fn node_with_only_spare_copies_is_ready_and_reports_no_halted_replica() {
+    let layout = Layout { nodes: 5, ..Layout::default() };
+    let mut cluster = Cluster::prepare(program(), "recover-spares", &layout).unwrap();
+    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
+    let client = cluster.client().await.unwrap();
+    let init = || async { client.init(0, 1, 5).await.is_ok() };
+    wait_until("the cluster is initialized", READY, init).await.unwrap();
+    cluster.wait_ready().await.unwrap();
+    let pause = || async { client.admin().pause_rebalance(true, false).await.is_ok() };
+    wait_until("repair is paused", READY, pause).await.unwrap();
+    // Node 2 misses writes to every group, so the recovery prefers node 1.
+    cluster.stop(2).await.unwrap();
+    for n in 0..KEYS {
+        client.put(format!("key-{n}"), "v").deadline(READY).await.unwrap();
+    }
+    cluster.kill_all().unwrap();
+    (1..=2).for_each(|node| cluster.start_node(node).unwrap());
+    let recovers = || std::future::ready(recover(&cluster, "--lost 3,4,5 --yes").0 == 0);
+    wait_until("the recovery succeeds", MOVES_TIMEOUT, recovers).await.unwrap();
+
+    cluster.kill(2).unwrap();
+    cluster.start_node(2).unwrap();
+    wait_until("node 2 is ready", READY, || cluster.is_ready(2)).await.unwrap();
+    assert_eq!(cluster.metric(2, "annulus_group_halted").await.unwrap(), 0);
+    let output = annulus(&cluster, "kvctl doctor");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("paused") && !report.contains("out of service"), "{report}");
+    let status = client.status(false).await.unwrap();
+    let data: Vec<_> = status.nodes[1].replicas.iter().filter(|it| it.group != 0).collect();
+    assert!(data.len() == 5 && data.iter().all(|it| it.halted.contains("frozen")), "{data:?}");
 }
 
 #[tokio::test]

@@ -211,7 +211,7 @@ fn recovery_of(exported: &v1::Recovery, groups: &[v1::GroupRecord]) -> v1::Recov
 
 /// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
 /// have an extra voter during a move. The result is at least the default if the number of nodes caps the voter count,
-/// or if a recovery has rebuilt groups, which start with one voter.
+/// or if the repair after a recovery is unfinished: rebuilt groups start with one voter and gain the others one by one.
 fn replication_of(groups: &[v1::GroupRecord], shards: &[v1::ShardRoute], storage: usize) -> u32 {
     let mut frequency: BTreeMap<usize, usize> = BTreeMap::new();
     for group in groups {
@@ -223,7 +223,9 @@ fn replication_of(groups: &[v1::GroupRecord], shards: &[v1::ShardRoute], storage
         .map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
     let has_few_nodes = u32::try_from(storage).is_ok_and(|storage| storage <= common);
     let was_recovered = shards.iter().any(|shard| shard.epoch >= RECOVERY_EPOCH_GAP);
-    if has_few_nodes || was_recovered { common.max(DEFAULT_REPLICATION) } else { common }
+    let has_learner = groups.iter().flat_map(|group| &group.members).any(|member| member.learner);
+    let is_repairing = was_recovered && (common < 2 || frequency.len() > 1 || has_learner);
+    if has_few_nodes || is_repairing { common.max(DEFAULT_REPLICATION) } else { common }
 }
 
 fn cluster_of_all(surveys: &[NodeSurvey]) -> Result<bytes::Bytes, AdoptError> {

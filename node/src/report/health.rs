@@ -2,7 +2,8 @@
 //!
 //! A node is ready if at least one of its replicas can serve, or if it has no replicas but can route requests. One
 //! failed replica does not make it unready: the others keep serving while the manager replaces that one. After a start,
-//! readiness also waits for the replicas to [catch up](super::catch_up).
+//! readiness also waits for the replicas to [catch up](super::catch_up). Frozen replicas never serve again (H8), so
+//! they do not count.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,14 +36,15 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
         return Some("its replicas are catching up".to_owned());
     }
     let mut groups = host.groups();
-    if groups.len() > 1 || host.stored_replicas().len() > 1 {
+    let mut stored = host.stored_replicas();
+    stored.retain(|&(group, replica)| !host.is_frozen(group, replica));
+    if groups.len() > 1 || stored.len() > 1 {
         // Ignore the manager group, which serves no client data.
         groups.retain(|group| group.id() != GroupId::MANAGER);
     }
     if groups.is_empty() {
         // A node without replicas is ready. A node whose replicas are all closed is not.
-        return (!host.stored_replicas().is_empty())
-            .then(|| "none of its replicas is open".to_owned());
+        return (!stored.is_empty()).then(|| "none of its replicas is open".to_owned());
     }
     let mut reasons = Vec::new();
     for group in groups {

@@ -236,7 +236,9 @@ impl Samples {
             }
         }
         for (group, replica, _) in host.absent() {
-            halted.with_label_values(&[group.to_string(), replica.to_string()]).set(1.0);
+            if !host.is_frozen(group, replica) {
+                halted.with_label_values(&[group.to_string(), replica.to_string()]).set(1.0);
+            }
         }
         Ok(())
     }

@@ -362,6 +362,15 @@ fn replication_factor_is_inferred_from_the_most_common_voter_count() {
         let inferred = replication_of(&groups(&voters), &[], nodes);
         assert_eq!(inferred, expected, "{voters:?} on {nodes}");
     }
+
+    // A past recovery raises the factor only until its repair has finished.
+    let rebuilt = [v1::ShardRoute { epoch: RECOVERY_EPOCH_GAP, ..Default::default() }];
+    for (voters, expected) in [([2, 2, 2], 2), ([2, 2, 1], 3), ([2, 2, 3], 3)] {
+        assert_eq!(replication_of(&groups(&voters), &rebuilt, 5), expected, "{voters:?}");
+    }
+    let mut growing = groups(&[2, 2, 3]);
+    growing[2].members[2].learner = true;
+    assert_eq!(replication_of(&growing, &rebuilt, 5), 3);
 }
 
 #[test]

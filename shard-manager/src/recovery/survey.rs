@@ -215,6 +215,10 @@ impl<'a> Survey<'a> {
         // A source stops reporting its shards before the new group starts to.
         let sources = self.rebuilds().flat_map(|it| &it.command).filter(|it| it.source_group != 0);
         let given: BTreeSet<u64> = sources.flat_map(|it| &it.shards).map(|it| it.shard).collect();
+        // Release 0.1.3 does not list the shards of its spare copies.
+        let has_unlisted_spare = copies.iter().any(|ReplicaObservation { report, .. }| {
+            report.shards.is_empty() && self.state.group(report.group).is_none()
+        });
         for (shard, Owner { slice, group, epoch }) in self.owners(std::iter::empty()) {
             if !groups.contains(&group) {
                 continue;
@@ -224,21 +228,21 @@ impl<'a> Survey<'a> {
             let entry = described.entry(group).or_insert_with(new);
             entry.slices.push(slice);
             let mut newest = given.contains(&shard).then_some(epoch);
+            let mut has_copy = newest.is_some();
             for ReplicaObservation { report, node, .. } in &copies {
                 let listed = report.shards.iter().find(|it| it.shard == shard).map(|it| it.epoch);
-                let presumed = (report.group == group).then_some(epoch);
-                if let Some(epoch) = listed.or(presumed) {
-                    newest = newest.max(Some(epoch));
+                // A member that does not list the shard may have it, but does not rule out the use of a spare copy.
+                if listed.is_some() || report.group == group {
+                    (has_copy, newest) = (true, newest.max(listed));
                     entry.survivors.push(*node);
                     entry.last_write_ms = entry.last_write_ms.max(report.last_write_ms);
                 }
             }
-            match newest {
-                None => entry.empty_slices.push(slice),
-                Some(copy) if copy / RECOVERY_EPOCH_GAP < epoch / RECOVERY_EPOCH_GAP => {
-                    entry.outdated_slices.push(slice);
-                }
-                Some(_) => {}
+            let is_outdated = |copy: u64| copy / RECOVERY_EPOCH_GAP < epoch / RECOVERY_EPOCH_GAP;
+            if !has_copy {
+                entry.empty_slices.push(slice);
+            } else if newest.or(has_unlisted_spare.then_some(0)).is_some_and(is_outdated) {
+                entry.outdated_slices.push(slice);
             }
         }
         for entry in described.values_mut() {

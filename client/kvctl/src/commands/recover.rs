@@ -11,6 +11,7 @@ use annulus_proto::v1;
 use serde::Serialize;
 
 use crate::args::Consent;
+use crate::cluster::Cluster;
 use crate::commands::{Context, consent};
 use crate::errors::{exit, exit_code, nothing_applied};
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
@@ -65,7 +66,7 @@ struct GroupView {
     slices: Vec<u32>,
     /// The slices of which no copy survives.
     empty_slices: Vec<u32>,
-    /// The slices that survive only in a copy from before an earlier recovery.
+    /// The slices that may survive only in a copy from before an earlier recovery.
     outdated_slices: Vec<u32>,
     survivors: Vec<u32>,
     last_write_ms: Option<u64>,
@@ -148,9 +149,15 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     };
     let has_work = reply.running || !reply.groups.is_empty();
     let mut view = RecoverView::new(args, reply);
-    if args.consent.dry_run || !has_work {
-        return Ok(Answer::one(context.format, &view, preview_text));
+    let warning = other_losses(&client, &args.lost).await;
+    if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
+        return Err(Error::bad_request("lost", warning.clone()));
     }
+    let err = warning.map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
+    if args.consent.dry_run || !has_work {
+        return Ok(Answer { err, ..Answer::one(context.format, &view, preview_text) });
+    }
+    tell(&err);
     if context.format == Format::Table || !args.consent.yes {
         tell(&consequences(&view));
     }
@@ -168,15 +175,27 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     client.admin().recover(v1::RecoverRequest { dry_run: false, ..preview.clone() }).await?;
     follow(context, &client, &preview).await?;
     view.recovered = true;
+    let refill = if args.allow_empty { REFILL } else { "" };
     Ok(Answer::one(context.format, &view, |view| {
         format!(
             "Recovered {} shards. Each has one up-to-date copy until the manager has added replicas: start more \
-                nodes if needed, and run `kvctl moves --wait`.\n",
+                nodes if needed, and run `kvctl moves --wait`.\n{refill}",
             view.shards()
         )
     }))
 }
 
+/// Describes the nodes beyond `lost` without which groups have no majority now.
+async fn other_losses(client: &Client, lost: &[u32]) -> Option<String> {
+    let status = client.status(false).await.ok()?;
+    let mut nodes = Cluster::new(&status).ok()?.lost_majority()?.nodes;
+    nodes.retain(|node| !lost.contains(node));
+    (!nodes.is_empty()).then(|| {
+        format!("{} unavailable too; bring them back, or add them to --lost", subject(&nodes))
+    })
+}
+
+const REFILL: &str = "To get lost keys back from a backup, run `kvctl restore DEST --missing`.\n";
 const NO_COPY: &str =
     "some shards have no surviving copy: pass --allow-empty to recreate them without their keys";
 
@@ -268,8 +287,8 @@ fn consequences(view: &RecoverView) -> String {
     let outdated: usize = view.groups.iter().map(|it| it.outdated_slices.len()).sum();
     if outdated > 0 {
         text += &format!(
-            "{outdated} shards survive only in a copy from before an earlier recovery. All writes to them since that \
-                recovery are lost, and deleted keys return.\n"
+            "{outdated} shards may survive only in a copy from before an earlier recovery. All writes to them since \
+                that recovery may be lost, and deleted keys may return.\n"
         );
     }
     if view.upgrades {
@@ -317,7 +336,7 @@ mod tests {
         for part in ["2/1", "2023-11-14T22:13:20Z", "acknowledged", "--allow-empty", "downgrade"] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(text.contains("1 shards survive only in a copy from before"), "{text}");
+        assert!(text.contains("1 shards may survive only in a copy from before"), "{text}");
         let text = preview_text(&RecoverView::new(&args, v1::RecoverReply::default()));
         assert!(text.starts_with("Every group has a majority"), "{text}");
     }

@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! - The applied index is read before the engine is synced, never after: the sync may miss entries applied meanwhile.
-//! - A replica that has skipped a split has no checkpoint at or after it until its child has the shards (S4).
+//! - A replica that has skipped a split reports no checkpoint at or after it until its child has the shards (S4).
 //! - An engine serves as a checkpoint only if it never loses synced data. For other engines `checkpointer` writes
 //!   snapshot files, which are retained when the log is purged.
 //!
@@ -70,6 +70,7 @@ struct Purger {
 impl Purger {
     async fn check(&mut self, host: &Host) -> std::io::Result<()> {
         let groups = host.groups();
+        let mut lacks_split = false;
         // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
         for group in &groups {
             let last_split = group.last_split();
@@ -77,9 +78,10 @@ impl Purger {
             let settled = uncommitted.map_or(last_split, |index| index - 1);
             group.replica.checkpoints.settle_splits(settled);
             group.replica.update_majority_checkpoint();
+            let wanted = host.before_skipped_split(group, last_split)?;
+            lacks_split |= group.replica.checkpoints.counted() < wanted;
         }
-        let lacks_split = |group: &Arc<Group>| group.replica.checkpoints.own() < group.last_split();
-        if host.engine.is_crash_safe() && groups.iter().any(lacks_split) {
+        if host.engine.is_crash_safe() && lacks_split {
             // Membership changes wait for this checkpoint (S4).
             host.take_checkpoints().await?;
         }
@@ -173,20 +175,26 @@ impl Host {
         Ok(None)
     }
 
+    /// Limits `index` to the entry before the first skipped split whose child still lacks its shards (S4).
+    fn before_skipped_split(&self, group: &Group, index: u64) -> std::io::Result<u64> {
+        let skipped = self.first_split_with_child_below(group, BASE.index)?;
+        Ok(skipped.map_or(index, |split| index.min(split - 1)))
+    }
+
     /// Syncs the engine and records the new checkpoint of each replica.
     async fn take_checkpoints(&self) -> std::io::Result<()> {
         let mut applied = Vec::new();
         for group in self.groups() {
             // Read first: a split is listed before its index is published as applied.
             let index = group.replica.progress.applied().id.index;
-            let skipped = self.first_split_with_child_below(&group, BASE.index)?;
-            applied.push((group, skipped.map_or(index, |split| index.min(split - 1))));
+            let counted = self.before_skipped_split(&group, index)?;
+            applied.push((group, index, counted));
         }
         if !self.weaken.is(Weaken::PurgeWithoutCheckpoint) {
             self.sync_engine().await?;
         }
-        for (group, index) in applied {
-            group.replica.checkpoints.advance(index);
+        for (group, index, counted) in applied {
+            group.replica.checkpoints.advance_counting(index, counted);
             group.replica.update_majority_checkpoint();
         }
         Ok(())

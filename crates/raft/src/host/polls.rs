@@ -161,7 +161,7 @@ fn send_poll(
         group: replica.group.0,
         from: replica.me.0,
         to: leader.0,
-        checkpoint: replica.checkpoints.own(),
+        checkpoint: replica.checkpoints.counted(),
     };
     let items: Vec<v1::PollItem> = asking.iter().map(item).collect();
     let asking: BTreeMap<(u64, u64), Arc<ReplicaState>> =

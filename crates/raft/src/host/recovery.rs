@@ -76,6 +76,13 @@ impl Host {
         Ok(true)
     }
 
+    /// Whether the replica stays closed because it is frozen. Does no I/O.
+    #[must_use]
+    pub fn is_frozen(&self, group: GroupId, replica: ReplicaId) -> bool {
+        let absent = self.registry.absent(StreamId { group, replica });
+        absent.is_some_and(|(_, reason)| reason == FROZEN)
+    }
+
     /// The record of a replica, or `None` unless it is frozen. May read from disk.
     ///
     /// # Errors

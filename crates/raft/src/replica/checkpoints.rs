@@ -6,9 +6,10 @@
 //!
 //! Followers report their checkpoints in their polls, and the leader replies with the majority's.
 //!
-//! A replica that skips a split through a snapshot lacks the shards that were given away, so its checkpoint stays
-//! before the split until its child has them (S4). Release 0.1.3 does not hold its checkpoint back. A leader therefore
-//! counts no receiver of its own snapshots beyond a split until the child has committed an entry.
+//! A replica that skips a split through a snapshot lacks the shards that were given away, so the checkpoint that it
+//! reports stays before the split until its child has them (S4). It still purges its own log once a majority of other
+//! voters allows that. Release 0.1.3 does not hold its report back. A leader therefore counts no receiver of its own
+//! snapshots beyond a split until the child has committed an entry.
 //!
 //! With an engine that may lose synced data, the checkpoint is a set of snapshot files instead (`host::checkpointer`).
 //! These are as reliable as the log itself, so they need no majority.
@@ -28,6 +29,8 @@ const RETENTION_GRACE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     own: AtomicU64,
+    /// The part of `own` that counts towards the majority: it ends before a skipped split.
+    counted: AtomicU64,
     /// A majority of voters has a checkpoint at or above this index.
     majority: AtomicU64,
     reported: Mutex<BTreeMap<ReplicaId, u64>>,
@@ -47,13 +50,24 @@ impl Checkpoints {
         self.own.load(Ordering::SeqCst)
     }
 
+    pub(crate) fn counted(&self) -> u64 {
+        self.counted.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn advance(&self, index: u64) {
+        self.advance_counting(index, index);
+    }
+
+    /// Advances the checkpoint to `index`, but counts it towards the majority only up to `counted`.
+    pub(crate) fn advance_counting(&self, index: u64, counted: u64) {
         self.own.fetch_max(index, Ordering::SeqCst);
+        self.counted.fetch_max(counted, Ordering::SeqCst);
     }
 
     /// Resets the checkpoint because its files are missing or corrupt.
     pub(crate) fn invalidate(&self) {
         self.own.store(0, Ordering::SeqCst);
+        self.counted.store(0, Ordering::SeqCst);
     }
 
     /// Records another replica's checkpoint. The latest report wins even if it is lower, because the replica may have

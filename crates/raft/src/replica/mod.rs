@@ -156,7 +156,11 @@ impl ReplicaState {
         let settled = checkpoints.settled_splits();
         let unsettled = self.splits.lock().iter().map(|it| it.index).find(|it| *it > settled);
         let checkpoint_of = |replica| {
-            if replica == self.me { checkpoints.own() } else { checkpoints.of(replica, unsettled) }
+            if replica == self.me {
+                checkpoints.counted()
+            } else {
+                checkpoints.of(replica, unsettled)
+            }
         };
         if self.lease.view().leading.is_some()
             && let Some(index) = self.lease.quorum(checkpoint_of)

@@ -295,7 +295,7 @@ async fn counts_voters_that_skipped_a_split(weaken: Weakened) -> (bool, bool) {
         until("the node has the snapshot", || family.group(node, PARENT).last_split() > 0).await;
     }
     pass(ms(3_000)).await;
-    let claims = |node| family.group(node, PARENT).replica.checkpoints.own() >= split;
+    let claims = |node| family.group(node, PARENT).replica.checkpoints.counted() >= split;
     let has_claimed = claims(4) || claims(5);
     for node in [4, 5] {
         checkpoints.record_report(replica(PARENT, node), split);
@@ -316,6 +316,29 @@ async fn s4_voter_that_skipped_a_split_does_not_count_towards_a_purge() {
     let counts = |weaken| Box::pin(counts_voters_that_skipped_a_split(weaken));
     assert_eq!(counts(Weakened::default()).await, (false, false));
     assert_eq!(counts(Weakened::by(Weaken::SkippedSplitCounts)).await, (true, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_that_skipped_a_split_may_purge_its_own_log_and_does_not_keep_syncing() {
+    let mut family = Box::pin(Family::new(3, Weakened::default())).await;
+    family.0.stop(3, Crash::Kill).await;
+    family.split(family.command()).await.unwrap();
+    let parent = family.group(1, PARENT);
+    let split = parent.last_split();
+    purge_split(&parent).await;
+    // The second start finds the snapshot installed.
+    for _ in 0..2 {
+        family.restart(3, Rows::Kept).await;
+        let group = family.group(3, PARENT);
+        let (checkpoints, now) = (&group.replica.checkpoints, family.0.host(3).env.clock.boot());
+        until("the log may be purged", || checkpoints.max_purge_index(now, false) >= split).await;
+        let taken = checkpoints.own();
+        set(&parent, 1, 2).await;
+        pass(ms(3_000)).await;
+        assert_eq!((checkpoints.own(), checkpoints.counted()), (taken, split - 1));
+        drop(group);
+        family.0.stop(3, Crash::Kill).await;
+    }
 }
 
 /// Node 3 misses the split, and is then removed from the parent or sent a snapshot. Node 1 dies for good. Returns

@@ -92,6 +92,24 @@ fn second_recovery_uses_the_spare_copies_and_says_that_they_are_outdated() {
 }
 
 #[test]
+fn member_that_lists_no_shards_does_not_hide_that_the_spare_copies_are_outdated() {
+    for is_old_release in [false, true] {
+        let mut world = World::recovered(7, is_old_release);
+        world.add_members(3, true);
+        let members = world.nodes.get_mut(&3).unwrap().iter_mut().filter(|it| !it.is_frozen);
+        members.for_each(|it| (it.log.index, it.log.shards) = (1, Vec::new()));
+        world.stop(1);
+        world.tick();
+        let groups = world.recover(&[1], false);
+        assert_eq!(groups.iter().map(|it| it.outdated_slices.len()).sum::<usize>(), 16);
+        let rebuilt: Vec<u64> = groups.iter().map(|it| it.group).collect();
+        world.run();
+        world.assert_recovered();
+        assert!(world.sources().values().all(|(_, group)| *group != 0 && !rebuilt.contains(group)));
+    }
+}
+
+#[test]
 fn spare_copy_never_wins_against_a_copy_of_the_rebuilt_group() {
     let mut world = World::new(7, 7, &[4, 5, 6, 7]);
     // The spare on node 2 overrules this split, but not a later recovery.

@@ -21,7 +21,7 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     findings.extend(leaderless(&status));
     findings.extend(no_manager(sample));
     findings.extend(status.nodes.iter().filter_map(unreachable));
-    findings.extend(sample.all_reported().filter_map(|(id, node)| halted(id, node)));
+    findings.extend(sample.all_reported().filter_map(|(id, node)| halted(sample, id, node)));
     findings.extend(status.nodes.iter().filter_map(lag));
     findings.extend(paused(sample));
     findings.extend(uneven_leaders(sample, &status));
@@ -62,8 +62,10 @@ fn unreachable(node: &NodeView) -> Option<Finding> {
     })
 }
 
-fn halted(id: u32, node: &v1::NodeStatus) -> Option<Finding> {
-    let replica = node.replicas.iter().find(|replica| !replica.halted.is_empty())?;
+/// Ignores groups that are not in the routing table. Their replicas are the spare copies of a recovery.
+fn halted(sample: &Sample, id: u32, node: &v1::NodeStatus) -> Option<Finding> {
+    let is_in_use = |group| group == GroupId::MANAGER.0 || sample.groups().any(|it| it.id == group);
+    let replica = node.replicas.iter().find(|it| !it.halted.is_empty() && is_in_use(it.group))?;
     let problem = format!(
         "The replica of group {} on node {id} is out of service: {}.",
         replica.group,

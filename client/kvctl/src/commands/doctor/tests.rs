@@ -220,6 +220,21 @@ fn failures_are_reported_without_a_manager() {
 }
 
 #[test]
+fn spare_copy_is_no_failure_and_hides_none() {
+    fn add_spare(node: &mut v1::NodeStatus) {
+        let spare = v1::ReplicaStatus { group: 77, halted: "frozen".into(), ..Default::default() };
+        node.replicas.insert(0, spare);
+    }
+    assert_eq!(found(|it| add_spare(&mut it.status.nodes[1])), "");
+    let both = evidence(3, |it| {
+        it.status.nodes[1].replicas[0].halted = "bad checksum".into();
+        add_spare(&mut it.status.nodes[1]);
+    });
+    let findings = diagnose(&both).unwrap().findings;
+    assert!(findings.iter().any(|it| it.problem.contains("bad checksum")));
+}
+
+#[test]
 fn imbalance_is_reported_unless_a_restart_or_a_slow_disk_explains_it() {
     let led_by_1 = |explain: fn(&mut v1::NodeDiagnostics)| {
         found(|it| {
