@@ -158,6 +158,14 @@ async fn leased_keys_are_counted_or_marked(fixture: &Fixture) {
     let rows = fixture.shell("kvctl scan --prefix small/ -o json").await.json();
     assert_eq!((&rows[0]["lease"], &rows[1]["lease"]), (&Value::Null, &json!(true)));
     lock.release().await.unwrap();
+
+    // In another cluster, the marker of a restore would block all backups.
+    fixture.client.put("annulus/restore-in-progress", "x").await.unwrap();
+    let view = fixture.shell("kvctl export half.jsonl --prefix annulus/").await.json();
+    assert!(view["exported"] == 0 && view["notes"].to_string().contains("restore"), "{view}");
+    let copy = "kvctl scan --prefix annulus/ -o jsonl | kvctl import -";
+    assert_eq!(fixture.shell(copy).await.json()["skipped"], 1);
+    fixture.client.delete("annulus/restore-in-progress").await.unwrap();
 }
 
 async fn append_works_in_a_copy_of_a_queue(fixture: &Fixture) {

@@ -49,6 +49,9 @@ async fn packed_backups_restore_with_the_right_key_and_plain_ones_stay_in_format
     assert!(["password", "a secret", "settings"].iter().all(|text| !stored(4).contains(text)));
     assert!(backup(&[other, ours].concat()).await.json()["base"].is_string());
 
+    let misplaced = ["backup", "verify", dest, "--identity", secret_key.lines().last().unwrap()];
+    assert!(!kvctl(&cluster, &misplaced).await.stderr.contains("SECRET"));
+
     let force = ["restore", dest, "--force", "--yes"];
     kvctl(&cluster, &force).await.assert(2, "pass --identity");
     kvctl(&cluster, &["backup", "verify", dest]).await.assert(2, "--checksums-only");
@@ -56,4 +59,13 @@ async fn packed_backups_restore_with_the_right_key_and_plain_ones_stay_in_format
     client.delete("password").await.unwrap();
     kvctl(&cluster, &[&force[..], &["--identity", IDENTITY]].concat()).await.json();
     assert_eq!(client.get("password").await.unwrap().value.unwrap(), secret);
+
+    client.delete("kept").await.unwrap();
+    client.put("added", "newer").await.unwrap();
+    let live = ["restore", dest, "--identity", IDENTITY];
+    let twice = [&live[..], &["--prefix", "k", "--prefix", "a"]].concat();
+    kvctl(&cluster, &twice).await.assert(2, "one restore per prefix");
+    let counts = kvctl(&cluster, &[&live[..], &["--missing"]].concat()).await.json();
+    assert_eq!((&counts["restored"], &counts["kept"]), (&1.into(), &1.into()));
+    backup(&[]).await.assert(0, "not encrypted");
 }

@@ -84,7 +84,7 @@ enum BackupCommand {
 pub struct Selection {
     #[command(flatten)]
     location: Location,
-    /// Id or number of the backup, from `kvctl backup list` [default: the latest complete backup]
+    /// Id or number of the backup, from `kvctl backup list` [default: the latest finished one]
     #[arg(long)]
     id: Option<String>,
     /// File with the secret key of an encrypted backup, from `age-keygen`; may be repeated
@@ -145,6 +145,8 @@ pub fn report(context: &Context, verb: &str, manifest: &Manifest, pause_ms: Opti
     Answer::one(context.format, &view, |View { id, summary, .. }| {
         let Contents { keys, digest, .. } = summary.contents;
         let kind = if summary.base.is_some() { "incremental" } else { "full" };
+        let kind =
+            format!("{}{kind}", if summary.packing.is_encrypted() { "encrypted " } else { "" });
         let noun = if keys == 1 { "key" } else { "keys" };
         let size = human_bytes(summary.stored_bytes);
         let pause =

@@ -44,6 +44,7 @@ use self::output::Output;
 use self::rows::FileFormat;
 use self::stream::{Discard, StreamTarget, mark_stdout};
 use crate::commands::Context;
+use crate::commands::backup::record::RESTORE_MARKER;
 use crate::commands::import::directory::{CHECKPOINT_FILE, WORK_DIR};
 use crate::commands::import::record::{FIELD_NAMES, Record, quoted};
 use crate::commands::import::{
@@ -140,6 +141,12 @@ pub async fn export(context: &Context, args: &Export) -> Result<Answer, Error> {
             "keys left out because they have a lease, such as locks: {}",
             progress.leased
         ));
+    }
+    if progress.saw_restore {
+        notes.push("a restore is running or was interrupted, so keys may be missing".to_owned());
+    }
+    if progress.keys == 0 {
+        notes.push("the export has no keys".to_owned());
     }
     notes.extend(Box::pin(counter_note(context, &client, &prefix)).await);
     if removed_bytes > 0 && output != Output::Directory {
@@ -347,6 +354,10 @@ fn write_pages(
             // An import would make a leased key permanent, and a lock would then never be released.
             if entry.has_lease {
                 progress.leased += 1;
+                continue;
+            }
+            if entry.key == RESTORE_MARKER {
+                progress.saw_restore = true;
                 continue;
             }
             let key = entry.key.slice(removed_bytes..);

@@ -19,7 +19,7 @@ mod setup;
 
 use std::io::{IsTerminal, Write};
 
-use annulus_client::{Client, Error, ErrorKind, MayHaveApplied};
+use annulus_client::{Client, Error, ErrorKind, KeyRange, MayHaveApplied};
 use annulus_runtime::Clock;
 use clap::{ArgGroup, Args};
 use serde_json::json;
@@ -29,7 +29,7 @@ use self::full::Target;
 use self::setup::Setup;
 use crate::args::Consent;
 use crate::commands::backup::catalog::Chain;
-use crate::commands::backup::dest::Dest;
+use crate::commands::backup::dest::{Dest, damage};
 use crate::commands::backup::{Selection, reader, report};
 use crate::commands::{Context, consent};
 use crate::errors::nothing_applied;
@@ -42,6 +42,7 @@ anything is written, and the cluster is checked against the backup's digest afte
 and the TTLs that they had left at the time of the backup. If a restore is interrupted, run it again with --force.
 
 With --prefix, clients can keep running. Only the missing keys with that prefix are created, and none is deleted.
+--missing does the same for all keys.
 
 --timeout applies to each request. See `kvctl backup --help` for the S3 settings.
 
@@ -52,15 +53,18 @@ Examples:
   kvctl restore backups --prefix user: --dry-run";
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("setup").multiple(true).conflicts_with("prefix"))]
+#[command(group = ArgGroup::new("setup").multiple(true).conflicts_with("live"))]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub struct Restore {
     #[command(flatten)]
     selection: Selection,
     /// Only create the missing keys that start with this prefix; the cluster may be in use
-    #[arg(long, value_name = "P")]
-    prefix: Option<String>,
-    /// Delete all keys in the cluster first. With --prefix, delete nothing, but overwrite the keys that differ
+    #[arg(long, value_name = "P", group = "live")]
+    prefix: Vec<String>,
+    /// Like --prefix, for all keys
+    #[arg(long, group = "live")]
+    missing: bool,
+    /// Delete all keys in the cluster first. With --prefix or --missing, delete nothing, but overwrite the keys that differ
     #[arg(long)]
     force: bool,
     /// Also restore users, roles and API tokens, and enable access control if it was enabled
@@ -70,7 +74,7 @@ pub struct Restore {
     #[arg(long, group = "setup")]
     settings: bool,
     /// Restore only what --access and --settings select, and leave the keys alone
-    #[arg(long, requires = "setup", conflicts_with_all = ["force", "prefix"])]
+    #[arg(long, requires = "setup", conflicts_with_all = ["force", "live"])]
     no_keys: bool,
     #[command(flatten)]
     consent: Consent,
@@ -80,7 +84,8 @@ impl Restore {
     /// Says what to do before a restore with an unknown outcome is run again.
     #[must_use]
     pub fn check_hint(&self) -> &'static str {
-        if self.prefix.is_some() || self.no_keys { "check `kvctl status`" } else { "add --force" }
+        let is_full = self.prefix.is_empty() && !self.missing && !self.no_keys;
+        if is_full { "add --force" } else { "check `kvctl status`" }
     }
 }
 
@@ -100,14 +105,26 @@ struct Job<'a> {
 }
 
 pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error> {
-    let prefix = args.prefix.as_deref().map(|text| prefix::parse(context.encoding, text));
-    let prefix = prefix.transpose()?;
-    let mut job = Box::pin(Job::open(context, args)).await.map_err(nothing_applied)?;
+    let prefix = match &args.prefix[..] {
+        [] => args.missing.then(KeyRange::all),
+        [text] => Some(prefix::parse(context.encoding, text)?),
+        _ => return Err(Error::bad_request("prefix", "is repeated; run one restore per prefix")),
+    };
+    let with_remedy = |error: Error| match damage(&error) {
+        Some(problem) if error.may_have_applied == MayHaveApplied::No => Error::bad_request(
+            "file",
+            format!("{problem}; find another backup with `kvctl backup list`, and pass its --id"),
+        ),
+        _ => error,
+    };
+    let opened = Box::pin(Job::open(context, args)).await;
+    let mut job = opened.map_err(nothing_applied).map_err(with_remedy)?;
     let answer = match prefix {
         Some(prefix) => Box::pin(prefix::restore(&mut job, &prefix)).await,
         None if args.no_keys => Box::pin(restore_setup(&mut job)).await,
         None => Box::pin(restore_all(&mut job)).await,
-    }?;
+    };
+    let answer = answer.map_err(with_remedy)?;
     Ok(Answer { err: job.notes + &answer.err, ..answer })
 }
 

@@ -71,6 +71,11 @@ impl<'a> Files<'a> {
         Self { dest, id, packing, next_number: 0.into(), saw_restore: false.into() }
     }
 
+    /// Whether the write of a data file has begun.
+    pub fn has_data(&self) -> bool {
+        self.next_number.load(Ordering::Relaxed) > 0
+    }
+
     /// Copies the `parts` of `cut` that have no valid copy, and adds the files and contents of all to `manifest`.
     pub async fn copy(
         &self,

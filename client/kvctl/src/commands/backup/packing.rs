@@ -122,6 +122,10 @@ impl Identities {
     pub async fn load(paths: &[PathBuf]) -> Result<Self, Error> {
         let mut all = Vec::new();
         for path in paths {
+            // The error for a missing file would repeat the key.
+            if path.to_string_lossy().contains("AGE-SECRET-KEY-") {
+                return Err(Error::bad_request("identity", "expected a file name, not the key"));
+            }
             let bytes = read_file("identity", path, MAX_IDENTITY_BYTES).await?;
             // Editors and shells on Windows add a byte order mark, or save UTF-16.
             let (text, ..) = encoding_rs::UTF_8.decode(&bytes);

@@ -116,7 +116,7 @@ async fn read_unpacked(
         Ok(None) => Err(Error::bad_request(
             "identity",
             format!(
-                "no such key decrypts backup {id}; `kvctl backup list -o json` shows its recipients"
+                "no such key decrypts backup {id}; `kvctl backup list -o json` shows its recipients, and --identity may be repeated"
             ),
         )),
         Err(error) => Err(dest.damaged(id, &file.name, format!("is corrupt: {error}"))),

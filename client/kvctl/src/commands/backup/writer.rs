@@ -14,7 +14,7 @@ use annulus_client::{Backup, BackupShard, Client, Error, ErrorKind};
 use annulus_runtime::{Clock, Env};
 use clap::Args;
 
-use super::catalog::{Chain, MAX_CHAIN};
+use super::catalog::{self, Chain, MAX_CHAIN};
 use super::copy::{Files, Part, internal};
 use super::dest::{Dest, damage};
 use super::manifest::{
@@ -23,6 +23,7 @@ use super::manifest::{
 use super::packing::Packing;
 use super::record::Contents;
 use super::{prune, reader};
+use crate::errors::{StorageFailure, exit, exit_code};
 use crate::files::stop_signal;
 
 /// The limit on cuts that bring the backup no further than an earlier one.
@@ -60,7 +61,13 @@ pub async fn take(
     let ids = dest.ids().await?;
     let number = ids.last().map_or(1, |last| last.number + 1);
     let id = BackupId::new(number, env.clock.wall_ms(), env.random.u64() as u32);
-    let notes = prune::remove_abandoned(dest, &ids).await;
+    let mut notes = prune::remove_abandoned(dest, &ids).await;
+    if let Some(last) = ids.last().filter(|_| !options.packing.is_encrypted())
+        && let Ok(Some(last)) = catalog::load(dest, last).await
+        && last.packing.is_encrypted()
+    {
+        notes.push("this backup is not encrypted, unlike the previous one".to_owned());
+    }
     // This also proves that the destination is writable before the cluster pauses its writes.
     let _claim = dest.begin(&id).await?;
     let files = Files::new(dest, &id, &options.packing);
@@ -71,13 +78,16 @@ pub async fn take(
         () = stop_signal() => Err(Error::refused(ErrorKind::Cancelled)),
         copied = Box::pin(writer.run(client, &ids, configuration)) => copied,
     };
-    let Writer { cut, notes, .. } = writer;
+    let Writer { cut, notes, files, .. } = writer;
     let stored = match copied {
         // A write that fails may still take effect, so the files stay.
         Ok(manifest) => dest.write(&id, MANIFEST, manifest.encode()).await.map(|()| manifest),
         Err(error) => {
-            // The marker stays, because an abandoned write may still arrive.
-            let removed = dest.remove_unused(&id, |file| file != MARKER);
+            // The marker stays if an abandoned write may still arrive.
+            let is_settled = !files.has_data()
+                && error.kind != ErrorKind::Cancelled
+                && StorageFailure::of(&error).is_none();
+            let removed = dest.remove_unused(&id, |file| file != MARKER || is_settled);
             let _ = tokio::time::timeout(CLEAN_UP_TIME, removed).await;
             Err(error)
         }
@@ -158,6 +168,10 @@ impl Writer<'_> {
             Ok(None) => self.drop_base("the destination has no complete backup"),
             Err(error) => match damage(&error) {
                 Some(message) => self.drop_base(message),
+                // Another user may have taken that backup.
+                None if exit_code(&error) == exit::DENIED => {
+                    self.drop_base(&error.kind.to_string())
+                }
                 None => return Err(error),
             },
         }

@@ -27,6 +27,8 @@ pub struct Progress {
     pub keys: u64,
     /// The number of keys that were left out because they have a lease.
     pub leased: u64,
+    /// Whether the scan found the marker of an unfinished restore.
+    pub saw_restore: bool,
     pub value_bytes: u64,
     /// The length of the output, if it is a file.
     pub file_bytes: u64,

@@ -252,7 +252,7 @@ impl Layout {
     fn read_fields(&self, text: &mut Text) -> Result<Option<Fields>, Failure> {
         let mut fields = Fields { value: Some(String::new()), ..Fields::default() };
         let (line, mut cells, mut filled) = (text.line(), 0, 0);
-        read_row(text, self.delimiter, |cell| {
+        let has_line_end = read_row(text, self.delimiter, |cell| {
             for (name, _) in self.mapping.iter().filter(|it| it.1 == cells && !cell.is_empty()) {
                 let unmarked = cell.strip_prefix(TEXT_MARK).filter(|_| name.ends_with("_base64"));
                 if let Some(field) = fields.field(name) {
@@ -271,6 +271,10 @@ impl Layout {
             0 => return Ok(None),
             _ if !has_value => {
                 format!("the row has no value; separate the cells with {delimiter:?}")
+            }
+            // An export writes all cells of every row.
+            _ if !has_line_end && cells < columns && self.mapping.len() == FIELD_NAMES.len() => {
+                format!("the file is truncated: its last row has {cells} of {columns} cells")
             }
             _ if filled <= columns => return Ok(Some(fields)),
             _ if self.has_header => {
@@ -295,11 +299,12 @@ enum State {
 }
 
 /// Consumes a row and the first byte of its line end. Passes each cell to `each`, a huge one as [`oversized`].
+/// Returns whether the row has a line end.
 fn read_row(
     text: &mut Text,
     delimiter: Delimiter,
     mut each: impl FnMut(&str),
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let (line, mut state, mut cell) = (text.line(), State::CellStart, Vec::new());
     let invalid =
         |why| Err(format!("line {line}: {why}; write a quote inside a quoted cell as \"\"").into());
@@ -331,7 +336,7 @@ fn read_row(
                     _ => each(&oversized()),
                 }
                 if next != Some(delimiter.byte) {
-                    return Ok(());
+                    return Ok(next.is_some());
                 }
                 cell.clear();
                 State::CellStart

@@ -15,6 +15,7 @@ use super::json_file::Dialect;
 use super::record::{Emit, Notes, Record};
 use super::text::Text;
 use super::{csv_file, directory, json_file};
+use crate::commands::backup::record::RESTORE_MARKER;
 
 const CSV_ONLY: &str = "the column options, --no-header and --delimiter apply only to CSV; \
     pass --format csv if the input is CSV";
@@ -88,18 +89,23 @@ impl Source {
     ) -> Result<Summary, Failure> {
         let (mut summary, mut hash, mut notes) =
             (Summary::default(), Xxh3::new(), Notes::default());
-        let (mut too_large, mut repeats_prefix) = (Notes::default(), !self.prefix.is_empty());
+        let (mut skipped, mut repeats_prefix) = (Notes::default(), !self.prefix.is_empty());
         self.parse(&mut notes, &mut |mut record| {
             if !self.prefix.is_empty() {
                 repeats_prefix &= record.key.starts_with(&self.prefix);
                 record.key = [&self.prefix[..], &record.key].concat().into();
             }
+            if record.key == RESTORE_MARKER {
+                skipped.add("the input was copied during a restore, so it may lack keys");
+                skipped.skip("skipped restore markers", &record.key);
+                return Ok(());
+            }
             if self.skip_large && record.key.len() > KEY_BYTES {
-                too_large.skip("skipped keys larger than 4 KiB", &record.key);
+                skipped.skip("skipped keys larger than 4 KiB", &record.key);
                 return Ok(());
             }
             if self.skip_large && record.value.len() > VALUE_BYTES {
-                too_large.skip("skipped values larger than 1 MiB", &record.key);
+                skipped.skip("skipped values larger than 1 MiB", &record.key);
                 return Ok(());
             }
             check_limits(&record)?;
@@ -112,7 +118,7 @@ impl Source {
             summary.value_bytes += record.value.len() as u64;
             each(summary.records - 1, record)
         })?;
-        notes.merge(too_large);
+        notes.merge(skipped);
         if summary.records == 0 {
             notes.add(if notes.skipped == 0 {
                 "the input has no keys"

@@ -174,6 +174,11 @@ fn errors_name_the_line_and_the_cause() {
         ("csv", b"key,value\r\na,1\r\nb;2", "line 3: the row has no value"),
         ("csv", b"key,value\na,\"1\nb,2\n", "line 2: a quote is never closed"),
         ("csv", b"key,value\na,\"1\nb,\"2\"\n", "line 2: text follows a closing quote"),
+        (
+            "csv",
+            b"key,value,ttl,key_base64,value_base64\na,1,,,\nb,ha",
+            "line 3: the file is trunc",
+        ),
         ("csv", b"key,value\n,1\n", "line 2: the key is empty"),
         ("csv", b"key,value,ttl\na,1,30\n", "line 2: ttl: missing unit"),
         ("csv", b"key,value,ttl\na,1,0s\n", "line 2: ttl: must be greater than zero"),

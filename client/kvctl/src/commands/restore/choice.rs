@@ -26,20 +26,17 @@ pub struct Candidate {
     cluster: String,
     created_ms: u64,
     keys: u64,
-    permanent_keys: u64,
     /// Whether a restore had advanced the revisions of all shards.
     was_restored: bool,
 }
 
 impl Candidate {
     pub fn of(manifest: &Manifest) -> Self {
-        let contents = manifest.contents;
         Self {
             id: manifest.id.clone(),
             cluster: manifest.cluster.clone(),
             created_ms: manifest.created_ms,
-            keys: contents.keys,
-            permanent_keys: contents.keys.saturating_sub(contents.keys_with_ttl),
+            keys: manifest.contents.keys,
             was_restored: manifest.shards.iter().all(|shard| shard.revision >= REVISION_JUMP),
         }
     }
@@ -107,15 +104,13 @@ pub fn check(
     let is_own = |backup: &&Candidate| backup.cluster == latest.cluster;
     let predecessor = backups.iter().find(|backup| !is_own(backup));
     // A restore was complete if any later backup had the keys, even if they have been deleted since.
-    let peak = |count: fn(&Candidate) -> u64| {
-        backups.iter().take_while(is_own).map(count).fold(count(latest), u64::max)
-    };
+    let peak = backups.iter().take_while(is_own).map(|it| it.keys).fold(latest.keys, u64::max);
     let doubt = match predecessor {
         _ if latest.keys == 0 && (!backups.is_empty() || earlier.has_unreadable) => "is empty",
         Some(_) if !latest.was_restored => {
             "is from a cluster that was never restored into, and earlier ones are from another"
         }
-        Some(other) if peak(|it| it.keys) < other.keys.div_ceil(2) => {
+        Some(other) if peak < other.keys.div_ceil(2) => {
             "has far fewer keys than that of the cluster before it, as after an interrupted restore"
         }
         Some(_) if latest.cluster != cluster && backups.iter().any(|it| it.cluster == cluster) => {
@@ -126,9 +121,7 @@ pub fn check(
         }
         _ => {
             let larger = backups.iter().find(|it| latest.keys < it.keys.div_ceil(2));
-            let unmatched =
-                predecessor.filter(|it| peak(|it| it.permanent_keys) < it.permanent_keys);
-            return Ok(larger.or(unmatched).map(|other| {
+            return Ok(larger.map(|other| {
                 format!(
                     "warning: the latest backup has only {}; if it was taken after a loss or during a \
                      restore, use an earlier one, such as {}\n",
@@ -163,7 +156,6 @@ mod tests {
                 cluster: word[..1].to_owned(),
                 created_ms: number * 3_600_000,
                 keys,
-                permanent_keys: keys,
                 was_restored: word.contains('+'),
             }
         };
@@ -192,7 +184,7 @@ mod tests {
             ("a100 b1", "b", "never restored into"),
             ("a+100 b500 b500", "c", "never restored into"),
             ("a100 b1 b+20 b+20", "b", "interrupted restore"),
-            ("a100 b+80 b+80", "b", "use an earlier one, such as --id 1"),
+            ("a100 b+80 b+80", "b", "fine"),
             ("a100 b0 b+100", "c", "fine"),
             ("a100 b+100 b+70", "c", "fine"),
             ("a100 b+100 b+20", "c", "use an earlier one, such as --id 2"),

@@ -58,7 +58,7 @@ impl Target {
             }
             None => format!(
                 "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
-                 or --prefix to restore only missing keys",
+                 or --missing to restore only the keys that it lacks",
                 counted.count
             ),
         };

@@ -52,14 +52,14 @@ impl Counts {
 pub fn parse(encoding: Encoding, text: &str) -> Result<KeyRange, Error> {
     let range = KeyRange::prefix(encoding.decode("prefix", text)?);
     if range.is_all() {
-        return Err(Error::bad_request("prefix", "is empty; name the keys to restore"));
+        return Err(Error::bad_request("prefix", "is empty; pass --missing for all keys"));
     }
     Ok(range.check().map(|()| range)?)
 }
 
 pub async fn restore(job: &mut Job<'_>, range: &KeyRange) -> Result<Answer, Error> {
     let (args, dry_run) = (job.args, job.args.consent.dry_run);
-    let text = args.prefix.as_deref().unwrap_or_default();
+    let text = args.prefix.first().map_or("", String::as_str);
     check_access(job, range.key_prefix()).await?;
     let mut replaceable = Replaceable::default();
     if args.force {
