@@ -1,7 +1,5 @@
 //! `kvctl export` and copies through `kvctl scan` against a real node: streams, failures, leases and queues.
 
-#![expect(clippy::disallowed_methods, reason = "the test works with real files and processes")]
-
 use std::fs;
 use std::process::{Command, Stdio};
 

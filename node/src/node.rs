@@ -35,6 +35,7 @@ pub struct Node {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) book: Arc<AddressBook>,
     pub(crate) serving: Arc<ServingCell>,
+    pub(crate) backups: Arc<annulus_server::backup::Copies>,
     pub(crate) authority: Arc<Authority>,
     pub(crate) health: tonic_health::server::HealthReporter,
     /// Holds the write-ahead log until the Raft host starts and takes it.

@@ -82,9 +82,11 @@ impl Node {
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
         let last_backup = Arc::clone(&self.last_backup);
-        let backup = BackupService::new(Arc::clone(&self.serving), self.dial(), move || {
-            last_backup.record()
-        });
+        let copies = Arc::clone(&self.backups);
+        let backup =
+            BackupService::new(Arc::clone(&self.serving), copies, self.dial(), move || {
+                last_backup.record()
+            });
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let reflected = || {
             tonic_reflection::server::Builder::configure()

@@ -9,7 +9,6 @@ use std::time::Duration;
 use annulus_peers::{AddressBook, OnDead};
 use annulus_raft::Host;
 use annulus_runtime::{Env, OnEnd};
-use annulus_server::backup::Copies;
 use annulus_server::kv::{Observer, Serving, ServingCell};
 use annulus_server::leases::{self, Leases};
 use annulus_server::{Shards, Tables};
@@ -121,6 +120,7 @@ impl Node {
             engine,
             book,
             serving,
+            backups: Arc::default(),
             authority,
             health,
             log: Mutex::new(Some(log)),
@@ -198,7 +198,7 @@ impl Node {
         if let Err(error) = Box::pin(self.remove_previous_managers(&host)).await {
             tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
         }
-        let backups = Copies::inherit(&self.env.tasks, &host).await;
+        self.backups.inherit(&self.env.tasks, &host).await;
         // Start serving before any replica opens, so that an elected leader can always serve its group.
         let serving = Arc::new(Serving {
             env: self.env.clone(),
@@ -214,7 +214,6 @@ impl Node {
             )),
             authority: Arc::clone(&self.authority),
             leases: Leases::default(),
-            backups,
         });
         self.serving.set(Arc::clone(&serving));
         self.env.tasks.spawn_until_stop("leases", leases::run(serving));

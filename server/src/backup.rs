@@ -43,6 +43,7 @@ const PAGE_BYTES: usize = 2 * VALUE_BYTES;
 #[derive(Clone)]
 pub struct BackupService {
     serving: Arc<ServingCell>,
+    copies: Arc<Copies>,
     peers: Arc<Peers>,
     on_stored: Arc<dyn Fn() + Send + Sync>,
 }
@@ -53,10 +54,11 @@ impl BackupService {
     #[must_use]
     pub fn new(
         serving: Arc<ServingCell>,
+        copies: Arc<Copies>,
         dial: Dial,
         on_stored: impl Fn() + Send + Sync + 'static,
     ) -> Self {
-        Self { serving, peers: Arc::new(Peers::new(dial)), on_stored: Arc::new(on_stored) }
+        Self { serving, copies, peers: Arc::new(Peers::new(dial)), on_stored: Arc::new(on_stored) }
     }
 
     fn serving(&self, header: Option<&v1::RequestHeader>) -> Result<&Arc<Serving>, Error> {
@@ -98,11 +100,11 @@ impl BackupService {
         }
         if request.stored
             && request.action() == v1::BackupAction::Release
-            && serving.backups.has(request.backup_id)
+            && self.copies.has(request.backup_id)
         {
             (self.on_stored)();
         }
-        let control = Box::pin(serving.backups.control(serving, &request));
+        let control = Box::pin(self.copies.control(serving, &request));
         timeout_at(deadline, control).await.unwrap_or_else(|_| Err(late(node)))
     }
 
@@ -117,7 +119,7 @@ impl BackupService {
         let mut reader = None;
         if !is_for_another(serving, node, request.relayed)? {
             let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            reader = serving.backups.reader(request.backup_id, request.shard, patience).await?;
+            reader = self.copies.reader(request.backup_id, request.shard, patience).await?;
             if reader.is_none() {
                 let next = Some(request.cursor.unwrap_or_default());
                 return Ok(Response::new(v1::ReadBackupReply { entries: Vec::new(), next }));

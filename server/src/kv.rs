@@ -55,7 +55,6 @@ pub(crate) use self::readers::Readers;
 use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
-use crate::backup::Copies;
 use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
@@ -72,7 +71,6 @@ pub struct Serving {
     /// Decides what each caller may do.
     pub authority: Arc<Authority>,
     pub leases: Leases,
-    pub backups: Arc<Copies>,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster.

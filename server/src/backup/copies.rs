@@ -53,13 +53,11 @@ pub(super) fn lost(reason: impl Into<String>) -> Error {
 
 impl Copies {
     /// Takes over the copies that the node had before its restart. Each gets another minute to be claimed.
-    pub async fn inherit(tasks: &Tasks, host: &Arc<Host>) -> Arc<Self> {
-        let copies = Arc::new(Self::default());
+    pub async fn inherit(self: &Arc<Self>, tasks: &Tasks, host: &Arc<Host>) {
         for files in host.inherit_cuts().await {
             tracing::info!(backup = files.id(), "kept the copy of a backup through a restart");
-            copies.spawn(tasks, host, files, None);
+            self.spawn(tasks, host, files, None);
         }
-        copies
     }
 
     pub(super) async fn control(
