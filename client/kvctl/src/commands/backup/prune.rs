@@ -54,7 +54,7 @@ pub struct Prune {
     consent: Consent,
 }
 
-/// What a prune deletes.
+/// The backups that a prune deletes and keeps.
 #[derive(Debug, Default, Serialize)]
 pub struct Plan {
     /// Newest first.

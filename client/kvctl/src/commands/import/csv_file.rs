@@ -150,7 +150,7 @@ fn from_first_row(
     Ok(Some(Layout { delimiter, mapping, columns, has_header: false }))
 }
 
-/// What the first row that is not blank reveals about the delimiter.
+/// The possible delimiters in the first row that is not blank.
 struct FirstRow {
     line: u64,
     /// Each possible delimiter outside quotes, with its count and how often a space follows it.
