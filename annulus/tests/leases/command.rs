@@ -44,6 +44,7 @@ async fn lock_covers_every_process_of_the_command() {
 
     let kvctl = format!("'{KVCTL}' --endpoints {}", cluster.endpoint(1));
     shell_settings_are_respected(&kvctl).await;
+    session_leader_may_be_in_another_pid_namespace(&kvctl).await;
     job_control_works_at_a_terminal(&kvctl, &client).await;
     daemons_are_left_alone(&cluster, &client).await;
     nested_locks_end_together(&cluster, &client).await;
@@ -134,6 +135,29 @@ async fn shell_settings_are_respected(kvctl: &str) {
     let status = timeout(READY, shell.wait()).await;
     kill_process_group(group, Signal::KILL).unwrap();
     assert_eq!(status.unwrap().unwrap().code(), Some(9));
+}
+
+/// The ids of the session and the group are then 0, as under `nsenter` and in sandboxes.
+async fn session_leader_may_be_in_another_pid_namespace(kvctl: &str) {
+    let unshare = |script: &str| {
+        let mut unshare = Command::new("unshare");
+        unshare.args([
+            "--map-root-user",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+            "sh",
+            "-c",
+            script,
+        ]);
+        timeout(READY, unshare.stdin(Stdio::null()).kill_on_drop(true).status())
+    };
+    if !unshare("true").await.unwrap().unwrap().success() {
+        eprintln!("not checked: this system does not allow new PID namespaces");
+        return;
+    }
+    let script = format!("{kvctl} lock k -- sh -c 'sleep 600 & kill -TERM $PPID; wait'; exit $?");
+    assert_eq!(unshare(&script).await.unwrap().unwrap().code(), Some(143));
 }
 
 async fn job_control_works_at_a_terminal(kvctl: &str, client: &Client) {

@@ -8,6 +8,8 @@
 //!
 //! A *daemon* has left our session and closed the pipe, and its parent has exited or is a daemon too. It no longer
 //! belongs to the command: we neither wait for it nor signal it.
+//!
+//! A session or group whose leader is outside our PID namespace has the id 0. Only nix can represent that, not rustix.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -16,10 +18,10 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use nix::unistd::{self, getpgid, getpgrp, getsid};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{
-    Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, getsid, kill_process, kill_process_group,
-    wait, waitpid,
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, wait, waitpid,
 };
 use rustix::termios::{LocalModes, tcgetattr, tcgetpgrp};
 use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System, UpdateKind};
@@ -161,7 +163,7 @@ impl Running {
         // The terminal sends these to the whole job.
         let job_has_it = is_direct && [Signal::INT, Signal::QUIT].contains(&signal);
         let is_for_all = signal == Signal::TERM || self.code.is_some();
-        let commands_group = getpgid(Some(self.pid)).ok();
+        let commands_group = group_of(self.pid);
         self.send(signal, |group| {
             (is_for_all || Some(group) == commands_group) && !(job_has_it && group == getpgrp())
         });
@@ -190,7 +192,7 @@ impl Running {
     }
 
     /// Signals the command's processes in the process groups that `is_wanted`. They may have exited already.
-    fn send(&self, signal: Signal, is_wanted: impl Fn(Pid) -> bool) {
+    fn send(&self, signal: Signal, is_wanted: impl Fn(unistd::Pid) -> bool) {
         let mut groups = BTreeSet::new();
         if self.has_group && !self.adopts {
             groups.insert(self.pid.as_raw_pid());
@@ -198,13 +200,13 @@ impl Running {
         let (members, daemons) = self.processes(signal == Signal::KILL || signal == Signal::CONT);
         // Our own group has other members too, such as the rest of a pipeline.
         let outsiders = daemons.into_iter().chain([getpid()]);
-        let shared: Vec<_> = outsiders.filter_map(|pid| getpgid(Some(pid)).ok()).collect();
+        let shared: Vec<_> = outsiders.filter_map(group_of).collect();
         for pid in members {
-            match getpgid(Some(pid)) {
-                Ok(group) if !is_wanted(group) => {}
-                Ok(group) if shared.contains(&group) => _ = kill_process(pid, signal),
-                Ok(group) => _ = groups.insert(group.as_raw_pid()),
-                Err(_) => {}
+            match group_of(pid) {
+                Some(group) if !is_wanted(group) => {}
+                Some(group) if shared.contains(&group) => _ = kill_process(pid, signal),
+                Some(group) => _ = groups.insert(group.as_raw()),
+                None => {}
             }
         }
         for group in groups.into_iter().filter_map(Pid::from_raw) {
@@ -245,9 +247,13 @@ impl Running {
     fn is_attached(&self, pid: Pid) -> bool {
         let files = std::fs::read_dir(format!("/proc/{}/fd", pid.as_raw_pid()));
         let mut files = files.into_iter().flatten().flatten();
-        getsid(Some(pid)) == getsid(None)
+        getsid(Some(unistd::Pid::from_raw(pid.as_raw_pid()))) == getsid(None)
             || files.any(|file| file.path().read_link().is_ok_and(|name| name == self.pipe_name))
     }
+}
+
+fn group_of(pid: Pid) -> Option<unistd::Pid> {
+    getpgid(Some(unistd::Pid::from_raw(pid.as_raw_pid()))).ok()
 }
 
 /// Says why `kvctl` outlives the command, unless that would stop a background job.
@@ -255,7 +261,7 @@ fn print_notice() {
     const NOTICE: &[u8] =
         b"kvctl: holding the lock until the command's background processes exit\n";
     let stops = tcgetattr(io::stderr()).is_ok_and(|it| it.local_modes.contains(LocalModes::TOSTOP))
-        && tcgetpgrp(io::stderr()).is_ok_and(|foreground| foreground != getpgrp());
+        && tcgetpgrp(io::stderr()).is_ok_and(|front| front.as_raw_pid() != getpgrp().as_raw());
     if !stops {
         // The write can block, so it gets its own thread, and bypasses the lock of `Stderr`.
         let _ = std::thread::Builder::new().spawn(|| rustix::io::write(io::stderr(), NOTICE));
