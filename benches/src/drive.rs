@@ -65,6 +65,17 @@ pub struct Second {
     pub violations: u64,
 }
 
+/// The reason why an open loop did not send operations that were due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum UnsentCause {
+    /// The maximum number of operations was in flight.
+    InFlightLimit,
+    /// More operations could have been in flight, but this process did not start them in time.
+    LoadGenerator,
+}
+
 /// The raw measurements of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
@@ -76,6 +87,8 @@ pub struct Outcome {
     pub took: Duration,
     /// Open-loop operations that were due but not sent.
     pub unsent: u64,
+    /// The reason, if there are any.
+    pub unsent_cause: Option<UnsentCause>,
     /// Operations that still had no reply ten seconds after the run.
     pub unanswered: u64,
     /// The increase of the store's cost counters (CPU time, syncs and so on) during the measurement.
@@ -115,7 +128,7 @@ pub async fn drive<T: Target>(
     // Dropping `tasks` on return cancels the remaining operations.
     let tasks = Tasks::new();
     let clock = env.clock.clone();
-    let pace = Pacer::start(&clock, &tasks, plan.rate)?;
+    let pace = Pacer::start(&clock, &tasks, plan.rate, plan.in_flight)?;
     let driven = Arc::new(Workers {
         target,
         space: Arc::clone(space),
@@ -152,12 +165,13 @@ pub async fn drive<T: Target>(
         true => (Ledger::default(), true),
         false => watch.over(plan.length, interrupted).await,
     };
-    let took = Duration::from_micros(clock.monotonic_us() - started_us);
+    let ended_us = clock.monotonic_us();
+    let took = Duration::from_micros(ended_us - started_us);
     let own_cpu_us = own_before.and_then(|before| Some(cost::own_cpu_us()? - before));
     let after = meter.read(env).await;
     let seconds = watch.seconds;
 
-    let unsent = pace.end();
+    let (unsent, unsent_cause) = pace.end(ended_us);
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, all_ended.recv()).await;
     let unanswered = Arc::strong_count(&driven) as u64 - 1;
     let tail = driven.recorder.take();
@@ -171,6 +185,7 @@ pub async fn drive<T: Target>(
         seconds,
         took,
         unsent,
+        unsent_cause,
         unanswered,
         spent,
         after,
@@ -237,6 +252,7 @@ impl<T: Target> Workers<T> {
         while let Some(began_us) = self.pace.next().await {
             let kind = self.workload.choose(random);
             let done = self.operate(kind, random).await;
+            self.pace.finish();
             let took_us = self.clock.monotonic_us().saturating_sub(began_us);
             let mut ledger = self.recorder.of(worker).lock();
             match done {

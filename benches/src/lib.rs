@@ -8,8 +8,8 @@
 //! - A *closed loop* keeps a fixed number of operations in flight. It shows the peak throughput, but its latencies omit
 //!   the requests that would have arrived during a stall (coordinated omission).
 //! - An *open loop* schedules operations at a fixed rate. Latency counts from the scheduled time, so a stall affects
-//!   every operation that was due during it. Operations that the in-flight limit kept from being sent are counted as
-//!   unsent.
+//!   every operation that was due during it. Operations that were due but never started are counted as unsent. The
+//!   cause is the in-flight limit, or the load generator itself.
 //! - *Per-operation* costs are the costs of the store's processes during the measurement, divided by the number of
 //!   successful operations.
 //!

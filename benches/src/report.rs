@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::cost::Count;
-use crate::drive::{Outcome, Plan, Second};
+use crate::drive::{Outcome, Plan, Second, UnsentCause};
 use crate::keys::Distribution;
 use crate::plot::bars;
 use crate::workload::{Kind, Workload};
@@ -74,6 +74,9 @@ pub struct Report {
     pub unknown: u64,
     /// Operations that were due but not sent.
     pub unsent: u64,
+    /// The reason, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsent_cause: Option<UnsentCause>,
     /// Operations that got no reply.
     pub unanswered: u64,
     /// Reads that returned an incorrect result.
@@ -121,6 +124,7 @@ impl Report {
             failed: ledger.failed.clone(),
             unknown: ledger.unknown,
             unsent: outcome.unsent,
+            unsent_cause: outcome.unsent_cause,
             unanswered: outcome.unanswered,
             violations: ledger.violations,
             examples: ledger.examples.clone(),
@@ -175,12 +179,16 @@ impl fmt::Display for Report {
         for (kind, count) in &self.failed {
             writeln!(f, "failed: {count} × {kind}")?;
         }
+        let cause = match self.unsent_cause {
+            Some(UnsentCause::InFlightLimit) => "the in-flight limit was reached",
+            _ => {
+                "this program was behind schedule at the end; the in-flight limit was not the cause"
+            }
+        };
+        let unsent = format!("operations were due but not sent, because {cause}");
         for (count, what) in [
             (self.unknown, "of them may have been applied"),
-            (
-                self.unsent,
-                "operations were due but not sent, because the in-flight limit was reached",
-            ),
+            (self.unsent, unsent.as_str()),
             (self.unanswered, "operations got no reply"),
             (self.elections.unwrap_or(0), "elections"),
             (self.violations, "reads returned incorrect results"),
@@ -231,6 +239,7 @@ mod tests {
             seconds: (0..seconds).map(second).collect(),
             took: Duration::from_secs(10),
             unsent: 0,
+            unsent_cause: None,
             unanswered: 0,
             spent: [(Count::CpuUs, 50_000), (Count::Terms, 0)].into(),
             after: [(Count::ResidentBytes, 7)].into(),
@@ -259,6 +268,18 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("elections"), "{text}");
+    }
+
+    #[test]
+    fn report_names_the_cause_of_unsent_operations() {
+        for (cause, name, text) in [
+            (UnsentCause::InFlightLimit, "in_flight_limit", "because the in-flight limit"),
+            (UnsentCause::LoadGenerator, "load_generator", "because this program"),
+        ] {
+            let report = Report { unsent: 3, unsent_cause: Some(cause), ..report(10) };
+            assert!(report.to_string().contains(text), "{report}");
+            assert_eq!(serde_json::to_value(&report).unwrap()["unsent_cause"], name);
+        }
     }
 
     #[test]

@@ -238,6 +238,7 @@ mod tests {
             seconds: Vec::new(),
             took: Duration::from_secs(1),
             unsent: 0,
+            unsent_cause: None,
             unanswered: 0,
             spent: [(Count::CpuUs, operations * 7)].into(),
             after: [].into(),

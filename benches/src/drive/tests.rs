@@ -139,6 +139,7 @@ async fn open_loop_latency_includes_queueing() {
     assert!(median(&closed) < 60_000, "{}", median(&closed));
     assert!(median(&open) > 100_000, "queueing time must count: {}", median(&open));
     assert!(open.unsent > 300, "{}", open.unsent);
+    assert_eq!(open.unsent_cause, Some(UnsentCause::InFlightLimit));
 }
 
 #[tokio::test]
