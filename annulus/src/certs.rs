@@ -1,14 +1,14 @@
 //! `annulus certs`: a small CA in a directory, for clusters that have no other source of certificates.
 //!
 //! Each certificate is a pair of files, `NAME.pem` and `NAME.key`. Existing files are replaced only with `--force`.
-//! The options that use a new certificate go to standard output.
+//! A certificate is written only if nodes would accept it. The options that use a new certificate go to standard output.
 //!
 //! Exit codes: 2 for a usage error, 3 if a file cannot be read or written.
 
 use std::path::{Path, PathBuf};
 
 use annulus_runtime::Clock;
-use annulus_tls::issue::{Authority, NODE_NAME, Validity};
+use annulus_tls::issue::{Authority, Issued, MAX_SERVER_DAYS, NODE_NAME, Validity, has_expired};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 
@@ -40,7 +40,7 @@ pub(crate) struct CertsArgs {
     /// Directory of the CA and the new files
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Validity in days, 1 to 36500 [default: 3650 for `ca` and `dev`, otherwise 365]
+    /// Validity in days, 1 to 36500 [default: 3650 for `ca` and `dev`, otherwise 365; a node gets at most 825]
     #[arg(long, global = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=36_500))]
     days: Option<u32>,
     /// Replace existing files
@@ -98,8 +98,9 @@ impl CertsArgs {
             Action::Node { hosts, name } => {
                 let first = hosts.first().map(|host| host.replace('*', "wildcard"));
                 let name = name.clone().or(first).unwrap_or_default();
-                let issued = self.issuer_for(&name)?.node(hosts, validity(LEAF_DAYS));
-                issued.map_err(invalid)?.write(&self.dir, &name)?;
+                let ca = self.issuer_for(&name)?;
+                let issued = ca.node(hosts, validity(LEAF_DAYS).for_server()).map_err(invalid)?;
+                write_verified(&ca, &issued, Some(hosts), &self.dir, &name)?;
                 self.report_node(&name);
             }
             Action::Client { user, name } => {
@@ -109,8 +110,9 @@ impl CertsArgs {
                     return Err(UsageError(why).into());
                 }
                 let name = name.as_ref().unwrap_or(user);
-                let issued = self.issuer_for(name)?.client(user, validity(LEAF_DAYS));
-                issued.map_err(invalid)?.write(&self.dir, name)?;
+                let ca = self.issuer_for(name)?;
+                let issued = ca.client(user, validity(LEAF_DAYS)).map_err(invalid)?;
+                write_verified(&ca, &issued, None, &self.dir, name)?;
                 self.report_client(name);
             }
             Action::Dev => {
@@ -164,6 +166,11 @@ impl CertsArgs {
     fn report_node(&self, name: &str) {
         self.report(name);
         let ([cert, key], [ca, _]) = (self.quoted_files(name), self.quoted_files(CA));
+        if self.days.is_some_and(|days| days > MAX_SERVER_DAYS) {
+            eprintln!(
+                "note: it is valid for only {MAX_SERVER_DAYS} days, the most that macOS accepts of a server"
+            );
+        }
         eprintln!("options for `annulus start`:");
         println!("--tls-cert {cert} --tls-key {key} --tls-ca {ca} --tls-node-names {NODE_NAME}");
     }
@@ -178,6 +185,25 @@ impl CertsArgs {
 
 fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
     ["pem", "key"].map(|extension| dir.join(format!("{name}.{extension}")))
+}
+
+/// Writes a node's certificate for `hosts`, or a client's without them, unless it is unusable.
+fn write_verified(
+    ca: &Authority,
+    issued: &Issued,
+    hosts: Option<&[String]>,
+    dir: &Path,
+    name: &str,
+) -> anyhow::Result<()> {
+    let refused = |error| UsageError(format!("nothing was written: {error}"));
+    if let Some(expiry) = ca.verify(issued, hosts).map_err(refused)? {
+        eprintln!(
+            "note: {} expires at {}, before the new certificate",
+            expiry.certificate,
+            expiry.date()
+        );
+    }
+    Ok(issued.write(dir, name)?)
 }
 
 fn create_ca(dir: &Path, validity: Validity) -> anyhow::Result<Authority> {
@@ -198,23 +224,32 @@ fn issue_local(
     is_wanted: impl Fn(&str) -> bool,
 ) -> anyhow::Result<()> {
     if is_wanted(LOCAL_NODE) {
-        ca.node(&LOCAL_HOSTS, validity)?.write(dir, LOCAL_NODE)?;
+        let hosts = LOCAL_HOSTS.map(str::to_owned);
+        write_verified(
+            ca,
+            &ca.node(&hosts, validity.for_server())?,
+            Some(&hosts),
+            dir,
+            LOCAL_NODE,
+        )?;
     }
     if is_wanted(DEFAULT_ADMIN) {
-        ca.client(DEFAULT_ADMIN, validity)?.write(dir, DEFAULT_ADMIN)?;
+        write_verified(ca, &ca.client(DEFAULT_ADMIN, validity)?, None, dir, DEFAULT_ADMIN)?;
     }
     Ok(())
 }
 
-/// Creates those certificates of `annulus certs dev` that are missing.
+/// Creates those certificates of `annulus certs dev` that are missing, and renews an expired node certificate.
 pub(crate) fn ensure_local(dir: &Path) -> anyhow::Result<()> {
     let is_missing = |name: &str| !dir.join(format!("{name}.pem")).exists();
+    let has_node_expired = has_expired(&files(dir, LOCAL_NODE)[0]).unwrap_or(false);
+    let is_wanted = |name: &str| is_missing(name) || (name == LOCAL_NODE && has_node_expired);
     let validity = Validity::days(CA_DAYS);
     if is_missing(CA) {
         create_local(dir, validity)?;
-    } else if is_missing(LOCAL_NODE) || is_missing(DEFAULT_ADMIN) {
+    } else if is_wanted(LOCAL_NODE) || is_wanted(DEFAULT_ADMIN) {
         let [cert, key] = files(dir, CA);
-        issue_local(&Authority::open(&cert, &key)?, dir, validity, is_missing)?;
+        issue_local(&Authority::open(&cert, &key)?, dir, validity, is_wanted)?;
     }
     Ok(())
 }
@@ -248,6 +283,7 @@ mod tests {
             ("client a/b", 2),
             ("client a/b --name b", 0),
             ("node db1:7400", 2),
+            ("node *.com --name bad", 2),
             ("node *.example.com,10.0.0.1", 0),
         ] {
             let words = ["certs", "--dir", dir.path().to_str().unwrap()].into_iter();
@@ -255,5 +291,18 @@ mod tests {
             assert_eq!(run(&args), code, "{line}");
         }
         assert!(dir.path().join("wildcard.example.com.key").exists());
+        assert!(files(dir.path(), "bad").iter().all(|path| !path.exists()));
+    }
+
+    #[test]
+    fn dev_cluster_renews_its_expired_node_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = create_ca(dir.path(), Validity::days(CA_DAYS)).unwrap();
+        let expired = ca.node(&LOCAL_HOSTS, Validity::between(1, 2)).unwrap();
+        expired.write(dir.path(), LOCAL_NODE).unwrap();
+        let [cert, _] = files(dir.path(), LOCAL_NODE);
+        assert!(has_expired(&cert).unwrap());
+        ensure_local(dir.path()).unwrap();
+        assert!(!has_expired(&cert).unwrap());
     }
 }

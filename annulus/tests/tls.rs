@@ -175,6 +175,11 @@ async fn node_refuses_wrong_certificates_and_reloads_its_own() {
     Box::pin(assert_wrong_certificates_are_refused(&fixture, &ca)).await;
     let health = fixture.http_get(Some(&fixture.anonymous()), "/healthz").await.unwrap();
     assert!(health.ends_with("alive\n"), "{health}");
+    let day = Validity::days(1);
+    let stray =
+        fixture.identity(Authority::new("office", day).unwrap().client("admin", day).unwrap());
+    assert!(fixture.http_get(Some(&stray), "/").await.unwrap().contains(" 200 OK"));
+    logged("ignoring a client certificate").await.unwrap();
     assert!(fixture.http_get(None, "/healthz").await.unwrap().contains("requires TLS"));
 
     let open = connect(fixture.endpoint(1), Some(fixture.anonymous())).await.unwrap();
@@ -182,6 +187,10 @@ async fn node_refuses_wrong_certificates_and_reloads_its_own() {
     node.send(Signal::HUP);
     logged("SIGHUP").await.unwrap();
     logged("node.pem has no PEM certificate").await.unwrap();
+    connect(fixture.endpoint(1), Some(fixture.anonymous())).await.unwrap();
+
+    fixture.run("certs node db.test --name node --force", 0).await;
+    logged("is not valid for the name 127.0.0.1").await.unwrap();
     connect(fixture.endpoint(1), Some(fixture.anonymous())).await.unwrap();
 
     fixture.run("certs node 127.0.0.1 db.test --name node --force", 0).await;

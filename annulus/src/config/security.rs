@@ -33,8 +33,26 @@ impl Config {
             node_names: self.tls_node_names.clone(),
             admin_names: self.tls_admin_names.clone(),
             mode: self.tls_mode,
+            hosts: self.advertised_hosts(),
         });
         options.map(|options| NodeTls::open(env, options)).transpose()
+    }
+
+    /// Returns the hosts at which clients and other nodes are told to reach this node.
+    fn advertised_hosts(&self) -> Vec<String> {
+        let ports = [(&self.advertise, &self.listen), (&self.peer_advertise, &self.peer_listen)];
+        let host =
+            |(advertised, listen): (&String, _)| match super::advertised_addr(advertised, listen)
+                .rsplit_once(':')
+            {
+                Some((host, _)) => Some(host.to_owned()),
+                None => Some(listen.get().ip())
+                    .filter(|ip| !ip.is_unspecified())
+                    .map(|ip| ip.to_string()),
+            };
+        let mut hosts: Vec<_> = ports.into_iter().filter_map(host).collect();
+        hosts.dedup();
+        hosts
     }
 
     /// Returns why a node could not currently use its TLS files.

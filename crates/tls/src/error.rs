@@ -120,6 +120,6 @@ pub(crate) fn defect(error: &Error) -> String {
     }
 }
 
-fn date(time: UnixTime) -> humantime::Rfc3339Timestamp {
+pub(crate) fn date(time: UnixTime) -> humantime::Rfc3339Timestamp {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()))
 }

@@ -1,5 +1,7 @@
 //! Creates a CA and issues node and client certificates. Keys are ECDSA P-256, from the operating system's randomness.
 
+mod der;
+
 use std::fmt;
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -10,15 +12,22 @@ use std::time::Duration;
 use annulus_runtime::{Clock, Disk as _, RealDisk};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
 };
+use rustls::{CertificateError, Error};
+use x509_parser::extensions::ParsedExtension;
 
+use crate::chain::{Chain, Expiry};
 use crate::dial::server_name;
-use crate::error::TlsError;
+use crate::error::{TlsError, defect};
 use crate::pem::{self, Pem};
+use crate::trust::{Trust, expires_at_ms, unix_time};
 
 /// The common name of issued node certificates, for the setting `tls-node-names`.
 pub const NODE_NAME: &str = "annulus-node";
+
+/// macOS and iOS refuse a server certificate that is valid for longer: <https://support.apple.com/103769>.
+pub const MAX_SERVER_DAYS: u32 = 825;
 
 /// The X.509 limit on a common name.
 const MAX_NAME_CHARS: usize = 64;
@@ -46,6 +55,13 @@ impl Validity {
     #[must_use]
     pub fn between(start_s: u64, end_s: u64) -> Self {
         Self { start_s: start_s.min(MAX_TIME_S), end_s: end_s.min(MAX_TIME_S) }
+    }
+
+    /// Shortens the period to [`MAX_SERVER_DAYS`], including its last second.
+    #[must_use]
+    pub fn for_server(self) -> Self {
+        let last_s = self.start_s + u64::from(MAX_SERVER_DAYS) * 86_400 - 1;
+        Self { end_s: self.end_s.min(last_s), ..self }
     }
 }
 
@@ -78,6 +94,12 @@ impl Issued {
     }
 }
 
+/// Returns whether the first certificate in a file has expired.
+pub fn has_expired(path: &Path) -> Result<bool, TlsError> {
+    let end_ms = Pem::read(&RealDisk, path)?.certificates()?.first().and_then(expires_at_ms);
+    Ok(end_ms.is_some_and(|end_ms| Clock::real().wall_ms() >= end_ms))
+}
+
 fn replace(dir: &Path, name: &str, text: &str, mode: u32) -> io::Result<()> {
     RealDisk.create_dir_all(dir)?;
     let temporary = dir.join(format!("{name}.new"));
@@ -94,6 +116,12 @@ fn replace(dir: &Path, name: &str, text: &str, mode: u32) -> io::Result<()> {
 #[derive(Debug)]
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
+    /// The CA's name, as its certificate encodes it.
+    subject: Vec<u8>,
+    /// Follows each issued certificate, so that the root alone can verify it.
+    intermediates_pem: String,
+    /// The name of the CA's file in messages.
+    origin: String,
     issued: Issued,
 }
 
@@ -105,20 +133,49 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().map_err(failed)?;
         let cert_pem = params.self_signed(&key).map_err(failed)?.pem();
-        let issued = Issued { cert_pem, key_pem: key.serialize_pem() };
-        Ok(Self { issuer: Issuer::new(params, key), issued })
+        let pem = |text: String| Pem::new("the new CA".to_owned(), text.as_bytes());
+        Self::from_pem(pem(cert_pem), pem(key.serialize_pem()))
     }
 
     /// Reads a CA, which is the first certificate in `cert`, and its PKCS#8 key.
     pub fn open(cert: &Path, key: &Path) -> Result<Self, TlsError> {
-        let (cert, key) = (Pem::read(&RealDisk, cert)?, Pem::read(&RealDisk, key)?);
-        let chain = pem::key_pair(&cert, &key)?.cert;
-        let first = chain.first().filter(|der| pem::parse(der).is_some_and(|ca| ca.is_ca()));
-        let first = first.ok_or_else(|| cert.error("is not a CA certificate"))?;
+        Self::from_pem(Pem::read(&RealDisk, cert)?, Pem::read(&RealDisk, key)?)
+    }
+
+    fn from_pem(cert: Pem, key: Pem) -> Result<Self, TlsError> {
+        let all = pem::key_pair(&cert, &key)?.cert;
+        let mut parsed: Vec<_> = all.iter().filter_map(|it| Some((it, pem::parse(it)?))).collect();
+        let ca = parsed.first().map(|(_, ca)| ca).filter(|ca| ca.is_ca());
+        let ca = ca.ok_or_else(|| cert.error("is not a CA certificate"))?;
+        if ca.key_usage().ok().flatten().is_some_and(|usage| !usage.value.key_cert_sign()) {
+            return Err(cert.error("may not sign certificates: it lacks the key usage keyCertSign"));
+        }
         let signer = KeyPair::from_pem(&key.text)
             .map_err(|_| key.error("is not in PKCS#8 format; convert it with `openssl pkey`"))?;
-        let issuer = Issuer::from_ca_cert_der(first, signer).map_err(failed)?;
-        Ok(Self { issuer, issued: Issued { cert_pem: cert.text, key_pem: key.text } })
+        let mut placeholder = CertificateParams::default();
+        for extension in ca.extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                placeholder.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+            }
+        }
+        let subject = ca.subject().as_raw().to_vec();
+
+        let (mut intermediates_pem, mut wanted) = (String::new(), subject.clone());
+        while let Some(index) = parsed.iter().position(|(_, ca)| ca.subject().as_raw() == wanted) {
+            let (encoded, ca) = parsed.remove(index);
+            if ca.issuer().as_raw() == wanted {
+                break;
+            }
+            intermediates_pem += &der::to_pem(encoded);
+            wanted = ca.issuer().as_raw().to_vec();
+        }
+        Ok(Self {
+            issuer: Issuer::new(placeholder, signer),
+            subject,
+            intermediates_pem,
+            origin: cert.origin,
+            issued: Issued { cert_pem: cert.text, key_pem: key.text },
+        })
     }
 
     /// Returns the CA's own certificate and key.
@@ -146,13 +203,59 @@ impl Authority {
         self.sign(params(user, Vec::new(), validity)?)
     }
 
+    /// Checks a new certificate as a node with this CA would: a node's for `hosts`, or a client's without them.
+    /// Returns the expiry of the CA if that comes before the certificate's own.
+    pub fn verify(
+        &self,
+        issued: &Issued,
+        hosts: Option<&[String]>,
+    ) -> Result<Option<Expiry>, TlsError> {
+        let ca = Pem::new(self.origin.clone(), self.issued.cert_pem.as_bytes());
+        let cert = Pem::new("the new file".to_owned(), issued.cert_pem.as_bytes());
+        let key = Pem::new("the new key".to_owned(), issued.key_pem.as_bytes());
+        let identity = pem::identity(&cert, &key)?;
+        let now_ms = Clock::real().wall_ms();
+        let refused = |error: &Error| {
+            TlsError(format!(
+                "the new certificate {}; check the dates, usages and name constraints in {}",
+                defect(error),
+                ca.origin
+            ))
+        };
+        let trust = Trust::new(&ca, None, &[NODE_NAME.to_owned()], &[])?;
+        let remote =
+            trust.identify(&identity.cert, unix_time(now_ms)).map_err(|it| refused(&it))?;
+
+        let chain = Chain::new(&cert, &ca, unix_time(now_ms))?;
+        // Nodes never check the root's signature, which may use an algorithm that they lack.
+        if let Some(error @ Error::InvalidCertificate(cause)) = &chain.refusal_by_root
+            && !matches!(
+                cause,
+                CertificateError::BadSignature
+                    | CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+                    | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. }
+            )
+        {
+            return Err(refused(error));
+        }
+        let examples: Option<Vec<_>> =
+            hosts.map(|hosts| hosts.iter().map(|host| host.replace('*', "any")).collect());
+        match chain.flaws(examples.as_deref(), now_ms).into_iter().next() {
+            Some((_, error)) => Err(error),
+            None => Ok((Some(chain.expiry.at_ms) < remote.expires_at_ms).then_some(chain.expiry)),
+        }
+    }
+
     fn sign(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().map_err(failed)?;
-        let cert_pem = params.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        let draft = params.signed_by(&key, &self.issuer).map_err(failed)?;
+        let signed =
+            der::with_issuer(draft.der(), &self.subject, self.issuer.key()).map_err(failed)?;
+        let cert_pem = der::to_pem(&signed) + &self.intermediates_pem;
         Ok(Issued { cert_pem, key_pem: key.serialize_pem() })
     }
 }

@@ -9,8 +9,10 @@
 //! - A client certificate never passes as a node's.
 //! - A failed handshake never falls back to plain text.
 //! - A node's connection stops working once the remote certificate expires or is no longer trusted.
-//! - Files that fail to load leave the previous ones in use.
+//! - A certificate that fails verification never gives an identity.
+//! - Files that fail to load, or have a new flaw, leave the previous ones in use.
 
+mod chain;
 mod client;
 mod dial;
 mod error;
@@ -21,9 +23,10 @@ mod refuse;
 mod stream;
 mod trust;
 
+pub use chain::Expiry;
 pub use client::ClientTls;
 pub use error::{TlsError, handshake_failure};
-pub use node::{NodeTls, NodeTlsOptions, Port, TlsMode};
+pub use node::{NodeTls, NodeTlsOptions, Port, RejectedFiles, TlsMode};
 pub use refuse::{TLS_REQUIRED, TLS_REQUIRED_HEADER};
 pub use trust::Remote;
 

@@ -1,13 +1,11 @@
 //! A node's TLS: accepting on its ports, dialing its peers, and reloading its files.
 //!
-//! The files are applied as one set, so a half-finished rotation changes nothing. Polling their contents also notices
-//! replaced symbolic links, which is how Kubernetes updates a secret.
-//!
 //! Each connection verifies the remote chain again after a reload, and when a certificate in it expires. If the
 //! identity no longer holds, the next read or write fails. Closing the connection, unlike refusing its calls, makes the
 //! remote reconnect with its renewed certificate.
 
 mod loaded;
+mod reload;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,28 +13,31 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
 use annulus_runtime::{
     Blocking, BootTime, ByteStream, Clock, Disk, Env, Listener, Network, Stream,
 };
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, CommonState};
 use tokio::io::AsyncReadExt as _;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use self::loaded::{Files, Loaded, unix_time};
+use self::loaded::{Files, Loaded};
+pub use self::reload::RejectedFiles;
+use crate::chain::{Expiry, Flaw};
 use crate::error::{Side, TlsError, explain, explain_io, handshake_failure};
-use crate::trust::{Remote, expires_at_ms};
+use crate::trust::{Remote, expires_at_ms, unix_time};
 use crate::{dial, refuse, stream};
 
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// A change takes two polls to apply.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The first byte of a TLS handshake record. No HTTP request starts with it.
@@ -90,6 +91,8 @@ pub struct NodeTlsOptions {
     /// The common names of client certificates that always have the admin role.
     pub admin_names: Vec<String>,
     pub mode: TlsMode,
+    /// The DNS names and IP addresses that the node advertises. A reload must not lose any of them.
+    pub hosts: Vec<String>,
 }
 
 /// One of a node's three ports.
@@ -99,7 +102,7 @@ pub enum Port {
     Client,
     /// gRPC. A TLS connection needs a node certificate.
     Peer,
-    /// HTTP/1.1. A certificate is optional.
+    /// HTTP/1.1. A certificate is optional, and an invalid one is ignored.
     Http,
 }
 
@@ -115,9 +118,9 @@ struct Shared {
     loaded: ArcSwap<Loaded>,
     /// Counts the changes of `loaded`, and is incremented after each.
     generation: AtomicU64,
-    /// The error of the last reload. Locked during a reload.
-    last_error: Mutex<Option<TlsError>>,
-    has_error: AtomicBool,
+    /// What the last reload found on disk. Locked during a reload.
+    last_read: Mutex<Option<Result<Files, TlsError>>>,
+    rejected: ArcSwapOption<RejectedFiles>,
 }
 
 impl fmt::Debug for NodeTls {
@@ -128,6 +131,7 @@ impl fmt::Debug for NodeTls {
 
 impl NodeTls {
     /// Reads the files, which blocks. Fails unless they hold a valid node certificate, its key and its CA.
+    /// It has no side effects, so it also serves to check a configuration.
     pub fn open(env: &Env, options: NodeTlsOptions) -> Result<Self, TlsError> {
         let loaded = Loaded::new(Files::read(&*env.disk, &options)?, &options, &env.clock)?;
         Ok(Self(Arc::new(Shared {
@@ -137,8 +141,8 @@ impl NodeTls {
             blocking: env.blocking,
             loaded: ArcSwap::from_pointee(loaded),
             generation: AtomicU64::new(0),
-            last_error: Mutex::new(None),
-            has_error: AtomicBool::new(false),
+            last_read: Mutex::new(None),
+            rejected: ArcSwapOption::empty(),
         })))
     }
 
@@ -147,33 +151,68 @@ impl NodeTls {
         self.0.options.mode
     }
 
-    /// Returns the expiry of the node's own certificate, in milliseconds since the Unix epoch.
+    /// Returns the first expiry among the node's certificate and the intermediates and CA that it needs.
     #[must_use]
-    pub fn expires_at_ms(&self) -> u64 {
-        self.0.loaded.load().expires_at_ms
+    pub fn earliest_expiry(&self) -> Expiry {
+        self.0.loaded.load().chain.expiry.clone()
     }
 
-    /// Returns whether the files are unusable, so that earlier ones are still in use.
+    /// Returns the time of [`Self::earliest_expiry`], in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn expires_at_ms(&self) -> u64 {
+        self.0.loaded.load().chain.expiry.at_ms
+    }
+
+    #[must_use]
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        now_ms >= self.expires_at_ms()
+    }
+
+    /// Returns the advertised hosts for which the node's certificate is not valid.
+    #[must_use]
+    pub fn missing_hosts(&self) -> Vec<String> {
+        let Shared { loaded, options, clock, .. } = &*self.0;
+        let flaws = loaded.load().chain.flaws(Some(&options.hosts), clock.wall_ms());
+        let host = |(flaw, _)| if let Flaw::MissingHost(host) = flaw { Some(host) } else { None };
+        flaws.into_iter().filter_map(host).collect()
+    }
+
+    /// Returns a digest of the trusted CAs. Their order, and renewals that keep name and key, do not change it.
+    #[must_use]
+    pub fn trust_fingerprint(&self) -> String {
+        self.0.loaded.load().fingerprint.clone()
+    }
+
+    /// Returns why the files on disk are not in use, until they are repaired.
+    #[must_use]
+    pub fn rejected_files(&self) -> Option<RejectedFiles> {
+        self.0.rejected.load().as_deref().cloned()
+    }
+
+    /// Returns whether there are [rejected files](Self::rejected_files).
     #[must_use]
     pub fn has_reload_error(&self) -> bool {
-        self.0.has_error.load(Ordering::Relaxed)
+        self.0.rejected.load().is_some()
     }
 
     /// Applies the files if they have changed, and logs the result. An error is logged once, until it changes.
     pub async fn reload(&self) {
-        let shared = Arc::clone(&self.0);
-        // This fails only while the runtime shuts down.
-        let _ = self.0.blocking.run(move || shared.reload()).await;
+        self.check_files(false).await;
     }
 
-    /// Reloads the files every second. Never returns.
+    pub(crate) async fn check_files(&self, must_settle: bool) {
+        let shared = Arc::clone(&self.0);
+        // This fails only while the runtime shuts down.
+        let _ = self.0.blocking.run(move || shared.reload(must_settle)).await;
+    }
+
+    /// Reloads the files within a second of their last change. Never returns.
     pub fn watch_files(&self) -> impl Future<Output = ()> + Send + use<> {
         let tls = self.clone();
         async move {
-            let mut interval = tls.0.clock.interval(RELOAD_INTERVAL);
             loop {
-                interval.tick().await;
-                tls.reload().await;
+                tls.check_files(true).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -207,6 +246,14 @@ impl NodeTls {
             let (error, stream) = match acceptor.accept(stream).into_fallible().await {
                 Ok(stream) => {
                     let chain = remote_chain(stream.get_ref().1);
+                    if port == Port::Http
+                        && let Err(error) = self.0.verify(&chain)
+                    {
+                        let ignored_certificate = Some(explain(&error, Side::Client));
+                        let remote =
+                            Remote { is_tls: true, ignored_certificate, ..Remote::default() };
+                        return Ok((Box::new(stream), remote));
+                    }
                     return self.guard(stream, chain, Side::Client, port == Port::Peer);
                 }
                 Err(failed) => failed,
@@ -277,26 +324,6 @@ impl Shared {
         // A chain may include expired certificates that its verification did not need.
         let expiries = chain.iter().filter_map(expires_at_ms).filter(|at_ms| *at_ms > now_ms);
         Ok(Proof { remote, generation, until_ms: expiries.min().unwrap_or(u64::MAX) })
-    }
-
-    fn reload(&self) {
-        let mut last_error = self.last_error.lock();
-        let error = self.apply_files().err();
-        if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {
-            tracing::warn!(%error, "cannot reload the TLS files; the previous ones stay in use");
-        }
-        self.has_error.store(error.is_some(), Ordering::Relaxed);
-        *last_error = error;
-    }
-
-    fn apply_files(&self) -> Result<(), TlsError> {
-        let files = Files::read(&*self.disk, &self.options)?;
-        if files != self.loaded.load().files {
-            self.loaded.store(Arc::new(Loaded::new(files, &self.options, &self.clock)?));
-            self.generation.fetch_add(1, Ordering::Release);
-            tracing::info!("reloaded the TLS files");
-        }
-        Ok(())
     }
 }
 

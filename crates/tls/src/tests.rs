@@ -1,5 +1,7 @@
 //! Handshakes between nodes and clients over in-memory streams.
 
+mod renewal;
+
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -187,6 +189,53 @@ async fn failed_handshakes_name_their_cause() {
 }
 
 #[tokio::test]
+async fn http_port_treats_an_invalid_certificate_as_none() {
+    let fixture = Fixture::new();
+    let (node, ca) = (fixture.node(), &fixture.ca);
+    let (other, namesake) = (Authority::new("other", day()), Authority::new("first", day()));
+    for (issued, cause) in [
+        (ca.client("admin", day()), None),
+        (other.unwrap().client("admin", day()), Some("unknown CA")),
+        (namesake.unwrap().node(&HOSTS, day()), Some("unknown CA")),
+        (ca.client("admin", Validity::between(1, 2)), Some("expired")),
+    ] {
+        let client = fixture.client(issued);
+        let http = link(|network| client.wrap_http1(network), ADDR, &node, Port::Http).await;
+        let Link { mut client, mut remote, server: _server } = http.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), b'!');
+        if let Some(cause) = cause {
+            assert_refused(remote.ignored_certificate.take().map_or(Ok(()), Err), cause);
+            assert_eq!(remote, Remote { is_tls: true, ..Remote::default() });
+        } else {
+            assert!(remote.is_admin && remote.ignored_certificate.is_none());
+        }
+    }
+}
+
+#[tokio::test]
+async fn http_port_refuses_a_valid_certificate_with_another_key() {
+    let fixture = Fixture::new();
+    let pair = |user| {
+        let Issued { cert_pem, key_pem } = fixture.ca.client(user, day()).unwrap();
+        let both = Pem::new(String::new(), (cert_pem + &key_pem).as_bytes());
+        pem::key_pair(&both, &both).unwrap()
+    };
+    let mismatched = rustls::sign::CertifiedKey::new(pair("admin").cert, pair("ada").key);
+    let ca = Pem::read(&RealDisk, &fixture.path("ca.pem")).unwrap();
+    let time = Arc::new(rustls::time_provider::DefaultTimeProvider);
+    let mut config = dial::config(&ca, Some(Arc::new(mismatched)), time).unwrap();
+    Arc::make_mut(&mut config).alpn_protocols.clear();
+    let ((near, far), node) = (duplex(1 << 16), fixture.node());
+    let dialing = async {
+        let mut stream = dial::handshake(config, dial::name_of(ADDR)?, Box::new(near)).await?;
+        stream.read_u8().await
+    };
+    let accepting =
+        async { node.accept(Box::new(far), Port::Http).await.map(|(_, remote)| remote) };
+    assert_refused(tokio::join!(dialing, accepting).1, "the client certificate");
+}
+
+#[tokio::test]
 async fn node_dials_only_nodes() {
     let fixture = Fixture::new();
     let impostor = fixture.node();
@@ -215,9 +264,7 @@ async fn client_ca_below_the_peer_ca_cannot_issue_node_certificates() {
     fixture.write("users.pem", &below.pem());
     fixture.write("users.key", &below.key().serialize_pem());
     let users = Authority::open(&fixture.path("users.pem"), &fixture.path("users.key")).unwrap();
-    let mut issued = users.node(&HOSTS, day()).unwrap();
-    issued.cert_pem += &below.pem();
-    let client = fixture.client(Ok(issued));
+    let client = fixture.client(users.node(&HOSTS, day()));
 
     // With node names, the same chain is a node's, which shows that intermediates are followed.
     assert!(visit(&client, &fixture.node(), Port::Peer).await.unwrap().remote.is_node);
@@ -304,7 +351,8 @@ async fn ca_rotation_keeps_connections_until_the_old_ca_is_removed() {
 async fn bad_files_are_named_and_leave_the_previous_ones_in_use() {
     let fixture = Fixture::new();
     let (node, client) = (fixture.node(), fixture.anonymous());
-    let good = fixture.ca.node(&HOSTS, day()).unwrap();
+    let now_s = fixture.env.clock.wall_ms() / 1_000;
+    let good = fixture.ca.node(&HOSTS, Validity::between(0, now_s + 3_600)).unwrap();
     let with_cert = |cert: &str| Issued { cert_pem: cert.to_owned(), ..good.clone() };
     let with_key = |key: &str| Issued { key_pem: key.to_owned(), ..good.clone() };
     let foreign = Authority::new("other", day()).unwrap().node(&HOSTS, day()).unwrap();

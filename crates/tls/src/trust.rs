@@ -7,17 +7,22 @@
 //! - It may be used by servers as well as by clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use crate::error::TlsError;
+use crate::node::Port;
 use crate::pem::{Pem, parse, provider};
+
+/// Clients limit the size of a handshake message, so a longer list of CA names is not sent.
+const MAX_HINT_BYTES: usize = 16 * 1024;
 
 /// The verified facts about the other end of a connection. The default describes a plain-text connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +36,8 @@ pub struct Remote {
     pub is_admin: bool,
     /// The certificate's expiry, in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
+    /// Why the HTTP port treats this client as one without a certificate.
+    pub ignored_certificate: Option<TlsError>,
 }
 
 #[derive(Debug)]
@@ -39,6 +46,8 @@ pub(crate) struct Trust {
     nodes: Arc<dyn ClientCertVerifier>,
     /// The public keys of the CAs that must not appear in a node's chain.
     excluded_keys: Vec<Vec<u8>>,
+    /// The names of all CAs, from which a browser chooses its certificate.
+    hints: Vec<DistinguishedName>,
     node_names: Vec<String>,
     admin_names: Vec<String>,
 }
@@ -66,9 +75,17 @@ impl Trust {
                 .build()
                 .map_err(|error| pem.error(&format!("is unusable: {error}")))
         };
+        let (users, nodes) = (verifier(ca)?, verifier(node_ca)?);
+        let mut hints = [users.root_hint_subjects(), nodes.root_hint_subjects()].concat();
+        hints.sort_by(|a, b| a.as_ref().cmp(b.as_ref()));
+        hints.dedup_by(|a, b| a.as_ref() == b.as_ref());
+        if hints.iter().map(|name| name.as_ref().len()).sum::<usize>() > MAX_HINT_BYTES {
+            hints.clear();
+        }
         Ok(Self {
-            users: verifier(ca)?,
-            nodes: verifier(node_ca)?,
+            users,
+            nodes,
+            hints,
             excluded_keys,
             node_names: node_names.to_vec(),
             admin_names: admin_names.to_vec(),
@@ -91,7 +108,15 @@ impl Trust {
         let user = common_name(&parse(leaf).ok_or(CertificateError::BadEncoding)?);
         let is_admin =
             !is_node && user.as_ref().is_some_and(|user| self.admin_names.contains(user));
-        Ok(Remote { is_tls: true, user, is_node, is_admin, expires_at_ms: expires_at_ms(leaf) })
+        let expires_at_ms = expires_at_ms(leaf);
+        Ok(Remote {
+            is_tls: true,
+            user,
+            is_node,
+            is_admin,
+            expires_at_ms,
+            ignored_certificate: None,
+        })
     }
 
     pub(crate) fn verify_node(
@@ -130,6 +155,10 @@ pub(crate) fn expires_at_ms(der: &CertificateDer<'_>) -> Option<u64> {
     Some((seconds + 1) * 1_000)
 }
 
+pub(crate) fn unix_time(wall_ms: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_millis(wall_ms))
+}
+
 fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     let mut all = certificate.subject().iter_common_name();
     let name = all.next()?.as_str().ok()?;
@@ -158,20 +187,30 @@ fn matches_name(pattern: &str, name: &str) -> bool {
 }
 
 /// Applies a [`Trust`] during the handshake, so that a refused client receives an alert with the cause.
+///
+/// The HTTP port lets every certificate pass, because a browser may offer an unrelated one. There, as on all ports,
+/// only [`Trust::identify`] gives an identity, and the client must have proved that it holds the key.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub(crate) trust: Arc<Trust>,
-    pub(crate) is_nodes_only: bool,
+    pub(crate) port: Port,
+}
+
+impl Verifier {
+    /// No signature can be checked against a certificate that does not parse, and it never gives an identity.
+    fn skips_signature(&self, cert: &CertificateDer<'_>) -> bool {
+        self.port == Port::Http && ParsedCertificate::try_from(cert).is_err()
+    }
 }
 
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.is_nodes_only
+        self.port == Port::Peer
     }
 
-    /// Given hints, some clients would silently withhold a certificate of another CA.
+    /// Given hints, a browser offers only fitting certificates. Some gRPC clients would silently withhold a wrong one.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        if self.port == Port::Http { &self.trust.hints } else { &[] }
     }
 
     fn verify_client_cert(
@@ -180,14 +219,17 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if self.port == Port::Http {
+            return Ok(ClientCertVerified::assertion());
+        }
         let Err(not_a_node) = self.trust.verify_node(leaf, intermediates, now) else {
             return Ok(ClientCertVerified::assertion());
         };
         match self.trust.users.verify_client_cert(leaf, intermediates, now) {
-            Ok(_) if self.is_nodes_only => {
+            Ok(_) if self.port == Port::Peer => {
                 Err(CertificateError::ApplicationVerificationFailure.into())
             }
-            Err(_) if self.is_nodes_only => Err(not_a_node),
+            Err(_) if self.port == Port::Peer => Err(not_a_node),
             verdict => verdict,
         }
     }
@@ -198,6 +240,9 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.skips_signature(cert) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         self.trust.users.verify_tls12_signature(message, cert, signature)
     }
 
@@ -207,6 +252,9 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        if self.skips_signature(cert) {
+            return Ok(HandshakeSignatureValid::assertion());
+        }
         self.trust.users.verify_tls13_signature(message, cert, signature)
     }
 

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use annulus_auth::Connection;
-use annulus_tls::{NodeTls, Port, handshake_failure};
+use annulus_tls::{NodeTls, Port, TlsError, handshake_failure};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
@@ -22,10 +22,13 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Anyone can cause a failed handshake, so at most one is logged in this time.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A connection and why its certificate was ignored, or an address and why its handshake failed.
+type Outcome = Result<(Accepted, Option<TlsError>), (Option<SocketAddr>, io::Error)>;
+
 pub(super) struct Handshakes {
     tls: NodeTls,
     port: Port,
-    tasks: JoinSet<Result<Accepted, (Option<SocketAddr>, io::Error)>>,
+    tasks: JoinSet<Outcome>,
     /// The start of each unfinished handshake, oldest first.
     pending: VecDeque<(Instant, AbortHandle)>,
     last_logged: Option<Instant>,
@@ -49,8 +52,14 @@ impl Handshakes {
             tokio::select! {
                 biased;
                 Some(joined) = self.tasks.join_next() => match joined {
-                    Ok(Ok(accepted)) => return accepted,
-                    Ok(Err((remote, error))) => self.log_failure(remote, &error),
+                    Ok(Ok((accepted, ignored))) => {
+                        let remote = accepted.connection.remote;
+                        self.log("ignoring a client certificate", remote, ignored.as_ref());
+                        return accepted;
+                    }
+                    Ok(Err((remote, error))) => {
+                        self.log("a TLS handshake failed", remote, handshake_failure(&error));
+                    }
                     Err(_aborted) => {}
                 },
                 () = sleep_until(oldest + GRACE), if is_full => {
@@ -74,18 +83,18 @@ impl Handshakes {
                 expires_at_s: remote.expires_at_ms.map(|ms| ms / 1_000),
                 remote: plain.remote,
             };
-            Ok(Accepted { stream, connection, permit })
+            Ok((Accepted { stream, connection, permit }, remote.ignored_certificate))
         });
         self.pending.push_back((Instant::now(), task));
     }
 
-    /// Logs a refused handshake. Port scans and TCP probes are ignored.
-    fn log_failure(&mut self, remote: Option<SocketAddr>, error: &io::Error) {
-        if let (Some(remote), Some(cause)) = (remote, handshake_failure(error))
+    /// Logs an event that has a cause. Port scans and TCP probes have none.
+    fn log(&mut self, event: &str, remote: Option<SocketAddr>, cause: Option<&TlsError>) {
+        if let (Some(remote), Some(cause)) = (remote, cause)
             && self.last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
         {
             self.last_logged = Some(Instant::now());
-            tracing::warn!(%remote, %cause, "a TLS handshake failed");
+            tracing::warn!(%remote, %cause, "{event}");
         }
     }
 }

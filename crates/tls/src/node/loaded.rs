@@ -1,22 +1,24 @@
 //! One consistent set of a node's files, and the rustls configurations that are built from it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_runtime::{Clock, Disk};
-use rustls::pki_types::UnixTime;
+use ring::digest::{Context, SHA256};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::SingleCertAndKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, ServerConfig};
 
 use super::{NodeTlsOptions, Port};
+use crate::chain::Chain;
 use crate::dial;
 use crate::error::{Side, TlsError, defect, explain};
 use crate::pem::{self, Pem};
-use crate::trust::{Trust, Verifier, expires_at_ms};
+use crate::trust::{Trust, Verifier, unix_time};
 
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
     cert: Pem,
     key: Pem,
@@ -38,7 +40,9 @@ impl Files {
 pub(super) struct Loaded {
     pub(super) files: Files,
     pub(super) trust: Arc<Trust>,
-    pub(super) expires_at_ms: u64,
+    pub(super) chain: Chain,
+    pub(super) fingerprint: String,
+    certificates: Vec<CertificateDer<'static>>,
     pub(super) dial: Arc<ClientConfig>,
     client_port: Arc<ServerConfig>,
     peer_port: Arc<ServerConfig>,
@@ -58,13 +62,12 @@ impl Loaded {
         let identity = pem::identity(cert, key)?;
         let (leaf, intermediates) =
             identity.cert.split_first().ok_or_else(|| cert.error("has no certificate"))?;
-        trust
-            .verify_node(leaf, intermediates, unix_time(clock.wall_ms()))
-            .map_err(|error| cert.error(&defect(&error)))?;
+        let now = unix_time(clock.wall_ms());
+        trust.verify_node(leaf, intermediates, now).map_err(|error| cert.error(&defect(&error)))?;
 
         let time: Arc<dyn TimeProvider> = Arc::new(WallClock(clock.clone()));
-        let server = |protocols: &[&str], is_nodes_only: bool| -> Result<_, TlsError> {
-            let verifier = Verifier { trust: Arc::clone(&trust), is_nodes_only };
+        let server = |protocols: &[&str], port: Port| -> Result<_, TlsError> {
+            let verifier = Verifier { trust: Arc::clone(&trust), port };
             let mut config = ServerConfig::builder_with_details(pem::provider(), Arc::clone(&time))
                 .with_safe_default_protocol_versions()
                 .map_err(|error| explain(&error, Side::Client))?
@@ -78,14 +81,21 @@ impl Loaded {
         };
         let node_ca = peer_ca.as_ref().unwrap_or(ca);
         Ok(Self {
-            expires_at_ms: expires_at_ms(leaf).unwrap_or_default(),
+            chain: Chain::new(cert, node_ca, now)?,
+            fingerprint: fingerprint([ca, node_ca])?,
+            certificates: identity.cert.clone(),
             dial: dial::config(node_ca, Some(Arc::clone(&identity)), Arc::clone(&time))?,
-            client_port: server(&["h2"], false)?,
-            peer_port: server(&["h2"], true)?,
-            http_port: server(&["http/1.1", "http/1.0"], false)?,
+            client_port: server(&["h2"], Port::Client)?,
+            peer_port: server(&["h2"], Port::Peer)?,
+            http_port: server(&["http/1.1", "http/1.0"], Port::Http)?,
             trust,
             files,
         })
+    }
+
+    /// Returns whether a node with these files accepts the certificate of `other` as a node's.
+    pub(super) fn accepts_as_node(&self, other: &Self, now_ms: u64) -> bool {
+        self.trust.identify(&other.certificates, unix_time(now_ms)).is_ok_and(|it| it.is_node)
     }
 
     pub(super) fn server(&self, port: Port) -> Arc<ServerConfig> {
@@ -97,8 +107,21 @@ impl Loaded {
     }
 }
 
-pub(super) fn unix_time(wall_ms: u64) -> UnixTime {
-    UnixTime::since_unix_epoch(Duration::from_millis(wall_ms))
+/// Digests what verification uses of each CA. Nodes of different releases compare the result, so it must not change.
+fn fingerprint(files: [&Pem; 2]) -> Result<String, TlsError> {
+    let mut digest = Context::new(&SHA256);
+    for file in files {
+        let roots = file.roots()?;
+        let sorted = BTreeSet::from_iter(roots.roots.iter().map(|root| {
+            let constraints = root.name_constraints.as_deref().unwrap_or_default();
+            [&*root.subject, &*root.subject_public_key_info, constraints]
+        }));
+        digest.update(&(sorted.len() as u64).to_be_bytes());
+        sorted.iter().flatten().for_each(|part| digest.update(part));
+    }
+    let digest = digest.finish();
+    let start = digest.as_ref().iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte));
+    Ok(format!("{start:016x}"))
 }
 
 #[derive(Debug)]
