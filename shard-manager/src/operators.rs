@@ -19,12 +19,13 @@ use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::command::apply;
+use crate::command::{SURPLUS_VERSION, apply};
 use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
 use crate::planner::{Priority, Step};
 use crate::planning::{WeightSource, plan_where};
 use crate::state::{StateExt, id_of, is_up, members_on};
+use crate::voters;
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
 fn drain_blocker(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
@@ -99,6 +100,8 @@ impl Manager {
             nodes: state.nodes.iter().map(node).collect(),
             manager: manager.unwrap_or_default(),
             moves: state.unfinished().cloned().collect(),
+            wanted_voters: voters::wanted_in_data_groups(&state),
+            wanted_manager_voters: voters::wanted_in_manager_group(&state),
         })
     }
 
@@ -116,6 +119,27 @@ impl Manager {
             reply.decisions.extend(drain_blocker(&*self.state()?, node));
         }
         Ok(reply)
+    }
+
+    /// Starts or cancels a drain on behalf of a scale-down.
+    ///
+    /// # Errors
+    /// `BadRequest` if the upgrade to state machine version 4 is not finished.
+    pub async fn set_surplus(
+        &self,
+        change: v1::SurplusChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        self.read().await?;
+        let version = self.group.machine_version();
+        if version < SURPLUS_VERSION {
+            let message = format!(
+                "needs state machine version {SURPLUS_VERSION}, but the cluster uses {version}; upgrade all nodes \
+                    and run `kvctl upgrade finish`"
+            );
+            return Err(Error::bad_request("surplus", message));
+        }
+        self.change(Command::Surplus(change), dry_run).await
     }
 
     pub async fn settings(&self) -> Result<v1::ClusterSettings, Error> {

@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
+use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::backoff::Backoff;
 use crate::planning::is_dead;
@@ -115,6 +116,26 @@ pub(crate) fn next_due(
         return Some(step(None, Some(to), &rule));
     }
     None
+}
+
+/// The number of voters below which a data group is under-replicated.
+///
+/// A cluster that was created with fewer nodes than its replication factor is small on purpose. A drain never takes a
+/// group below the factor, so removed nodes still count. An adoption may forget them, but not a recovery.
+pub(crate) fn wanted_in_data_groups(state: &v1::ManagerState) -> u32 {
+    if state.shards.iter().any(|shard| shard.epoch >= RECOVERY_EPOCH_GAP) {
+        return state.replication;
+    }
+    let stores = state.nodes.iter().filter(|node| node.info.as_ref().is_some_and(|it| it.storage));
+    state.replication.min(stores.count() as u32)
+}
+
+/// The same for the manager's group, which may shrink with the cluster, but not below what the data has.
+pub(crate) fn wanted_in_manager_group(state: &v1::ManagerState) -> u32 {
+    let managers = || state.nodes.iter().filter(|node| has_role(node));
+    let staying = managers().filter(|it| !it.draining && it.state() != v1::NodeState::Removed);
+    let least = managers().count().min(MIN_VOTERS).min(state.replication as usize);
+    voter_count(staying.count().max(least)) as u32
 }
 
 fn is_eligible(node: &v1::NodeRecord) -> bool {

@@ -41,6 +41,7 @@ const EDGES: &[(&str, Allowed)] = &[
     ("annulus-wal", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-engine", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-proto", Allowed::Only(&["annulus-types"])),
+    ("annulus-health", Allowed::Only(&["annulus-types", "annulus-proto"])),
     ("annulus-tls", Allowed::Only(&["annulus-runtime"])),
     ("annulus-auth", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-proto"])),
     (
@@ -81,6 +82,7 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-auth",
             "annulus-benches",
             "annulus-client",
+            "annulus-health",
             "annulus-proto",
             "annulus-tls",
             "annulus-types",
@@ -130,6 +132,7 @@ const NODE: &[&str] = &[
     "annulus-client",
     "annulus-auth",
     "annulus-tls",
+    "annulus-health",
 ];
 
 /// Packages that nothing may depend on, not even tests.

@@ -11,7 +11,6 @@
 //!   suffix of the process's own: it may then start the program again, replace it with the command, or die of SIGINT.
 
 mod args;
-mod cluster;
 mod commands;
 mod credentials;
 mod errors;

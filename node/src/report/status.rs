@@ -9,11 +9,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use annulus_health::RESTORE_MARKER;
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
-use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NodeInfo, ReplicaId};
+use annulus_server::shards::Shard;
+use annulus_types::token::token_of;
+use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NamespaceId, NodeInfo, ReplicaId};
 
 use crate::relay::forwarded_request;
 use crate::{ManagerLeader, Node};
@@ -131,6 +134,7 @@ impl Node {
                     epoch: head.epoch.0,
                     keys: head.keys,
                     bytes: head.bytes,
+                    has_restore_marker: self.has_restore_marker(shard),
                 })
             })
             .collect();
@@ -141,8 +145,18 @@ impl Node {
             shards,
             engine_bytes: self.engine.stats().bytes,
             disk_free_bytes: space.map_or(0, |space| space.free),
+            is_disk_full: host.as_deref().map(Host::is_short_of_disk),
             wal_bytes: host.map_or(0, |host| host.wal().stats().bytes_on_disk),
         }
+    }
+
+    /// Reveals only that the key exists, so it needs no access to keys. `None` if `shard` does not own the key.
+    fn has_restore_marker(&self, shard: &Shard) -> Option<bool> {
+        if !shard.owns(token_of(RESTORE_MARKER)) {
+            return None;
+        }
+        let found = self.shards.read(shard, NamespaceId::default(), RESTORE_MARKER).ok()??;
+        Some(found.value.is_some())
     }
 }
 

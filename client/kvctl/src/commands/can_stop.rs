@@ -5,10 +5,10 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
+use annulus_health::{Blocker, Cluster};
 use serde::Serialize;
 
 use crate::args::NodeCanStop;
-use crate::cluster::{Blocker, Cluster};
 use crate::commands::{Context, status};
 use crate::errors::{exit, exit_code};
 use crate::output::{Answer, Format};

@@ -6,24 +6,14 @@
 //!
 //! A check whose data is missing, because the manager is down or a node runs an older release, is listed as skipped.
 
-mod capacity;
-mod finding;
-mod groups;
-mod nodes;
-mod sample;
-
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
+use annulus_health::{Advice, Cluster, Evidence, Finding, Report, Sample, Severity, diagnose};
 use annulus_proto::v1;
-use serde::Serialize;
 use tokio::time::Instant;
 
-use self::capacity::Advice;
-use self::finding::{Finding, Severity, name_nodes};
-use self::sample::Sample;
-use crate::cluster::{Baseline, Cluster};
 use crate::commands::Context;
 use crate::errors::exit;
 use crate::output::Answer;
@@ -46,25 +36,6 @@ See `kvctl --help` for the other codes.";
 const SAMPLES: usize = 4;
 /// An idle node probes its disk at most once a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1_050);
-
-/// Everything that the command has learned about the cluster.
-#[derive(Debug, Default)]
-struct Evidence {
-    /// Oldest first.
-    samples: Vec<Sample>,
-    /// A new rebalance plan. `None` while moves are running, or without a manager.
-    plan: Option<v1::RebalancePlan>,
-    upgrade: Option<v1::UpgradeStatus>,
-}
-
-#[derive(Debug, Default, Serialize)]
-struct Report {
-    /// Critical findings first.
-    findings: Vec<Finding>,
-    advice: Vec<Advice>,
-    /// The checks that could not run, with the reasons.
-    skipped: Vec<String>,
-}
 
 pub async fn run(context: &Context) -> Result<Answer, Error> {
     let report = diagnose(&collect(&context.connect_for_bulk().await?).await?)?;
@@ -104,45 +75,6 @@ async fn collect(client: &Client) -> Result<Evidence, Error> {
     Ok(evidence)
 }
 
-/// Applies all rules. Fails with `NotReady` if there is no cluster yet.
-fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
-    let (Some(first), Some(last)) = (evidence.samples.first(), evidence.samples.last()) else {
-        return Ok(Report::default());
-    };
-    let baseline = Baseline::of(&first.status);
-    let check = |sample: &Sample| {
-        let cluster = Cluster::since(&sample.status, &baseline)?;
-        Ok::<_, Error>([groups::check(sample, &cluster), nodes::check(sample)].concat())
-    };
-    let mut findings = check(last)?;
-    for sample in &evidence.samples {
-        let seen = check(sample)?;
-        findings.retain(|finding| seen.iter().any(|other| other.is_same_problem(finding)));
-    }
-    findings.extend(evidence.plan.as_ref().and_then(groups::pending_rebalance));
-    findings.extend(evidence.upgrade.as_ref().and_then(nodes::unfinished_upgrade));
-    findings.extend(capacity::busy_nodes(first, last));
-    findings.sort_by_key(|finding| finding.severity);
-    let advice = capacity::advise(first, last, &findings);
-
-    let mut skipped = Vec::new();
-    let measured = "disk latency, links, limits, certificates and CPU";
-    let outdated = &last.diagnostics.outdated;
-    if !outdated.is_empty() {
-        skipped.push(format!("{measured} of {} (older release)", name_nodes(outdated)));
-    }
-    let unmeasured = |id: &u32| !outdated.contains(id) && last.measured(*id).is_none();
-    let silent: Vec<u32> = last.diagnostics.silent.iter().copied().filter(unmeasured).collect();
-    if !silent.is_empty() {
-        skipped.push(format!("{measured} of {} (no response)", name_nodes(&silent)));
-    }
-    if evidence.plan.is_none() {
-        skipped
-            .push("replica balance (moves are pending, or the manager did not respond)".to_owned());
-    }
-    Ok(Report { findings, advice, skipped })
-}
-
 fn text(report: &Report) -> String {
     let mut out = match report.findings.len() {
         0 => "No problems found.\n".to_owned(),
@@ -162,6 +94,3 @@ fn text(report: &Report) -> String {
     }
     out
 }
-
-#[cfg(test)]
-mod tests;

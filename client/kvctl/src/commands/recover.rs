@@ -7,11 +7,11 @@ use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_client::{Client, Error, ErrorKind};
+use annulus_health::Cluster;
 use annulus_proto::v1;
 use serde::Serialize;
 
 use crate::args::Consent;
-use crate::cluster::Cluster;
 use crate::commands::{Context, consent};
 use crate::errors::{exit, exit_code, nothing_applied};
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};

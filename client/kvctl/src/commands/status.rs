@@ -9,12 +9,12 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::Shards;
-use crate::cluster::{
-    Baseline, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
-};
 use crate::commands::{Context, recover};
 use crate::output::{Answer, Table, commas, numbers, or_dash, pairs, words};
 use crate::units::human_bytes;
+use annulus_health::{
+    Baseline, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
+};
 
 /// A replica that trails its group by more than this is catching up.
 const MAX_LAG: Duration = Duration::from_secs(1);
@@ -266,7 +266,7 @@ fn member(member: &MemberView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::reply;
+    use annulus_health::fixture::reply;
 
     #[test]
     fn status_prints_a_summary_and_a_node_table() {

@@ -9,12 +9,12 @@ mod progress;
 use std::time::Duration;
 
 use annulus_client::{Admin, Client, Error};
+use annulus_health::Cluster;
 use annulus_proto::v1;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use self::progress::{Screen, Tally};
-use crate::cluster::Cluster;
 use crate::commands::plan::MoveView;
 use crate::commands::{Context, growth};
 use crate::errors::{exit, exit_code, nothing_applied};

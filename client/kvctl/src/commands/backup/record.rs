@@ -2,15 +2,13 @@
 //!
 //! `docs/backup-format.md` specifies both. They are stored data, so they must never change.
 
+pub use annulus_health::RESTORE_MARKER;
 use annulus_types::limits::{KEY_BYTES, MAX_TTL_MS, VALUE_BYTES};
 use annulus_types::token_of;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
-
-/// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
-pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";
 
 /// One key. A data file is a sequence of length-delimited records.
 #[derive(Clone, PartialEq, Eq, Message)]

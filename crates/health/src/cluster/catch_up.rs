@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_client::Error;
 use annulus_proto::v1;
-use annulus_types::GroupId;
+use annulus_types::{Error, GroupId};
 use serde::Serialize;
 
 use super::Cluster;
-use crate::output::commas;
+use crate::text::commas;
 
 /// The highest applied index of each group at one moment.
 #[derive(Clone, Debug, Default)]
@@ -119,7 +118,7 @@ impl<'a> Cluster<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::tests::reply;
+    use crate::fixture::reply;
 
     /// A status reply in which all replicas know their leader, node 3 lags by four entries and the manager has two
     /// voters.

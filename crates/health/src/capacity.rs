@@ -5,8 +5,9 @@
 use annulus_proto::v1;
 use serde::Serialize;
 
-use super::finding::{Finding, name_nodes};
-use super::sample::{Sample, Space, percent};
+use crate::finding::Finding;
+use crate::sample::{Sample, Space, percent};
+use crate::text::name_nodes;
 
 /// The CPU use, as a share of its cores, at which a node is busy.
 const BUSY_PERCENT: u64 = 80;

@@ -74,14 +74,14 @@ fn syncs_in(ms: u64) -> Option<v1::SyncLatency> {
     Some(v1::SyncLatency { seconds: 5, typical_us: us, latest_us: us, max_us: us, pending_us: 0 })
 }
 
-fn evidence(count: u32, plant: impl Fn(&mut Sample)) -> Evidence {
+pub fn evidence(count: u32, plant: impl Fn(&mut Sample)) -> Evidence {
     let mut samples: Vec<Sample> = (0..4).map(|second| sample(count, second)).collect();
     samples.iter_mut().for_each(plant);
     Evidence { samples, plan: Some(v1::RebalancePlan::default()), upgrade: None }
 }
 
 /// The findings and the advice, as in "slow-disk 2, add-node".
-fn summary(evidence: &Evidence) -> String {
+pub fn summary(evidence: &Evidence) -> String {
     let report = diagnose(evidence).unwrap();
     let findings = report.findings.iter().map(|it| (it.check, it.node));
     let all = findings.chain(report.advice.iter().map(|it| (it.kind, it.node)));
@@ -89,11 +89,11 @@ fn summary(evidence: &Evidence) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-fn found(plant: impl Fn(&mut Sample)) -> String {
+pub fn found(plant: impl Fn(&mut Sample)) -> String {
     summary(&evidence(3, plant))
 }
 
-fn on_node_2(plant: impl Fn(&mut v1::NodeDiagnostics)) -> String {
+pub fn on_node_2(plant: impl Fn(&mut v1::NodeDiagnostics)) -> String {
     found(|it| plant(&mut it.diagnostics.nodes[1]))
 }
 
@@ -106,7 +106,7 @@ fn set_zones(sample: &mut Sample, zones: &[&str]) {
 #[test]
 fn healthy_cluster_has_no_findings_even_if_one_sample_shows_problems() {
     let mut evidence = evidence(5, |_| {});
-    assert_eq!(text(&diagnose(&evidence).unwrap()), "No problems found.\n");
+    assert_eq!(summary(&evidence), "");
     evidence.samples[3].diagnostics.nodes[0].sync = syncs_in(900);
     evidence.samples[3].status.nodes.pop();
     assert_eq!(summary(&evidence), "");
@@ -124,20 +124,9 @@ fn disk_is_slow_relative_to_the_others_or_above_a_limit() {
     assert_eq!(all(199), "");
     assert_eq!(all(200), "slow-disk 1, slow-disk 2, slow-disk 3");
     let spare = evidence(4, |it| it.diagnostics.nodes[1].sync = syncs_in(80));
-    assert_eq!(
-        text(&diagnose(&spare).unwrap()),
-        "Found 1 problem.
-
-warning: slow-disk
-  Node 2 takes 80 ms to sync its log; other nodes take 1.0 ms.
-  Action: Check the disk with `iostat -x 1` for other users, throttling and errors. Move the data directory to a faster disk, or replace the node.
-
-advice: drain-node
-  The disk of node 2 is slow.
-  The other nodes are enough for 3 replicas of each group.
-  Action: If this lasts, preview the moves with `kvctl what-if --lose-node 2`, then run `kvctl node drain 2`.
-"
-    );
+    assert_eq!(summary(&spare), "slow-disk 2, drain-node 2");
+    let problem = &diagnose(&spare).unwrap().findings[0].problem;
+    assert_eq!(problem, "Node 2 takes 80 ms to sync its log; other nodes take 1.0 ms.");
 }
 
 #[test]

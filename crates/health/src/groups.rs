@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 use annulus_types::GroupId;
 
-use super::finding::{Finding, name_nodes};
-use super::sample::Sample;
 use crate::cluster::{Cluster, NodeView, StatusView};
-use crate::output::commas;
+use crate::finding::Finding;
+use crate::sample::Sample;
+use crate::text::{commas, name_nodes};
 
 /// Leaderships need some time to return to a node that has started.
 const MIN_UPTIME_MS: u64 = 60_000;

@@ -1,13 +1,12 @@
-//! The rules about machines: disks, links, limits, certificates and versions.
+//! The rules about machines: disks, links, limits and versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 
-use super::finding::{Finding, name_nodes};
-use super::sample::{Sample, Space, percent};
-use crate::output::commas;
-use crate::units::human_bytes;
+use crate::finding::Finding;
+use crate::sample::{Sample, Space, percent};
+use crate::text::{commas, human_bytes, name_nodes};
 
 /// A disk is slow above this sync latency, if it is also [`SLOW_FACTOR`] times slower than the others.
 const MIN_SLOW_SYNC_US: u64 = 25_000;
@@ -24,15 +23,12 @@ const MIN_OPEN_FILES: u64 = 4_096;
 const MAX_USE_PERCENT: u64 = 80;
 /// About twice the default reserve of a node. Small disks need only half their size.
 const MIN_FREE_BYTES: u64 = 2 << 30;
-const DAY_MS: u64 = 86_400_000;
-const MIN_CERTIFICATE_MS: u64 = 14 * DAY_MS;
 
 pub fn check(sample: &Sample) -> Vec<Finding> {
     let mut findings = links(sample);
     for (id, node) in sample.all_measured() {
         findings.extend(slow_disk(sample, id, node));
         findings.extend(open_files(id, node));
-        findings.extend(certificate(id, node));
     }
     findings.extend(sample.all_reported().filter_map(|(id, _)| full_disk(id, sample.space(id)?)));
     findings.extend(mixed_versions(sample));
@@ -145,21 +141,6 @@ fn open_files(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
         let action = format!("Raise the limit to {wanted} (`ulimit -n`, or `LimitNOFILE` in systemd) and restart the node.");
         Finding::new("low-file-limit", Some(id), problem, action).critical_if(is_crowded)
     })
-}
-
-fn certificate(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
-    let left_ms = node.certificate_expires_at_ms?.saturating_sub(node.wall_ms);
-    let when = match left_ms {
-        0 => "has expired".to_owned(),
-        1..DAY_MS => "expires in less than a day".to_owned(),
-        DAY_MS..MIN_CERTIFICATE_MS => format!("expires in less than {} days", left_ms / DAY_MS + 1),
-        _ => return None,
-    };
-    let problem = format!("The certificate of node {id} {when}.");
-    let action = "Replace the certificate and key files. The node reloads them without a restart.";
-    Some(
-        Finding::new("certificate-expiry", Some(id), problem, action).critical_if(left_ms < DAY_MS),
-    )
 }
 
 /// The files of other programs count only when little space is left, so a large shared disk is not reported.

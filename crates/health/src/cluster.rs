@@ -14,9 +14,8 @@ mod majority;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_client::Error;
 use annulus_proto::v1;
-use annulus_types::{ClusterId, ErrorKind, token};
+use annulus_types::{ClusterId, Error, ErrorKind, token};
 use serde::Serialize;
 
 pub use self::catch_up::{Baseline, Blocker};
@@ -470,4 +469,4 @@ fn cluster_id(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
-pub mod tests;
+mod tests;
