@@ -1,6 +1,7 @@
 # Run with `promtool test rules alerts.test.yml`. Series have one sample per minute. Most tests also have a near miss,
 # which must not fire.
 rule_files: [alerts.yml]
+group_eval_order: [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls]
 
 tests:
   - name: an idle cluster without backups is quiet
@@ -274,7 +275,11 @@ tests:
       - series: annulus_group_gate_open{job="annulus", instance="d", group="1"}
         values: 1x10
       - series: annulus_group_lag_seconds{job="annulus", instance="a", group="1"}
-        values: 30x10
+        values: 4x10
+      - series: annulus_group_lag_seconds{job="annulus", instance="e", group="1"}
+        values: 3x10
+      - series: annulus_group_is_voter{job="annulus", instance="e", group="1"}
+        values: 1x10
       - series: annulus_group_is_voter{job="annulus", instance="a", group="1"}
         values: 1x10
       - series: annulus_group_lag_seconds{job="annulus", instance="b", group="1"}
@@ -291,7 +296,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: annulus, instance: a }
             exp_annotations:
-              summary: A replica on a is 30s behind its leader.
+              summary: A replica on a is 4s behind its leader.
               runbook: docs/operations/alerts.md#annulusreplicalagging
 
   - name: one group elects a leader every minute, and another only for a while
@@ -387,11 +392,11 @@ tests:
     interval: 1m
     input_series:
       - series: annulus_connections{job="annulus", instance="a", port="client"}
-        values: 608x5
+        values: 544x5
       - series: annulus_max_client_connections{job="annulus", instance="a"}
         values: 640x5
       - series: annulus_connections{job="annulus", instance="b", port="client"}
-        values: 560x5
+        values: 500x5
       - series: annulus_max_client_connections{job="annulus", instance="b"}
         values: 640x5
     alert_rule_test:
@@ -400,7 +405,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: annulus, instance: a }
             exp_annotations:
-              summary: a uses 95% of its client connections.
+              summary: a uses 85% of its client connections.
               runbook: docs/operations/alerts.md#annulusconnectionsnearlimit
 
   - name: a disk is slow
@@ -533,5 +538,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: annulus, instance: a }
             exp_annotations:
-              summary: a has invalid certificate files, and would not start again.
+              summary: a has invalid certificate files, and may not start again.
               runbook: docs/operations/alerts.md#annuluscertificatereloadfailed

@@ -1,26 +1,66 @@
-# Alert rules. Each Prometheus job is one cluster. docs/operations/alerts.md has the runbooks, and alerts.test.yml the
-# tests. A critical alert means that requests fail or are about to; a warning can wait for working hours.
+# Alert rules. docs/operations/alerts.md has the runbooks, and *.test.yml the tests. A critical alert means that
+# requests fail or are about to; a warning can wait for working hours.
+#
+# - The labels cluster, namespace and job identify a cluster. The first two are optional.
+# - Dropping the labels service and endpoint merges the series of a pod that is scraped through two Services.
+# - A rule for something that `kvctl doctor` checks uses its finding or its threshold. The part before
+#   `unless ... annulus_health_age_seconds` applies only to clusters that export no findings, such as those of 0.1.3.
 groups:
   - name: annulus-availability
     rules:
+      # The targets that are nodes, by their job's name or by their metrics. A pod needs only one target that works.
+      - record: annulus:up
+        expr: |
+          max without (service, endpoint) (
+            (
+              up{job=~".*annulus.*"}
+              or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
+            ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
+          )
+
+      # A node that is cut off finds all others down, so use the findings of the manager's leader if it has a result.
+      - record: annulus:findings
+        expr: |
+          max by (cluster, namespace, job, check, severity, node) (
+            annulus_health_findings and on (cluster, namespace, job, instance) annulus_group_gate_open{group="0"} == 1
+            or annulus_health_findings unless on (cluster, namespace, job) (
+              annulus_group_gate_open{group="0"} == 1 and ignoring (group, replica) annulus_health_age_seconds
+            )
+          )
+
+      # Pending pods have no targets, so a cluster whose targets are all gone is remembered for an hour.
       - alert: AnnulusClusterDown
-        expr: max by (job) (up{job=~"annulus.*"}) == 0 or absent(up{job=~"annulus.*"})
+        expr: |
+          max by (cluster, namespace, job) (
+            annulus:up or 0 * (last_over_time(annulus_node_info[1h]) unless on (cluster, instance) annulus_node_info)
+          ) == 0
+          or absent(annulus:up or last_over_time(annulus_node_info[1h]))
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Prometheus cannot scrape any node."
           runbook: docs/operations/alerts.md#annulusclusterdown
 
+      # A node without a failing target is reported by its id, in the manager's view or else in that of the others.
       - alert: AnnulusNodeDown
-        expr: up{job=~"annulus.*"} == 0 and on (job) up == 1
+        expr: |
+          annulus:up == 0 and on (cluster, namespace, job) annulus:up == 1
+          or (
+            max by (cluster, namespace, job, node) (annulus_manager_node_down)
+            or max by (cluster, namespace, job, node) (annulus:findings{check="node-down"})
+          ) > 0 unless on (cluster, namespace, job, node) (
+            last_over_time(annulus_node_info[7d]) and on (cluster, namespace, job, instance) annulus:up == 0
+          )
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          summary: >-
+            {{ if $labels.instance }}Prometheus cannot scrape {{ $labels.instance }}.{{ else -}}
+            Node {{ $labels.node }} is down.{{ end }}
           runbook: docs/operations/alerts.md#annulusnodedown
 
       - alert: AnnulusNodeNotReady
-        expr: annulus_node_ready == 0
+        expr: max without (service, endpoint) (annulus_node_ready) == 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -28,7 +68,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusnodenotready
 
       - alert: AnnulusNodeRestarting
-        expr: resets(annulus_process_uptime_seconds[30m]) > 3
+        expr: max without (service, endpoint) (resets(annulus_process_uptime_seconds[30m])) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
@@ -36,33 +76,57 @@ groups:
 
       - alert: AnnulusLinkDown
         expr: |
-          annulus_link_up == 0
-          and on (job, peer) label_replace(annulus_node_info, "peer", "$1", "node", "(.*)")
+          max without (service, endpoint) (annulus_link_up) == 0
+          and on (cluster, namespace, job, peer) label_replace(annulus_node_info, "peer", "$1", "node", "(.*)")
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot reach node {{ $labels.peer }}, although both are running."
           runbook: docs/operations/alerts.md#annuluslinkdown
 
+      # Leaves out the findings that have their own alert, including too many connections and invalid certificate files.
+      - alert: AnnulusHealthFinding
+        expr: |
+          max by (cluster, namespace, job, check, node) (
+            annulus:findings{
+              check!~"node-down|link-down|no-leader|no-manager|failing-requests|certificate-expiry",
+              check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full"
+            }
+            unless annulus:findings{check="low-file-limit", severity="critical"}
+            unless (
+              annulus:findings{check="cannot-restart"} and on (cluster, namespace, job, node) (
+                annulus_node_info and on (cluster, namespace, job, instance) annulus_tls_reload_failed == 1
+              )
+            )
+          )
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "`kvctl doctor` reports {{ $labels.check }}{{ with $labels.node }} on node {{ . }}{{ end }}."
+          runbook: docs/operations/alerts.md#annulushealthfinding
+
   - name: annulus-replication
     rules:
       # A leader without a majority keeps its role, so look for a valid lease, or a replica that has heard of one.
       - alert: AnnulusNoLeader
         expr: |
-          count by (job) (
-            group by (job, group) (annulus_group_term{group!="0"})
-            unless on (job, group) (annulus_group_gate_open == 1 or annulus_group_lag_seconds < 5)
-          )
+          count by (cluster, namespace, job) (
+            group by (cluster, namespace, job, group) (annulus_group_term{group!="0"})
+            unless on (cluster, namespace, job, group) (annulus_group_gate_open == 1 or annulus_group_lag_seconds < 5)
+          ) unless on (cluster, namespace, job) annulus_health_age_seconds
+          or 0 * max by (cluster, namespace, job) (annulus:findings{check="no-leader"})
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} group(s) have no leader, so their keys cannot be written."
+          summary: "{{ or $value `Some` }} group(s) have no leader, so their keys cannot be written."
           runbook: docs/operations/alerts.md#annulusnoleader
 
       - alert: AnnulusNoManager
         expr: |
-          group by (job) (annulus_group_term)
-          unless on (job) (annulus_group_gate_open{group="0"} == 1 or annulus_group_lag_seconds{group="0"} < 5)
+          group by (cluster, namespace, job) (annulus_group_term) unless on (cluster, namespace, job) (
+            annulus_group_gate_open{group="0"} == 1 or annulus_group_lag_seconds{group="0"} < 5
+          ) unless on (cluster, namespace, job) annulus_health_age_seconds
+          or max by (cluster, namespace, job) (annulus:findings{check="no-manager"})
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -72,18 +136,20 @@ groups:
       # The manager starts a repair after 5 minutes, so this leaves it 10 minutes to finish.
       - alert: AnnulusUnderReplicated
         expr: |
-          count by (job) (
-            count by (job, group) (annulus_group_is_voter == 1 and annulus_group_has_leader == 1)
-            < max by (job, group) (annulus_group_voters and annulus_group_gate_open == 1)
-          )
+          count by (cluster, namespace, job) (
+            count by (cluster, namespace, job, group) (
+              max without (service, endpoint) (annulus_group_is_voter == 1 and annulus_group_has_leader == 1)
+            ) < max by (cluster, namespace, job, group) (annulus_group_voters and annulus_group_gate_open == 1)
+          ) unless on (cluster, namespace, job) annulus_health_age_seconds
+          or 0 * max by (cluster, namespace, job) (annulus:findings{check=~"under-replicated|replica-missing"})
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} group(s) have lost a replica that has not been replaced."
+          summary: "{{ or $value `Some` }} group(s) have lost a replica that has not been replaced."
           runbook: docs/operations/alerts.md#annulusunderreplicated
 
       - alert: AnnulusReplicaHalted
-        expr: sum by (job, instance) (annulus_group_halted) > 0
+        expr: sum by (cluster, namespace, job, instance) (max without (service, endpoint) (annulus_group_halted)) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -93,9 +159,10 @@ groups:
       # Learners are expected to lag, and so are the replicas of a group without a leader.
       - alert: AnnulusReplicaLagging
         expr: |
-          max by (job, instance) (
-            annulus_group_lag_seconds and annulus_group_is_voter == 1 and on (job, group) annulus_group_gate_open == 1
-          ) > 10
+          max by (cluster, namespace, job, instance) (
+            annulus_group_lag_seconds and annulus_group_is_voter == 1
+            and on (cluster, namespace, job, group) annulus_group_gate_open == 1
+          ) > 3
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -103,7 +170,10 @@ groups:
           runbook: docs/operations/alerts.md#annulusreplicalagging
 
       - alert: AnnulusFrequentElections
-        expr: count by (job) (max by (job, group) (changes(annulus_group_term[10m])) > 4)
+        expr: |
+          count by (cluster, namespace, job) (
+            max by (cluster, namespace, job, group) (changes(annulus_group_term[10m])) > 4
+          )
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -112,12 +182,13 @@ groups:
 
   - name: annulus-requests
     rules:
-      # Redirects, failed conditions and the callers' own mistakes do not count.
+      # Redirects, failed conditions and the callers' own mistakes do not count. Stays quiet if the cause has paged.
       - alert: AnnulusRequestsFailing
         expr: |
-          sum by (job) (
+          sum by (cluster, namespace, job) (
             rate(annulus_request_errors_total{kind=~"NoQuorum|OutcomeUnknown|DeadlineExceeded|DiskFull|Internal"}[2m])
-          ) / sum by (job) (rate(annulus_requests_total[2m])) > 0.05
+          ) / sum by (cluster, namespace, job) (rate(annulus_requests_total[2m])) > 0.05
+          unless on (cluster, namespace, job) ALERTS{alertname=~"AnnulusNoLeader|AnnulusDiskFull", alertstate="firing"}
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -126,8 +197,8 @@ groups:
 
       - alert: AnnulusOverloaded
         expr: |
-          sum by (job, instance) (rate(annulus_request_errors_total{kind="Overloaded"}[2m]))
-          / sum by (job, instance) (rate(annulus_requests_total[2m])) > 0.05
+          sum by (cluster, namespace, job, instance) (rate(annulus_request_errors_total{kind="Overloaded"}[2m]))
+          / sum by (cluster, namespace, job, instance) (rate(annulus_requests_total[2m])) > 0.05
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -137,10 +208,10 @@ groups:
       # Range operations take time in proportion to their size. A percentile of very few requests means nothing.
       - alert: AnnulusHighLatency
         expr: |
-          histogram_quantile(0.99, sum by (job, le) (
+          histogram_quantile(0.99, sum by (cluster, namespace, job, le) (
             rate(annulus_request_duration_seconds_bucket{operation!~"scan|scan_slices|count|delete_range|purge"}[5m])
           )) > 0.5
-          and sum by (job) (rate(annulus_requests_total[5m])) > 1
+          and sum by (cluster, namespace, job) (max without (service, endpoint) (rate(annulus_requests_total[5m]))) > 1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -148,7 +219,10 @@ groups:
           runbook: docs/operations/alerts.md#annulushighlatency
 
       - alert: AnnulusConnectionsNearLimit
-        expr: annulus_connections{port="client"} / ignoring (port) annulus_max_client_connections > 0.9
+        expr: |
+          max without (service, endpoint) (
+            annulus_connections{port="client"} / ignoring (port) annulus_max_client_connections
+          ) >= 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -159,7 +233,14 @@ groups:
     rules:
       - alert: AnnulusSlowFsync
         expr: |
-          rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m]) > 0.05
+          max without (service, endpoint) (
+            rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m]) > 0.05
+            unless on (cluster, namespace, job) annulus_health_age_seconds
+            or rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m])
+            and on (cluster, namespace, job, instance) (
+              annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="slow-disk"}
+            )
+          )
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -168,10 +249,17 @@ groups:
 
       - alert: AnnulusDiskSpaceLow
         expr: |
-          (
-            annulus_disk_free_bytes < 0.1 * annulus_disk_size_bytes
-            or annulus_disk_free_bytes < 2 * annulus_disk_reserve_bytes
-          ) unless annulus_disk_free_bytes < annulus_disk_reserve_bytes
+          max without (service, endpoint) (
+            (
+              (
+                annulus_disk_free_bytes < 0.1 * annulus_disk_size_bytes
+                or annulus_disk_free_bytes < 2 * annulus_disk_reserve_bytes
+              ) unless on (cluster, namespace, job) annulus_health_age_seconds
+              or annulus_disk_free_bytes and on (cluster, namespace, job, instance) (
+                annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="low-disk-space"}
+              )
+            ) unless annulus_disk_free_bytes < annulus_disk_reserve_bytes
+          )
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -179,7 +267,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusdiskspacelow
 
       - alert: AnnulusDiskFull
-        expr: annulus_disk_free_bytes < annulus_disk_reserve_bytes
+        expr: max without (service, endpoint) (annulus_disk_free_bytes < annulus_disk_reserve_bytes)
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -188,7 +276,7 @@ groups:
 
       # Compaction starts at 8 runs, and writes slow down at 20.
       - alert: AnnulusCompactionBacklog
-        expr: avg_over_time(annulus_engine_compaction_backlog_runs[5m]) >= 16
+        expr: max without (service, endpoint) (avg_over_time(annulus_engine_compaction_backlog_runs[5m])) >= 16
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -197,7 +285,7 @@ groups:
 
       # Assumes daily backups. A cluster that has never had a backup stays quiet.
       - alert: AnnulusBackupTooOld
-        expr: time() - max by (job) (annulus_backup_last_success_timestamp_seconds > 0) > 26 * 3600
+        expr: time() - max by (cluster, namespace, job) (annulus_backup_last_success_timestamp_seconds > 0) > 26 * 3600
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -207,7 +295,7 @@ groups:
   - name: annulus-tls
     rules:
       - alert: AnnulusCertificateExpiring
-        expr: (annulus_tls_certificate_expiry_seconds - time()) < 14 * 86400
+        expr: max without (service, endpoint) (annulus_tls_certificate_expiry_seconds) - time() < 14 * 86400
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -215,9 +303,9 @@ groups:
           runbook: docs/operations/alerts.md#annuluscertificateexpiring
 
       - alert: AnnulusCertificateReloadFailed
-        expr: annulus_tls_reload_failed == 1
+        expr: max without (service, endpoint) (annulus_tls_reload_failed) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has invalid certificate files, and would not start again."
+          summary: "{{ $labels.instance }} has invalid certificate files, and may not start again."
           runbook: docs/operations/alerts.md#annuluscertificatereloadfailed

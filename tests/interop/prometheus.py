@@ -13,6 +13,7 @@ import math
 import os
 import re
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -35,8 +36,11 @@ MONITORING = ROOT / "deploy/monitoring"
 TIMEOUT_S = 40
 # The caller's ANNULUS_* and proxy variables must not redirect anything.
 ENVIRONMENT = {"PATH": os.environ["PATH"]}
+# The name that the Prometheus Operator gives the job of the Helm release "prod".
+JOB = "prod-annulus-peers"
+MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
 # Grafana's variables, with all nodes selected.
-VARIABLES = {"$job": "annulus", "$instance": ".*", "$__rate_interval": "1m"}
+VARIABLES = {"$job": JOB, "$instance": ".*", "$__rate_interval": "1m"}
 
 
 @dataclass(frozen=True)
@@ -76,6 +80,8 @@ class Cluster:
     def alerts(self, selector: str = "ALERTS") -> set[str]:
         """The names of the pending and firing alerts."""
         names = {series["metric"]["alertname"] for series in self.query(selector)}
+        # Findings about the machine may be true. `check_load` looks at the others.
+        names.discard("AnnulusHealthFinding")
         disk = shutil.disk_usage(".")
         # This alert is correct on a machine whose disk is nearly full.
         return names - {"AnnulusDiskSpaceLow"} if disk.free < max(0.11 * disk.total, 2 << 30) else names
@@ -118,13 +124,13 @@ def wait_for(what: str, actual: Callable[[], object], expected: object = True) -
 
 
 @contextmanager
-def background(name: str, *args: str) -> Iterator[None]:
+def background(name: str, *args: str) -> Iterator[int]:
     with (
         open(f"{name}.log", "wb") as log,
         subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT) as process,
     ):
         try:
-            yield
+            yield process.pid
         finally:
             process.terminate()
 
@@ -148,18 +154,59 @@ def rules() -> list[dict[str, Any]]:
     return [rule for group in groups for rule in group["rules"]]
 
 
-def check_rules() -> None:
-    run("promtool", "check", "rules", "--lint-fatal", str(MONITORING / "alerts.yml"))
-    run("promtool", "test", "rules", str(MONITORING / "alerts.test.yml"))
-    tests = yaml.safe_load((MONITORING / "alerts.test.yml").read_text())["tests"]
+def on_kubernetes(test: Any, neighbours: list[Any]) -> Any:
+    """The same test with a prefixed job, two Services per pod, and a cluster of the same name in another namespace."""
+    test = json.loads(re.sub(r'(job=\\"|"job": ")annulus', r"\1prod-annulus", json.dumps(test)))
+
+    def relabel(series: list[Any], labels: str) -> list[Any]:
+        return [item | {"series": item["series"].replace("{", f"{{{labels}, ")} for item in series]
+
+    own = [relabel(test["input_series"], f'namespace="db", service="{service}"') for service in ["peers", "client"]]
+    test["input_series"] = own[0] + own[1] + relabel(neighbours, 'namespace="staging"')
+    for case in test.get("alert_rule_test", []):
+        for alert in case["exp_alerts"]:
+            alert["exp_labels"]["namespace"] = "db"
+    return test
+
+
+def healthy_cluster() -> list[Any]:
+    """Series that would hide most problems of a cluster that they were mistaken for."""
+    values = {"up": "1", "annulus_health_age_seconds": "1", "annulus_requests_total": "0+60000"}
+    values |= {f'annulus_group_gate_open,group="{group}"': "1" for group in range(3)}
+    values |= {'annulus_node_info,node="3"': "1", 'annulus_manager_node_down,node="3"': "0"}
+    values |= {"annulus_backup_last_success_timestamp_seconds": "0+60"}
+    return [
+        {"series": re.sub(r"^(\w+)(.*)", r'\1{job="prod-annulus",instance="z"\2}', name), "values": f"{value}x1700"}
+        for name, value in values.items()
+    ]
+
+
+def check_rules(directory: Path) -> None:
+    run("promtool", "check", "rules", "--lint-fatal", shutil.copy(MONITORING / "alerts.yml", str(directory)))
+    files = sorted(MONITORING.glob("*.test.yml"))
+    run("promtool", "test", "rules", *map(str, files))
+    # Other loaders read the series "0x5" as a number.
+    suites = [yaml.load(file.read_text(), yaml.BaseLoader) for file in files]
+    tests = [test for suite in suites for test in suite["tests"]]
     fired = {case["alertname"] for test in tests for case in test.get("alert_rule_test", []) if case["exp_alerts"]}
     runbooks = set(re.findall(r"(?m)^### (Annulus\w+)$", (ROOT / "docs/operations/alerts.md").read_text()))
-    names = {rule["alert"] for rule in rules()}
+    alerts = [rule for rule in rules() if "alert" in rule]
+    names = {rule["alert"] for rule in alerts}
     assert names == fired, f"alerts and tests differ in {names ^ fired}"
     assert names == runbooks, f"alerts and runbooks differ in {names ^ runbooks}"
-    for rule in rules():
+    for rule in alerts:
         assert rule["annotations"]["runbook"] == f"docs/operations/alerts.md#{rule['alert'].lower()}", rule
     print(f"ok: each of {len(names)} alerts has a runbook, and fires in a rule test")
+
+    checks = set("|".join(re.findall(r'check[=!]~?"([^"]*)"', " ".join(rule["expr"] for rule in rules()))).split("|"))
+    documented = set(re.findall(r"(?m)^\| `([\w-]+)`", (ROOT / "docs/operations/doctor.md").read_text()))
+    assert checks <= documented, f"unknown checks: {checks - documented}"
+
+    # That test needs a Prometheus without any cluster.
+    moved = [on_kubernetes(it, healthy_cluster()) for it in tests if it["name"] != "service discovery finds no node"]
+    (directory / "moved.yml").write_text(yaml.safe_dump(suites[0] | {"tests": moved}))
+    run("promtool", "test", "rules", str(directory / "moved.yml"))
+    print(f"ok: {len(moved)} rule tests also pass with a prefixed job, two Services and a second cluster")
 
 
 def check_queries(cluster: Cluster) -> None:
@@ -172,7 +219,9 @@ def check_queries(cluster: Cluster) -> None:
     # A rule returns nothing on a healthy cluster, so its selectors are checked instead, except for the kinds of errors.
     text = "\n".join([rule["expr"] for rule in rules()] + [target["expr"] for target in targets])
     selectors = re.findall(r"annulus_\w+(?:{[^}]*})?", re.sub(r'kind=~?"[^"]*"', 'kind!=""', text))
-    queries += [(selector, []) for selector in set(selectors)]
+    queries += [(selector, []) for selector in set(selectors) if "pod" not in selector]
+    # A healthy cluster has no findings, so `check_kill` covers them.
+    queries = [(query, labels) for query, labels in queries if "annulus_health_findings" not in query]
     documented = set(re.findall(r"(?m)^\| `(\w+)", (ROOT / "docs/protocol.md").read_text()))
     kinds = set("|".join(re.findall(r'kind=~?"([^"]*)"', text)).split("|"))
     assert kinds <= documented, f"unknown kinds of errors: {kinds - documented}"
@@ -245,12 +294,14 @@ def check_load(cluster: Cluster) -> None:
         check_queries(cluster)
     alerts = cluster.alerts(f"last_over_time(ALERTS[{int(time.monotonic() - started)}s])")
     assert not alerts, f"the cluster had {alerts}; a very busy machine can cause that"
+    findings = {series["metric"]["check"] for series in cluster.query("last_over_time(annulus:findings[1h])")}
+    assert findings <= MACHINE_CHECKS, f"the cluster had the findings {findings}"
     groups = json.loads(get(f"http://127.0.0.1:{cluster.port - 2}/api/v1/rules"))["data"]["groups"]
     assert [rule["health"] for group in groups for rule in group["rules"]] == ["ok"] * len(rules()), groups
     print("ok: no alert is pending on the idle or the loaded cluster")
 
 
-def check_kill(cluster: Cluster) -> None:
+def check_kill(cluster: Cluster, prometheus_pid: int) -> None:
     keys = [b"watched/%02d" % number for number in range(40)]
     with ExitStack() as channels:
         # Round robin puts one watcher on each node.
@@ -273,8 +324,25 @@ def check_kill(cluster: Cluster) -> None:
         return cluster.alerts() - {"AnnulusRequestsFailing", "AnnulusHighLatency"}
 
     wait_for("alerts without one node", alerts, {"AnnulusNodeDown", "AnnulusUnderReplicated"})
+
+    def down_nodes() -> list[str]:
+        labels = [series["metric"] for series in cluster.query('ALERTS{alertname="AnnulusNodeDown"}')]
+        return sorted(found.get("instance") or found["node"] for found in labels)
+
+    wait_for("the manager's view", lambda: len(cluster.query('annulus_manager_node_down{node="2"} == 1')), 1)
+    wait_for("the finding", lambda: len(cluster.query('annulus:findings{check="node-down", node="2"}')), 1)
+    target = f"127.0.0.1:{cluster.port + 12}"
+    wait_for("one alert for the node", down_nodes, [target])
+    # Like a pending pod, the node now has no target.
+    config = Path("prometheus.yml")
+    config.write_text(config.read_text().replace(f'"{target}", ', ""))
+    os.kill(prometheus_pid, signal.SIGHUP)
+    wait_for("the alert for a node without a target", down_nodes, ["2"])
+    print("ok: a node that is down raises one alert, with or without a target")
+
     cluster.dev("stop-node 3 --kill")
-    wait_for("alerts without two nodes", alerts, {"AnnulusNodeDown", "AnnulusNoLeader", "AnnulusNoManager"})
+    expected = {"AnnulusNodeDown", "AnnulusNoLeader", "AnnulusNoManager"}
+    wait_for("alerts without two nodes", lambda: alerts() - {"AnnulusUnderReplicated"}, expected)
     print("ok: killing one node, and then another, raises the expected alerts")
 
 
@@ -290,17 +358,17 @@ def check(cluster: Cluster, processes: ExitStack) -> None:
 
     targets = {f"node{n + 1}:7402": f"127.0.0.1:{port + 10 * n + 2}" for n in range(3)}
     intervals = {"scrape_interval: 15s": "scrape_interval: 2s", "evaluation_interval: 15s": "evaluation_interval: 1s"}
-    cluster.configure(MONITORING / "prometheus.yml", targets | intervals)
+    cluster.configure(MONITORING / "prometheus.yml", targets | intervals | {"job_name: annulus": f"job_name: {JOB}"})
     shutil.copy(MONITORING / "alerts.yml", ".")
     options = f"--config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:{port - 2}"
-    processes.enter_context(background("prometheus", "prometheus", *options.split()))
+    prometheus_pid = processes.enter_context(background("prometheus", "prometheus", *options.split()))
 
     servers = {f":74{n}0 port 74{n}2": f":{port + 10 * n} port {port + 10 * n + 2}" for n in range(3)}
     cluster.configure(ROOT / "deploy/haproxy.cfg", servers | {":7300": f":{port - 1}"})
     processes.enter_context(background("haproxy", "haproxy", "-db", "-f", "haproxy.cfg"))
 
     check_load(cluster)
-    check_kill(cluster)
+    check_kill(cluster, prometheus_pid)
 
 
 def main() -> None:
@@ -309,8 +377,8 @@ def main() -> None:
     if missing := [tool for tool in ["prometheus", "promtool", "haproxy"] if not shutil.which(tool)]:
         sys.exit(f"not on PATH: {', '.join(missing)}; Debian has the packages prometheus and haproxy")
     annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    check_rules()
     with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
+        check_rules(Path(directory))
         outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
         files = [f"annulus/v1/{name}.proto" for name in ["common", "kv", "watch"]]
         run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)

@@ -1,0 +1,178 @@
+# Tests the rules on clusters that export their findings. Run with `promtool test rules findings.test.yml`.
+rule_files: [alerts.yml]
+group_eval_order: [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls]
+
+tests:
+  - name: the findings of a node that is cut off do not count while the manager's leader has a result
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x60
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
+        values: 1x60
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_health_age_seconds{job="annulus", instance="c"}
+        values: 5x60
+      - series: annulus_health_findings{job="annulus", instance="c", check="no-leader", severity="critical"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="c", check="no-manager", severity="warning"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="c", check="node-down", severity="critical", node="1"}
+        values: 1x60
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
+
+  - name: the findings of other nodes count while the leader of the manager runs 0.1.3
+    interval: 1m
+    input_series:
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
+        values: 1x60
+      - series: annulus_health_age_seconds{job="annulus", instance="b"}
+        values: 5x60
+      - series: annulus_health_findings{job="annulus", instance="b", check="under-replicated", severity="warning"}
+        values: 1x60
+    alert_rule_test:
+      - { alertname: AnnulusUnderReplicated, eval_time: 14m, exp_alerts: [] }
+      - alertname: AnnulusUnderReplicated
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus }
+            exp_annotations:
+              summary: Some group(s) have lost a replica that has not been replaced.
+              runbook: docs/operations/alerts.md#annulusunderreplicated
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
+
+  - name: a node without a target is no lost replica, and a large shared disk is not full
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x60
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="0"}
+        values: 1x60
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_group_voters{job="annulus", instance="a", group="0"}
+        values: 3x60
+      - series: annulus_group_is_voter{job="annulus", instance="a", group="0"}
+        values: 1x60
+      - series: annulus_group_has_leader{job="annulus", instance="a", group="0"}
+        values: 1x60
+      - series: annulus_disk_size_bytes{job="annulus", instance="a"}
+        values: 1e12x60
+      - series: annulus_disk_free_bytes{job="annulus", instance="a"}
+        values: 5e10x60
+      - series: annulus_wal_sync_duration_seconds_sum{job="annulus", instance="a"}
+        values: 0+6x60
+      - series: annulus_wal_sync_duration_seconds_count{job="annulus", instance="a"}
+        values: 0+60x60
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
+
+  - name: groups without a scraped replica have no leader, and the failing requests do not page again
+    interval: 1m
+    input_series:
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="no-leader", severity="critical"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="no-manager", severity="warning"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", severity="critical"}
+        values: 1x60
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+600x60
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="NoQuorum"}
+        values: 0+300x60
+    alert_rule_test:
+      - alertname: AnnulusNoLeader
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: annulus }
+            exp_annotations:
+              summary: Some group(s) have no leader, so their keys cannot be written.
+              runbook: docs/operations/alerts.md#annulusnoleader
+      - alertname: AnnulusNoManager
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus }
+            exp_annotations:
+              summary: The manager has no leader, so failed replicas are not replaced.
+              runbook: docs/operations/alerts.md#annulusnomanager
+      - { alertname: AnnulusRequestsFailing, eval_time: 10m, exp_alerts: [] }
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
+
+  - name: a disk is slower than the others, and fills up
+    interval: 1m
+    input_series:
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_node_info{job="annulus", instance="b", node="2"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="slow-disk", severity="warning", node="2"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="low-disk-space", severity="warning", node="2"}
+        values: 1x60
+      - series: annulus_wal_sync_duration_seconds_sum{job="annulus", instance="b"}
+        values: 0+3x60
+      - series: annulus_wal_sync_duration_seconds_count{job="annulus", instance="b"}
+        values: 0+100x60
+      - series: annulus_disk_size_bytes{job="annulus", instance="b"}
+        values: 107374182400x60
+      - series: annulus_disk_free_bytes{job="annulus", instance="b"}
+        values: 16106127360x60
+    alert_rule_test:
+      - alertname: AnnulusSlowFsync
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: b }
+            exp_annotations:
+              summary: A log sync on b takes 30ms on average.
+              runbook: docs/operations/alerts.md#annulusslowfsync
+      - alertname: AnnulusDiskSpaceLow
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: b }
+            exp_annotations:
+              summary: b has only 15GiB of free disk space.
+              runbook: docs/operations/alerts.md#annulusdiskspacelow
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
+
+  - name: other findings fire once, however many nodes report them, unless another alert covers them
+    interval: 1m
+    input_series:
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_health_age_seconds{job="annulus", instance="b"}
+        values: 5x60
+      - series: annulus_node_info{job="annulus", instance="a", node="1"}
+        values: 1x60
+      - series: annulus_node_info{job="annulus", instance="b", node="2"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="moves-paused", severity="warning"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="b", check="moves-paused", severity="warning"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", severity="critical", node="1"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", severity="critical", node="2"}
+        values: 1x60
+      - series: annulus_tls_reload_failed{job="annulus", instance="b"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="low-file-limit", severity="critical", node="2"}
+        values: 1x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="busy-node", severity="warning", node="2"}
+        values: 1x20 stale
+    alert_rule_test:
+      - { alertname: AnnulusHealthFinding, eval_time: 29m, exp_alerts: [] }
+      - alertname: AnnulusHealthFinding
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, check: moves-paused }
+            exp_annotations:
+              summary: "`kvctl doctor` reports moves-paused."
+              runbook: docs/operations/alerts.md#annulushealthfinding
+          - exp_labels: { severity: warning, job: annulus, check: cannot-restart, node: "1" }
+            exp_annotations:
+              summary: "`kvctl doctor` reports cannot-restart on node 1."
+              runbook: docs/operations/alerts.md#annulushealthfinding
