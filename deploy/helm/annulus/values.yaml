@@ -18,6 +18,9 @@ init:
   # A power of two. Use 1024 if the cluster may exceed 20 nodes.
   shards: 128
   replication: 3
+  # Creates the cluster with access control on, and the certificate in tls.adminSecret as its only user. Needs TLS.
+  # While this is set, an install or upgrade fails if it finds a cluster without access control.
+  auth: false
 
 # The node's `memory` setting. A pod requests, and is limited to, twice this amount plus 128 MiB.
 memory: 512MiB
@@ -81,6 +84,14 @@ jobResources:
 service:
   type: ClusterIP
   annotations: {}
+
+# Restricts incoming connections to the nodes. The other nodes and the chart's jobs are always allowed.
+networkPolicy:
+  enabled: false
+  # Further sources, as entries of a NetworkPolicy's `from`, such as `podSelector: {matchLabels: {app: shop}}`.
+  # An empty list allows none. Clients may reach port 7400, and monitoring may reach the metrics and console on 7402.
+  clients: []
+  monitoring: []
 
 # `DoNotSchedule` makes a rule strict. A strict zone rule needs a zone label on every Kubernetes node.
 spread:

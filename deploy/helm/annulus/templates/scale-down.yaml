@@ -2,7 +2,7 @@
 {{- range $step, $hooks := dict "drain" "pre-upgrade,pre-rollback" "remove" "post-upgrade,post-rollback" }}
 {{- $args := list "statefulset" $step "--name" $name "--domain" (include "annulus.domain" $) "--replicas" (toString (int $.Values.replicas)) }}
 ---
-# Changes only nodes whose pods have an ordinal of `replicas` or more.
+# Drains or removes the nodes of pods with an ordinal of `replicas` or more. Undrains those that a rollback keeps.
 apiVersion: batch/v1
 kind: Job
 metadata:

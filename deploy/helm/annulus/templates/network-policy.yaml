@@ -1,0 +1,32 @@
+{{- /* `helm upgrade --reuse-values` has no defaults for values that the previous chart lacked. */}}
+{{- $policy := .Values.networkPolicy | default dict }}
+{{- if $policy.enabled }}
+{{- $nodes := include "annulus.labels" (list . "node") -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "annulus.name" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- $nodes | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- $nodes | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7400}, {port: 7401}, {port: 7402}]
+      from:
+        - podSelector:
+            matchLabels: {{- $nodes | nindent 14 }}
+    - ports: [{port: 7400}]
+      from:
+        {{- range list "init" "check-auth" "drain" "remove" "backup" }}
+        - podSelector:
+            matchLabels: {{- include "annulus.labels" (list $ .) | nindent 14 }}
+        {{- end }}
+        {{- with $policy.clients }}{{ toYaml . | nindent 8 }}{{ end }}
+    {{- /* A rule with an empty `from` would allow everyone. */}}
+    {{- with $policy.monitoring }}
+    - ports: [{port: 7402}]
+      from: {{- toYaml . | nindent 8 }}
+    {{- end }}
+{{- end }}
