@@ -34,7 +34,7 @@ async fn admin(cluster: &Cluster, node: u16) -> AdminClient<Channel> {
 
 fn change_of(node: u32, change: Change, dry_run: bool) -> v1::ChangeNodeRequest {
     let change = Some(v1::NodeChange { node, change: Some(change) });
-    v1::ChangeNodeRequest { header: None, change, dry_run }
+    v1::ChangeNodeRequest { header: None, change, dry_run, surplus: None }
 }
 
 /// Sends a node change to the manager through any node, and retries while the manager has no leader.

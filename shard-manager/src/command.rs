@@ -32,6 +32,8 @@ use crate::state::{StateExt, check, is_ended};
 pub const MAX_HISTORY: usize = 1_000;
 pub const MAX_ENDED_MOVES: usize = 200;
 const MIN_DOWN_AFTER_MS: u64 = 1_000;
+/// The first state machine version that records which drains a scale-down started.
+pub(crate) const SURPLUS_VERSION: u16 = 4;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
@@ -105,6 +107,7 @@ pub fn apply(
         Command::Admit(admit) => nodes::admit(&mut change, admit)?,
         Command::Silent(silent) => nodes::silent(&mut change, *silent)?,
         Command::ChangeNode(wanted) => nodes::change_node(&mut change, wanted)?,
+        Command::Surplus(wanted) => nodes::set_surplus(&mut change, *wanted)?,
         Command::Settings(wanted) => settings(&mut change, *wanted)?,
         Command::AddMoves(plan) => moves::add(&mut change, plan)?,
         Command::Advance(advance) => moves::advance(&mut change, advance)?,

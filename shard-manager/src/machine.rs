@@ -32,7 +32,7 @@ use tokio::sync::watch;
 
 use crate::command::nodes::outdated;
 use crate::command::splits::MIN_VERSION;
-use crate::command::{Outcome, Rejection, apply};
+use crate::command::{Outcome, Rejection, SURPLUS_VERSION, apply};
 
 const STATE_VERSION: u8 = 2;
 /// The ids of a snapshot's only file and only row.
@@ -72,12 +72,13 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
 /// Rejects a command that is newer than the entry's state machine version, and the admission of a node that does not
 /// support that version (W8).
 fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
-    let is_new = matches!(
-        command.command,
-        Some(Command::Growth(_) | Command::Recovery(_) | Command::Auth(_))
-    );
-    if is_new && version < MIN_VERSION {
-        let message = format!("the command needs state machine version {MIN_VERSION}");
+    let needed = match command.command {
+        Some(Command::Growth(_) | Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
+        Some(Command::Surplus(_)) => SURPLUS_VERSION,
+        _ => 0,
+    };
+    if version < needed {
+        let message = format!("the command needs state machine version {needed}");
         return Err(Rejection::Stale(message));
     }
     let Some(Command::Admit(admit)) = &command.command else { return Ok(()) };

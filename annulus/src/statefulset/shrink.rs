@@ -4,12 +4,17 @@
 //! drained while its pod runs, and removed only once it is down: a removed node exits, and its restarted pod would join
 //! again under a new id. Both halves are idempotent, and wait without a time limit while the manager responds.
 //!
+//! Both halves first cancel the drains that an earlier scale-down started on nodes that now stay, as after a rollback.
+//! The manager records who started a drain, so an operator's drain continues. The job of the earlier scale-down may
+//! still run. It stops when it sees a drain cancelled, and never starts that drain again.
+//!
 //! The hooks run on every upgrade, also on one that repairs a broken installation. An unreachable cluster is therefore
 //! an error only if DNS does not rule out a surplus pod.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use annulus_client::{Client, Error, ErrorKind};
+use annulus_client::{Admin, Client, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
@@ -53,6 +58,10 @@ struct Pods {
 impl Pods {
     fn is_surplus(&self, node: &v1::NodeInfo) -> bool {
         self.ordinal(&node.peer_addr).is_some_and(|ordinal| ordinal >= self.replicas)
+    }
+
+    fn is_kept(&self, node: &v1::NodeInfo) -> bool {
+        self.ordinal(&node.peer_addr).is_some_and(|ordinal| ordinal < self.replicas)
     }
 
     /// The ordinal of the pod that advertises `addr`, or `None` for a node outside this StatefulSet.
@@ -101,6 +110,13 @@ pub enum Goal {
     Removed,
 }
 
+/// The steps that a job takes only once, so that it cannot undo the work of a later job.
+#[derive(Default)]
+struct Progress {
+    has_undrained: bool,
+    drained: BTreeSet<u32>,
+}
+
 /// Brings the surplus nodes to `goal`, and returns the exit code: 2 if a retry would not help, and 3 if it might.
 pub async fn shrink(args: ShrinkArgs, goal: Goal) -> u8 {
     match Box::pin(run(args, goal)).await {
@@ -116,10 +132,11 @@ async fn run(args: ShrinkArgs, goal: Goal) -> anyhow::Result<()> {
     let ShrinkArgs { pods, endpoints, tls } = args;
     let env = tls.apply(Env::real()?)?;
     let (mut answered, mut shown) = (Instant::now(), Vec::new());
-    let mut has_seen_work = false;
+    let (mut has_seen_work, mut progress) = (false, Progress::default());
     loop {
         let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
-        let pending = match async { advance(&builder.connect().await?, &pods, goal).await }.await {
+        let step = async { advance(&builder.connect().await?, &pods, goal, &mut progress).await };
+        let pending = match step.await {
             Ok(pending) => {
                 answered = Instant::now();
                 has_seen_work |= !pending.is_empty();
@@ -146,7 +163,12 @@ async fn run(args: ShrinkArgs, goal: Goal) -> anyhow::Result<()> {
 }
 
 /// Takes the steps towards `goal` that are possible now, and describes the remaining work.
-async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec<String>> {
+async fn advance(
+    client: &Client,
+    pods: &Pods,
+    goal: Goal,
+    progress: &mut Progress,
+) -> anyhow::Result<Vec<String>> {
     let admin = client.admin();
     let status = client.status(false).await?;
     let (Some(table), Some(overview)) = (status.table, status.overview) else {
@@ -158,6 +180,13 @@ async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec
         bail!("no node advertises {name}-N.{domain}; drain by hand and pass --no-hooks to helm");
     }
     let surplus = pods.surplus_nodes(&table)?;
+    if !progress.has_undrained {
+        let is_kept = |id| table.nodes.iter().any(|node| node.id == id && pods.is_kept(node));
+        for node in overview.nodes.iter().filter(|node| node.draining && is_kept(node.node)) {
+            undrain(&admin, node.node).await?;
+        }
+        progress.has_undrained = true;
+    }
     let mut pending = Vec::new();
     for node in &overview.nodes {
         let id = node.node;
@@ -166,8 +195,12 @@ async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec
         }
         let change = |change| v1::NodeChange { node: id, change: Some(change) };
         if !node.draining {
-            admin.change_node(change(Change::Draining(true)), false).await?;
+            if progress.drained.contains(&id) {
+                bail!("the drain of node {id} was cancelled; upgrade again to scale down");
+            }
+            drain(&admin, id).await?;
         }
+        progress.drained.insert(id);
         // The manager accepts a removal only for an empty node, so a dry run tests for that.
         let dry_run = goal == Goal::Empty || node.state() == v1::NodeState::Up;
         match admin.change_node(change(Change::Remove(v1::Plain {})), dry_run).await {
@@ -189,6 +222,30 @@ async fn advance(client: &Client, pods: &Pods, goal: Goal) -> anyhow::Result<Vec
         }
     }
     Ok(pending)
+}
+
+async fn drain(admin: &Admin, id: u32) -> Result<(), Error> {
+    match admin.set_surplus(id, true).await {
+        // Before state machine version 4, the manager cannot record who started a drain.
+        Err(Error { kind: ErrorKind::BadRequest { .. }, .. }) => {
+            eprintln!("a rollback will not undrain node {id}: `kvctl upgrade finish` has not run");
+            let change = v1::NodeChange { node: id, change: Some(Change::Draining(true)) };
+            admin.change_node(change, false).await.map(drop)
+        }
+        reply => reply.map(drop),
+    }
+}
+
+async fn undrain(admin: &Admin, id: u32) -> Result<(), Error> {
+    match admin.set_surplus(id, false).await {
+        Ok(reply) if !reply.decisions.is_empty() => eprintln!("undrained node {id}"),
+        Ok(_) | Err(Error { kind: ErrorKind::BadRequest { .. }, .. }) => eprintln!(
+            "node {id} stays drained, because no scale-down is recorded as the cause; \
+                `kvctl node undrain {id}` cancels the drain"
+        ),
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -193,14 +193,38 @@ pub(super) fn silent(change: &mut Change, silent: v1::NodeSilent) -> Result<(), 
     Ok(())
 }
 
-pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Result<(), Rejection> {
-    let id = wanted.node;
-    let Some(record) = change.state.node(id) else {
+/// The record of a node that exists and has not been removed.
+fn changeable(state: &v1::ManagerState, id: u32) -> Result<&v1::NodeRecord, Rejection> {
+    let Some(record) = state.node(id) else {
         return Err(Rejection::invalid("node", format!("there is no node {id}")));
     };
     if record.state() == v1::NodeState::Removed {
         return Err(Rejection::invalid("node", format!("node {id} has been removed")));
     }
+    Ok(record)
+}
+
+pub(super) fn set_surplus(change: &mut Change, wanted: v1::SurplusChange) -> Result<(), Rejection> {
+    let v1::SurplusChange { node: id, surplus } = wanted;
+    let record = changeable(&change.state, id)?;
+    // Replicated text: never change it (see `Change::decide`).
+    let (what, why) = match (surplus, record.draining) {
+        (true, false) => (format!("node {id} is draining"), "a scale-down removes it"),
+        (false, true) if record.surplus => {
+            (format!("node {id} takes its share again"), "the scale-down was cancelled")
+        }
+        _ => return Ok(()),
+    };
+    if let Some(record) = change.node_mut(id) {
+        (record.draining, record.surplus) = (surplus, surplus);
+    }
+    change.decide(Subject::node(id), what, why);
+    Ok(())
+}
+
+pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Result<(), Rejection> {
+    let id = wanted.node;
+    let record = changeable(&change.state, id)?;
     let Some(wanted) = &wanted.change else {
         return Err(Rejection::invalid("change", "is missing"));
     };
@@ -209,11 +233,11 @@ pub(super) fn change_node(change: &mut Change, wanted: &v1::NodeChange) -> Resul
     // Replicated text: never change `what` or the reason below (see `Change::decide`).
     let what = match wanted {
         Wanted::Draining(true) => {
-            next.draining = true;
+            (next.draining, next.surplus) = (true, false);
             format!("everything is taken off node {id}")
         }
         Wanted::Draining(false) => {
-            next.draining = false;
+            (next.draining, next.surplus) = (false, false);
             format!("node {id} takes its share again")
         }
         Wanted::Weight(weight) => {

@@ -108,6 +108,28 @@ fn new_node_joins_once_and_appears_in_the_table() {
 }
 
 #[test]
+fn cancelled_scale_down_keeps_the_drains_that_an_operator_asked_for() {
+    let surplus = |node, surplus| Command::Surplus(v1::SurplusChange { node, surplus });
+    let mut state = cluster(5);
+    let draining = |state: &v1::ManagerState| -> Vec<u32> {
+        (1..=5).filter(|id| state.node(*id).unwrap().draining).collect()
+    };
+    // The operator drains node 3 before the scale-down, and node 4 during it.
+    put(&mut state, change(3, Wanted::Draining(true)), NOW).unwrap();
+    for node in [3, 4, 5] {
+        put(&mut state, surplus(node, true), NOW).unwrap();
+    }
+    put(&mut state, change(4, Wanted::Draining(true)), NOW).unwrap();
+    assert_eq!(draining(&state), [3, 4, 5]);
+    for node in 1..=5 {
+        let outcome = put(&mut state, surplus(node, false), NOW).unwrap();
+        assert_eq!(outcome.decisions.len(), usize::from(node == 5), "node {node}");
+    }
+    assert_eq!(draining(&state), [3, 4]);
+    put(&mut state, surplus(9, true), NOW).unwrap_err();
+}
+
+#[test]
 fn table_version_increases_only_when_the_table_changes() {
     let mut state = cluster(3);
     put(&mut state, silent(2), NOW).unwrap();
