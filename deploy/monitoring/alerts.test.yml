@@ -275,11 +275,7 @@ tests:
       - series: annulus_group_gate_open{job="annulus", instance="d", group="1"}
         values: 1x10
       - series: annulus_group_lag_seconds{job="annulus", instance="a", group="1"}
-        values: 4x10
-      - series: annulus_group_lag_seconds{job="annulus", instance="e", group="1"}
-        values: 3x10
-      - series: annulus_group_is_voter{job="annulus", instance="e", group="1"}
-        values: 1x10
+        values: 30x10
       - series: annulus_group_is_voter{job="annulus", instance="a", group="1"}
         values: 1x10
       - series: annulus_group_lag_seconds{job="annulus", instance="b", group="1"}
@@ -296,7 +292,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: annulus, instance: a }
             exp_annotations:
-              summary: A replica on a is 4s behind its leader.
+              summary: A replica on a is 30s behind its leader.
               runbook: docs/operations/alerts.md#annulusreplicalagging
 
   - name: one group elects a leader every minute, and another only for a while

@@ -84,15 +84,19 @@ groups:
           summary: "{{ $labels.instance }} cannot reach node {{ $labels.peer }}, although both are running."
           runbook: docs/operations/alerts.md#annuluslinkdown
 
-      # Leaves out the findings that have their own alert, including too many connections and invalid certificate files.
+      # Leaves out the findings that another alert covers.
       - alert: AnnulusHealthFinding
         expr: |
           max by (cluster, namespace, job, check, node) (
             annulus:findings{
-              check!~"node-down|link-down|no-leader|no-manager|failing-requests|certificate-expiry",
+              check!~"node-down|link-down|no-leader|no-manager|certificate-expiry",
               check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full"
             }
             unless annulus:findings{check="low-file-limit", severity="critical"}
+            unless (
+              annulus:findings{check="failing-requests"} and on (cluster, namespace, job)
+              ALERTS{alertname=~"Annulus(RequestsFailing|Overloaded|NoLeader|DiskFull)", alertstate="firing"}
+            )
             unless (
               annulus:findings{check="cannot-restart"} and on (cluster, namespace, job, node) (
                 annulus_node_info and on (cluster, namespace, job, instance) annulus_tls_reload_failed == 1
@@ -162,7 +166,11 @@ groups:
           max by (cluster, namespace, job, instance) (
             annulus_group_lag_seconds and annulus_group_is_voter == 1
             and on (cluster, namespace, job, group) annulus_group_gate_open == 1
-          ) > 3
+          ) > 10 unless on (cluster, namespace, job) annulus_health_age_seconds
+          or max by (cluster, namespace, job, instance) (annulus_group_lag_seconds and annulus_group_is_voter == 1)
+          and on (cluster, namespace, job, instance) (
+            annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="replica-lag"}
+          )
         for: 10m
         labels: { severity: warning }
         annotations:

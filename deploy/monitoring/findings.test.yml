@@ -78,7 +78,7 @@ tests:
         values: 1x60
       - series: annulus_health_findings{job="annulus", instance="a", check="no-manager", severity="warning"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", severity="critical"}
+      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", severity="warning", node="1"}
         values: 1x60
       - series: annulus_requests_total{job="annulus", instance="a"}
         values: 0+600x60
@@ -102,7 +102,7 @@ tests:
       - { alertname: AnnulusRequestsFailing, eval_time: 10m, exp_alerts: [] }
       - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
 
-  - name: a disk is slower than the others, and fills up
+  - name: a disk is slower than the others, delays a replica, and fills up
     interval: 1m
     input_series:
       - series: annulus_health_age_seconds{job="annulus", instance="a"}
@@ -117,6 +117,12 @@ tests:
         values: 0+3x60
       - series: annulus_wal_sync_duration_seconds_count{job="annulus", instance="b"}
         values: 0+100x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="replica-lag", severity="warning", node="2"}
+        values: 1x60
+      - series: annulus_group_lag_seconds{job="annulus", instance="b", group="1"}
+        values: 2x60
+      - series: annulus_group_is_voter{job="annulus", instance="b", group="1"}
+        values: 1x60
       - series: annulus_disk_size_bytes{job="annulus", instance="b"}
         values: 107374182400x60
       - series: annulus_disk_free_bytes{job="annulus", instance="b"}
@@ -129,6 +135,13 @@ tests:
             exp_annotations:
               summary: A log sync on b takes 30ms on average.
               runbook: docs/operations/alerts.md#annulusslowfsync
+      - alertname: AnnulusReplicaLagging
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: b }
+            exp_annotations:
+              summary: A replica on b is 2s behind its leader.
+              runbook: docs/operations/alerts.md#annulusreplicalagging
       - alertname: AnnulusDiskSpaceLow
         eval_time: 15m
         exp_alerts:
@@ -175,4 +188,23 @@ tests:
           - exp_labels: { severity: warning, job: annulus, check: cannot-restart, node: "1" }
             exp_annotations:
               summary: "`kvctl doctor` reports cannot-restart on node 1."
+              runbook: docs/operations/alerts.md#annulushealthfinding
+
+  - name: too few requests fail for a page
+    interval: 1m
+    input_series:
+      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", node="1"}
+        values: 1x30
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+600x30
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Internal"}
+        values: 0+12x30
+    alert_rule_test:
+      - { alertname: AnnulusRequestsFailing, eval_time: 30m, exp_alerts: [] }
+      - alertname: AnnulusHealthFinding
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, check: failing-requests, node: "1" }
+            exp_annotations:
+              summary: "`kvctl doctor` reports failing-requests on node 1."
               runbook: docs/operations/alerts.md#annulushealthfinding
