@@ -11,6 +11,7 @@ import importlib
 import json
 import os
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -83,7 +84,7 @@ def issue(name: str, issuer: str, extensions: str, key: str = "sec1", subject: s
     Path("extensions").write_text(extensions)
     request = openssl(f"req -new -key {name}.key -subj /O=Example/CN={subject or name}")
     signer = f"-key {name}.key" if issuer == name else f"-CA {issuer}.pem -CAkey {issuer}.key"
-    chain = openssl(f"x509 -req {signer} -days {days} -extfile extensions", request)
+    chain = openssl(f"x509 -req {signer} -days {days} {'-extfile extensions' if extensions else ''}", request)
     if issuer == "intermediate":
         chain += Path("intermediate.pem").read_bytes()
     Path(f"{name}.pem").write_bytes(chain)
@@ -101,6 +102,7 @@ def create_files() -> None:
     issue("stranger", "users", CLIENT)
     issue("lookalike", "users", NODE, subject="node1")
     issue("forged", "foreign", CLIENT, subject="app")
+    issue("version1", "foreign", "", subject="admin")
     issue("expired", "users", CLIENT, subject="app", days=-1)
     issue("server-only", "users", "extendedKeyUsage=serverAuth", subject="app")
     Path("bundle.pem").write_bytes(Path("unused.pem").read_bytes() + Path("users.pem").read_bytes())
@@ -109,6 +111,37 @@ def create_files() -> None:
     modulus = bytes.fromhex(openssl("rsa -in jwt.key -noout -modulus").decode().split("=")[1])
     jwk = {"kty": "RSA", "kid": "1", "alg": "RS256", "use": "sig", "n": base64url(modulus), "e": "AQAB"}
     Path("jwks.json").write_text(json.dumps({"keys": [jwk]}))
+
+
+def check_issuing(annulus: str) -> None:
+    """Certificates of `annulus certs` must be valid for openssl, however their CA is named and signs."""
+    for number, (subject, key, strings, parent) in enumerate(
+        [
+            ("/DC=net/DC=example/CN=CA", "rsa:2048", "utf8only", ""),
+            ("/OU=a/OU=b/O=Example+CN=CA", "ed25519", "nombstr", ""),
+            ("/O=Müller/CN=CA", "ec -pkeyopt ec_paramgen_curve:P-384", "default", ""),
+            ("/O=Müller/CN=CA", "ec -pkeyopt ec_paramgen_curve:P-256", "pkix", ""),
+            ("/DC=net/DC=example/CN=Issuing", "rsa:2048", "utf8only", "own0"),
+        ]
+    ):
+        own = f"own{number}"
+        Path(own).mkdir()
+        Path("request.conf").write_text(f"[req]\nstring_mask={strings}\ndistinguished_name=name\n[name]")
+        signer = f"-CA {parent}/ca.pem -CAkey {parent}/ca.key" if parent else ""
+        openssl(
+            f"req -x509 -config request.conf -utf8 -multivalue-rdn -subj {subject} -newkey {key} -nodes {signer} "
+            f"-keyout {own}/ca.key -out {own}/ca.pem -addext {' -addext '.join(CA.split())}"
+        )
+        for kind, purpose in [("node", "sslserver"), ("client", "sslclient")]:
+            run(annulus, "certs", kind, kind, "--dir", own, "--days", "3650")
+            file = f"{own}/{kind}.pem"
+            verdict = openssl(f"verify -purpose {purpose} -CAfile {parent or own}/ca.pem -untrusted {file} {file}")
+            expect(f"a {kind} certificate of {subject}", "OK", verdict.decode())
+    run(annulus, "certs", "dev", "--dir", "dev")
+    for file in ["own0/node.pem", "dev/node.pem"]:
+        dates = openssl(f"x509 -in {file} -noout -dates").decode().splitlines()
+        first, last = (ssl.cert_time_to_seconds(line.split("=")[1]) for line in dates)
+        assert last - first + 1 == 825 * 86400, dates
 
 
 def base64url(data: bytes) -> str:
@@ -170,6 +203,7 @@ def check_s_client(node: Node) -> None:
             expect(f"s_client {version} verifies {address}", "Verification: OK", output)
             expect(f"s_client {version} negotiates {protocol}", f"ALPN protocol: {protocol}", output)
             assert "SSL alert number" not in output, output
+            assert ("Acceptable client certificate CA names" in output) == (address == node.http), output
         for address, name, alert in [
             (node.client, "forged", "unknown ca"),
             (node.client, "expired", "certificate expired"),
@@ -197,7 +231,12 @@ def check_curl(node: Node, token: str) -> None:
     expect("metrics with a token", "status 200", curl(metrics, "-H", f"Authorization: Bearer {token}"))
     expect("metrics without a credential", "status 401", curl(metrics))
     expect("metrics without the role", "status 403", curl(metrics, *identity("sec1")))
-    expect("metrics with a forged certificate", "status 000", curl(metrics, *identity("forged")))
+    expect("metrics with a forged certificate", "status 401", curl(metrics, *identity("forged")))
+    expect("metrics with an expired certificate", "status 401", curl(metrics, *identity("expired")))
+    for version in ["1.2", "1.3"]:
+        for name in ["forged", "version1"]:
+            page = curl(f"https://{node.http}/", "--tls-max", version, *identity(name))
+            expect(f"the console over TLS {version} with the {name} certificate", "status 200", page[-100:])
 
 
 def put(address: str, name: str = "", token: str = "", key: bytes = b"app/k", ca: str = "nodes") -> str:
@@ -282,6 +321,7 @@ def main() -> None:
         files = [str(path) for path in PROTO.glob("annulus/v1/*.proto")]
         run(sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}", "--python_out=.", "--grpc_python_out=.", *files)
         sys.path.insert(0, directory)
+        check_issuing(annulus)
         create_files()
         nodes = free_nodes(2)
         start(annulus, nodes, cleanup)
