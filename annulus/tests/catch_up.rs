@@ -1,10 +1,13 @@
-//! A restarted node is neither ready nor healthy until it has caught up, unless it cannot reach a leader.
+//! A starting node is neither ready nor healthy until its replicas are rebuilt and have caught up. It does not wait for
+//! an intact replica that cannot reach a leader.
 
 use annulus_client::{Client, Consistency};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
+use annulus_proto::v1::Role;
+use annulus_runtime::{Disk, RealDisk};
 
-use crate::support::{kvctl_at, program};
+use crate::support::{kvctl_at, program, start_with_shards};
 
 const KEYS: u64 = 96;
 const VALUE_BYTES: usize = 256 * 1024;
@@ -61,4 +64,67 @@ async fn restarted_node_is_not_reported_as_ready_or_healthy_until_it_has_caught_
     wait_until("the isolated node is ready", READY, || cluster.is_ready(1)).await.unwrap();
     let found = client.get("{one}0").consistency(Consistency::Any).deadline(READY).await.unwrap();
     assert_eq!(found.value.unwrap().len(), VALUE_BYTES);
+}
+
+/// Waits until `/readyz` gives `reason`. The node must not be ready in the meantime.
+async fn wait_unready(cluster: &Cluster, node: u16, reason: &str) {
+    let has_reason = || async {
+        let response = cluster.readiness(node).await;
+        assert!(!response.starts_with("HTTP/1.1 200"), "ready instead of {reason:?}");
+        response.contains(reason)
+    };
+    wait_until(reason, READY, has_reason).await.unwrap();
+}
+
+#[tokio::test]
+async fn node_is_unready_with_a_reason_until_its_lost_replicas_are_rebuilt() {
+    let layout = Layout { lanes: 1, ..Layout::default() };
+    let mut cluster = start_with_shards("rebuild", &layout, 4).await;
+    let client = cluster.client().await.unwrap();
+    client.put("key", "value").deadline(READY).await.unwrap();
+    let set_paused = async |is_paused| {
+        let set = || async { client.admin().pause_rebalance(is_paused, false).await.is_ok() };
+        wait_until("the pause is set", READY, set).await.unwrap();
+    };
+    set_paused(true).await;
+    cluster.kill(3).unwrap();
+    cluster.stash_data_dir(3, "wiped").unwrap();
+    cluster.start_node(3).unwrap();
+    wait_unready(&cluster, 3, "not rebuilt yet (4 left): moves are paused").await;
+
+    // The node remembers that without a manager.
+    cluster.kill_all().unwrap();
+    cluster.start_node(3).unwrap();
+    wait_unready(&cluster, 3, "not rebuilt yet (4 left): the manager does not respond").await;
+
+    (1..=2).for_each(|node| cluster.start_node(node).unwrap());
+    set_paused(false).await;
+    wait_until("node 3 is ready", 3 * READY, || cluster.is_ready(3)).await.unwrap();
+    assert_eq!(keys_at(&cluster, 3).await, 1);
+    let status = Client::connect([cluster.endpoint(3)]).await.unwrap().status(true).await.unwrap();
+    let voters = status.nodes[0].replicas.iter().filter(|it| it.role() != Role::Learner);
+    assert_eq!(voters.count(), 4, "three data groups and the manager: {status:?}");
+
+    // Replicas that arrived as snapshots cannot be rebuilt from the log alone.
+    set_paused(true).await;
+    cluster.stop(3).await.unwrap();
+    for name in ["engine-fjall", "snapshots"] {
+        RealDisk.remove_dir_all(&cluster.data_dir(3).join(name)).unwrap();
+    }
+    cluster.start_node(3).unwrap();
+    wait_unready(&cluster, 3, "moves are paused").await;
+
+    // A new node has no replicas to wait for.
+    let new = cluster.add_node().unwrap();
+    wait_until("the new node is ready", READY, || cluster.is_ready(new)).await.unwrap();
+
+    // The failure of others leaves a node ready, even when its groups have lost their majority.
+    wait_until("node 1 is ready", READY, || cluster.is_ready(1)).await.unwrap();
+    cluster.kill(2).unwrap();
+    let has_noticed = || async {
+        let response = cluster.readiness(3).await;
+        response.contains("no majority") || response.contains("the manager does not respond")
+    };
+    wait_until("node 3 notices the failure", READY, has_noticed).await.unwrap();
+    assert!(cluster.is_ready(1).await && cluster.is_ready(new).await);
 }

@@ -30,6 +30,7 @@ mod operators;
 pub mod plan;
 pub mod planner;
 pub mod planning;
+mod rebuild;
 mod recovery;
 pub mod schedule;
 pub mod state;
@@ -42,7 +43,7 @@ pub mod what_if;
 pub use driver::{Bootstrap, Driver};
 pub use machine::ManagerMachine;
 pub use manager::Manager;
-pub use plan::{PlanError, table_of};
+pub use plan::{PlanError, add_policy, table_of};
 
 use annulus_types::ids::allocated_id;
 use annulus_types::{GroupId, NodeId, ReplicaId};

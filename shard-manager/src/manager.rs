@@ -20,14 +20,14 @@ use annulus_types::{Error, ErrorKind, NodeId, Role, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::adopt::held_replicas;
-use crate::auth;
 use crate::command::Outcome;
 use crate::command::nodes::{Admission, admission, outdated};
 use crate::dispatcher::Dispatcher;
 use crate::executor::Now;
 use crate::machine::{ManagerMachine, operation_of, outcome_of};
-use crate::observed::{INCARNATION_TIMEOUT_MS, ObservedState};
+use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
 use crate::state::StateExt;
+use crate::{auth, rebuild};
 
 /// How long to wait for a proposal to be applied. After a timeout its outcome is unknown.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -202,6 +202,10 @@ impl Manager {
                 reply.admitted = true;
                 reply.machine_version = machine_version.into();
                 reply.policy = auth::update_for(&state, request);
+                let is_heard = |node: &v1::NodeRecord| {
+                    leader_state.observations.silent_ms(node, now.mono_ms) < HEARTBEAT_TIMEOUT_MS
+                };
+                rebuild::report(&state, request, &is_heard, &mut reply);
             }
             Admission::Refused { reason, dead } => {
                 tracing::info!(node = info.id, %reason, dead, "node admission rejected");

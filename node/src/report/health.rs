@@ -1,19 +1,21 @@
 //! Readiness for load balancers, exposed through `/readyz` and gRPC health.
 //!
-//! A node is ready if at least one of its replicas can serve, or if it has no replicas but can route requests. One
-//! failed replica does not make it unready: the others keep serving while the manager replaces that one. After a start,
-//! readiness also waits for the replicas to [catch up](super::catch_up). Frozen replicas never serve again (H8), so
-//! they do not count.
+//! A node is ready once it has [started](super::startup), unless its certificate has expired or all of its replicas are
+//! out of service. One failed replica does not make it unready: the others keep serving while the manager replaces that
+//! one. Frozen replicas never serve again (H8), so they do not count.
+//!
+//! Invariant: another node's failure never makes a ready node unready.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_proto::v1::kv_server::SERVICE_NAME;
+use annulus_raft::Host;
 use annulus_types::GroupId;
 use tonic_health::ServingStatus;
 
-use super::catch_up::CatchUp;
+use super::startup::StartupCheck;
 use crate::Node;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,37 +25,39 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     if node.is_leaving.load(Ordering::Relaxed) || node.env.tasks.is_stopping() {
         return Some("is stopping".to_owned());
     }
+    if let Some(tls) = &node.options.tls
+        && tls.is_expired(node.env.clock.wall_ms())
+    {
+        return Some("its certificate chain has expired; renew it".to_owned());
+    }
+    if let Some(reason) = node.startup.rebuilding() {
+        return Some(reason);
+    }
     let Some(host) = node.opening_host() else {
-        return Some("belongs to no cluster yet".to_owned());
+        return Some(node.startup.explain("belongs to no cluster yet"));
     };
     if node.tables.current().is_none() {
-        return Some("has not received a routing table yet".to_owned());
+        return Some(node.startup.explain("has not received a routing table yet"));
     }
     if node.authority.is_waiting() {
-        return Some("has not received the access policy yet".to_owned());
+        return Some(node.startup.explain("has not received the access policy yet"));
     }
-    if node.is_catching_up.load(Ordering::Relaxed) {
-        return Some("its replicas are catching up".to_owned());
+    if let Some(reason) = node.startup.waiting_for() {
+        return Some(reason);
     }
-    let mut groups = host.groups();
-    let mut stored = host.stored_replicas();
-    stored.retain(|&(group, replica)| !host.is_frozen(group, replica));
-    if groups.len() > 1 || stored.len() > 1 {
-        // Ignore the manager group, which serves no client data.
-        groups.retain(|group| group.id() != GroupId::MANAGER);
+    is_out_of_service(&host).then(|| "all of its replicas are closed or halted".to_owned())
+}
+
+/// Returns whether the node has replicas, and all of them are closed or halted.
+fn is_out_of_service(host: &Host) -> bool {
+    let open = host.groups().into_iter().map(|it| (it.id(), it.status().halted.is_none()));
+    let closed = host.absent().into_iter().filter(|(group, id, _)| !host.is_frozen(*group, *id));
+    let mut replicas: Vec<_> = open.chain(closed.map(|(group, ..)| (group, false))).collect();
+    if replicas.iter().any(|(group, _)| *group != GroupId::MANAGER) {
+        // The manager group serves no client data.
+        replicas.retain(|(group, _)| *group != GroupId::MANAGER);
     }
-    if groups.is_empty() {
-        // A node without replicas is ready. A node whose replicas are all closed is not.
-        return (!stored.is_empty()).then(|| "none of its replicas is open".to_owned());
-    }
-    let mut reasons = Vec::new();
-    for group in groups {
-        match group.check_caught_up() {
-            Ok(()) => return None,
-            Err(error) => reasons.push(format!("group {}: {error}", group.id())),
-        }
-    }
-    reasons.into_iter().next()
+    !replicas.is_empty() && !replicas.iter().any(|(_, is_running)| *is_running)
 }
 
 /// Updates the gRPC health status of the whole server and of the `Kv` service.
@@ -71,14 +75,10 @@ async fn set_status(node: &Node, is_ready: bool) {
 /// Keeps the health status up to date until the node stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut published = None;
-    let is_restart = node.is_catching_up.load(Ordering::Relaxed);
-    let mut catch_up = None;
+    let mut startup = StartupCheck::default();
     let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
     while !node.env.tasks.is_stopping() {
-        if is_restart && let Some(host) = node.host() {
-            let is_pending = catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host);
-            node.is_catching_up.store(is_pending, Ordering::Relaxed);
-        }
+        startup.run(&node);
         let is_ready = not_ready(&node).is_none();
         // Publish only changes, because health watchers are notified of every update.
         if published.replace(is_ready) != Some(is_ready) {

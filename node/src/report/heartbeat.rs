@@ -35,6 +35,7 @@ use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
 use self::slow_disk::SlowDisk;
+use super::startup;
 use crate::control::policy::PolicyUpdater;
 use crate::{Node, bootstrap};
 
@@ -47,6 +48,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const JOIN_FAILURES_BEFORE_WARNING: u32 = 6;
 /// The maximum number of consecutive redirects to follow without a delay.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 2;
+const NO_MANAGER: &str = "the manager does not respond";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attempt {
@@ -157,7 +159,10 @@ impl HeartbeatSender {
                 None => return HEARTBEAT_INTERVAL,
             },
         };
-        let Some(target) = self.search.next(&self.managers()) else { return HEARTBEAT_INTERVAL };
+        let Some(target) = self.search.next(&self.managers()) else {
+            self.node.startup.set_obstacle(NO_MANAGER);
+            return HEARTBEAT_INTERVAL;
+        };
         let (mut has_new_policy, sync_us) = (false, request.sync_us);
         let attempt = match self.call(target, request).await {
             Ok((cluster, mut reply)) => {
@@ -174,6 +179,9 @@ impl HeartbeatSender {
                 Attempt::Failed
             }
         };
+        if attempt != Attempt::Answered && self.search.failures > MAX_IMMEDIATE_REDIRECTS {
+            self.node.startup.set_obstacle(NO_MANAGER);
+        }
         if attempt == Attempt::Failed {
             self.connection = None;
         }
@@ -200,10 +208,14 @@ impl HeartbeatSender {
         match bootstrap::find_cluster_to_join(&self.node).await {
             Ok(cluster) => {
                 self.join_failures = 0;
+                if cluster.is_none() && self.node.opening_host().is_none() {
+                    self.node.startup.set_obstacle("run `annulus init`, or check the join list");
+                }
                 cluster
             }
             Err(reasons) => {
                 self.join_failures += 1;
+                self.node.startup.set_obstacle("no node in the join list responds");
                 if self.join_failures == JOIN_FAILURES_BEFORE_WARNING {
                     tracing::warn!(
                         reasons,
@@ -272,6 +284,7 @@ impl HeartbeatSender {
             return;
         }
         if !reply.admitted {
+            self.node.startup.set_obstacle(&reply.reason);
             if self.logged_reason.as_ref() != Some(&reply.reason) {
                 tracing::warn!(reason = reply.reason, "the manager does not admit this node");
                 self.logged_reason = Some(reply.reason.clone());
@@ -281,6 +294,7 @@ impl HeartbeatSender {
         if self.logged_reason.take().is_some() {
             tracing::info!("the manager has admitted this node");
         }
+        Box::pin(startup::record_reply(&self.node, reply)).await;
         if self.node.host().is_none()
             && let Err(error) = Box::pin(bootstrap::join(&self.node, cluster)).await
         {

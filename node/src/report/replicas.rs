@@ -64,7 +64,7 @@ impl Node {
     }
 
     /// The groups of `table` whose shards are still in a healthy local replica of another group.
-    fn unsplit_children(&self, host: &Host, table: &RoutingTable) -> BTreeSet<GroupId> {
+    pub(super) fn unsplit_children(&self, host: &Host, table: &RoutingTable) -> BTreeSet<GroupId> {
         let working = host.groups().into_iter().filter(|group| group.status().halted.is_none());
         let working: BTreeSet<GroupId> = working.map(|group| group.id()).collect();
         let local = self.shards.all().into_iter().filter(|shard| working.contains(&shard.group));

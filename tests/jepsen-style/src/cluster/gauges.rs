@@ -47,6 +47,11 @@ impl Cluster {
         response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     }
 
+    /// Returns the whole response of the node's `/readyz`, or an empty string if there is none.
+    pub async fn readiness(&self, node: u16) -> String {
+        load::http_get(&self.http(node), "/readyz").await.unwrap_or_default()
+    }
+
     /// Returns a node's metric, summed over all labels.
     pub async fn metric(&self, node: u16, name: &str) -> Result<u64> {
         Ok(load::sum(&load::metrics(&self.http(node)).await?, name))

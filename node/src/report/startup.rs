@@ -1,0 +1,168 @@
+//! Keeps a starting node unready until its own replicas are rebuilt and have [caught up](super::catch_up).
+//!
+//! The node sees for itself which of its voters are closed or halted. Only the manager knows the replicas that were
+//! lost with a previous data directory, and heartbeat replies carry their number.
+//!
+//! # Invariants
+//!
+//! - The file `rebuilding` exists while the manager reports missing replicas. It is written before the node joins the
+//!   cluster, so a restart needs no manager to know whether it must wait.
+//! - Replies are ignored after the first one without missing replicas. A failure at run time does not restart the wait.
+//! - Every wait has a reason, which `/readyz` shows.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use annulus_proto::v1;
+use annulus_raft::Host;
+use annulus_runtime::Disk;
+use annulus_types::{GroupId, GroupRoute, MemberRole, Role, RoutingTable};
+use parking_lot::Mutex;
+
+use super::catch_up::CatchUp;
+use crate::Node;
+use crate::data_dir::records;
+
+/// Holds the number of missing replicas when it was written, as a `google.protobuf.UInt32Value`.
+const FILE: &str = "rebuilding";
+const OPENING: &str = "its replicas are opening";
+
+pub(crate) struct Startup(Mutex<State>);
+
+struct State {
+    /// The number of replicas that the manager last reported as missing.
+    missing: u32,
+    /// Whether the manager has reported that none is missing.
+    is_complete: bool,
+    /// The reason why the node is not admitted, or why its replicas are not being rebuilt. May be empty.
+    obstacle: String,
+    /// The result of the last [`StartupCheck::run`].
+    waiting_for: Option<String>,
+}
+
+impl Startup {
+    /// Blocking.
+    pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> Self {
+        let missing = match records::read(disk, dir, FILE) {
+            Ok(missing) => missing,
+            Err(error) => u32::from(error.kind() != io::ErrorKind::NotFound),
+        };
+        let (obstacle, waiting_for) = (String::new(), Some(OPENING.to_owned()));
+        Self(Mutex::new(State { missing, is_complete: false, obstacle, waiting_for }))
+    }
+
+    /// Describes the replicas that the manager has reported as missing, if there are any.
+    pub(super) fn rebuilding(&self) -> Option<String> {
+        let missing = self.0.lock().missing;
+        (missing > 0)
+            .then(|| self.explain(&format!("its replicas are not rebuilt yet ({missing} left)")))
+    }
+
+    /// Returns the reason why the replicas that the node has are not ready yet.
+    pub(super) fn waiting_for(&self) -> Option<String> {
+        self.0.lock().waiting_for.clone()
+    }
+
+    /// Appends the current obstacle to `reason`.
+    pub(super) fn explain(&self, reason: &str) -> String {
+        match self.0.lock().obstacle.as_str() {
+            "" => reason.to_owned(),
+            obstacle => format!("{reason}: {obstacle}"),
+        }
+    }
+
+    pub(super) fn set_obstacle(&self, obstacle: &str) {
+        obstacle.clone_into(&mut self.0.lock().obstacle);
+    }
+}
+
+/// Handles the reply to the heartbeat of an admitted node. Must not be called concurrently.
+pub(super) async fn record_reply(node: &Node, reply: &v1::HeartbeatReply) {
+    node.startup.set_obstacle(&reply.rebuild_obstacle);
+    let missing = reply.missing_replicas;
+    let before = {
+        let mut state = node.startup.0.lock();
+        if state.is_complete {
+            return;
+        }
+        state.is_complete = missing == 0;
+        std::mem::replace(&mut state.missing, missing)
+    };
+    if (before == 0) == (missing == 0) {
+        return;
+    }
+    let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
+    let stored = node.env.blocking.run_io(move || match missing {
+        0 => disk.remove_file(&dir.join(FILE)).and_then(|()| disk.sync_dir(&dir)),
+        _ => records::write(&*disk, &dir, FILE, &missing),
+    });
+    match (stored.await, missing) {
+        (Err(error), _) => tracing::warn!(%error, file = FILE, "failed to update a file"),
+        (Ok(()), 0) => tracing::info!("all replicas of this node are rebuilt"),
+        (Ok(()), _) => tracing::info!(missing, "unready until the replicas are rebuilt"),
+    }
+}
+
+/// Examines the node's replicas. The health task owns it.
+#[derive(Default)]
+pub(super) struct StartupCheck {
+    /// Created once no replica is missing, so that it covers the rebuilt ones.
+    catch_up: Option<CatchUp>,
+    has_passed: bool,
+}
+
+impl StartupCheck {
+    pub(super) fn run(&mut self, node: &Node) {
+        let waiting_for = self.waiting_for(node);
+        self.has_passed |= waiting_for.is_none();
+        node.startup.0.lock().waiting_for = waiting_for;
+    }
+
+    fn waiting_for(&mut self, node: &Node) -> Option<String> {
+        let (Some(host), Some(table)) = (node.host(), node.tables.current()) else {
+            return Some(OPENING.to_owned());
+        };
+        if node.startup.0.lock().missing > 0 {
+            *self = Self::default();
+            return Some(OPENING.to_owned());
+        }
+        if !self.has_passed
+            && let Some(group) = broken_voter(node, &host, &table)
+        {
+            self.catch_up = None;
+            return Some(
+                node.startup.explain(&format!("its replica of group {group} is not rebuilt yet")),
+            );
+        }
+        if self.catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host) {
+            return Some("its replicas are catching up".to_owned());
+        }
+        if self.has_passed {
+            return None;
+        }
+        // The voters of a new cluster serve nothing until their groups have had a leader.
+        let mut voters = host.groups();
+        voters.retain(|it| it.status().role != Role::Learner && it.status().halted.is_none());
+        if voters.len() > 1 {
+            voters.retain(|group| group.id() != GroupId::MANAGER);
+        }
+        let is_new = !voters.is_empty() && voters.iter().all(|it| it.check_caught_up().is_err());
+        is_new.then(|| "none of its groups has had a leader yet".to_owned())
+    }
+}
+
+/// Returns a group in which this node's voter is not running, and which has other voters to rebuild it from.
+fn broken_voter(node: &Node, host: &Host, table: &RoutingTable) -> Option<GroupId> {
+    let unsplit = node.unsplit_children(host, table);
+    let is_broken = |route: &&GroupRoute| {
+        let voters = || route.members.iter().filter(|it| it.role == MemberRole::Voter);
+        let running = host.group(route.id).filter(|it| it.status().halted.is_none());
+        let running = running.map(|group| group.replica());
+        let mut own = voters().filter(|it| it.node == node.info.id).map(|it| it.replica);
+        // Frozen replicas never serve again (H8).
+        voters().count() > 1
+            && own.any(|own| running != Some(own) && !host.is_frozen(route.id, own))
+    };
+    table.groups.iter().filter(|route| !unsplit.contains(&route.id)).find(is_broken).map(|it| it.id)
+}
