@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::fs::Mode;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 use annulus_node::{Node, Options};
 use annulus_runtime::Env;
 use annulus_types::NodeId;
 use anyhow::Context as _;
 
-use crate::config::{Config, Flags};
+use crate::config::{Config, Flags, RestartCheck};
 use crate::statefulset::{Goal, Step, shrink};
 use crate::{allocator, certs, debug, demo, dev, init, logs, stderr, traces};
 
@@ -147,6 +148,9 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(code) => return code,
     };
+    if matches!(cli.command, Command::Start(_) | Command::Statefulset { .. } | Command::Debug(_)) {
+        hide_new_files();
+    }
     match cli.command {
         Command::Start(flags) => run_node(*flags),
         Command::Statefulset { step } => match step {
@@ -177,23 +181,26 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Denies other users all files that this process creates, for a data directory that cannot be made private. The
+/// operator's umask still decides about the group.
+fn hide_new_files() {
+    umask(umask(Mode::RWXO) | Mode::RWXO);
+}
+
 fn run_node(flags: Flags) -> ExitCode {
-    let config = match load(flags) {
+    let config = match load(flags.clone()) {
         Ok(config) => config,
         Err(code) => return code,
     };
     allocator::tune(config.memory.0);
     logs::init(config.log_format, NodeId(config.node_id));
-    let code = traces::during(config.node_id, || block_on(start(config)));
+    let code = traces::during(config.node_id, || block_on(start(config, flags)));
     stderr::flush();
     code
 }
 
 fn load(flags: Flags) -> Result<Config, ExitCode> {
-    let file = flags.config.clone();
-    let texts = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Config::load(file.as_deref(), texts, flags).map_err(|errors| {
+    Config::load_for_process(flags).map_err(|errors| {
         stderr::print_and_flush(&format!("annulus: {errors}"));
         ExitCode::from(2)
     })
@@ -203,11 +210,12 @@ fn config(what: ConfigCommand) -> ExitCode {
     let text = match what {
         ConfigCommand::Docs => Config::docs(),
         ConfigCommand::Check(flags) => match load(*flags) {
-            Ok(config) => match config.data_dir_problem().or_else(|| config.tls_problem()) {
-                None => "the configuration is valid\n".to_owned(),
-                Some(problem) => {
-                    eprintln!("annulus: {problem}");
-                    return ExitCode::from(2);
+            Ok(config) => match can_start(&config) {
+                Ok(true) => "the configuration is valid\n".to_owned(),
+                Ok(false) => return ExitCode::from(2),
+                Err(error) => {
+                    eprintln!("annulus: {error}");
+                    return ExitCode::from(3);
                 }
             },
             Err(code) => return code,
@@ -221,9 +229,21 @@ fn config(what: ConfigCommand) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Prints the problems of a node's files and memory, and returns whether it could start despite them.
+fn can_start(config: &Config) -> std::io::Result<bool> {
+    let problems = config.file_problems(&Env::real()?);
+    for it in &problems {
+        eprintln!("annulus: {}{}", if it.blocks_start { "" } else { "warning: " }, it.problem);
+    }
+    if let Some(warning) = config.memory_warning() {
+        eprintln!("annulus: warning: {warning}");
+    }
+    Ok(!problems.iter().any(|it| it.blocks_start))
+}
+
 /// Runs a node until SIGTERM, SIGINT or the exit of a critical task.
-async fn start(config: Config) -> u8 {
-    match serve(config).await {
+async fn start(config: Config, flags: Flags) -> u8 {
+    match serve(config, flags).await {
         Ok(code) => code,
         Err(error) => {
             stderr::print_and_flush(&format!("annulus: {error:#}"));
@@ -255,7 +275,7 @@ fn raise_file_limit() {
     }
 }
 
-async fn serve(config: Config) -> anyhow::Result<u8> {
+async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     use tokio::signal::unix::{SignalKind, signal};
     // SIGHUP reloads the TLS files and never stops the node. Closed terminals and log rotation send it too.
     let mut hangup = signal(SignalKind::hangup())?;
@@ -264,6 +284,9 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     if config.insecure && !config.requires_tls() {
         tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
+    }
+    if let Some(reason) = config.memory_warning() {
+        tracing::warn!(reason, "the node may be killed under load; lower --memory");
     }
     if config.unsafe_slow_apply_ms > 0 {
         tracing::warn!(
@@ -294,6 +317,8 @@ async fn serve(config: Config) -> anyhow::Result<u8> {
         _ = terminate.recv() => return Ok(0),
         _ = interrupt.recv() => return Ok(0),
     };
+    let (mut check, own) = (RestartCheck::new(flags, config), env.clone());
+    node.watch_setup(Box::new(move || check.run(&own)));
     let info = node.info();
     tracing::info!(
         addr = info.addr,

@@ -37,9 +37,11 @@ mod sizes;
 mod space;
 mod start;
 
+pub use annulus_health::memory_shortage;
+pub use data_dir::check::check_data_dir;
 pub use data_dir::identity::{DataDir, Identity, IdentityError};
 pub use log::{LogDriver, LogThread};
-pub use memory::MemoryBudget;
+pub use memory::{MemoryBudget, memory_limit_bytes};
 pub(crate) use node::ManagerLeader;
 pub use node::Node;
 pub use options::Options;

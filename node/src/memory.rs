@@ -3,9 +3,15 @@
 //! One setting bounds caches, log entries, unwritten engine changes, queued operations, and unsent replies and events.
 //! Connection buffers and allocator overhead are not included.
 
+mod limit;
+
+pub use self::limit::memory_limit_bytes;
+
 /// The memory budget of each component, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
+    /// The `memory` setting, which the other fields divide.
+    pub total: u64,
     /// The engine's caches and memtables.
     pub engine: u64,
     /// The metadata of recently written keys.
@@ -28,6 +34,7 @@ impl MemoryBudget {
     pub fn of(bytes: u64) -> Self {
         let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX);
         Self {
+            total: bytes,
             engine: bytes / 4,
             key_cache: eighth,
             backlog: eighth,

@@ -20,6 +20,9 @@ use crate::control::command::RunningCommands;
 use crate::control::fences::Fences;
 use crate::data_dir::last_backup::LastBackup;
 use crate::machines::Machines;
+use crate::report::monitor::Monitor;
+use crate::report::setup::Setup;
+use crate::report::startup::Startup;
 use crate::sizes::Sizes;
 use crate::{DataDir, Options};
 
@@ -50,6 +53,8 @@ pub struct Node {
     pub(crate) client_connections: Connections,
     pub(crate) peer_connections: Connections,
     pub(crate) last_backup: Arc<LastBackup>,
+    pub(crate) history: Mutex<crate::report::history::History>,
+    pub(crate) monitor: Monitor,
     /// When the node started, on the monotonic clock.
     pub(crate) started_us: u64,
     /// The node that answered the last heartbeat as the manager's leader.
@@ -57,8 +62,9 @@ pub struct Node {
     pub(crate) machines: Machines,
     /// Whether startup has tried to open every stored replica.
     pub(crate) has_opened_replicas: AtomicBool,
-    /// Whether the node is unready because its replicas are still catching up after startup.
-    pub(crate) is_catching_up: AtomicBool,
+    /// The reasons for which a starting node is not ready yet.
+    pub(crate) startup: Startup,
+    pub(crate) setup: Setup,
     /// Whether a graceful shutdown has started.
     pub(crate) is_leaving: AtomicBool,
     /// Whether the node asks not to lead groups, because its disk is slow.

@@ -69,6 +69,7 @@ impl Node {
         let observer = Arc::clone(&self.observer);
         let kv =
             KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes, observer);
+        let console_kv = kv.clone();
         let kv = KvServer::new(kv)
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
@@ -81,11 +82,11 @@ impl Node {
         let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
-        let last_backup = Arc::clone(&self.last_backup);
+        let own = Arc::clone(self);
         let copies = Arc::clone(&self.backups);
         let backup =
             BackupService::new(Arc::clone(&self.serving), copies, self.dial(), move || {
-                last_backup.record()
+                own.record_backup();
             });
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let reflected = || {
@@ -100,10 +101,12 @@ impl Node {
         // Both ports have the same limits, because the peer port serves forwarded calls.
         let server = |port| {
             let (dates, authority) = (dates.clone(), Arc::clone(&self.authority));
+            let plain_text = Arc::clone(&self.setup.plain_text);
             let guard = move |services: tonic::service::Routes| Guard {
                 services,
                 authority: Arc::clone(&authority),
                 port,
+                plain_text: Arc::clone(&plain_text),
             };
             tonic::transport::Server::builder()
                 .layer(MapResponseLayer::new(move |response| {
@@ -113,6 +116,7 @@ impl Node {
                 .initial_stream_window_size(CLIENT_STREAM_BYTES)
                 .initial_connection_window_size(CLIENT_WINDOW_BYTES)
                 .max_concurrent_streams(MAX_STREAMS)
+                .http2_max_header_list_size(guard::MAX_HEADER_BYTES)
                 .http2_max_pending_accept_reset_streams(Some(MAX_PENDING_RESETS))
                 .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
                 .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
@@ -144,8 +148,10 @@ impl Node {
             .incoming(ReplyBudget::new(reply_bytes), &self.peer_connections);
         let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
         self.run_server("peer server", served);
-        let page = http::run(Arc::clone(self), registry, acceptor(http, Port::Http));
+        let page = http::run(Arc::clone(self), registry, console_kv, acceptor(http, Port::Http));
         self.env.tasks.spawn("http server", OnEnd::StopNode, page);
+        let monitor = crate::report::monitor::run(Arc::clone(self));
+        self.env.tasks.spawn_until_stop("health monitor", monitor);
         Ok(())
     }
 

@@ -55,6 +55,12 @@ impl Tables {
         })
     }
 
+    /// Returns whether the stored table is corrupt, so that [`Tables::open`] would ignore it. Fails if that would fail.
+    pub fn is_file_corrupt(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        let path = dir.join(FILE);
+        Ok(disk.exists(&path)? && decode(&read_file(disk, &path, DECODE_BYTES as u64)?).is_none())
+    }
+
     /// The current table, or `None` if the node has not received one yet.
     #[must_use]
     pub fn current(&self) -> Option<Arc<RoutingTable>> {

@@ -15,7 +15,7 @@ use super::settings::{defaults, settings};
 use super::{Config, Problem};
 
 /// The size limit of the configuration file. A file with every setting takes less than 2 KiB.
-const MAX_FILE_BYTES: u64 = 1024 * 1024;
+pub(super) const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// A setting's value from the configuration file or an environment variable.
 pub(super) struct SourcedValue {

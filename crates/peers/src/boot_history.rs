@@ -73,13 +73,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_runtime::disk::replace_file;
-use annulus_runtime::{BootTime, Env, OnEnd};
+use annulus_runtime::{BootTime, Disk, Env, OnEnd};
 use annulus_types::NodeId;
 use parking_lot::Mutex;
 
@@ -188,6 +188,14 @@ pub struct BootHistory {
 }
 
 impl BootHistory {
+    /// Returns whether the file in `dir` is corrupt, so that a start would discard it. Blocking.
+    ///
+    /// # Errors
+    /// Fails if a start would fail.
+    pub fn is_file_corrupt(disk: &dyn Disk, dir: &Path) -> Result<bool, UnreadableHistory> {
+        Ok(History::read_intact(disk, dir)?.is_none())
+    }
+
     /// Loads the history file. Blocking.
     ///
     /// # Errors

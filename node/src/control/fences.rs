@@ -224,6 +224,26 @@ pub struct Fences {
 impl Fences {
     /// Loads the fences from `dir`. Blocking. Fails if copies exist but none is readable.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, FenceError> {
+        let stored = Self::read(disk.as_ref(), dir)?;
+        let fences = Self {
+            disk,
+            dir: dir.to_owned(),
+            state: Mutex::new(stored.clone().unwrap_or_default()),
+            writing: Mutex::new(()),
+            pushed: Mutex::default(),
+        };
+        if let Some(stored) = stored {
+            fences.store(&stored)?;
+        }
+        Ok(fences)
+    }
+
+    /// Fails if [`Fences::open`] could not read the files. Changes nothing.
+    pub fn check_files(disk: &dyn Disk, dir: &Path) -> Result<(), FenceError> {
+        Self::read(disk, dir).map(drop)
+    }
+
+    fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<FenceState>, FenceError> {
         let limit = (FRAME_BYTES + MAX_GROUPS * GROUP_BYTES) as u64;
         let mut found = false;
         let mut state: Option<FenceState> = None;
@@ -233,7 +253,7 @@ impl Fences {
                 continue;
             }
             found = true;
-            let read = read_file(disk.as_ref(), &path, limit).ok();
+            let read = read_file(disk, &path, limit).ok();
             if let Some(read) = read.and_then(|bytes| FenceState::decode(&bytes)) {
                 state = Some(state.unwrap_or_default().merge(read));
             }
@@ -241,18 +261,7 @@ impl Fences {
         if found && state.is_none() {
             return Err(FenceError::Unreadable(dir.to_owned()));
         }
-        let fences = Self {
-            disk,
-            dir: dir.to_owned(),
-            state: Mutex::new(state.unwrap_or_default()),
-            writing: Mutex::new(()),
-            pushed: Mutex::default(),
-        };
-        if found {
-            let read = fences.state.lock().clone();
-            fences.store(&read)?;
-        }
-        Ok(fences)
+        Ok(state)
     }
 
     fn store(&self, state: &FenceState) -> io::Result<()> {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::data_dir::records;
 
 /// Holds the Unix time in milliseconds, as a `google.protobuf.UInt64Value`.
-const FILE: &str = "last-backup";
+pub(super) const FILE: &str = "last-backup";
 
 pub(crate) struct LastBackup {
     env: Env,

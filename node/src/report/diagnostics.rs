@@ -25,10 +25,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The replies of the other nodes, and the ids of those without one. All are sorted by node id.
-pub(super) struct Collected<R> {
-    pub(super) replies: Vec<R>,
-    pub(super) silent: Vec<u32>,
-    pub(super) outdated: Vec<u32>,
+pub(crate) struct Collected<R> {
+    pub(crate) replies: Vec<R>,
+    pub(crate) silent: Vec<u32>,
+    pub(crate) outdated: Vec<u32>,
 }
 
 impl Node {
@@ -130,6 +130,7 @@ impl Node {
             certificate_expires_at_ms: self.options.tls.as_ref().map(|tls| tls.expires_at_ms()),
             last_backup_at_ms: self.last_backup.at_ms(),
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
+            setup: Some(self.setup_facts()),
         }
     }
 

@@ -341,28 +341,36 @@ impl History {
 
     /// Loads the history file. A missing or corrupt file yields an empty history.
     pub(super) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, UnreadableHistory> {
+        Ok(Self::read_intact(disk, dir)?.unwrap_or_else(|| {
+            tracing::warn!(
+                file = %dir.join(FILE).display(),
+                "discarding the corrupt boot history of peers; other nodes have their own copy"
+            );
+            Self::default()
+        }))
+    }
+
+    /// Returns `None` if the file is corrupt.
+    pub(super) fn read_intact(
+        disk: &dyn Disk,
+        dir: &Path,
+    ) -> Result<Option<Self>, UnreadableHistory> {
         let path = dir.join(FILE);
         let file = || path.display().to_string();
         let unread =
             |error: io::Error| UnreadableHistory { file: file(), reason: error.to_string() };
         if !disk.exists(&path).map_err(unread)? {
-            return Ok(Self::default());
+            return Ok(Some(Self::default()));
         }
         let bytes = read_file(disk, &path, MAX_FILE_BYTES as u64).map_err(unread)?;
         match Self::decode(&bytes) {
-            Ok(history) => Ok(history),
+            Ok(history) => Ok(Some(history)),
             Err(DecodeError::Version(version)) => {
                 let reason =
                     format!("unsupported format version {version}; use the release that wrote it");
                 Err(UnreadableHistory { file: file(), reason })
             }
-            Err(DecodeError::Corrupt) => {
-                tracing::warn!(
-                    file = %path.display(),
-                    "discarding the corrupt boot history of peers; other nodes have their own copy"
-                );
-                Ok(Self::default())
-            }
+            Err(DecodeError::Corrupt) => Ok(None),
         }
     }
 }

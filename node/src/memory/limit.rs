@@ -1,0 +1,99 @@
+//! Finds out how much memory the process may use: that of the machine, or the lowest limit of its cgroups.
+//!
+//! `sysinfo` reads only the root of the cgroup mount, so it misses the limit of a systemd unit or of any other nested
+//! cgroup.
+
+#[cfg(any(test, not(target_os = "macos")))]
+use std::path::Path;
+
+/// Returns `None` if the amount is unknown.
+#[cfg(not(target_os = "macos"))]
+#[must_use]
+pub fn memory_limit_bytes() -> Option<u64> {
+    // Reading procfs and cgroupfs never waits for a disk.
+    linux_limit(&|path| std::fs::read_to_string(path).unwrap_or_default())
+}
+
+/// Returns `None` if the amount is unknown.
+#[cfg(target_os = "macos")]
+#[must_use]
+pub fn memory_limit_bytes() -> Option<u64> {
+    let mut system = sysinfo::System::new();
+    system.refresh_memory();
+    Some(system.total_memory()).filter(|bytes| *bytes > 0)
+}
+
+/// `read` returns an empty string for a missing file.
+#[cfg(any(test, not(target_os = "macos")))]
+fn linux_limit(read: &dyn Fn(&Path) -> String) -> Option<u64> {
+    let number = |path: &Path, label: &str| -> Option<u64> {
+        let text = read(path);
+        text.lines().find_map(|it| it.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
+    };
+    let machine = number(Path::new("/proc/meminfo"), "MemTotal:").map(|kib| kib * 1024);
+    let mut limits = vec![machine];
+    let (cgroups, mounts) =
+        (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
+    for mount in mounts.lines() {
+        // See proc_pid_mountinfo(5) and cgroups(7). The one hierarchy of version 2 has an empty list of controllers.
+        let fields: Vec<&str> = mount.split(' ').collect();
+        let (root, point, controller) = match fields[..] {
+            [_, _, _, root, point, .., "-", "cgroup2", _, _] => (root, point, ""),
+            [_, _, _, root, point, .., "-", "cgroup", _, options] if has(options, "memory") => {
+                (root, point, "memory")
+            }
+            _ => continue,
+        };
+        let own = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let mut own = own.filter(|(controllers, _)| has(controllers, controller));
+        let Some(own) = own.find_map(|(_, path)| Path::new(path).strip_prefix(root).ok()) else {
+            continue;
+        };
+        for dir in own.ancestors().map(|dir| Path::new(point).join(dir)) {
+            limits.push(match controller {
+                "" => number(&dir.join("memory.max"), ""),
+                // This includes the ancestors that a container cannot see.
+                _ => number(&dir.join("memory.stat"), "hierarchical_memory_limit"),
+            });
+        }
+    }
+    limits.into_iter().flatten().min()
+}
+
+#[cfg(any(test, not(target_os = "macos")))]
+fn has(list: &str, item: &str) -> bool {
+    list.split(',').any(|it| it == item)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V1: &str = "40 36 0:36 /docker/c /cg/memory rw master:9 - cgroup cgroup rw,memory";
+    const V2: &str = "30 25 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+
+    fn limit(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+        let machine = ("/proc/meminfo", "MemTotal:       1000 kB\nMemFree: 1 kB\n");
+        let process = [machine, ("/proc/self/cgroup", cgroups), ("/proc/self/mountinfo", mounts)];
+        linux_limit(&|path| {
+            let found = process.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            found.map(|(_, text)| (*text).to_owned()).unwrap_or_default()
+        })
+    }
+
+    #[test]
+    fn limit_is_the_lowest_of_the_machine_and_all_enclosing_cgroups() {
+        assert_eq!(linux_limit(&|_| String::new()), None);
+        assert_eq!(limit("0::/", V2, &[("/cg/memory.max", "max\n")]), Some(1_024_000));
+        assert_eq!(limit("0::/", V2, &[("/cg/memory.max", "2000000\n")]), Some(1_024_000));
+        assert_eq!(limit("0::/", V2, &[("/cg/memory.max", "700\n")]), Some(700));
+        let nested = [
+            ("/cg/slice/unit/memory.max", "900\n"),
+            ("/cg/slice/memory.max", "800\n"),
+            ("/cg/other/memory.max", "1\n"),
+        ];
+        assert_eq!(limit("1:cpu:/other\n0::/slice/unit", V2, &nested), Some(800));
+        let stat = [("/cg/memory/in/memory.stat", "rss 5\nhierarchical_memory_limit 600\n")];
+        assert_eq!(limit("4:memory:/docker/c/in\n0::/", &format!("{V2}\n{V1}"), &stat), Some(600));
+    }
+}

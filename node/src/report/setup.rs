@@ -1,0 +1,116 @@
+//! Facts about how the node is set up: its files, its security settings, its memory and its plain-text clients.
+//!
+//! One background task reads the files, and diagnostics report its last result, so they never wait for a file. A check
+//! that hangs is itself reported as a problem, and no second one starts meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use annulus_runtime::Clock;
+use annulus_tls::NodeTls;
+use parking_lot::Mutex;
+
+use super::plain_text::PlainTextClients;
+use crate::{Node, memory_limit_bytes};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_PROBLEMS: usize = 16;
+const MAX_PROBLEM_CHARS: usize = 1_024;
+
+pub(crate) struct Setup {
+    file_problems: Mutex<Vec<v1::FileProblem>>,
+    memory_limit_bytes: Mutex<Option<u64>>,
+    pub(crate) plain_text: Arc<PlainTextClients>,
+}
+
+impl Setup {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self {
+            file_problems: Mutex::default(),
+            memory_limit_bytes: Mutex::default(),
+            plain_text: Arc::new(PlainTextClients::new(clock)),
+        }
+    }
+
+    /// Replaces the problems, and logs the new ones.
+    fn set_problems(&self, mut problems: Vec<v1::FileProblem>) {
+        problems.truncate(MAX_PROBLEMS);
+        for it in &mut problems {
+            // A parser's further lines quote the file.
+            let text = it.problem.chars().take_while(|c| *c != '\n').filter(|c| !c.is_control());
+            it.problem = text.take(MAX_PROBLEM_CHARS).collect();
+        }
+        let before = std::mem::replace(&mut *self.file_problems.lock(), problems.clone());
+        for it in problems.iter().filter(|it| !before.contains(it)) {
+            tracing::warn!(
+                problem = it.problem,
+                blocks_start = it.blocks_start,
+                "a file is unusable"
+            );
+        }
+    }
+}
+
+impl Node {
+    /// Reports the machine's memory and the result of `check_files` from now on. `check_files` may block.
+    pub fn watch_setup(
+        self: &Arc<Self>,
+        mut check_files: Box<dyn FnMut() -> Vec<v1::FileProblem> + Send>,
+    ) {
+        let node = Arc::clone(self);
+        self.env.tasks.spawn_until_stop("setup check", async move {
+            loop {
+                let check = move || (check_files(), memory_limit_bytes(), check_files);
+                let mut check = std::pin::pin!(node.env.blocking.run(check));
+                let checked = match tokio::time::timeout(CHECK_TIMEOUT, &mut check).await {
+                    Ok(checked) => checked,
+                    Err(_) => {
+                        node.setup.set_problems(vec![v1::FileProblem {
+                            problem: "reading the files that a start needs hangs".to_owned(),
+                            blocks_start: true,
+                            action: "Check the mounts of the files in the node's settings."
+                                .to_owned(),
+                        }]);
+                        check.await
+                    }
+                };
+                let Ok((problems, limit_bytes, returned)) = checked else { return };
+                check_files = returned;
+                node.setup.set_problems(problems);
+                *node.setup.memory_limit_bytes.lock() = limit_bytes;
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        });
+    }
+
+    pub(super) fn setup_facts(&self) -> v1::NodeSetup {
+        let tls = self.options.tls.as_ref();
+        let mut file_problems = self.setup.file_problems.lock().clone();
+        // The files that block a start are already listed.
+        let rejected = tls.and_then(NodeTls::rejected_files).filter(|it| !it.blocks_start);
+        file_problems.extend(rejected.map(|rejected| v1::FileProblem {
+            problem: rejected.reason,
+            blocks_start: false,
+            action: "Replace the TLS files. The node still uses the previous ones, but a restart would load these."
+                .to_owned(),
+        }));
+        let mode = tls.map_or_else(|| "off".to_owned(), |tls| tls.mode().to_string());
+        let security = [("tls-mode", mode)]
+            .into_iter()
+            .chain(tls.map(|tls| ("tls-ca", tls.trust_fingerprint())))
+            .chain(self.authority.shared_settings(tls.is_some()))
+            .map(|(name, value)| v1::SecuritySetting { name: name.to_owned(), value });
+        v1::NodeSetup {
+            file_problems,
+            security: security.collect(),
+            memory_budget_bytes: self.options.memory.total,
+            memory_limit_bytes: *self.setup.memory_limit_bytes.lock(),
+            plain_text_clients: self.setup.plain_text.report(),
+            expiring_certificate: tls
+                .map(|it| it.earliest_expiry().certificate)
+                .unwrap_or_default(),
+        }
+    }
+}
