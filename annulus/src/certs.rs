@@ -1,9 +1,9 @@
 //! `annulus certs`: a small CA in a directory, for clusters that have no other source of certificates.
 //!
 //! Each certificate is a pair of files, `NAME.pem` and `NAME.key`. Existing files are replaced only with `--force`.
-//! A certificate is written only if nodes would accept it. The options that use a new certificate go to standard output.
+//! A certificate is written only if nodes would accept it. The options that use it go to standard output.
 //!
-//! Exit codes: 2 for a usage error, 3 if a file cannot be read or written.
+//! Exit codes: 2 for a usage error or an unusable certificate, 3 if a file cannot be read or written.
 
 use std::path::{Path, PathBuf};
 
