@@ -98,7 +98,7 @@ groups:
               ALERTS{alertname=~"Annulus(RequestsFailing|Overloaded|NoLeader|DiskFull)", alertstate="firing"}
             )
             unless (
-              annulus:findings{check="cannot-restart"} and on (cluster, namespace, job, node) (
+              annulus:findings{check=~"cannot-restart|ignored-file"} and on (cluster, namespace, job, node) (
                 annulus_node_info and on (cluster, namespace, job, instance) annulus_tls_reload_failed == 1
               )
             )

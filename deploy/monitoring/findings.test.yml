@@ -78,7 +78,7 @@ tests:
         values: 1x60
       - series: annulus_health_findings{job="annulus", instance="a", check="no-manager", severity="warning"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", severity="warning", node="1"}
+      - series: annulus_health_findings{job="annulus", instance="a", check="failing-requests", node="1"}
         values: 1x60
       - series: annulus_requests_total{job="annulus", instance="a"}
         values: 0+600x60
@@ -111,7 +111,7 @@ tests:
         values: 1x60
       - series: annulus_health_findings{job="annulus", instance="a", check="slow-disk", severity="warning", node="2"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="low-disk-space", severity="warning", node="2"}
+      - series: annulus_health_findings{job="annulus", instance="a", check="low-disk-space", node="2"}
         values: 1x60
       - series: annulus_wal_sync_duration_seconds_sum{job="annulus", instance="b"}
         values: 0+3x60
@@ -166,13 +166,13 @@ tests:
         values: 1x60
       - series: annulus_health_findings{job="annulus", instance="b", check="moves-paused", severity="warning"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", severity="critical", node="1"}
+      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", node="1"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", severity="critical", node="2"}
+      - series: annulus_health_findings{job="annulus", instance="a", check="cannot-restart", node="2"}
         values: 1x60
       - series: annulus_tls_reload_failed{job="annulus", instance="b"}
         values: 1x60
-      - series: annulus_health_findings{job="annulus", instance="a", check="low-file-limit", severity="critical", node="2"}
+      - series: annulus_health_findings{job="annulus", check="low-file-limit", severity="critical", node="2"}
         values: 1x60
       - series: annulus_health_findings{job="annulus", instance="a", check="busy-node", severity="warning", node="2"}
         values: 1x20 stale

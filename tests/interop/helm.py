@@ -16,64 +16,24 @@ import ssl
 import sys
 import tempfile
 import time
+import urllib.error
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from kube.control_plane import TIMEOUT_S, ControlPlane, attempt, run, wait_until
 from kube.kubelet import Kubelet
+from kube.manifests import CHART, DEPLOY, HELM, KUBECTL, NAMESPACE, check_manifests, expect
 
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
-CHART = DEPLOY / "helm/annulus"
 TOOLS = "helm kubectl kube-apiserver kube-controller-manager kube-scheduler etcd podman openssl ldd strip"
-NAMESPACE = "db"
 DOMAIN = f"annulus-peers.{NAMESPACE}.svc.cluster.local"
-HELM = ("helm", f"--namespace={NAMESPACE}")
-KUBECTL = ("kubectl", f"--namespace={NAMESPACE}")
+NODE_HOSTS = (f"*.{DOMAIN}", f"annulus.{NAMESPACE}.svc.cluster.local")
 WAIT = ("--wait", f"--timeout={TIMEOUT_S}s")
 # Small, slow-ticking nodes, so that five of them and the control plane fit on a busy machine.
 SMALL = (
     "memory=64MiB,init.shards=16,readinessDelaySeconds=0,settings.timing.heartbeat=500ms,"
     "settings.timing.election-min=2s,settings.timing.lease=3s,settings.timing.ping=500ms"
 )
-STARTED = time.monotonic()
-
-VALID = {
-    "default": "",
-    "TLS": "tls.enabled=true,spread.zones=DoNotSchedule,storage.className=fast,settings.wal.budget=1GiB",
-    "backup to a volume": "backup.enabled=true,backup.claim=backups,backup.incremental=true,"
-    "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
-    "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
-    "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
-}
-INVALID = {
-    "replica=5": "replica",
-    "replicas=0": "replicas",
-    "init.shards=100": "shards",
-    "memory=1Gi": "memory",
-    "memory=32MiB": "at least 64MiB",
-    "settings.node-id=1": "the chart controls",
-    "backup.keepWithin=30": "keepWithin",
-    "backup.enabled=true": "exactly one",
-    "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
-}
-
-
-def expect(what: str, expected: object, actual: object) -> None:
-    if expected != actual:
-        raise AssertionError(f"{what}: expected {expected!r}, got {actual!r}")
-    print(f"ok ({time.monotonic() - STARTED:.0f} s): {what}", flush=True)
-
-
-def check_manifests() -> None:
-    for name, values in VALID.items():
-        run("helm", "lint", "--strict", CHART, f"--set={values}")
-        manifests = run(*HELM, "template", "a" * 37, CHART, f"--set={values}")
-        flags = ("--dry-run=server", "--validate=strict", "--filename=-")
-        result = attempt(*KUBECTL, "create", *flags, stdin=manifests)
-        expect(f"{name}: valid, without Pod Security warnings", (0, ""), (result.returncode, result.stderr))
-    for values, message in INVALID.items():
-        expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
 
 
 def build_image(stack: ExitStack, annulus: Path, work: Path) -> str:
@@ -93,6 +53,13 @@ def build_image(stack: ExitStack, annulus: Path, work: Path) -> str:
     return image
 
 
+def with_released_values(work: Path) -> Path:
+    """A copy of the chart whose defaults lack all values that were added since the last release."""
+    chart = shutil.copytree(CHART, work / "released-chart")
+    shutil.copy(Path(__file__).parent / "kube/values-0.1.3.yaml", chart / "values.yaml")
+    return chart
+
+
 def add_machines(api: ControlPlane) -> None:
     for name in ("a1", "a2", "b1", "b2", "c1", "c2"):
         labels = {"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": name[0]}
@@ -105,11 +72,17 @@ class Release:
         self.kubelet, self.annulus, self.certs = kubelet, annulus, kubelet.work / "certs"
         self.values = f"image.repository={image},image.tag=test,{SMALL}"
 
-    def install(self, values: str, *flags: str) -> None:
-        run(*HELM, "install", "annulus", CHART, f"--set={self.values},{values}", *flags)
+    def install(self, values: str, *flags: str, chart: Path = CHART) -> None:
+        run(*HELM, "install", "annulus", chart, f"--set={self.values},{values}", *flags)
 
     def upgrade(self, values: str) -> None:
         run(*HELM, "upgrade", "annulus", CHART, "--reuse-values", f"--set={values}", *WAIT)
+
+    def try_upgrade(self, values: str, *flags: str) -> int:
+        return attempt(*HELM, "upgrade", "annulus", CHART, "--reuse-values", f"--set={values}", *flags).returncode
+
+    def revision(self) -> str:
+        return str(json.loads(run(*HELM, "history", "annulus", "--output=json"))[-1]["revision"])
 
     def uninstall(self) -> None:
         run(*HELM, "uninstall", "annulus", *WAIT)
@@ -117,6 +90,28 @@ class Release:
 
     def pod(self, ordinal: int) -> Any:
         return self.kubelet.call(f"pods/annulus-{ordinal}")
+
+    def pods(self, component: str) -> list[Any]:
+        return list(self.kubelet.call(f"pods?labelSelector=app.kubernetes.io/component%3D{component}")["items"])
+
+    def ready_pods(self) -> int:
+        return sum(it["ready"] for pod in self.pods("node") for it in pod["status"].get("containerStatuses", []))
+
+    def processes(self, count: int) -> list[object]:
+        """Identifies the running containers of the first pods."""
+        pods = [self.pod(ordinal) for ordinal in range(count)]
+        return [(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods]
+
+    def get(self, ordinal: int, path: str) -> tuple[int, str]:
+        """The status and body of an HTTPS request without credentials. The status is 0 if the pod does not answer."""
+        try:
+            address = self.pod(ordinal)["status"]["podIP"]
+            with self.kubelet.prober.open(f"https://{address}:7402{path}", timeout=5) as reply:
+                return reply.status, reply.read().decode()
+        except urllib.error.HTTPError as error:
+            return error.code, error.read().decode()
+        except (KeyError, OSError):
+            return 0, ""
 
     def kvctl(self, line: str) -> Any:
         """Like `kubectl exec annulus-0 -- /annulus kvctl LINE`."""
@@ -137,15 +132,33 @@ class Release:
         expect(f"{what}: the data is intact", "Ada", self.kvctl("get user:1")["value"])
 
     def issue(self, name: str, *arguments: str) -> None:
-        """Issues a certificate, and stores it in a Secret as cert-manager does."""
         run(self.annulus, "certs", *arguments, f"--dir={self.certs}", "--force")
+        self.store(name)
+
+    def store(self, name: str) -> None:
+        """Stores a certificate in a Secret, as cert-manager does."""
         files = {"tls.crt": f"{name}.pem", "tls.key": f"{name}.key", "ca.crt": "ca.pem"}
         sources = [f"--from-file={key}={self.certs / file}" for key, file in files.items()]
         create = ("create", "secret", "generic", f"annulus-{name}-tls", "--dry-run=client", "--output=json")
         run(*KUBECTL, "apply", "--filename=-", stdin=run(*KUBECTL, *create, *sources))
 
     def issue_node_certificate(self) -> None:
-        self.issue("node", "node", f"*.{DOMAIN}", f"annulus.{NAMESPACE}.svc.cluster.local", "--name=node")
+        self.issue("node", "node", *NODE_HOSTS, "--name=node")
+
+    def issue_expiring_certificate(self, seconds: int) -> None:
+        """Uses `openssl ca`, because other commands count in days."""
+        certs = self.certs
+        (certs / "index").touch()
+        settings = f"database={certs}/index\nnew_certs_dir={certs}\nrand_serial=yes\ncopy_extensions=copy\npolicy=any"
+        (certs / "ca.conf").write_text(f"[ca]\ndefault_ca=own\n[own]\n{settings}\n[any]\ncommonName=supplied\n")
+        names = "subjectAltName=" + ",".join(f"DNS:{host}" for host in NODE_HOSTS)
+        request = run("openssl", "req", "-new", "-key", certs / "node.key", "-subj", "/CN=node", "-addext", names)
+        (certs / "node.csr").write_text(request)
+        end = time.strftime("%y%m%d%H%M%SZ", time.gmtime(time.time() + seconds))
+        files = {"config": "ca.conf", "cert": "ca.pem", "keyfile": "ca.key", "in": "node.csr", "out": "node.pem"}
+        flags = [f"-{flag}={certs / file}" for flag, file in files.items()]
+        run("openssl", "ca", "-batch", "-notext", "-md=sha256", f"-enddate={end}", *flags)
+        self.store("node")
 
     def serves_current_certificate(self, ordinal: int) -> bool:
         context = ssl.create_default_context(cafile=self.certs / "ca.pem")
@@ -156,8 +169,8 @@ class Release:
             return tls.getpeercert(True) == ssl.PEM_cert_to_DER_cert((self.certs / "node.pem").read_text())
 
 
-def check_plain_release(release: Release) -> None:
-    release.install("settings.log-format=xml")
+def check_plain_release(release: Release, released_chart: Path) -> None:
+    release.install("settings.log-format=xml", chart=released_chart)
     wait_until("a node rejects its settings", lambda: "log-format" in release.log("0"))
     release.upgrade("settings.log-format=text")
     expect("hooks let an upgrade repair a broken installation", True, "skipped" in release.log("drain"))
@@ -166,6 +179,13 @@ def check_plain_release(release: Release) -> None:
     for mode in ("accept", "dial", "require"):
         release.upgrade(f"tls.enabled=true,tls.mode={mode}")
         release.expect_nodes(f"rolling update to {mode}", [1, 2, 3], [])
+
+    expect("init.auth fails an upgrade of an open cluster", 1, release.try_upgrade("init.auth=true", *WAIT))
+    expect("its hook names the remedy", True, "kvctl auth enable" in release.log("check-auth"))
+    expect("the cluster is unchanged", 200, release.get(0, "/metrics")[0])
+    for line in ("auth user add admin admin --yes", "auth enable --yes"):
+        release.kvctl(line)
+    expect("the upgrade passes once access control is on", 0, release.try_upgrade("init.auth=true", *WAIT))
 
 
 def check_backup(release: Release) -> None:
@@ -176,29 +196,60 @@ def check_backup(release: Release) -> None:
     expect("the backup job stores a valid backup", 1, json.loads(verified)["keys"])
 
 
-def check_scaling(release: Release) -> None:
-    def first_pods() -> list[object]:
-        pods = [release.pod(ordinal) for ordinal in range(3)]
-        return [(pod["metadata"]["uid"], pod["status"]["containerStatuses"][0]["restartCount"]) for pod in pods]
-
-    before = first_pods()
+def check_expiry(release: Release) -> None:
+    release.issue_expiring_certificate(45)
+    wait_until("all pods are unready", lambda: release.ready_pods() == 0)
+    status, reason = release.get(0, "/readyz")
+    expect("an expired certificate makes a pod unready", (503, True), (status, "expired" in reason))
+    expect("it does not fail the liveness probe", 200, release.get(0, "/healthz")[0])
     release.issue_node_certificate()
-    wait_until("the certificate is renewed", lambda: all(map(release.serves_current_certificate, range(3))))
+    wait_until("all pods are ready", lambda: release.ready_pods() == 5)
+    expect("the certificate is renewed", True, all(map(release.serves_current_certificate, range(5))))
+    release.expect_nodes("renewal after the expiry", [1, 2, 3, 4, 5], [])
 
+
+def check_failed_scale_down(release: Release) -> None:
+    # While moves are paused, no drain can finish.
+    for line in ("rebalance pause --yes", "node drain 4 --yes"):
+        release.kvctl(line)
+    expect("the scale-down times out", 1, release.try_upgrade("replicas=3", "--atomic", "--timeout=60s"))
+    expect("it had started to drain", True, "node 5 is draining" in release.log("drain"))
+    wait_until("its job has ended", lambda: not release.pods("drain"))
+    states = {1: "up", 2: "up", 3: "up", 4: "draining", 5: "up"}
+    expect("the rollback cancels its own drain, but not the operator's", states, release.nodes())
+    for line in ("node undrain 4 --yes", "rebalance resume --yes"):
+        release.kvctl(line)
+
+
+def check_scaling(release: Release) -> None:
+    earlier = release.log("drain").count("is draining")
     release.upgrade("replicas=3")
-    expect("the drain hook waits for replicas to move", True, "node 5 is draining" in release.log("drain"))
+    three_nodes = release.revision()
+    expect("the drain hook waits for replicas to move", True, release.log("drain").count("is draining") > earlier)
     release.expect_nodes("scale-down", [1, 2, 3], [4, 5])
 
-    refused = attempt(*HELM, "upgrade", "annulus", CHART, "--reuse-values", "--set=replicas=2", *WAIT)
-    expect("two nodes are refused", (1, True), (refused.returncode, "keep at least 3" in release.log("drain")))
+    code = release.try_upgrade("replicas=2", *WAIT)
+    expect("two nodes are refused", (1, True), (code, "keep at least 3" in release.log("drain")))
     release.expect_nodes("refused scale-down", [1, 2, 3], [4, 5])
 
     run(*KUBECTL, "delete", "pvc", "data-annulus-4")
     release.upgrade("replicas=5")
     release.expect_nodes("scale-up on an old and a new volume", [1, 2, 3, 1004, 1005], [4, 5])
-    run(*HELM, "rollback", "annulus", "2", *WAIT)
+    run(*HELM, "rollback", "annulus", three_nodes, *WAIT)
     release.expect_nodes("rollback to three nodes", [1, 2, 3], [4, 5, 1004, 1005])
-    expect("neither renewal nor scaling restarts a pod", before, first_pods())
+
+
+def check_lost_volume(release: Release) -> None:
+    """The first pod of a rolling update returns with an empty volume. Its rebuild waits while moves are paused."""
+    others = release.processes(2)
+    release.kvctl("rebalance pause --yes")
+    run(*KUBECTL, "delete", "pvc", "data-annulus-2", "--wait=false")
+    expect("a rolling update starts", 0, release.try_upgrade("podAnnotations.restart=now"))
+    wait_until("the pod waits for its replicas", lambda: "paused" in release.get(2, "/readyz")[1])
+    expect("the update waits for the empty pod", (2, others), (release.ready_pods(), release.processes(2)))
+    release.kvctl("rebalance resume --yes")
+    run(*KUBECTL, "rollout", "status", "statefulset/annulus", f"--timeout={TIMEOUT_S}s")
+    release.expect_nodes("rolling update with a lost volume", [1, 2, 3], [4, 5, 1004, 1005])
 
 
 def check_eviction(release: Release) -> None:
@@ -218,16 +269,21 @@ def check_tls_release(release: Release) -> None:
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     release.kubelet.call("persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": claim})
     values = "replicas=5,tls.enabled=true,spread.zones=DoNotSchedule,backup.enabled=true,backup.claim=backups"
-    release.install(f"{values},backup.schedule=0 0 29 2 *", *WAIT)
-    for line in ("auth user add admin admin --yes", "auth enable --yes", "put user:1 Ada"):
-        release.kvctl(line)
+    release.install(f"{values},backup.schedule=0 0 29 2 *,init.auth=true,networkPolicy.enabled=true", *WAIT)
+    expect("a new cluster refuses anonymous callers", 401, release.get(0, "/metrics")[0])
+    release.kvctl("put user:1 Ada")
     release.expect_nodes("TLS and access control", [1, 2, 3, 4, 5], [])
     zones = [release.pod(ordinal)["spec"]["nodeName"][0] for ordinal in range(5)]
     expect("pods spread over the zones", {"a", "b", "c"}, set(zones))
     expect("nodes know their zones", zones, [node["zone"] for node in release.kvctl("nodes")])
     check_backup(release)
+    before = release.processes(3)
+    check_expiry(release)
+    check_failed_scale_down(release)
     check_scaling(release)
+    expect("neither renewal nor scaling restarts a pod", before, release.processes(3))
     check_eviction(release)
+    check_lost_volume(release)
 
 
 def main() -> None:
@@ -247,7 +303,8 @@ def main() -> None:
             api = ControlPlane(stack, work)
             labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
             api.call("namespaces", "POST", {"metadata": {"name": NAMESPACE, "labels": labels}})
-            check_manifests()
+            released_chart = with_released_values(work)
+            check_manifests(released_chart)
             add_machines(api)
             release = Release(Kubelet(stack, api, NAMESPACE, work), work / "image/annulus", image)
             run(release.annulus, "certs", "ca", f"--dir={release.certs}")
@@ -255,7 +312,7 @@ def main() -> None:
             release.issue("admin", "client", "admin")
             check_tls_release(release)
             release.uninstall()
-            check_plain_release(release)
+            check_plain_release(release, released_chart)
         except BaseException:
             for log in sorted(work.glob("*.log")):
                 print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)

@@ -96,8 +96,8 @@ class Cluster:
         return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files), options)
 
 
-def run(*args: str, stdin: str = "") -> str:
-    result = subprocess.run(args, input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT)
+def run(*args: str, stdin: str = "", timeout_s: int = 2 * TIMEOUT_S) -> str:
+    result = subprocess.run(args, input=stdin, capture_output=True, text=True, timeout=timeout_s, env=ENVIRONMENT)
     if result.returncode != 0:
         raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
     return result.stdout
@@ -184,7 +184,7 @@ def healthy_cluster() -> list[Any]:
 def check_rules(directory: Path) -> None:
     run("promtool", "check", "rules", "--lint-fatal", shutil.copy(MONITORING / "alerts.yml", str(directory)))
     files = sorted(MONITORING.glob("*.test.yml"))
-    run("promtool", "test", "rules", *map(str, files))
+    run("promtool", "test", "rules", *map(str, files), timeout_s=600)
     # Other loaders read the series "0x5" as a number.
     suites = [yaml.load(file.read_text(), yaml.BaseLoader) for file in files]
     tests = [test for suite in suites for test in suite["tests"]]
@@ -205,7 +205,7 @@ def check_rules(directory: Path) -> None:
     # That test needs a Prometheus without any cluster.
     moved = [on_kubernetes(it, healthy_cluster()) for it in tests if it["name"] != "service discovery finds no node"]
     (directory / "moved.yml").write_text(yaml.safe_dump(suites[0] | {"tests": moved}))
-    run("promtool", "test", "rules", str(directory / "moved.yml"))
+    run("promtool", "test", "rules", str(directory / "moved.yml"), timeout_s=600)
     print(f"ok: {len(moved)} rule tests also pass with a prefixed job, two Services and a second cluster")
 
 

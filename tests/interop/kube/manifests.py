@@ -1,0 +1,107 @@
+"""Checks the chart's manifests without running pods: lint, API validation, refused values and the NetworkPolicy."""
+
+import json
+import re
+import time
+from pathlib import Path
+from typing import Any
+
+from kube.control_plane import attempt, run
+
+DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
+CHART = DEPLOY / "helm/annulus"
+NAMESPACE = "db"
+HELM = ("helm", f"--namespace={NAMESPACE}")
+KUBECTL = ("kubectl", f"--namespace={NAMESPACE}")
+STARTED = time.monotonic()
+
+SOURCES = (
+    "networkPolicy.clients[0].podSelector.matchLabels.app=shop,"
+    "networkPolicy.monitoring[0].podSelector.matchLabels.app=prometheus"
+)
+VALID = {
+    "default": "",
+    "TLS": "tls.enabled=true,spread.zones=DoNotSchedule,storage.className=fast,settings.wal.budget=1GiB",
+    "access control": "tls.enabled=true,init.auth=true",
+    "network policy": f"networkPolicy.enabled=true,{SOURCES},networkPolicy.clients[1].ipBlock.cidr=192.0.2.0/24,"
+    "networkPolicy.monitoring[0].namespaceSelector.matchLabels.team=ops",
+    "backup to a volume": "backup.enabled=true,backup.claim=backups,backup.incremental=true,"
+    "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
+    "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
+    "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
+}
+INVALID = {
+    "replica=5": "replica",
+    "replicas=0": "replicas",
+    "init.shards=100": "shards",
+    "init.auth=true": "init.auth: needs",
+    "init.auth=true,tls.enabled=true,tls.mode=dial": "init.auth: needs",
+    "init.auth=true,tls.enabled=true,init.enabled=false": "init.auth: needs",
+    "memory=1Gi": "memory",
+    "memory=32MiB": "at least 64MiB",
+    "settings.node-id=1": "the chart controls",
+    "backup.keepWithin=30": "keepWithin",
+    "backup.enabled=true": "exactly one",
+    "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
+    # Kubernetes would drop the unknown field, and the empty selector would match every pod.
+    "networkPolicy.clients[0].podSelector.app=shop": "podSelector",
+}
+
+
+def expect(what: str, expected: object, actual: object) -> None:
+    if expected != actual:
+        raise AssertionError(f"{what}: expected {expected!r}, got {actual!r}")
+    print(f"ok ({time.monotonic() - STARTED:.0f} s): {what}", flush=True)
+
+
+def render(release: str, values: str) -> list[Any]:
+    manifests = run(*HELM, "template", release, CHART, f"--set={values}")
+    objects = run(*KUBECTL, "create", "--dry-run=client", "--output=json", "--filename=-", stdin=manifests)
+    return [json.loads(text) for text in re.findall(r"(?ms)^{.*?^}", objects)]
+
+
+def pod_labels(objects: list[Any]) -> dict[str, dict[str, str]]:
+    """The labels of every pod that the objects create, by component."""
+    specs = [item["spec"].get("jobTemplate", item)["spec"] for item in objects if "spec" in item]
+    labels = [spec["template"]["metadata"]["labels"] for spec in specs if "template" in spec]
+    return {found["app.kubernetes.io/component"]: found for found in labels}
+
+
+def check_network_policy() -> None:
+    """No network plugin runs here, so this evaluates the rules for pods in the release's namespace."""
+
+    def matches(source: Any, labels: dict[str, str]) -> bool:
+        return bool(source["podSelector"]["matchLabels"].items() <= labels.items())
+
+    def open_ports(policy: Any, labels: dict[str, str]) -> set[int]:
+        rules = [rule for rule in policy["ingress"] if any(matches(source, labels) for source in rule["from"])]
+        return {port["port"] for rule in rules for port in rule["ports"]}
+
+    every_job = "tls.enabled=true,init.auth=true,backup.enabled=true,backup.claim=backups"
+    others = render("other", every_job)
+    expect("no NetworkPolicy by default", False, any(item["kind"] == "NetworkPolicy" for item in others))
+    for sources, chosen in {"": {}, SOURCES: {"shop": {7400}, "prometheus": {7402}}}.items():
+        objects = render("annulus", f"{every_job},networkPolicy.enabled=true,{sources}")
+        [policy] = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
+        expect("no rule allows everyone", True, all(rule.get("from") and rule["ports"] for rule in policy["ingress"]))
+        own = pod_labels(objects)
+        expect("the policy protects the nodes", ["node"], [name for name in own if matches(policy, own[name])])
+        pods = own | {f"other {name}": labels for name, labels in pod_labels(others).items()}
+        pods |= {name: {"app": name} for name in ("shop", "prometheus", "stranger")}
+        allowed = {name: ports for name, labels in pods.items() if (ports := open_ports(policy, labels))}
+        expected = {name: {7400} for name in own} | {"node": {7400, 7401, 7402}} | chosen
+        expect(f"the policy admits only {', '.join(expected)}", expected, allowed)
+
+
+def check_manifests(released_chart: Path) -> None:
+    for name, values in VALID.items():
+        run("helm", "lint", "--strict", CHART, f"--set={values}")
+        for chart, defaults in ((CHART, "current"), (released_chart, "released")):
+            manifests = run(*HELM, "template", "a" * 37, chart, f"--set={values}")
+            flags = ("--dry-run=server", "--validate=strict", "--filename=-")
+            result = attempt(*KUBECTL, "create", *flags, stdin=manifests)
+            what = f"{name}, with the {defaults} defaults: valid, without Pod Security warnings"
+            expect(what, (0, ""), (result.returncode, result.stderr))
+    for values, message in INVALID.items():
+        expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
+    check_network_policy()
