@@ -28,7 +28,9 @@ use crate::data_dir::stores;
 use crate::forward::Forwarder;
 use crate::machines::Machines;
 use crate::node::Node;
-use crate::report::{health, heartbeat, scrub};
+use crate::report::setup::Setup;
+use crate::report::startup::Startup;
+use crate::report::{health, heartbeat, history, scrub};
 use crate::sizes::Sizes;
 use crate::{DataDir, Options, space};
 
@@ -77,6 +79,7 @@ impl Node {
         let dir = options.data_dir.clone();
         let id = options.node_id;
         let data_dir = open_data_dir(&env, &dir, id).await?;
+        warn_if_public(&env, &dir);
         let identity = data_dir.identity();
         let listen = |addr: SocketAddr| {
             let network = Arc::clone(&env.network);
@@ -110,6 +113,8 @@ impl Node {
         let observer = Observer::register(Arc::clone(&serving), options.observer, &registry)?;
         let node = Arc::new(Self {
             last_backup: LastBackup::open(&env, &dir),
+            startup: Startup::open(&*env.disk, &dir),
+            setup: Setup::new(env.clock.clone()),
             env,
             options,
             commit,
@@ -121,6 +126,7 @@ impl Node {
             book,
             serving,
             backups: Arc::default(),
+            history: Mutex::default(),
             authority,
             health,
             log: Mutex::new(Some(log)),
@@ -134,8 +140,8 @@ impl Node {
             started_us,
             last_manager_leader: Mutex::new(None),
             machines: Machines::default(),
+            monitor: crate::report::monitor::Monitor::default(),
             has_opened_replicas: AtomicBool::new(false),
-            is_catching_up: AtomicBool::new(!identity.cluster.is_unset()),
             is_leaving: AtomicBool::new(false),
             has_slow_disk: AtomicBool::new(false),
         });
@@ -155,6 +161,7 @@ impl Node {
         );
         node.env.tasks.spawn("discovery", OnEnd::StopNode, bootstrap::discover(Arc::clone(&node)));
         node.env.tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat::run(Arc::clone(&node)));
+        node.env.tasks.spawn_until_stop("history", history::run(Arc::clone(&node)));
         if let Some(interval) = node.options.verify_interval {
             node.env.tasks.spawn_until_stop("scrubber", scrub::run(Arc::clone(&node), interval));
         }
@@ -301,6 +308,16 @@ async fn open_data_dir(env: &Env, dir: &Path, id: NodeId) -> anyhow::Result<Data
             }
             opened => return Ok(opened?),
         }
+    }
+}
+
+/// Only warns, because the directory may belong to another user, or hold files that other programs need.
+fn warn_if_public(env: &Env, dir: &Path) {
+    if env.disk.is_public(dir) {
+        tracing::warn!(
+            dir = %dir.display(),
+            "every user of this machine can enter the data directory and may read its data; run `chmod o-rwx` on it"
+        );
     }
 }
 

@@ -10,6 +10,8 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -45,6 +47,15 @@ pub trait Disk: Send + Sync + Debug {
     fn open(&self, path: &Path, mode: Open) -> io::Result<Arc<dyn DiskFile>>;
     /// Creates a directory and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
+    /// Like [`Disk::create_dir_all`], but only the owner may enter `path`. An existing directory keeps its permissions,
+    /// unless it is empty and open to everyone; then it is restricted too, if this process may do that.
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        self.create_dir_all(path)
+    }
+    /// Whether every user of the machine may enter a directory.
+    fn is_public(&self, _dir: &Path) -> bool {
+        false
+    }
     /// Returns the sorted names in a directory. May omit hidden files, which only other programs create.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     fn exists(&self, path: &Path) -> io::Result<bool>;
@@ -126,6 +137,9 @@ fn may_not_be_synced(error: &io::Error) -> bool {
         )
 }
 
+const SETGID: u32 = 0o2000;
+const STICKY: u32 = 0o1000;
+
 /// The operating system's file system.
 #[derive(Debug, Default)]
 pub struct RealDisk;
@@ -182,12 +196,37 @@ impl Disk for RealDisk {
             .read(true)
             .write(mode != Open::Read)
             .create_new(mode == Open::CreateNew)
+            // Opening a FIFO would wait for a writer. The flag has no effect on regular files.
+            .custom_flags(rustix::fs::OFlags::NONBLOCK.bits().cast_signed())
             .open(path)?;
         Ok(Arc::new(RealFile(file)))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         std::fs::create_dir_all(path)
+    }
+
+    fn create_private_dir(&self, path: &Path) -> io::Result<()> {
+        if !path.is_dir() {
+            path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            return std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+        }
+        let mode = path.metadata()?.mode();
+        let is_empty = std::fs::read_dir(path).is_ok_and(|mut entries| {
+            entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+        });
+        // The sticky bit marks a shared directory such as /tmp, and the setgid bit one that is meant for its group.
+        if is_empty && mode & 0o007 != 0 && mode & STICKY == 0 {
+            let kept = if mode & SETGID == 0 { 0o700 } else { SETGID | 0o770 };
+            // This fails on a volume of another user, which is still usable. `is_public` then tells the caller.
+            let _ = std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode & kept));
+        }
+        Ok(())
+    }
+
+    fn is_public(&self, dir: &Path) -> bool {
+        let is_open = |dir: &Path| dir.metadata().is_ok_and(|it| it.mode() & 0o001 != 0);
+        dir.canonicalize().is_ok_and(|dir| dir.ancestors().all(is_open))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -258,6 +297,36 @@ pub use self::create_dir_durably as create_folder;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_new_and_empty_public_directories_become_private() {
+        let root = tempfile::tempdir().unwrap();
+        let mode = |dir: &Path| dir.metadata().unwrap().mode() & 0o7777;
+        let new = root.path().join("new/data");
+        RealDisk.create_private_dir(&new).unwrap();
+        assert_eq!(mode(&new) & 0o777, 0o700);
+        RealDisk.create_dir_all(&new.join("below")).unwrap();
+        assert!(!RealDisk.is_public(&new.join("below")));
+        assert!(RealDisk.is_public(Path::new("/")));
+
+        for (before, entry, after) in [
+            (0o755, "", 0o700),
+            (0o755, "lost+found", 0o700),
+            (0o2775, "", 0o2770),
+            (0o750, "", 0o750),
+            (0o1777, "", 0o1777),
+            (0o755, "wal", 0o755),
+        ] {
+            let dir = root.path().join(format!("{before:o}-{entry}"));
+            RealDisk.create_dir_all(&dir.join(entry)).unwrap();
+            std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(before)).unwrap();
+            // Only a member of the directory's group can set the setgid bit.
+            if mode(&dir) == before {
+                RealDisk.create_private_dir(&dir).unwrap();
+                assert_eq!(mode(&dir), after, "{}", dir.display());
+            }
+        }
+    }
 
     #[test]
     fn hidden_files_are_not_listed() {

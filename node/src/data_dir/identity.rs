@@ -160,7 +160,7 @@ impl DataDir {
         disk.exists(&dir.join(DEAD_MARKER))
     }
 
-    /// Creates the directory if needed, locks it, loads or generates its identity, and records a new boot.
+    /// Creates a private directory if needed, locks it, loads or generates its identity, and records a new boot.
     pub fn open(env: &Env, dir: &Path, node: NodeId) -> Result<Self, IdentityError> {
         Self::open_with(env, dir, node, Weakened::default())
     }
@@ -172,6 +172,7 @@ impl DataDir {
         weaken: Weakened,
     ) -> Result<Self, IdentityError> {
         let disk = Arc::clone(&env.disk);
+        disk.create_private_dir(dir)?;
         create_dir_durably(disk.as_ref(), dir)?;
         let lock = match disk.lock_dir(dir) {
             Ok(lock) => Some(lock),
@@ -181,32 +182,45 @@ impl DataDir {
             }
             Err(error) => return Err(error.into()),
         };
-        if Self::is_dead(disk.as_ref(), dir)? && !weaken.is(Weaken::Dead) {
-            let read = read_file(disk.as_ref(), &dir.join(DEAD_MARKER), MAX_REASON_BYTES);
-            let reason = match read {
+        let stored = Self::read_identity(disk.as_ref(), dir, node, weaken)?;
+        let mut identity = stored.unwrap_or_else(|| Identity {
+            cluster: ClusterId::default(),
+            node,
+            incarnation: env.random.u64(),
+            boot_counter: 0,
+            boot_id: 0,
+        });
+        identity.boot_counter += 1;
+        identity.boot_id = env.random.u64();
+        identity.store(disk.as_ref(), dir)?;
+        Ok(Self { disk, dir: dir.to_owned(), identity, _lock: lock })
+    }
+
+    /// Fails if `node` could not open the directory, even if it were not locked. Changes nothing.
+    pub(super) fn check(disk: &dyn Disk, dir: &Path, node: NodeId) -> Result<(), IdentityError> {
+        Self::read_identity(disk, dir, node, Weakened::default()).map(drop)
+    }
+
+    fn read_identity(
+        disk: &dyn Disk,
+        dir: &Path,
+        node: NodeId,
+        weaken: Weakened,
+    ) -> Result<Option<Identity>, IdentityError> {
+        if Self::is_dead(disk, dir)? && !weaken.is(Weaken::Dead) {
+            let reason = match read_file(disk, &dir.join(DEAD_MARKER), MAX_REASON_BYTES) {
                 Ok(reason) => String::from_utf8_lossy(&reason).into_owned(),
                 Err(error) => format!("the reason cannot be read: {error}"),
             };
             return Err(IdentityError::Dead { directory: dir.to_owned(), reason });
         }
-        let mut identity = match Identity::read(disk.as_ref(), dir)? {
+        match Identity::read(disk, dir)? {
             Some(identity) if identity.node != node => {
                 let (directory, actual) = (dir.to_owned(), identity.node);
-                return Err(IdentityError::OtherNode { directory, actual, requested: node });
+                Err(IdentityError::OtherNode { directory, actual, requested: node })
             }
-            Some(identity) => identity,
-            None => Identity {
-                cluster: ClusterId::default(),
-                node,
-                incarnation: env.random.u64(),
-                boot_counter: 0,
-                boot_id: 0,
-            },
-        };
-        identity.boot_counter += 1;
-        identity.boot_id = env.random.u64();
-        identity.store(disk.as_ref(), dir)?;
-        Ok(Self { disk, dir: dir.to_owned(), identity, _lock: lock })
+            stored => Ok(stored),
+        }
     }
 
     #[must_use]
