@@ -4,8 +4,8 @@
 //! decide when to do so.
 //!
 //! Each child is this binary, run as `annulus start …` in its own process group. Ctrl-C therefore reaches only the
-//! parent, which shuts the children down cleanly. Children are configured only by flags and do not inherit `ANNULUS_*`
-//! variables.
+//! parent, which shuts the children down cleanly. Children get no `ANNULUS_*` variables other than those of
+//! the [`Layout`].
 //!
 //! Invariants:
 //! - Ports follow one formula ([`Layout::addr`]).
@@ -16,6 +16,7 @@
 
 mod process;
 mod ready;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -31,8 +32,10 @@ use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 use tokio::process::Child;
 
-pub use process::{Process, Signals, StopOutcome, log_tail, start_child, stop_processes};
+use process::start_child;
+pub use process::{Process, Signals, StopOutcome, log_tail, stop_processes};
 pub use ready::{Ready, connect, wait_ready};
+pub use variables::{Variables, report_ignored, shared_settings};
 
 /// Time after SIGTERM for a child to transfer its leaderships, flush its log and exit.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -97,6 +100,8 @@ pub struct Layout {
     pub zones: Vec<String>,
     /// Whether the nodes require TLS, with the certificates in [`Layout::certs_dir`].
     pub tls: bool,
+    /// The settings that every node gets as environment variables.
+    pub variables: Variables,
 }
 
 impl Layout {
@@ -209,6 +214,26 @@ impl Layout {
         args
     }
 
+    /// Starts a node with the command line `args`. Creates its data directory if that is new or was deleted.
+    pub fn start(
+        &self,
+        disk: &dyn Disk,
+        id: u32,
+        args: Vec<String>,
+        kill_on_drop: bool,
+    ) -> anyhow::Result<(Child, Process)> {
+        let dir = self.data_dir(id);
+        disk.create_private_dir(&dir).context("cannot create the node's data directory")?;
+        if disk.is_public(&dir) {
+            let dir = dir.display();
+            eprintln!(
+                "every user of this machine can enter {dir} and may read its data; run `chmod o-rwx` on it"
+            );
+        }
+        start_child(disk, &self.program, &self.log(id), args, &self.variables, kill_on_drop)
+            .with_context(|| format!("cannot start node {id}"))
+    }
+
     /// Checks that all ports are free. The error names the first one that is not.
     pub async fn check_ports(&self, network: &dyn Network) -> anyhow::Result<()> {
         for id in self.ids() {
@@ -270,14 +295,8 @@ impl LocalCluster {
         if self.children.contains_key(&id) {
             bail!("node {id} is already running");
         }
-        let layout = &self.layout;
-        let disk = self.env.disk.as_ref();
-        self.env
-            .disk
-            .create_dir_all(&layout.data_dir(id))
-            .context("cannot create the node's data directory")?;
-        let started = start_child(disk, &layout.program, &layout.log(id), layout.args(id), true);
-        let (child, process) = started.with_context(|| format!("cannot start node {id}"))?;
+        let (child, process) =
+            self.layout.start(&*self.env.disk, id, self.layout.args(id), true)?;
         self.children.insert(id, ChildProcess { child, process: process.clone() });
         Ok(process)
     }
@@ -360,6 +379,7 @@ mod tests {
             engine: EngineKind::Fjall,
             zones: zones.iter().map(|zone| (*zone).to_owned()).collect(),
             tls: false,
+            variables: Variables::new(),
         }
     }
 

@@ -5,9 +5,12 @@
 //! bootstrap resumes where it stopped (H5). A cluster that already has a routing table is not asked to bootstrap again,
 //! because its nodes may no longer have the addresses in the bootstrap plan.
 //!
+//! With `--auth`, success means that access control is on. An existing cluster is checked, but never changed.
+//!
 //! Exit code 3 means that nothing was created, and 4 that the outcome is unknown. In both cases, run the command again.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 
 use annulus_client::{Client, ClusterId, Error, ErrorKind, MayHaveApplied};
@@ -15,6 +18,7 @@ use annulus_runtime::Env;
 use annulus_tls::{ClientTls, TlsError};
 use clap::Args;
 use futures_util::future::join_all;
+use tokio::time::MissedTickBehavior;
 
 pub mod adopt;
 
@@ -23,6 +27,10 @@ pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of one connection attempt. Several fit into [`STARTUP_TIMEOUT`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The time that the last attempt still gets, so that it can find out which nodes are missing.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shortest time before and between messages about what the command waits for.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the nodes of a new cluster to receive the routing table.
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replicas per group in a new cluster.
@@ -30,17 +38,19 @@ const DEFAULT_REPLICATION: u32 = 3;
 
 const DENIED_ADVICE: &str =
     "nodes with TLS need --ca, and an admin's certificate in --cert and --key";
+const OPEN_ADVICE: &str =
+    "to turn access control on, run `kvctl auth user add NAME admin` and `kvctl auth enable`";
 
 const EXAMPLES: &str = "\
 Examples:
   annulus init --endpoints 10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400 --shards 256
-  annulus init --endpoints db1:7400 --ca certs/ca.pem --cert certs/admin.pem --key certs/admin.key
+  annulus init --auth --endpoints db1:7400 --ca certs/ca.pem --cert certs/admin.pem --key certs/admin.key
   annulus init --adopt --from manager.export --endpoints 10.0.0.1:7400
 
 Exit codes:
   0  the cluster was created or already exists; with --adopt, the new manager is working
-  1  with --adopt, you declined the confirmation
-  2  usage error; with --adopt, also if a manager is already working
+  1  with --auth, the cluster exists and access control is off; with --adopt, you declined the confirmation
+  2  usage error, or the nodes cannot form this cluster; with --adopt, also if a manager is already working
   3  nothing was created or changed
   4  the outcome is unknown; run the command again
   5  the TLS handshake failed, or the certificate is not an admin's";
@@ -70,6 +80,10 @@ pub struct InitArgs {
     /// raised to 3 if there are no more storage nodes than that number
     #[arg(long, value_name = "N")]
     replication: Option<u32>,
+    /// Turn access control on from the first request, with the user of --cert as the admin. Every node must require
+    /// TLS. An existing cluster is not changed, and the command fails if its access control is off
+    #[arg(long, requires = "cert", conflicts_with = "adopt")]
+    auth: bool,
     #[command(flatten)]
     adoption: adopt::AdoptArgs,
     #[command(flatten)]
@@ -111,6 +125,8 @@ pub struct Settings {
     pub lanes: u32,
     /// Replicas per group, 1 to 7.
     pub replication: u32,
+    /// Whether access control must be on. The user of the client certificate becomes the admin of a new cluster.
+    pub auth: bool,
 }
 
 /// A new or existing cluster.
@@ -130,7 +146,7 @@ pub async fn run(args: InitArgs) -> u8 {
             return 3;
         }
     };
-    let InitArgs { mut endpoints, shards, lanes, replication, adoption, tls } = args;
+    let InitArgs { mut endpoints, shards, lanes, replication, auth, adoption, tls } = args;
     if tls.ca.is_some() {
         for endpoint in &mut endpoints {
             *endpoint = endpoint.trim_start_matches("https://").trim_end_matches('/').to_owned();
@@ -146,52 +162,87 @@ pub async fn run(args: InitArgs) -> u8 {
     if adoption.adopt {
         return Box::pin(adopt::run(&env, &endpoints, &adoption, replication)).await;
     }
-    let settings =
-        Settings { shards, lanes, replication: replication.unwrap_or(DEFAULT_REPLICATION) };
-    match Box::pin(create(&env, &endpoints, settings, STARTUP_TIMEOUT)).await {
+    let replication = replication.unwrap_or(DEFAULT_REPLICATION);
+    let settings = Settings { shards, lanes, replication, auth };
+    let progress = |reason: &str| eprintln!("waiting: {reason}");
+    match Box::pin(create(&env, &endpoints, settings, STARTUP_TIMEOUT, progress)).await {
         Ok(created) => {
             println!("{}", created.cluster);
+            let auth = if auth { ", and access control is on" } else { "" };
             if created.now {
-                let Settings { shards, lanes, replication } = settings;
                 let lanes = if lanes == 0 { String::new() } else { format!(" {lanes} lanes,") };
-                eprintln!("created the cluster: {shards} shards,{lanes} replication {replication}");
+                eprintln!(
+                    "created the cluster: {shards} shards,{lanes} replication {replication}{auth}"
+                );
             } else {
-                eprintln!("the cluster already exists; nothing was changed");
+                eprintln!("the cluster already exists{auth}; nothing was changed");
             }
             0
         }
         Err(error) => {
-            let happened = match error.may_have_applied {
-                MayHaveApplied::No => "nothing was created",
-                MayHaveApplied::Yes | MayHaveApplied::Unknown => {
-                    "the cluster may have been created"
-                }
-            };
-            let place = endpoints.join(", ");
-            let advice = if is_denied(&error.kind) {
-                DENIED_ADVICE
-            } else {
-                "check that all nodes are running, then run the command again"
-            };
-            eprintln!("annulus init: {error} (endpoints {place}); {happened}; {advice}");
+            let (happened, advice) = explain(&error);
+            let (reason, place) = (reason_of(&error), endpoints.join(", "));
+            eprintln!("annulus init: {reason} (endpoints {place}); {happened}; {advice}");
             exit_code(&error)
         }
     }
 }
 
+/// Says what a failed command did to the cluster, and what to do next.
+fn explain(error: &Error) -> (&'static str, &'static str) {
+    if is_open(error) {
+        return ("nothing was changed", OPEN_ADVICE);
+    }
+    let happened = match error.may_have_applied {
+        MayHaveApplied::No => "nothing was created",
+        MayHaveApplied::Yes | MayHaveApplied::Unknown => "the cluster may have been created",
+    };
+    let advice = match &error.kind {
+        kind if is_denied(kind) => DENIED_ADVICE,
+        ErrorKind::BadRequest { .. } => "correct that, then run the command again",
+        _ => "check that all nodes are running, then run the command again",
+    };
+    (happened, advice)
+}
+
+/// The text of an error, without the introduction of `NotReady`, which speaks of a replica.
+fn reason_of(error: &Error) -> String {
+    match &error.kind {
+        ErrorKind::NotReady { reason } => reason.clone(),
+        _ => error.to_string(),
+    }
+}
+
 /// Creates the cluster, or finds the existing one. Returns the last error if `limit` expires or a retry would not help.
+/// If that takes a while, `progress` gets each new reason for the delay.
 pub async fn create(
     env: &Env,
     endpoints: &[String],
     settings: Settings,
     limit: Duration,
+    progress: impl Fn(&str),
 ) -> Result<Created, Error> {
     let span_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
     let end_us = env.clock.monotonic_us().saturating_add(span_us);
     let left = || Duration::from_micros(end_us.saturating_sub(env.clock.monotonic_us()));
     let mut applied = MayHaveApplied::No;
+    let (mut reason, mut shown) = (no_answer(endpoints), String::new());
+    let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker.reset();
     loop {
-        let error = match attempt(env, endpoints, settings, left()).await {
+        let mut running = pin!(attempt(env, endpoints, settings, left().max(MIN_ATTEMPT_TIMEOUT)));
+        let outcome = loop {
+            tokio::select! {
+                outcome = &mut running => break outcome,
+                _ = ticker.tick(), if shown != reason => {
+                    progress(&reason);
+                    shown.clone_from(&reason);
+                    ticker.reset();
+                }
+            }
+        };
+        let error = match outcome {
             Ok(created) => {
                 // The user's next command needs the routing table, which reaches the nodes shortly after the bootstrap.
                 let waits = endpoints.iter().map(|node| wait_for_routes(env, node));
@@ -201,33 +252,84 @@ pub async fn create(
             Err(error) => error,
         };
         applied = applied.and_then(error.may_have_applied);
-        if !is_transient(&error) || left().is_zero() {
+        // If another `init` won a race, the next attempts find its cluster and can check its access control.
+        let has_lost = settings.auth && matches!(error.kind, ErrorKind::WrongCluster { .. });
+        if !(is_transient(&error) || has_lost) || left().is_zero() {
             return Err(Error { may_have_applied: applied, ..error });
         }
+        reason = reason_of(&error);
         tokio::time::sleep(RETRY_INTERVAL.min(left())).await;
     }
+}
+
+fn no_answer(endpoints: &[String]) -> String {
+    format!("the node at {} has not answered", endpoints.first().map_or("", String::as_str))
 }
 
 async fn attempt(
     env: &Env,
     endpoints: &[String],
     settings: Settings,
-    left: Duration,
+    limit: Duration,
 ) -> Result<Created, Error> {
     let builder = Client::builder().endpoints(endpoints.iter().cloned()).env(env.clone());
-    let client = builder.deadline(left.min(CONNECT_TIMEOUT)).connect().await?;
-    if let Ok(table) = client.routes().await {
-        return Ok(Created { cluster: table.cluster, now: false });
+    let client = builder.deadline(limit.min(CONNECT_TIMEOUT)).connect().await?;
+    let created = match client.routes().await {
+        Ok(table) => Created { cluster: table.cluster, now: false },
+        Err(_) => tokio::time::timeout(limit, bootstrap(&client, settings))
+            .await
+            .map_err(|_| Error::unknown(ErrorKind::NotReady { reason: no_answer(endpoints) }))??,
+    };
+    if settings.auth && !created.now {
+        check_auth(&client).await?;
     }
-    let Settings { shards, lanes, replication } = settings;
-    let init = client.init(shards, lanes, replication);
-    match tokio::time::timeout(left.max(RETRY_INTERVAL), init).await {
-        Ok(answer) => answer.map(|(cluster, now)| Created { cluster, now }),
-        Err(_) => {
-            let stage = "waiting for the bootstrap".to_owned();
-            Err(Error::unknown(ErrorKind::DeadlineExceeded { stage }))
+    Ok(created)
+}
+
+async fn bootstrap(client: &Client, settings: Settings) -> Result<Created, Error> {
+    let Settings { shards, lanes, replication, auth } = settings;
+    let answer = if auth {
+        client.init_with_auth(shards, lanes, replication).await
+    } else {
+        client.init(shards, lanes, replication).await
+    };
+    let is_outdated = match answer.as_ref().map_err(|error| &error.kind) {
+        Err(ErrorKind::Unimplemented) => auth,
+        // A node without a policy refuses an unknown method to everyone, but shows its status to an admin.
+        Err(ErrorKind::Forbidden) => auth && client.status(true).await.is_ok(),
+        _ => false,
+    };
+    if is_outdated {
+        let message =
+            "the first runs an older release, which cannot start with access control; upgrade it";
+        return Err(Error::bad_request("endpoints", message));
+    }
+    answer.map(|(cluster, now)| Created { cluster, now })
+}
+
+/// Checks that access control is on. Asks the manager, because a node's copy of the policy may be outdated.
+async fn check_auth(client: &Client) -> Result<(), Error> {
+    let is_enabled = match client.admin().auth().await {
+        Ok(status) => status.policy.is_some_and(|policy| policy.enabled),
+        Err(error) if is_transient(&error) => {
+            let reason = format!(
+                "the cluster exists, but its manager does not say whether access control is on: {}",
+                reason_of(&error)
+            );
+            return Err(Error::refused(ErrorKind::NotReady { reason }));
         }
+        Err(error) => return Err(error),
+    };
+    if !is_enabled {
+        return Err(Error::bad_request("auth", "the cluster exists, and access control is off"));
     }
+    Ok(())
+}
+
+/// Whether access control was asked for, but an existing cluster does not have it.
+#[must_use]
+pub fn is_open(error: &Error) -> bool {
+    matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "auth")
 }
 
 /// Waits until a node can serve the routing table, unless the node is unreachable.
@@ -258,6 +360,7 @@ fn is_denied(kind: &ErrorKind) -> bool {
 
 fn exit_code(error: &Error) -> u8 {
     match error.kind {
+        _ if is_open(error) => 1,
         _ if error.may_have_applied != MayHaveApplied::No => 4,
         _ if is_denied(&error.kind) => 5,
         ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => 2,
@@ -289,9 +392,10 @@ mod tests {
             let any = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
             env.network.listen(any).await.unwrap().local_addr()
         };
-        let settings = Settings { shards: 1, lanes: 1, replication: 1 };
+        let settings = Settings { shards: 1, lanes: 1, replication: 1, auth: false };
         let limit = Duration::from_millis(50);
-        let error = create(&env, &[addr.to_string()], settings, limit).await.unwrap_err();
+        let error = create(&env, &[addr.to_string()], settings, limit, |_| ()).await.unwrap_err();
+        assert!(error.to_string().contains(&addr.to_string()), "{error}");
         assert_eq!(error.may_have_applied, MayHaveApplied::No, "{error:?}");
         assert_eq!(exit_code(&error), 3);
     }

@@ -399,7 +399,7 @@ async fn wiped_node_can_join_the_new_manager_before_its_peers_know_of_the_wipe()
     cluster.stash_data_dir(1, "lost").unwrap();
     cluster.start_node(1).unwrap();
     wait_until("node 1 belongs to the cluster", TIMEOUT, || async {
-        let request = v1::AdoptRequest { cluster_id: cluster_id.clone(), founder: 3 };
+        let request = v1::AdoptRequest { cluster_id: cluster_id.clone(), founder: 3, policy: None };
         let Ok(channel) = annulus_peers::channel(&env, &peer_addr).await else { return false };
         PeerClient::new(channel).adopt(request).await.is_ok()
     })

@@ -162,16 +162,40 @@ impl Client {
         lanes: u32,
         replication: u32,
     ) -> Result<(ClusterId, bool), Error> {
+        let request = v1::InitRequest { shards, lanes, replication, max_machine_version: 0 };
+        self.bootstrap(request, false).await
+    }
+
+    /// Like [`Client::init`], but access control is on from the first request. The user of this client's certificate
+    /// becomes the only admin. An existing cluster is never changed.
+    ///
+    /// # Errors
+    /// `BadRequest` if a node does not require TLS, and with the field `auth` if the cluster exists and its access
+    /// control is off. Release 0.1.3 and older answer `Forbidden` or `Unimplemented`.
+    pub async fn init_with_auth(
+        &self,
+        shards: u32,
+        lanes: u32,
+        replication: u32,
+    ) -> Result<(ClusterId, bool), Error> {
+        let request = v1::InitRequest { shards, lanes, replication, max_machine_version: 0 };
+        self.bootstrap(request, true).await
+    }
+
+    async fn bootstrap(
+        &self,
+        request: v1::InitRequest,
+        with_auth: bool,
+    ) -> Result<(ClusterId, bool), Error> {
         let inner = &*self.inner;
         let first = inner.cache.lock().endpoints().first().cloned();
         let Some(addr) = first else {
             return Err(Error::bad_request("endpoints", "at least one endpoint is required"));
         };
         let limits = Limits::new(INIT_DEADLINE, INIT_DEADLINE).patient();
-        let request = v1::InitRequest { shards, lanes, replication, max_machine_version: 0 };
         let asked =
             inner.channels.call(Destination::unchecked(&addr), 0, limits, |channel, limit| {
-                send_init(channel, request, limit)
+                send_init(channel, request, with_auth, limit)
             });
         let reply = asked.await.map_err(Failure::into_error)?;
         let cluster = cluster_of(&reply.cluster_id).map_err(|problem| {
@@ -307,10 +331,14 @@ fn send_status(
 fn send_init(
     channel: Channel,
     message: v1::InitRequest,
+    with_auth: bool,
     limit: Limits,
 ) -> ReplyFuture<v1::InitReply> {
     let mut admin = AdminClient::new(channel).max_decoding_message_size(limits::DECODE_BYTES);
-    Box::pin(async move { admin.init(timed(message, limit)).await })
+    Box::pin(async move {
+        let request = timed(message, limit);
+        if with_auth { admin.init_with_auth(request).await } else { admin.init(request).await }
+    })
 }
 
 #[cfg(test)]

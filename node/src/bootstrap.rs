@@ -3,7 +3,7 @@
 //! The node that receives `init` coordinates the bootstrap:
 //!
 //! 1. It generates the cluster id and the manager incarnation, and persists the plan.
-//! 2. Every planned node persists the cluster id, or rejects it.
+//! 2. Every planned node persists the cluster id and any first access policy ([`access`]), or rejects them.
 //! 3. Once all have accepted, the coordinator creates the replicas of the manager group and initialises the group on
 //!    exactly one node. The manager takes over from there.
 //!
@@ -16,12 +16,14 @@
 //! Failure: the plan is persisted first and every step is idempotent. A coordinator that crashes resumes at its next
 //! start, and a second `init` returns the same cluster.
 
+mod access;
 pub(crate) mod adoption;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::Caller;
 use annulus_peers::MAX_MACHINE_VERSION;
 use annulus_proto::convert::{cluster_bytes, cluster_of, error_of};
 use annulus_proto::v1;
@@ -53,10 +55,14 @@ pub(crate) fn random_incarnation(node: &Node) -> u32 {
 
 async fn peer(node: &Node, addr: &str) -> Result<PeerClient<Channel>, Error> {
     let connecting = annulus_peers::channel(&node.env, addr);
-    match tokio::time::timeout(CALL_TIMEOUT, connecting).await {
-        Ok(Ok(channel)) => Ok(PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES)),
-        Ok(Err(_)) | Err(_) => Err(Error::not_ready(format!("cannot connect to a node at {addr}"))),
-    }
+    let cause = match tokio::time::timeout(CALL_TIMEOUT, connecting).await {
+        Ok(Ok(channel)) => {
+            return Ok(PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES));
+        }
+        Ok(Err(error)) => anyhow::Error::new(error).root_cause().to_string(),
+        Err(_) => "timed out".to_owned(),
+    };
+    Err(Error::not_ready(format!("cannot connect to a node at {addr}: {cause}")))
 }
 
 async fn with_timeout<T>(
@@ -84,26 +90,60 @@ async fn describe(node: &Node, addr: &str) -> Result<v1::DescribeReply, Error> {
     })
 }
 
-/// Creates the cluster, or returns the one that this node already belongs to.
+/// Describes the other nodes in the join list. The error names every node that does not answer, with the reason.
+async fn describe_others(node: &Node) -> Result<Vec<v1::DescribeReply>, Error> {
+    let others = node.options.join.iter().filter(|addr| **addr != node.info.peer_addr);
+    let requests = others.map(|addr| async move { (addr, describe(node, addr).await) });
+    let (mut replies, mut reasons) = (Vec::new(), Vec::new());
+    for (addr, response) in futures_util::future::join_all(requests).await {
+        match response {
+            Ok(reply) => {
+                let actual = cluster_of(&reply.cluster_id)?;
+                if !actual.is_unset() {
+                    return Err(Error::refused(ErrorKind::WrongCluster { actual }));
+                }
+                replies.push(reply);
+            }
+            Err(error @ Error { kind: ErrorKind::BadRequest { .. }, .. }) => return Err(error),
+            Err(Error { kind: ErrorKind::NotReady { reason }, .. }) if reason.contains(addr) => {
+                reasons.push(reason);
+            }
+            Err(error) => {
+                reasons.push(format!("the request to the node at {addr} failed: {error}"))
+            }
+        }
+    }
+    if reasons.is_empty() { Ok(replies) } else { Err(Error::not_ready(reasons.join("; "))) }
+}
+
+/// Creates the cluster, or returns the one that this node already belongs to. With an `admin`, access control must be
+/// on in either case.
 pub(crate) async fn init(
     node: &Arc<Node>,
     request: &v1::InitRequest,
+    admin: Option<&Caller>,
 ) -> Result<v1::InitReply, Error> {
     let plan = {
         let _change_guard = node.change_lock.lock().await;
         let identity = node.data_dir.lock().identity();
         let unfinished = node.data_dir.lock().plan().filter(|_| node.tables.current().is_none());
         if let Some(plan) = unfinished {
+            if admin.is_some() {
+                access::check_plan(&plan)?;
+            }
             // Resume a bootstrap that an earlier, possibly interrupted, call started.
             drop(_change_guard);
             execute_plan(node, &plan).await?;
             return Ok(v1::InitReply { cluster_id: plan.cluster_id, created: false });
         }
         if !identity.cluster.is_unset() {
+            if admin.is_some() {
+                access::check_enabled(node)?;
+            }
             let cluster_id = cluster_bytes(identity.cluster);
             return Ok(v1::InitReply { cluster_id, created: false });
         }
-        let plan = build_plan(node, request).await?;
+        let plan = build_plan(node, request, admin).await?;
         node.data_dir.lock().store_plan(&plan).map_err(|error| {
             Error::not_ready(format!("cannot store the bootstrap plan: {error}"))
         })?;
@@ -113,7 +153,14 @@ pub(crate) async fn init(
     Ok(v1::InitReply { cluster_id: plan.cluster_id, created: true })
 }
 
-async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, Error> {
+async fn build_plan(
+    node: &Node,
+    request: &v1::InitRequest,
+    admin: Option<&Caller>,
+) -> Result<v1::Plan, Error> {
+    if admin.is_some() {
+        access::check_node(node.info.id.0, Some(node.options.auth.requires_tls))?;
+    }
     let or = |value, default| if value == 0 { default } else { value };
     let own = v1::PlannedNode {
         info: Some((&node.info).into()),
@@ -123,18 +170,13 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
     let newest = u32::from(MAX_MACHINE_VERSION);
     let mut machine_version = or(request.max_machine_version, newest).min(newest);
     let mut can_split = node.engine.is_crash_safe() || !node.info.storage;
-    for addr in &node.options.join {
-        if *addr == node.info.peer_addr {
-            continue;
-        }
-        let reply = describe(node, addr).await?;
-        let cluster = cluster_of(&reply.cluster_id)?;
-        if !cluster.is_unset() {
-            return Err(Error::refused(ErrorKind::WrongCluster { actual: cluster }));
-        }
+    for reply in describe_others(node).await? {
         let Some(info) = reply.info else {
             return Err(Error::not_ready("a node in the join list did not report its id"));
         };
+        if admin.is_some() {
+            access::check_node(info.id, reply.requires_tls)?;
+        }
         // Older releases report 0, so a cluster that includes one starts at version 1.
         machine_version = machine_version.min(reply.machine_version);
         can_split &= reply.can_split || !info.storage;
@@ -149,7 +191,7 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
     }
     let growth =
         request.lanes == 0 && can_split && machine_version >= u32::from(growth::MIN_VERSION);
-    let plan = v1::Plan {
+    let mut plan = v1::Plan {
         cluster_id: cluster_bytes(ClusterId(node.env.random.identity())),
         era: FIRST_ERA,
         incarnation: random_incarnation(node),
@@ -159,7 +201,11 @@ async fn build_plan(node: &Node, request: &v1::InitRequest) -> Result<v1::Plan, 
         nodes: nodes.into_values().collect(),
         machine_version,
         growth,
+        auth: None,
     };
+    if let Some(admin) = admin {
+        access::secure(&mut plan, admin)?;
+    }
     // Validate the settings first: a persisted plan with invalid settings could never finish.
     table_of(&plan).map_err(|error| Error::bad_request("settings", error.to_string()))?;
     Ok(plan)
@@ -171,8 +217,11 @@ async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
         plan.nodes.iter().filter_map(|planned| planned.info.clone()).map(NodeInfo::from).collect();
     for info in &nodes {
         let mut client = peer(node, &info.peer_addr).await?;
-        let request =
-            v1::AdoptRequest { cluster_id: plan.cluster_id.clone(), founder: node.info.id.0 };
+        let request = v1::AdoptRequest {
+            cluster_id: plan.cluster_id.clone(),
+            founder: node.info.id.0,
+            policy: plan.auth.as_ref().and_then(|auth| auth.policy.clone()),
+        };
         with_timeout(&info.peer_addr, client.adopt(request)).await?;
     }
     let managers: Vec<NodeId> =
@@ -203,7 +252,14 @@ async fn execute_plan(node: &Arc<Node>, plan: &v1::Plan) -> Result<(), Error> {
 
 /// Handles the coordinator's `Adopt` call, which assigns this node to its cluster.
 pub(crate) async fn adopt(node: &Arc<Node>, request: &v1::AdoptRequest) -> Result<(), Error> {
-    join(node, cluster_of(&request.cluster_id)?).await
+    let cluster = cluster_of(&request.cluster_id)?;
+    let Some(policy) = &request.policy else { return join(node, cluster).await };
+    // The node may have restarted with other settings since it was planned.
+    access::check_node(node.info.id.0, Some(node.options.auth.requires_tls))?;
+    // A policy belongs to a cluster, so it is stored only after the node has joined.
+    join(node, cluster).await?;
+    let _change_guard = node.change_lock.lock().await;
+    access::install(node, policy).await
 }
 
 /// Persists the cluster id and starts the Raft host. Idempotent.

@@ -34,6 +34,16 @@ pub fn nodes_of(plan: &v1::Plan) -> Result<Vec<NodeInfo>, PlanError> {
         .collect()
 }
 
+pub(crate) fn shards_of(plan: &v1::Plan) -> u32 {
+    plan.auth.as_ref().map_or(plan.shards, |auth| auth.shards)
+}
+
+/// Makes `policy` the first access policy. The plan becomes invalid for releases that would ignore the policy.
+pub fn add_policy(plan: &mut v1::Plan, policy: v1::AuthPolicy) {
+    let policy = Some(v1::AuthPolicy { era: plan.era, ..policy });
+    plan.auth = Some(v1::PlannedAuth { policy, shards: std::mem::take(&mut plan.shards) });
+}
+
 /// The first table of the cluster that `plan` describes. Fails if the settings or nodes are out of range.
 pub fn table_of(plan: &v1::Plan) -> Result<RoutingTable, PlanError> {
     let nodes = nodes_of(plan)?;
@@ -43,7 +53,7 @@ pub fn table_of(plan: &v1::Plan) -> Result<RoutingTable, PlanError> {
         .map(|node| PlacementNode { id: node.id, weight: node.weight, zone: node.zone.clone() })
         .collect();
     let settings =
-        Settings { shards: plan.shards, lanes: plan.lanes, replication: plan.replication };
+        Settings { shards: shards_of(plan), lanes: plan.lanes, replication: plan.replication };
     let placement = place(&candidates, &settings)?;
     let mut counter = FIRST_COUNTER;
     let mut allocate = || {
@@ -115,6 +125,7 @@ mod tests {
             nodes: (1..=nodes).map(node).collect(),
             machine_version: 0,
             growth: false,
+            auth: None,
         }
     }
 
@@ -136,6 +147,17 @@ mod tests {
         assert_eq!((ids.len(), count), (20 * 4, 20 * 4));
         assert!(table.groups.iter().all(|g| g.members[0].node == g.home));
         assert_eq!(table, table_of(&plan(5)).unwrap());
+    }
+
+    #[test]
+    fn plan_with_a_policy_is_invalid_for_a_release_that_drops_the_policy() {
+        let mut secure = plan(3);
+        add_policy(&mut secure, v1::AuthPolicy { enabled: true, ..Default::default() });
+        assert_eq!(table_of(&secure).unwrap(), table_of(&plan(3)).unwrap());
+        let state = crate::state::from_plan(&secure).unwrap();
+        assert_eq!(state.shards_total, 128);
+        assert_eq!(state.auth.map(|policy| (policy.enabled, policy.era)), Some((true, 1)));
+        assert!(crate::state::from_plan(&v1::Plan { auth: None, ..secure }).is_err());
     }
 
     #[test]

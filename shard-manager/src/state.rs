@@ -208,7 +208,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         era: plan.era,
         incarnation: plan.incarnation,
         counter: last.max(FIRST_COUNTER),
-        shards_total: plan.shards,
+        shards_total: crate::plan::shards_of(plan),
         lanes: plan.lanes,
         replication: plan.replication,
         settings: Some(DEFAULT_SETTINGS),
@@ -221,7 +221,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         history: Vec::new(),
         growth: plan.growth.then(|| v1::Growth { enabled: true, ..Default::default() }),
         recovery: None,
-        auth: None,
+        auth: plan.auth.as_ref().and_then(|auth| auth.policy.clone()),
     })
 }
 

@@ -30,6 +30,7 @@ pub fn plan_of(nodes: u32) -> v1::Plan {
         nodes: (1..=nodes).map(node).collect(),
         machine_version: 0,
         growth: false,
+        auth: None,
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use self::state::{ProcessState, inspect};
-use super::POLL_INTERVAL;
+use super::{POLL_INTERVAL, Variables};
 
 /// How long to wait after SIGKILL, which takes effect at once unless the process is blocked on a disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,11 +96,12 @@ impl Process {
 }
 
 /// Starts `program` in its own process group, and appends its stdout and stderr to `log`.
-pub fn start_child(
+pub(super) fn start_child(
     disk: &dyn Disk,
     program: &Path,
     log: &Path,
     args: Vec<String>,
+    variables: &Variables,
     kill_on_drop: bool,
 ) -> anyhow::Result<(Child, Process)> {
     // The child needs a real file descriptor, so this bypasses `Disk`. Only `log_tail` reads the file.
@@ -114,6 +115,7 @@ pub fn start_child(
             command.env_remove(&name);
         }
     }
+    command.envs(variables);
     let mut command = tokio::process::Command::from(command);
     let child = command.kill_on_drop(kill_on_drop).spawn();
     let child = child.with_context(|| format!("cannot run {}", program.display()))?;
@@ -207,7 +209,8 @@ mod tests {
         let env = Env::real().unwrap();
         let args = vec!["600".to_owned()];
         let log = dir.join("node.log");
-        start_child(env.disk.as_ref(), Path::new("sleep"), &log, args, true).unwrap()
+        start_child(env.disk.as_ref(), Path::new("sleep"), &log, args, &Variables::new(), true)
+            .unwrap()
     }
 
     #[tokio::test]

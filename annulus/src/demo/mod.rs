@@ -39,7 +39,7 @@ use tempfile::TempDir;
 use self::files::Selection;
 use self::report::Report;
 use self::tour::Tour;
-use crate::cluster::{Layout, LocalCluster, Signals, UsageError};
+use crate::cluster::{Layout, LocalCluster, Signals, UsageError, Variables, report_ignored};
 
 const NODES: u32 = 3;
 /// The number of nodes that join during the demo.
@@ -94,6 +94,9 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     let picking = tokio::task::spawn_blocking(move || files::pick(disk.as_ref(), from));
     let picked = picking.await.context("cannot select the files to import")??;
     let dir = tempfile::Builder::new().prefix("annulus-demo-").tempdir()?;
+    env.disk.create_private_dir(dir.path())?;
+    let variables = Variables::new();
+    report_ignored(&variables, "the demo chooses all settings of its nodes");
     let mut layout = Layout {
         program: std::env::current_exe().context("cannot locate the current executable")?,
         dir: dir.path().to_owned(),
@@ -103,6 +106,7 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
         engine: EngineKind::Fjall,
         zones: Vec::new(),
         tls: false,
+        variables,
     };
     layout.choose_ports(&env).await?;
     layout.check()?;

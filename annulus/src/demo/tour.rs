@@ -83,11 +83,11 @@ impl Tour<'_> {
         }
         let founder = [layout.addr(1, Port::Client).to_string()];
         // With 0 lanes, the cluster starts with one group per node and splits them as it grows.
-        let settings = Settings { shards: 128, lanes: 0, replication: 3 };
+        let settings = Settings { shards: 128, lanes: 0, replication: 3, auth: false };
         let env = self.env;
         let endpoints = layout.endpoints();
         let becoming = async {
-            let created = init::create(env, &founder, settings, STARTUP_TIMEOUT).await;
+            let created = init::create(env, &founder, settings, STARTUP_TIMEOUT, |_| ()).await;
             let created = created.context("cannot bootstrap the cluster")?;
             let client =
                 connect(env, &endpoints, STARTUP_TIMEOUT).await.context("cannot connect")?;

@@ -19,12 +19,13 @@ use rustix::process::Signal;
 use tokio::process::Child;
 
 use super::state::{DevDir, NodeRecord, State};
-use crate::cluster::{Layout, Port, STOP_TIMEOUT, log_tail, start_child, stop_processes};
+use crate::cluster::{Layout, Port, STOP_TIMEOUT, log_tail, report_ignored, stop_processes};
 use crate::init::STARTUP_TIMEOUT;
 
 /// How long a started node may take to respond, including the replay of its log.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const WHY_IGNORED: &str = "the node gets the settings with which `annulus dev` was started";
 
 fn open(dir: &Path) -> anyhow::Result<(Env, DevDir)> {
     let env = Env::real()?;
@@ -105,10 +106,8 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     let log = layout.log(id);
     let args = state.node(id)?.args.clone();
     let disk = env.disk.as_ref();
-    // The user may have deleted the directory to watch the node recover.
-    disk.create_dir_all(&layout.data_dir(id)).context("cannot create the node's data directory")?;
-    let started = start_child(disk, &layout.program, &log, args, false);
-    let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
+    report_ignored(&layout.variables, WHY_IGNORED);
+    let (mut child, process) = layout.start(disk, id, args, false)?;
     state.set_pid(id, Some(process.pid));
     control.store(&state)?;
     drop(control);
@@ -147,10 +146,9 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
         free.with_context(|| format!("port {} of node {id} is not free", addr.port()))?;
     }
     let disk = env.disk.as_ref();
-    disk.create_dir_all(&layout.data_dir(id)).context("cannot create the node's data directory")?;
+    report_ignored(&layout.variables, WHY_IGNORED);
     let (log, args) = (layout.log(id), layout.args(id));
-    let started = start_child(disk, &layout.program, &log, args.clone(), false);
-    let (mut child, process) = started.with_context(|| format!("cannot start node {id}"))?;
+    let (mut child, process) = layout.start(disk, id, args.clone(), false)?;
     state.nodes.push(NodeRecord { id, pid: Some(process.pid), args });
     control.store(&state)?;
     drop(control);

@@ -24,7 +24,7 @@ use annulus_runtime::{DiskLock, Env};
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Layout, Process, UsageError};
+use crate::cluster::{Layout, Process, UsageError, Variables};
 
 const FILE: &str = "dev.json";
 const CONTROL: &str = "control";
@@ -60,6 +60,8 @@ pub(super) struct State {
     pub(super) zones: Vec<String>,
     #[serde(default)]
     pub(super) tls: bool,
+    #[serde(default)]
+    pub(super) variables: Variables,
     /// Whether the cluster is still starting, which needs every node.
     #[serde(default)]
     pub(super) starting: bool,
@@ -77,6 +79,7 @@ impl State {
             engine: layout.engine.to_string(),
             zones: layout.zones.clone(),
             tls: layout.tls,
+            variables: layout.variables.clone(),
             starting: true,
             nodes: layout.ids().map(record).collect(),
         }
@@ -110,6 +113,7 @@ impl State {
             engine,
             zones: self.zones.clone(),
             tls: self.tls,
+            variables: self.variables.clone(),
         })
     }
 
@@ -160,7 +164,8 @@ impl DevDir {
     /// Creates any missing directories.
     pub(super) fn create(&self) -> anyhow::Result<()> {
         let control = self.dir.join(CONTROL);
-        let made = self.env.disk.create_dir_all(&control);
+        let disk = &self.env.disk;
+        let made = disk.create_private_dir(&self.dir).and_then(|()| disk.create_dir_all(&control));
         made.with_context(|| format!("cannot create {}", control.display()))
     }
 
@@ -252,6 +257,7 @@ mod tests {
             engine: EngineKind::Sled,
             zones: vec!["a".to_owned()],
             tls: true,
+            variables: [("ANNULUS_MEMORY".to_owned(), "64MiB".to_owned())].into(),
         }
     }
 

@@ -24,7 +24,7 @@ use super::state::{DevDir, State};
 use crate::certs;
 use crate::cluster::{
     Layout, LocalCluster, Port, Process, Ready, STOP_TIMEOUT, Signals, UsageError, connect,
-    stop_processes, wait_ready,
+    report_ignored, shared_settings, stop_processes, wait_ready,
 };
 use crate::config::DEFAULT_ADMIN;
 use crate::init::{self, Created, STARTUP_TIMEOUT, Settings};
@@ -59,6 +59,7 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         );
     }
     let layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
+    report_variables(&layout);
     layout
         .check_ports(env.network.as_ref())
         .await
@@ -81,6 +82,15 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         removed.context("cannot remove the temporary directory")?;
     }
     outcome.and(stopped)
+}
+
+fn report_variables(layout: &Layout) {
+    if !layout.variables.is_empty() {
+        let names: Vec<&str> = layout.variables.keys().map(String::as_str).collect();
+        eprintln!("passing {} to every node", names.join(", "));
+    }
+    let why = "the dev cluster sets these itself; see `annulus dev --help`, or use `annulus start`";
+    report_ignored(&layout.variables, why);
 }
 
 /// Builds the layout. Flags override the existing cluster's options (except its ports), which override the defaults.
@@ -111,6 +121,7 @@ fn resolve_layout(
         engine: options.engine.or(held_engine).unwrap_or_default(),
         zones: options.zones.clone().or(held_zones).unwrap_or_default(),
         tls,
+        variables: shared_settings(),
     };
     layout.check()?;
     Ok(layout)
@@ -302,14 +313,24 @@ async fn become_ready(
         shards: options.shards.unwrap_or(128),
         lanes: options.lanes.unwrap_or(0),
         replication: 3,
+        auth: layout.tls,
     };
-    let created = init::create(env, &endpoints, settings, STARTUP_TIMEOUT).await;
+    let create =
+        |settings| Box::pin(init::create(env, &endpoints, settings, STARTUP_TIMEOUT, |_| ()));
+    let mut created = create(settings).await;
+    // A resumed cluster is open if it first ran without TLS, or if its user disabled access control.
+    let is_open = created.as_ref().is_err_and(init::is_open);
+    if is_open {
+        created = create(Settings { auth: false, ..settings }).await;
+    }
     let created = created.context("cannot bootstrap the cluster")?;
     let client = connect(env, &endpoints, STARTUP_TIMEOUT).await.context("cannot connect")?;
     let ready =
         wait_ready(env, &client, STARTUP_TIMEOUT).await.context("not every shard got a leader")?;
-    if options.tls || (layout.tls && created.now) {
+    if is_open && options.tls {
         Box::pin(enable_auth(env, &client)).await.context("cannot enable authentication")?;
+    } else if is_open {
+        eprintln!("access control is off in this cluster; --tls turns it on");
     }
     let status = client.status(false).await.context("cannot fetch the cluster status")?;
     Ok(Started { created, ready, answering: status.nodes.len() })

@@ -69,6 +69,7 @@ impl Peer for PeerService {
             features: annulus_peers::Capabilities::OWN.features,
             machine_version: annulus_peers::MAX_MACHINE_VERSION.into(),
             can_split: self.0.engine.is_crash_safe(),
+            requires_tls: Some(self.0.options.auth.requires_tls),
         }))
     }
 
