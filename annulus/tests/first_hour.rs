@@ -77,7 +77,15 @@ impl Terminal {
             text = text.replace(&self.peer(node), &format!("PEER-{node}"));
             text = text.replace(&self.cluster.http(node), &format!("HTTP-{node}"));
         }
-        text.lines().map(|line| masked_line(line) + "\n").collect()
+        // `status` also lists true findings about the machine, such as a low file limit.
+        let is_finding = |line: &&str| {
+            ["  warning: ", "  critical: ", "  `kvctl doctor`"]
+                .iter()
+                .any(|it| line.starts_with(it))
+        };
+        let lines = text.lines().filter(|line| !is_finding(line));
+        let lines = lines.map(|line| line.split_inclusive("up to date.").next().unwrap_or(line));
+        lines.map(|line| masked_line(line) + "\n").collect()
     }
 }
 

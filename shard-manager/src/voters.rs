@@ -196,6 +196,25 @@ mod tests {
     }
 
     #[test]
+    fn only_a_cluster_that_never_had_enough_nodes_wants_fewer_voters() {
+        let wanted = |state: &v1::ManagerState| {
+            (wanted_in_data_groups(state), wanted_in_manager_group(state))
+        };
+        let of = |count| from_plan(&plan_of(count)).unwrap();
+        assert_eq!([1, 2, 3, 9].map(|count| wanted(&of(count))), [(1, 1), (2, 1), (3, 3), (3, 5)]);
+
+        let mut shrunk = of(9);
+        shrunk.nodes[1..].iter_mut().for_each(|node| node.set_state(v1::NodeState::Removed));
+        assert_eq!(wanted(&shrunk), (3, 3));
+        shrunk.replication = 1;
+        assert_eq!(wanted(&shrunk), (1, 1));
+
+        let mut recovered = of(1);
+        recovered.shards[0].epoch += RECOVERY_EPOCH_GAP;
+        assert_eq!(wanted(&recovered).0, 3);
+    }
+
+    #[test]
     fn healthy_manager_group_is_not_changed() {
         for count in [1, 2, 3, 8] {
             let state = from_plan(&plan_of(count)).unwrap();

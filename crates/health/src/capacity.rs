@@ -1,4 +1,4 @@
-//! The rules about load: overloaded nodes, and advice on adding or draining a node.
+//! The rules about load: overloaded nodes, failing requests, and advice on adding or draining a node.
 //!
 //! The limits for adding and for draining are far apart, so following one piece of advice does not cause the other.
 
@@ -11,6 +11,8 @@ use crate::text::name_nodes;
 
 /// The CPU use, as a share of its cores, at which a node is busy.
 const BUSY_PERCENT: u64 = 80;
+/// The share of a node's requests that may fail because of the cluster.
+const MAX_FAULT_PERCENT: u64 = 1;
 /// The share of the available disk space at which the cluster should grow, while moves still have room.
 const GROW_PERCENT: u64 = 70;
 /// The cluster can shrink if CPU and disk use stay below this with one node less.
@@ -38,7 +40,33 @@ fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
     cpu_percent(first.measured(id)?, last.measured(id)?)
 }
 
-pub fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
+pub fn check(first: &Sample, last: &Sample) -> Vec<Finding> {
+    let failing = |(id, node)| failing_requests(id, first.measured(id)?, node);
+    busy_nodes(first, last).into_iter().chain(last.all_measured().filter_map(failing)).collect()
+}
+
+/// Does not change the verdict, because clients cause it too, with short deadlines or too much load.
+fn failing_requests(
+    id: u32,
+    before: &v1::NodeDiagnostics,
+    after: &v1::NodeDiagnostics,
+) -> Option<Finding> {
+    let elapsed_s = after.uptime_ms.checked_sub(before.uptime_ms)? / 1_000;
+    let added = |count: fn(&v1::RequestTotals) -> u64| {
+        let sum = |it: &v1::NodeDiagnostics| it.reads.iter().chain(&it.writes).map(count).sum();
+        u64::checked_sub(sum(after), sum(before))
+    };
+    let (requests, faults) = (added(|it| it.requests)?, added(|it| it.faults)?);
+    (faults * 100 > requests * MAX_FAULT_PERCENT).then(|| {
+        let problem = format!(
+            "{faults} of {requests} requests to node {id} failed in the last {elapsed_s} s."
+        );
+        let action = "Fix any other findings first. The metric `annulus_request_errors_total` has the kinds of errors.";
+        Finding::new("failing-requests", Some(id), problem, action)
+    })
+}
+
+fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
     let busy = |(id, node): (u32, &v1::NodeDiagnostics)| {
         let used = recent_cpu_percent(first, last, id).filter(|used| *used >= BUSY_PERCENT)?;
         let problem = format!("Node {id} uses {used}% of its CPU time (cores: {}).", node.cores);

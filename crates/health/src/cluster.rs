@@ -15,18 +15,15 @@ mod majority;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_types::{ClusterId, Error, ErrorKind, token};
+use annulus_types::{ClusterId, Error, ErrorKind, GroupId, token};
 use serde::Serialize;
 
 pub use self::catch_up::{Baseline, Blocker};
 pub use self::majority::LostMajority;
 
-/// Output of `kvctl status`.
+/// The figures of `kvctl status`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct StatusView {
-    /// `healthy`: every group has a leader and every replica is up to date. `degraded`: every group has a leader.
-    /// `unavailable`: some group has no leader.
-    pub verdict: &'static str,
     pub cluster_id: String,
     pub table_version: u64,
     /// Whether moves are paused; `None` if the manager did not respond.
@@ -78,7 +75,7 @@ pub struct GroupCounts {
 }
 
 /// Shard counts by the health of their groups. A shard can be under-replicated, leaderless and moving at once. A
-/// healthy shard has a leader, and all its voters are running and up to date.
+/// healthy shard has a leader, and as many voters as it should have, all running and up to date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ShardCounts {
     pub total: usize,
@@ -111,6 +108,9 @@ pub struct MemberView {
     /// Whether the member's node is draining. Shown only in tables.
     #[serde(skip)]
     pub draining: bool,
+    /// `current`, `lagging`, `learner` or `missing`. Shown only in the console.
+    #[serde(skip)]
+    pub state: &'static str,
 }
 
 /// A row of `kvctl shards`.
@@ -138,6 +138,8 @@ pub struct Cluster<'a> {
     reply: &'a v1::StatusReply,
     table: &'a v1::RoutingTable,
     baseline: Baseline,
+    /// The overview that says how many voters the groups should have.
+    wanted: Option<&'a v1::OverviewReply>,
     /// Node reports by node id.
     nodes: BTreeMap<u32, &'a v1::NodeStatus>,
     /// Replica reports and the reporting node, by group and replica id.
@@ -152,7 +154,7 @@ pub struct Cluster<'a> {
 #[derive(Clone, Copy, Debug)]
 struct Health {
     leader: Option<u32>,
-    /// Every voter is running.
+    /// No voter is missing from the membership, and all are running.
     all_voters_running: bool,
     /// A voter is catching up.
     catching_up: bool,
@@ -179,6 +181,7 @@ impl<'a> Cluster<'a> {
             reply,
             table,
             baseline: Baseline::default(),
+            wanted: reply.overview.as_ref(),
             nodes: BTreeMap::new(),
             replicas: BTreeMap::new(),
             shards: BTreeMap::new(),
@@ -202,7 +205,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Like [`Cluster::new`], but voters that have not reached the log indexes in `baseline` count as catching up.
-    pub fn since(reply: &'a v1::StatusReply, baseline: &Baseline) -> Result<Self, Error> {
+    pub(crate) fn since(reply: &'a v1::StatusReply, baseline: &Baseline) -> Result<Self, Error> {
         Ok(Self { baseline: baseline.clone(), ..Self::new(reply)? })
     }
 
@@ -221,15 +224,7 @@ impl<'a> Cluster<'a> {
             self.table.shards.iter().filter(|shard| wanted(of(shard.group))).count()
         };
         let nodes = self.nodes();
-        let all_healthy = health.values().all(|health| health.is_healthy())
-            && nodes.iter().all(|node| node.state != "down" && node.catching_up == 0);
-        let verdict = match all_healthy {
-            _ if groups(|health| health.leader.is_none()) > 0 => "unavailable",
-            true => "healthy",
-            false => "degraded",
-        };
         StatusView {
-            verdict,
             cluster_id: cluster_id(&self.table.cluster_id),
             table_version: self.table.version,
             paused: self.reply.overview.as_ref().map(|overview| overview.paused),
@@ -309,8 +304,7 @@ impl<'a> Cluster<'a> {
         let intended = placed.or(reported).or(only_removed)?;
         let addresses = reported.unwrap_or(intended);
         let shards_where = |wanted: &dyn Fn(&v1::GroupRoute) -> bool| -> usize {
-            let groups = self.table.groups.iter().filter(|group| wanted(group));
-            groups.map(|group| self.hosted.get(&group.id).map_or(0, Vec::len)).sum()
+            self.count_shards(self.table.groups.iter().filter(|it| wanted(it)).map(|it| it.id))
         };
         Some(NodeView {
             id,
@@ -409,7 +403,14 @@ impl<'a> Cluster<'a> {
             } else {
                 "follower"
             };
+            let state = match self.running(route.id, member) {
+                _ if member.learner => "learner",
+                None => "missing",
+                Some(_) if self.is_catching_up(route.id, member) => "lagging",
+                Some(_) => "current",
+            };
             MemberView {
+                state,
                 node: member.node,
                 replica_id: member.replica,
                 role,
@@ -426,7 +427,8 @@ impl<'a> Cluster<'a> {
         let runs = |member: &v1::MemberRoute| self.running(route.id, member).is_some();
         Health {
             leader: self.leader(route.id).map(|(node, _)| node),
-            all_voters_running: route.members.iter().filter(|member| !member.learner).all(runs),
+            all_voters_running: route.members.iter().filter(|member| !member.learner).all(runs)
+                && self.too_few_voters(route.id, &route.members).is_none(),
             catching_up: route.members.iter().any(|member| self.is_catching_up(route.id, member)),
             moving: route.members.iter().any(|member| member.learner)
                 || self.is_replacing_replica(route.id),
@@ -435,12 +437,20 @@ impl<'a> Cluster<'a> {
 
     /// The leader of `group` and its node. Reports are not simultaneous, so two replicas may claim leadership; the
     /// higher term wins.
-    fn leader(&self, group: u64) -> Option<(u32, &'a v1::ReplicaStatus)> {
+    pub(crate) fn leader(&self, group: u64) -> Option<(u32, &'a v1::ReplicaStatus)> {
         self.replicas_of(group)
             .filter(|(_, replica)| {
                 replica.role() == v1::Role::Leader && replica.gate_open && replica.halted.is_empty()
             })
             .max_by_key(|(_, replica)| replica.term)
+    }
+
+    pub(crate) fn has_manager_leader(&self) -> bool {
+        self.reply.overview.is_some() || self.leader(GroupId::MANAGER.0).is_some()
+    }
+
+    pub(crate) fn count_shards(&self, groups: impl Iterator<Item = u64>) -> usize {
+        groups.map(|group| self.hosted.get(&group).map_or(0, Vec::len)).sum()
     }
 
     fn replicas_of(&self, group: u64) -> impl Iterator<Item = (u32, &'a v1::ReplicaStatus)> {

@@ -6,7 +6,7 @@ use annulus_proto::v1;
 use annulus_types::GroupId;
 
 use crate::cluster::{Cluster, NodeView, StatusView};
-use crate::finding::Finding;
+use crate::finding::{Finding, Verdict};
 use crate::sample::Sample;
 use crate::text::{commas, name_nodes};
 
@@ -18,72 +18,98 @@ const MAX_LEADERS_PERCENT: usize = 150;
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let status = cluster.status();
     let mut findings = Vec::new();
-    findings.extend(leaderless(&status));
-    findings.extend(no_manager(sample));
-    findings.extend(status.nodes.iter().filter_map(unreachable));
-    findings.extend(sample.all_reported().filter_map(|(id, node)| halted(sample, id, node)));
-    findings.extend(status.nodes.iter().filter_map(lag));
+    findings.extend(leaderless(sample, cluster, &status));
+    findings.extend(no_manager(sample, cluster));
+    let down = || status.nodes.iter().filter(|node| node.state == "down");
+    findings.extend(down().map(|node| node_down(sample, node)));
+    let members = cluster.memberships().flat_map(|(_, members)| members);
+    let mut hosts: BTreeSet<u32> = members.map(|member| member.node).collect();
+    hosts.retain(|id| down().all(|node| node.id != *id));
+    findings.extend(hosts.into_iter().flat_map(|id| voters_on(cluster, id)));
     findings.extend(paused(sample));
     findings.extend(uneven_leaders(sample, &status));
     findings.extend(zones(sample));
     findings
 }
 
-fn leaderless(status: &StatusView) -> Option<Finding> {
+fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Option<Finding> {
+    let ids = sample.groups().map(|group| group.id);
+    let groups: Vec<u64> = ids.filter(|id| cluster.leader(*id).is_none()).collect();
     let (shards, total) = (status.shards.no_leader, status.shards.total);
-    (shards > 0).then(|| {
+    (!groups.is_empty()).then(|| {
         let problem = format!("Writes to {shards} of {total} shards fail, because their groups have no leader.");
         let action = "Start the nodes that are down, or repair their links. If they are lost for good, see \
             `kvctl recover --help`.";
-        Finding::new("no-leader", None, problem, action).critical_if(true)
+        let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
+        // Every leadership transfer and split leaves a group without a lease for a moment.
+        let finding = finding.brief_if(cluster.lost_majority().is_none()).in_groups(groups);
+        Finding { verdict: Verdict::Unavailable, ..finding }
     })
 }
 
-fn no_manager(sample: &Sample) -> Option<Finding> {
-    let mut replicas = sample.status.nodes.iter().flat_map(|node| &node.replicas);
-    let has_leader =
-        replicas.any(|replica| replica.group == GroupId::MANAGER.0 && replica.gate_open);
-    (!has_leader && sample.status.overview.is_none()).then(|| {
+fn no_manager(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
+    (!cluster.has_manager_leader()).then(|| {
         let problem = "The manager has no leader. Reads and writes do not need it, but no replica is repaired or moved.";
         let action = "Start a majority of the manager's nodes. If they are lost for good, see `annulus init --help` \
             for `--adopt`.";
-        Finding::new("no-manager", None, problem, action)
+        let members = &sample.status.manager;
+        let may_elect =
+            members.is_empty() || cluster.missing_majority(GroupId::MANAGER.0, members).is_none();
+        Finding::new("no-manager", None, problem, action).degrades_if(true).brief_if(may_elect)
     })
 }
 
-fn unreachable(node: &NodeView) -> Option<Finding> {
+fn node_down(sample: &Sample, node: &NodeView) -> Finding {
     let id = node.id;
-    (node.state == "down").then(|| {
-        let problem = format!("Node {id} ({}) does not respond.", node.addr.escape_debug());
-        let action = format!(
-            "Start the node, or check its log and network. If it is lost for good, run `kvctl node remove {id}`."
-        );
-        Finding::new("node-down", Some(id), problem, action).critical_if(true)
-    })
-}
-
-/// Ignores groups that are not in the routing table. Their replicas are the spare copies of a recovery.
-fn halted(sample: &Sample, id: u32, node: &v1::NodeStatus) -> Option<Finding> {
-    let is_in_use = |group| group == GroupId::MANAGER.0 || sample.groups().any(|it| it.id == group);
-    let replica = node.replicas.iter().find(|it| !it.halted.is_empty() && is_in_use(it.group))?;
-    let problem = format!(
-        "The replica of group {} on node {id} is out of service: {}.",
-        replica.group,
-        replica.halted.escape_debug()
+    let has_responded = sample.all_reported().any(|(other, _)| other == id);
+    let sign = if has_responded { "the manager gets no heartbeats" } else { "it does not respond" };
+    let problem = format!("Node {id} ({}) is down: {sign}.", node.addr.escape_debug());
+    let action = format!(
+        "Start the node, or check its log and network. If it is lost for good, run `kvctl node remove {id}`."
     );
-    let action = "Check the node's log and disk. The manager replaces the replica; follow that with `kvctl moves`.";
-    Some(Finding::new("replica-halted", Some(id), problem, action).critical_if(true))
+    let mut managed = sample.status.overview.iter().flat_map(|overview| &overview.nodes);
+    let may_be_late = managed.any(|it| it.node == id && it.state() == v1::NodeState::Up);
+    let finding = Finding::new("node-down", Some(id), problem, action);
+    finding.critical_if(true).degrades_if(true).brief_if(may_be_late)
 }
 
-/// A replica lags if it has not applied the entries that its group had applied in the first sample.
-fn lag(node: &NodeView) -> Option<Finding> {
-    let (id, count) = (node.id, node.catching_up);
-    (count > 0).then(|| {
-        let problem = format!("Node {id} is more than three seconds behind in {count} of its groups.");
+/// Checks the voters on a node that is not down. Replicas that are no members, such as the spare copies of a recovery
+/// and those that a move leaves behind, are no fault.
+fn voters_on(cluster: &Cluster<'_>, id: u32) -> impl Iterator<Item = Finding> {
+    let (mut halted, mut missing, mut lagging) = (None, Vec::new(), Vec::new());
+    for (group, members) in cluster.memberships() {
+        for member in members.iter().filter(|member| member.node == id && !member.learner) {
+            match cluster.reported(group, member) {
+                None => missing.push(group),
+                Some(replica) if !replica.halted.is_empty() => halted = halted.or(Some(replica)),
+                Some(_) if cluster.is_catching_up(group, member) => lagging.push(group),
+                Some(_) => {}
+            }
+        }
+    }
+    let halted = halted.map(|replica| {
+        let problem = format!(
+            "The replica of group {} on node {id} is out of service: {}.",
+            replica.group,
+            replica.halted.escape_debug()
+        );
+        let action = "Check the node's log and disk. The manager replaces the replica; follow that with `kvctl moves`.";
+        Finding::new("replica-halted", Some(id), problem, action).critical_if(true)
+    });
+    let missing = (!missing.is_empty()).then(|| {
+        let problem = format!("Node {id} lacks its replica in {} of its groups.", missing.len());
+        let action = "The manager rebuilds replicas, for example after a disk was replaced; follow that with \
+            `kvctl moves`. Stop no other node until it has finished.";
+        Finding::new("replica-missing", Some(id), problem, action).in_groups(missing)
+    });
+    let lagging = (!lagging.is_empty()).then(|| {
+        let problem = format!("Node {id} is more than a second behind in {} of its groups.", lagging.len());
         let action = "After a restart, wait while the lag in `kvctl groups` shrinks. Otherwise check the node's disk, \
             links and CPU, and stop no other node until it has caught up.";
-        Finding::new("replica-lag", Some(id), problem, action)
-    })
+        Finding::new("replica-lag", Some(id), problem, action).in_groups(lagging)
+    });
+    // The reports and the routing table are not of the same moment, so moves and splits show all three briefly.
+    [halted, missing, lagging].into_iter().flatten().map(|it| it.degrades_if(true).brief_if(true))
 }
 
 fn paused(sample: &Sample) -> Option<Finding> {
@@ -122,7 +148,7 @@ fn uneven_leaders(sample: &Sample, status: &StatusView) -> Vec<Finding> {
         let problem =
             format!("Node {id} leads {leaders} shards, but is the preferred leader of {homes}.");
         let action = "Run `kvctl leader balance`, unless you moved these leaderships on purpose.";
-        Finding::new("leader-imbalance", Some(id), problem, action)
+        Finding::new("leader-imbalance", Some(id), problem, action).brief_if(true)
     };
     uneven.map(finding).collect()
 }

@@ -68,7 +68,8 @@ fn slow_disk(sample: &Sample, id: u32, node: &v1::NodeDiagnostics) -> Option<Fin
             if node.has_slow_disk { " It avoids leadership until its disk recovers." } else { "" };
         let action = "Check the disk with `iostat -x 1` for other users, throttling and errors. Move the data \
             directory to a faster disk, or replace the node.";
-        return Some(Finding::new("slow-disk", Some(id), format!("{figures}{avoids}"), action));
+        let finding = Finding::new("slow-disk", Some(id), format!("{figures}{avoids}"), action);
+        return Some(finding.brief_if(!node.has_slow_disk));
     }
     node.has_slow_disk.then(|| {
         let problem = format!("{figures} It still avoids leadership, because its disk was slow recently.");
@@ -108,12 +109,12 @@ fn links(sample: &Sample) -> Vec<Finding> {
         let problem = format!("Node {id} has a slow round trip to {}.", commas(peers));
         let action = "Check the network between these nodes with `ping` or `mtr`, and any proxy on their peer \
             ports. If they are in different locations, give them different zones.";
-        Finding::new("slow-link", Some(id), problem, action)
+        Finding::new("slow-link", Some(id), problem, action).brief_if(true)
     });
     let down = by_common_end(&down).into_iter().map(|(id, peers)| {
         let problem = format!("Node {id} has no link to {}, although they are running.", commas(peers));
         let action = "Check firewalls, certificates and the peer addresses in `kvctl nodes`, and read the nodes' logs.";
-        Finding::new("link-down", Some(id), problem, action)
+        Finding::new("link-down", Some(id), problem, action).degrades_if(true).brief_if(true)
     });
     slow.chain(down).collect()
 }

@@ -1,4 +1,6 @@
-//! The cluster's state at one moment, as `kvctl doctor` sees it.
+//! The cluster's state at one moment, as one observer sees it.
+
+use std::time::Duration;
 
 use annulus_proto::v1;
 
@@ -8,6 +10,9 @@ pub struct Sample {
     pub diagnostics: v1::DiagnosticsReply,
     /// How long a node took to answer a request that uses none of its links.
     pub request_us: u64,
+    /// When the observer sent its requests and when it had all replies, on its monotonic clock.
+    pub began_us: u64,
+    pub ended_us: u64,
 }
 
 /// The space on a node's data disk.
@@ -21,6 +26,11 @@ pub struct Space {
 }
 
 impl Sample {
+    /// The time that has certainly passed between the reports in `earlier` and those in this sample.
+    pub(crate) fn since(&self, earlier: &Self) -> Duration {
+        Duration::from_micros(self.began_us.saturating_sub(earlier.ended_us))
+    }
+
     /// The diagnostics of each node that sent them, with its id.
     pub fn all_measured(&self) -> impl Iterator<Item = (u32, &v1::NodeDiagnostics)> {
         self.diagnostics.nodes.iter().filter_map(|node| Some((node.info.as_ref()?.id, node)))

@@ -1,6 +1,11 @@
 //! Each rule fires on a cluster with one planted problem, and stays silent just below its limit.
 
+use annulus_proto::v1;
+
 use super::*;
+
+mod quick;
+mod verdict;
 
 const GIB: u64 = 1 << 30;
 const DAY_MS: u64 = 86_400_000;
@@ -31,6 +36,12 @@ fn sample(count: u32, second: u64) -> Sample {
         replicas: ids().map(|home| replica(id, home)).collect(),
         engine_bytes: GIB,
         disk_free_bytes: 20 * GIB,
+        is_disk_full: Some(false),
+        shards: vec![v1::ShardStatus {
+            group: 1,
+            has_restore_marker: Some(false),
+            ..Default::default()
+        }],
         ..Default::default()
     };
     let link = |node| v1::PeerLink { node, round_trip_us: Some(300) };
@@ -55,10 +66,16 @@ fn sample(count: u32, second: u64) -> Sample {
     };
     Sample {
         request_us: 50_000,
+        began_us: second * 1_000_000,
+        ended_us: second * 1_000_000,
         status: v1::StatusReply {
             table: Some(table),
             nodes: ids().map(status).collect(),
-            overview: Some(v1::OverviewReply::default()),
+            overview: Some(v1::OverviewReply {
+                wanted_voters: 3,
+                wanted_manager_voters: 3,
+                ..Default::default()
+            }),
             ..Default::default()
         },
         diagnostics: v1::DiagnosticsReply {
@@ -77,7 +94,8 @@ fn syncs_in(ms: u64) -> Option<v1::SyncLatency> {
 pub fn evidence(count: u32, plant: impl Fn(&mut Sample)) -> Evidence {
     let mut samples: Vec<Sample> = (0..4).map(|second| sample(count, second)).collect();
     samples.iter_mut().for_each(plant);
-    Evidence { samples, plan: Some(v1::RebalancePlan::default()), upgrade: None }
+    let (plan, upgrade) = (Some(v1::RebalancePlan::default()), Some(v1::UpgradeStatus::default()));
+    Evidence { samples, older: Vec::new(), plan, upgrade }
 }
 
 /// The findings and the advice, as in "slow-disk 2, add-node".
@@ -200,7 +218,7 @@ fn failures_are_reported_without_a_manager() {
     });
     down.plan = None;
     assert_eq!(summary(&down), "no-leader, node-down 3, no-manager");
-    assert_eq!(diagnose(&down).unwrap().skipped.len(), 2);
+    assert_eq!(diagnose(&down).unwrap().skipped.len(), 3);
     assert_eq!(found(|it| it.status.nodes[1].replicas[0].applied_index = 99), "replica-lag 2");
     assert_eq!(
         found(|it| it.status.nodes[1].replicas[0].halted = "corrupt".into()),
@@ -240,6 +258,8 @@ fn imbalance_is_reported_unless_a_restart_or_a_slow_disk_explains_it() {
     let mut unbalanced = evidence(3, |it| it.status.overview.as_mut().unwrap().paused = true);
     unbalanced.plan.as_mut().unwrap().steps.push(v1::Move::default());
     assert_eq!(summary(&unbalanced), "moves-paused, replica-imbalance");
+    unbalanced.samples.iter_mut().for_each(|it| it.status.nodes[0].replicas.truncate(1));
+    assert_eq!(summary(&unbalanced), "replica-missing 1, moves-paused");
 }
 
 #[test]

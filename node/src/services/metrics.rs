@@ -1,5 +1,6 @@
 //! The metrics page. Request metrics accumulate in a registry; everything else is sampled at each scrape.
 
+use annulus_health::Verdict;
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
@@ -9,16 +10,23 @@ use prometheus::{
 };
 
 use crate::report::health;
-use crate::{Node, process, space};
+use crate::report::monitor::Assessment;
+use crate::{ManagerLeader, Node, process, space};
 
 /// Renders the metrics in `registry` and the node's current state in the Prometheus text format.
-pub(super) fn render(node: &Node, registry: &Registry) -> Result<String> {
+pub(super) fn render(
+    node: &Node,
+    registry: &Registry,
+    assessment: Option<&Assessment>,
+) -> Result<String> {
     let samples = Samples(Registry::new());
     let own = in_place(|| node.own_diagnostics());
     samples.node(node, &own)?;
     samples.storage(node, &own)?;
     samples.process(&own)?;
     samples.security(node)?;
+    samples.manager(node)?;
+    assessment.map_or(Ok(()), |assessment| samples.health(node, assessment))?;
     if let Some(host) = node.opening_host() {
         samples.replication(&host)?;
         samples.groups(&host)?;
@@ -78,6 +86,38 @@ impl Samples {
             if let Some(round_trip_us) = link.round_trip_us {
                 round_trip.with_label_values(&peer).set(seconds(round_trip_us));
             }
+        }
+        Ok(())
+    }
+
+    fn health(&self, node: &Node, Assessment { report, at, .. }: &Assessment) -> Result<()> {
+        let help = "Problems in the cluster, by the name of the check and the affected node.";
+        let findings =
+            self.family("annulus_health_findings", help, &["check", "severity", "node"])?;
+        for finding in &report.findings {
+            let id = finding.node.map(|id| id.to_string()).unwrap_or_default();
+            findings.with_label_values(&[finding.check, finding.severity.name(), &id]).inc();
+        }
+        let verdicts =
+            self.family("annulus_health_verdict", "1 for the current verdict.", &["verdict"])?;
+        for verdict in Verdict::ALL {
+            verdicts.with_label_values(&[verdict.name()]).set((verdict == report.verdict).into());
+        }
+        let help = "Health checks that could not run.";
+        self.gauge("annulus_health_skipped_checks", help, report.skipped.len() as u64)?;
+        let age_us = node.env.clock.boot().since(*at).as_micros() as u64;
+        self.seconds("annulus_health_age_seconds", "Age of the findings.", age_us)
+    }
+
+    /// Covers nodes that cannot be scraped, and needs no reply from any of them.
+    fn manager(&self, node: &Node) -> Result<()> {
+        let ManagerLeader::Here(manager) = node.manager_leader() else { return Ok(()) };
+        let Ok(state) = manager.state() else { return Ok(()) };
+        let help = "1 if the manager gets no heartbeats from a node. Only on the manager's leader.";
+        let down = self.family("annulus_manager_node_down", help, &["node"])?;
+        for record in state.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed) {
+            let id = record.info.as_ref().map_or(0, |info| info.id).to_string();
+            down.with_label_values(&[id]).set((record.state() == v1::NodeState::Down).into());
         }
         Ok(())
     }
@@ -158,6 +198,8 @@ impl Samples {
         self.gauge("annulus_auth_enabled", help, authority.is_enabled().into())?;
         let version = authority.policy_version().unwrap_or_default();
         self.gauge("annulus_auth_policy_version", "Version of the access policy.", version)?;
+        let help = "Audit records that went to the node's log because the audit log failed.";
+        self.counter("annulus_audit_lost_records_total", help, authority.lost_audit_records())?;
         let refusals = Opts::new("annulus_auth_refusals_total", "Calls that were refused.");
         let refusals = IntCounterVec::new(refusals, &["reason"])?;
         for (reason, total) in authority.refusals() {

@@ -5,11 +5,12 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
-use annulus_health::{Blocker, Cluster};
+use annulus_health::Blocker;
 use serde::Serialize;
 
 use crate::args::NodeCanStop;
-use crate::commands::{Context, status};
+use crate::commands::Context;
+use crate::commands::observe::{Depth, Observer};
 use crate::errors::{exit, exit_code};
 use crate::output::{Answer, Format};
 
@@ -49,8 +50,8 @@ pub async fn can_stop(context: &Context, args: &NodeCanStop) -> Result<Answer, E
 }
 
 async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopView, Error> {
-    let (reply, baseline) = status::sample(client, limit).await?;
-    let blockers = Cluster::since(&reply, &baseline)?.blockers(node)?;
+    let evidence = Observer::new(client, Depth::Replicas, limit).until_conclusive().await?;
+    let blockers = evidence.cluster()?.blockers(node)?;
     Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers })
 }
 

@@ -1,30 +1,29 @@
-//! `status`, `nodes`, `groups` and `shards`: different views of the same status reply. [`crate::cluster`] explains the
-//! numbers.
+//! `status`, `nodes`, `groups` and `shards`: different views of the same status reply. [`Cluster`] explains the numbers.
 
-use std::time::Duration;
-
-use annulus_client::{Client, Error};
+use annulus_client::Error;
+use annulus_health::{
+    Cluster, Evidence, Finding, GroupView, LostMajority, MemberView, NodeView, Report, ShardView,
+    StatusView, Verdict, diagnose,
+};
 use annulus_proto::v1::StatusReply;
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::args::Shards;
+use crate::commands::observe::{Depth, Observer};
 use crate::commands::{Context, recover};
 use crate::output::{Answer, Table, commas, numbers, or_dash, pairs, words};
 use crate::units::human_bytes;
-use annulus_health::{
-    Baseline, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
-};
-
-/// A replica that trails its group by more than this is catching up.
-const MAX_LAG: Duration = Duration::from_secs(1);
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The output of `status`: the cluster's state, and the way out if a majority is gone.
 #[derive(Debug, Serialize)]
 struct Diagnosis {
+    verdict: Verdict,
+    #[serde(skip)]
+    headline: String,
     #[serde(flatten)]
     status: StatusView,
+    findings: Vec<Finding>,
+    skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lost_majority: Option<LostMajority>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -32,7 +31,9 @@ struct Diagnosis {
 }
 
 impl Diagnosis {
-    fn of(cluster: &Cluster<'_>) -> Self {
+    fn of(evidence: &Evidence) -> Result<Self, Error> {
+        let Report { verdict, headline, findings, skipped, .. } = diagnose(evidence)?;
+        let cluster = evidence.cluster()?;
         let (status, lost_majority) = (cluster.status(), cluster.lost_majority());
         let advice = lost_majority.as_ref().filter(|lost| !lost.nodes.is_empty()).map(|lost| {
             let is_live = |node: &&NodeView| {
@@ -41,30 +42,13 @@ impl Diagnosis {
             let endpoint = status.nodes.iter().find(is_live).map_or("HOST:PORT", |node| &node.addr);
             recover::advice(&lost.nodes, lost.has_manager, endpoint)
         });
-        Self { status, lost_majority, advice }
+        Ok(Self { verdict, headline, status, findings, skipped, lost_majority, advice })
     }
 }
 
-/// Polls the status until every voter has reached the applied indexes of the first reply (the baseline), or [`MAX_LAG`]
-/// has passed. Returns the last reply that arrived within `limit`, and the baseline.
-///
-/// # Errors
-/// Fails if the first request fails, or with `NotReady` if there is no cluster yet.
-pub async fn sample(client: &Client, limit: Duration) -> Result<(StatusReply, Baseline), Error> {
-    let deadline = Instant::now() + limit;
-    let mut reply = client.status(false).await?;
-    let (baseline, began) = (Baseline::of(&reply), Instant::now());
-    while Cluster::since(&reply, &baseline)?.catching_up().next().is_some()
-        && began.elapsed() < MAX_LAG
-    {
-        let next = async {
-            sleep(SAMPLE_INTERVAL).await;
-            client.status(false).await
-        };
-        let Ok(Ok(next)) = timeout_at(deadline, next).await else { break };
-        reply = next;
-    }
-    Ok((reply, baseline))
+async fn observe(context: &Context, depth: Depth) -> Result<Evidence, Error> {
+    let client = context.connect().await?;
+    Observer::new(&client, depth, context.budget()).until_conclusive().await
 }
 
 async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
@@ -72,14 +56,13 @@ async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
 }
 
 pub async fn status(context: &Context) -> Result<Answer, Error> {
-    let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
-    let diagnosis = Diagnosis::of(&Cluster::since(&reply, &baseline)?);
+    let diagnosis = Diagnosis::of(&observe(context, Depth::Quick).await?)?;
     Ok(Answer::one(context.format, &diagnosis, status_table))
 }
 
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
-    let (reply, baseline) = sample(&context.connect().await?, context.budget()).await?;
-    Ok(Answer::list(context.format, &Cluster::since(&reply, &baseline)?.nodes(), nodes_table))
+    let nodes = observe(context, Depth::Replicas).await?.cluster()?.nodes();
+    Ok(Answer::list(context.format, &nodes, nodes_table))
 }
 
 pub async fn groups(context: &Context) -> Result<Answer, Error> {
@@ -134,34 +117,12 @@ fn status_table(diagnosis: &Diagnosis) -> String {
         ],
     );
     let advice = diagnosis.advice.as_ref().map(|advice| format!("{advice}\n\n"));
-    format!("{}\n\n{}{head}\n{nodes}", verdict(status), advice.unwrap_or_default())
-}
-
-/// The one-line health summary at the top of `status`.
-fn verdict(status: &StatusView) -> String {
-    let groups = &status.groups;
-    let down: Vec<u32> =
-        status.nodes.iter().filter(|node| node.state == "down").map(|node| node.id).collect();
-    let mut reasons = match down.as_slice() {
-        [] if status.shards.under_replicated > 0 => vec!["some replicas are missing".to_owned()],
-        [] => Vec::new(),
-        [one] => vec![format!("node {one} is down")],
-        several => vec![format!("nodes {} are down", commas(several))],
-    };
-    reasons.extend(status.nodes.iter().filter_map(|node| match node.catching_up {
-        0 => None,
-        1 => Some(format!("1 replica on node {} is catching up", node.id)),
-        count => Some(format!("{count} replicas on node {} are catching up", node.id)),
-    }));
-    let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
-    match status.verdict {
-        "healthy" => "All data is available, and all replicas are up to date.".to_owned(),
-        "degraded" => format!("All data is available{reasons}."),
-        _ => format!(
-            "Some data is unavailable: {} of {} groups have no leader{reasons}.",
-            groups.no_leader, groups.total
-        ),
+    let line = |it: &Finding| format!("  {}: {}: {}\n", it.severity.name(), it.check, it.problem);
+    let mut findings: String = diagnosis.findings.iter().map(line).collect();
+    if !findings.is_empty() {
+        findings.push_str("  `kvctl doctor` says what to do.\n");
     }
+    format!("{}\n{findings}\n{}{head}\n{nodes}", diagnosis.headline, advice.unwrap_or_default())
 }
 
 /// Summarizes groups or shards: availability first, then replication.
@@ -268,13 +229,23 @@ mod tests {
     use super::*;
     use annulus_health::fixture::reply;
 
+    fn diagnosis(mut status: StatusReply) -> Diagnosis {
+        let replicas = status.nodes.iter_mut().flat_map(|node| &mut node.replicas);
+        replicas.for_each(|replica| replica.applied_index = 54);
+        let samples = vec![annulus_health::Sample { status, ..Default::default() }];
+        Diagnosis::of(&Evidence { samples, ..Evidence::default() }).unwrap()
+    }
+
     #[test]
     fn status_prints_a_summary_and_a_node_table() {
         let mut reply = reply();
         reply.nodes.remove(1);
-        let status = Diagnosis::of(&Cluster::new(&reply).unwrap());
+        let status = diagnosis(reply);
         let expected = "\
 Some data is unavailable: 1 of 2 groups have no leader; node 2 is down.
+  critical: no-leader: Writes to 1 of 2 shards fail, because their groups have no leader.
+  critical: node-down: Node 2 (n2:7400) is down: it does not respond.
+  `kvctl doctor` says what to do.
 
 cluster        abababababababababababababababab
 table version  4
@@ -295,7 +266,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     fn data_is_reported_as_available_while_a_follower_is_down() {
         let mut reply = reply();
         reply.nodes.remove(2);
-        let status = Diagnosis::of(&Cluster::new(&reply).unwrap());
+        let status = diagnosis(reply);
         let shown = status_table(&status);
         assert!(shown.starts_with("All data is available; node 3 is down.\n"), "{shown}");
         assert!(shown.contains("groups         2, all with a leader; 2 lack a replica"), "{shown}");
@@ -305,7 +276,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
     fn status_points_to_recover_if_a_majority_is_gone() {
         let mut reply = reply();
         reply.nodes.drain(..2);
-        let diagnosis = Diagnosis::of(&Cluster::new(&reply).unwrap());
+        let diagnosis = diagnosis(reply);
         let shown = status_table(&diagnosis);
         let advice = recover::advice(&[1, 2], false, "n3:7400");
         assert!(advice.contains("kvctl recover") && shown.contains(&advice), "{shown}");

@@ -40,29 +40,38 @@ pub struct Blocker {
 
 impl<'a> Cluster<'a> {
     /// The members of every group, including the manager's.
-    fn memberships(&self) -> impl Iterator<Item = (u64, &'a [v1::MemberRoute])> {
+    pub(crate) fn memberships(&self) -> impl Iterator<Item = (u64, &'a [v1::MemberRoute])> {
         let data = self.table.groups.iter().map(|group| (group.id, &group.members[..]));
         data.chain([(GroupId::MANAGER.0, &self.reply.manager[..])])
     }
 
-    /// The member's own report, if its node responded and the replica is running.
-    pub(super) fn running(
+    /// The member's own report, if its node responded and has that exact replica.
+    pub(crate) fn reported(
         &self,
         group: u64,
         member: &v1::MemberRoute,
     ) -> Option<&'a v1::ReplicaStatus> {
         let (node, replica) = self.replicas.get(&(group, member.replica))?;
-        (*node == member.node && replica.halted.is_empty()).then_some(*replica)
+        (*node == member.node).then_some(*replica)
+    }
+
+    /// The same, if the replica is running.
+    pub(super) fn running(
+        &self,
+        group: u64,
+        member: &v1::MemberRoute,
+    ) -> Option<&'a v1::ReplicaStatus> {
+        self.reported(group, member).filter(|replica| replica.halted.is_empty())
     }
 
     /// Whether the member is a running voter whose applied index is below the baseline.
-    pub(super) fn is_catching_up(&self, group: u64, member: &v1::MemberRoute) -> bool {
+    pub(crate) fn is_catching_up(&self, group: u64, member: &v1::MemberRoute) -> bool {
         let target = self.baseline.0.get(&group).copied().unwrap_or(0);
         !member.learner && self.running(group, member).is_some_and(|it| it.applied_index < target)
     }
 
     /// The node of each voter that is catching up.
-    pub fn catching_up(&self) -> impl Iterator<Item = u32> {
+    pub(super) fn catching_up(&self) -> impl Iterator<Item = u32> {
         self.memberships().flat_map(move |(group, members)| {
             members.iter().filter(move |it| self.is_catching_up(group, it)).map(|it| it.node)
         })
@@ -100,12 +109,15 @@ impl<'a> Cluster<'a> {
             let reason = format!("too few replicas: has {}, needs at least 3", members.len());
             return Some(Blocker { group, reason, permanent: true });
         };
+        // A node with a full disk is of no use to its groups already, and may need a restart to get a larger one.
+        let is_full = |id| self.nodes.get(&id).is_some_and(|status| status.is_disk_full());
         let problem = |member: &v1::MemberRoute| {
             let state = match self.running(group, member) {
                 None if !self.nodes.contains_key(&member.node) => "is down",
                 None => "has no working replica",
                 Some(_) if self.is_catching_up(group, member) => "is catching up",
                 Some(replica) if replica.leader != Some(leader) => "has no contact with the leader",
+                Some(_) if is_full(member.node) && !is_full(node) => "has a full disk",
                 Some(_) => return None,
             };
             Some(format!("node {} {state}", member.node))
@@ -141,7 +153,7 @@ mod tests {
         let mut reply = connected();
         let baseline = Baseline::of(&reply);
         let status = Cluster::since(&reply, &baseline).unwrap().status();
-        assert_eq!((status.verdict, status.groups.healthy), ("degraded", 0));
+        assert_eq!(status.groups.healthy, 0);
         assert_eq!((status.groups.catching_up, status.nodes[2].catching_up), (2, 2));
         assert_eq!(reasons(&reply, 2), ["node 3 is catching up"; 2]);
         assert_eq!(reasons(&reply, 3), [""; 0]);
@@ -149,7 +161,7 @@ mod tests {
         for replica in reply.nodes.iter_mut().flat_map(|node| &mut node.replicas) {
             replica.applied_index += 4;
         }
-        assert_eq!(Cluster::since(&reply, &baseline).unwrap().status().verdict, "healthy");
+        assert_eq!(Cluster::since(&reply, &baseline).unwrap().status().groups.healthy, 2);
         assert_eq!(reasons(&reply, 2), [""; 0]);
     }
 
@@ -169,6 +181,12 @@ mod tests {
             after(|it| it.nodes[1].replicas[0].leader = None),
             ["node 2 has no contact with the leader"]
         );
+        assert_eq!(
+            after(|it| it.nodes[1].is_disk_full = Some(true)),
+            ["node 2 has a full disk"; 2]
+        );
+        let all_full = after(|it| it.nodes.iter_mut().for_each(|it| it.is_disk_full = Some(true)));
+        assert_eq!(all_full, [""; 0]);
         let moving = after(|it| it.table.as_mut().unwrap().groups[0].members[1].learner = true);
         assert!(moving[0].contains("being moved"), "{moving:?}");
     }

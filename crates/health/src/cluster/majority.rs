@@ -1,4 +1,5 @@
-//! Finds the groups that cannot elect a leader because half or more of their voters are not running.
+//! Counts voters: finds the groups that have too few, and those that cannot elect a leader because half or more of
+//! theirs are not running.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,26 @@ pub struct LostMajority {
     pub has_manager: bool,
 }
 
-impl Cluster<'_> {
+impl<'a> Cluster<'a> {
+    /// Takes the wanted numbers of voters from `overview`, so that one late reply of the manager hides nothing.
+    pub(crate) fn with_wanted_voters(self, overview: Option<&'a v1::OverviewReply>) -> Self {
+        Self { wanted: overview, ..self }
+    }
+
+    /// The number of voters and the number wanted, if the former is lower. `None` also if either is unknown.
+    pub(crate) fn too_few_voters(
+        &self,
+        group: u64,
+        members: &[v1::MemberRoute],
+    ) -> Option<(usize, usize)> {
+        let is_manager = group == GroupId::MANAGER.0;
+        let wanted = self
+            .wanted
+            .map(|it| if is_manager { it.wanted_manager_voters } else { it.wanted_voters });
+        let (has, wanted) = (members.iter().filter(|it| !it.learner).count(), wanted? as usize);
+        (1..wanted).contains(&has).then_some((has, wanted))
+    }
+
     /// Returns `None` if every data group has a leader or enough voters to elect one.
     #[must_use]
     pub fn lost_majority(&self) -> Option<LostMajority> {
@@ -39,7 +59,11 @@ impl Cluster<'_> {
     }
 
     /// The nodes that do not report their voters, if too few voters are running for the group to have a leader.
-    fn missing_majority(&self, group: u64, members: &[v1::MemberRoute]) -> Option<Vec<u32>> {
+    pub(crate) fn missing_majority(
+        &self,
+        group: u64,
+        members: &[v1::MemberRoute],
+    ) -> Option<Vec<u32>> {
         let voters = || members.iter().filter(|member| !member.learner);
         let stopped = voters().filter(|member| self.running(group, member).is_none()).count();
         let missing = voters().filter(|it| !self.replicas.contains_key(&(group, it.replica)));

@@ -36,7 +36,6 @@ fn status_json_is_stable() {
     assert_eq!(
         to_value(&status).unwrap(),
         json!({
-            "verdict": "healthy",
             "cluster_id": "ab".repeat(16),
             "table_version": 4,
             "paused": null,
@@ -130,13 +129,6 @@ fn unresponsive_node_is_down_and_its_groups_have_no_leader() {
     let lags: Vec<Option<u64>> = shard.replicas.iter().map(|replica| replica.lag).collect();
     assert_eq!(lags, [None, Some(4), Some(0)]);
     assert!(shard.replicas.iter().all(|replica| replica.role == "follower"));
-}
-
-#[test]
-fn cluster_is_degraded_without_a_follower_and_unavailable_without_a_leader() {
-    let verdict = |reply: &v1::StatusReply| Cluster::new(reply).unwrap().status().verdict;
-    assert_eq!(verdict(&without(3)), "degraded", "a follower is missing");
-    assert_eq!(verdict(&without(2)), "unavailable", "group 11 has no leader");
 }
 
 #[test]

@@ -1,0 +1,166 @@
+//! Reads a cluster's health in all four ways: `status`, `doctor`, the console and the findings metric.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use annulus_harness::cluster::{Cluster, READY};
+use serde_json::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::support::{kvctl_command, run};
+
+/// The checks that a small, busy or slow machine makes true. None of them changes the verdict.
+const MACHINE_CHECKS: [&str; 8] = [
+    "busy-node",
+    "disk-recovering",
+    "leader-imbalance",
+    "low-disk-space",
+    "low-file-limit",
+    "memory-limit",
+    "slow-disk",
+    "slow-link",
+];
+
+#[derive(Clone, Copy, Debug)]
+pub enum Source {
+    Status,
+    Doctor,
+    Console,
+    Metric,
+}
+
+/// The report of one source. The default stands for a source without a result.
+#[derive(Debug, Default)]
+pub struct Health {
+    pub verdict: String,
+    /// The check, the node or 0, and the severity.
+    pub findings: BTreeSet<(String, u64, String)>,
+}
+
+impl Health {
+    /// Drops the findings about the machine, unless they are `expected`.
+    fn without_machine(mut self, expected: &[(&str, u64)]) -> Self {
+        self.findings.retain(|(check, node, _)| {
+            !MACHINE_CHECKS.contains(&check.as_str()) || expected.contains(&(check, *node))
+        });
+        self
+    }
+
+    fn is(&self, expected: &[(&str, u64)], verdict: &str) -> bool {
+        let found = self.findings.iter().map(|(check, node, _)| (check.as_str(), *node));
+        self.verdict == verdict
+            && found.collect::<BTreeSet<_>>() == expected.iter().copied().collect()
+    }
+}
+
+/// A user who asks one node.
+pub struct Observer {
+    endpoint: String,
+    url: String,
+    kvctl_flags: Vec<String>,
+    curl_flags: Vec<String>,
+}
+
+impl Observer {
+    pub fn of(cluster: &Cluster, node: u16) -> Self {
+        let (endpoint, url) = (cluster.endpoint(node), format!("http://{}", cluster.http(node)));
+        Self { endpoint, url, kvctl_flags: Vec::new(), curl_flags: Vec::new() }
+    }
+
+    /// Connects with TLS and a client certificate.
+    pub fn with_tls(self, ca: &Path, cert: &Path, key: &Path) -> Self {
+        let flags = |ca_flag: &str| {
+            let pairs = [(ca_flag, ca), ("--cert", cert), ("--key", key)];
+            pairs.map(|(flag, path)| [flag.to_owned(), path.display().to_string()]).concat()
+        };
+        let url = self.url.replace("http:", "https:");
+        Self { url, kvctl_flags: flags("--ca"), curl_flags: flags("--cacert"), ..self }
+    }
+
+    pub async fn get(&self, path: &str) -> String {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--noproxy", "*"]).args(&self.curl_flags);
+        curl.arg(format!("{}{path}", self.url));
+        run(curl, READY).await.stdout
+    }
+
+    /// Runs `status` or `doctor`, and checks the exit code of a report.
+    pub async fn kvctl(&self, name: &str) -> Value {
+        let args = self.kvctl_flags.iter().map(String::as_str).chain([name]);
+        let done = run(kvctl_command(std::slice::from_ref(&self.endpoint), args), READY).await;
+        let report = done.printed();
+        if let Some(findings) = report["findings"].as_array() {
+            assert_eq!(done.code, i32::from(name == "doctor" && !findings.is_empty()), "{done:?}");
+        }
+        report
+    }
+
+    /// The findings that are not about the machine, and the `expected` ones that are.
+    pub async fn read(&self, source: Source, expected: &[(&str, u64)]) -> Health {
+        let health = match source {
+            Source::Status => from_json(&self.kvctl("status").await, "verdict"),
+            Source::Doctor => from_json(&self.kvctl("doctor").await, "verdict"),
+            Source::Console => {
+                let page: Value =
+                    serde_json::from_str(&self.get("/api/cluster").await).unwrap_or_default();
+                from_json(&page["cluster"]["verdict"], "level")
+            }
+            Source::Metric => from_metrics(&self.get("/metrics").await),
+        };
+        health.without_machine(expected)
+    }
+
+    /// Waits until `source` reports exactly these findings and this verdict.
+    pub async fn expect(&self, source: Source, expected: &[(&str, u64)], verdict: &str) -> Health {
+        let deadline = Instant::now() + 2 * READY;
+        loop {
+            let health = self.read(source, expected).await;
+            if health.is(expected, verdict) {
+                return health;
+            }
+            let is_late = Instant::now() > deadline;
+            assert!(!is_late, "{source:?} reports {health:?}, not {verdict} with {expected:?}");
+            sleep(Duration::from_millis(250)).await;
+        }
+    }
+}
+
+/// Waits until all four sources report `verdict` and the `expected` checks, each with its node or 0, and asserts that
+/// they agree on the severities. Other findings about the machine are ignored.
+pub async fn agree(observer: &Observer, expected: &[(&str, u64)], verdict: &str) {
+    let expect = |source| Box::pin(observer.expect(source, expected, verdict));
+    // The console goes first, because it renews the result that the metric shows.
+    let (status, console) = tokio::join!(expect(Source::Status), expect(Source::Console));
+    let (doctor, metric) = tokio::join!(expect(Source::Doctor), expect(Source::Metric));
+    for other in [status, console, metric] {
+        assert_eq!(other.findings, doctor.findings);
+    }
+}
+
+fn from_json(report: &Value, verdict: &str) -> Health {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let findings = report["findings"].as_array().into_iter().flatten().map(|it| {
+        assert!(it["problem"].is_string() && it["action"].is_string(), "{it}");
+        (text(&it["check"]), it["node"].as_u64().unwrap_or(0), text(&it["severity"]))
+    });
+    Health { verdict: text(&report[verdict]), findings: findings.collect() }
+}
+
+fn from_metrics(page: &str) -> Health {
+    let label = |line: &str, name: &str| {
+        let (_, rest) = line.split_once(&format!("{name}=\"")).unwrap();
+        rest.split('"').next().unwrap().to_owned()
+    };
+    let mut health = Health::default();
+    for line in page.lines().filter(|line| !line.ends_with(" 0")) {
+        if line.starts_with("annulus_health_verdict{") {
+            health.verdict = label(line, "verdict");
+        } else if line.starts_with("annulus_health_findings{") {
+            let node = label(line, "node").parse().unwrap_or(0);
+            health.findings.insert((label(line, "check"), node, label(line, "severity")));
+        }
+    }
+    health
+}

@@ -1,0 +1,123 @@
+//! Collects the evidence for the health model ([`annulus_health`]).
+
+use std::time::Duration;
+
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_health::{Cluster, Evidence, PAUSES, Sample};
+use annulus_proto::v1;
+use annulus_runtime::Clock;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::commands::growth;
+
+/// How long a quick check waits for the nodes' measurements, and for the manager's plan. It skips their checks then.
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(2);
+const PLAN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sources of a sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Depth {
+    /// Only the status: enough for leaders, lag and nodes that are down.
+    Replicas,
+    /// Also the nodes' measurements and the manager's plan, if they arrive soon.
+    Quick,
+    /// The same, but waits for them, and fails without the measurements.
+    Thorough,
+}
+
+pub struct Observer<'a> {
+    client: &'a Client,
+    depth: Depth,
+    clock: Clock,
+    /// When the command must have its result. Ignored at [`Depth::Thorough`].
+    deadline: Instant,
+}
+
+impl<'a> Observer<'a> {
+    pub fn new(client: &'a Client, depth: Depth, limit: Duration) -> Self {
+        Self { client, depth, clock: Clock::real(), deadline: Instant::now() + limit }
+    }
+
+    /// Takes samples until they are conclusive or the time is up. Fails if the first request fails.
+    pub async fn until_conclusive(&self) -> Result<Evidence, Error> {
+        let mut evidence = Evidence::default();
+        evidence.push(self.sample().await?);
+        for pause in PAUSES {
+            if evidence.is_conclusive() {
+                break;
+            }
+            let next = async {
+                sleep(pause).await;
+                self.sample().await
+            };
+            let Ok(Ok(sample)) = timeout_at(self.deadline, next).await else { break };
+            evidence.push(sample);
+        }
+        self.ask_manager(&mut evidence).await;
+        Ok(evidence)
+    }
+
+    /// Fails with `NotReady` if there is no cluster yet.
+    pub async fn sample(&self) -> Result<Sample, Error> {
+        let began_us = self.clock.monotonic_us();
+        let request = async {
+            self.client.status(true).await?;
+            Ok(self.clock.monotonic_us() - began_us)
+        };
+        let admin = self.client.admin();
+        let (status, request_us, diagnostics) = tokio::join!(
+            Box::pin(self.client.status(false)),
+            Box::pin(self.optional(MEASUREMENT_TIMEOUT, request)),
+            Box::pin(self.optional(MEASUREMENT_TIMEOUT, admin.diagnostics(true))),
+        );
+        let status = status?;
+        let known = Cluster::new(&status)?.nodes().into_iter();
+        let running = known.filter(|it| matches!(it.state, "up" | "draining")).map(|it| it.id);
+        let diagnostics = match diagnostics {
+            Some(Ok(reply)) => reply,
+            Some(Err(error)) if error.kind == ErrorKind::Unimplemented => {
+                v1::DiagnosticsReply { outdated: running.collect(), ..Default::default() }
+            }
+            Some(Err(error)) if self.depth == Depth::Thorough => return Err(error),
+            _ => v1::DiagnosticsReply { silent: running.collect(), ..Default::default() },
+        };
+        let request_us = request_us.and_then(Result::ok).unwrap_or(u64::MAX);
+        let ended_us = self.clock.monotonic_us();
+        Ok(Sample { status, diagnostics, request_us, began_us, ended_us })
+    }
+
+    /// Adds the rebalance plan and the state of the upgrade, if the manager responds.
+    pub async fn ask_manager(&self, evidence: &mut Evidence) {
+        if evidence.overview().is_none() {
+            return;
+        }
+        let (admin, is_at_rest) = (self.client.admin(), evidence.is_at_rest());
+        let plan = async {
+            if !is_at_rest || growth::fetch(&admin).await?.is_some_and(|growth| !growth.settled) {
+                return Ok(None);
+            }
+            admin.plan_rebalance().await.map(Some)
+        };
+        let (plan, upgrade) = tokio::join!(
+            Box::pin(self.optional(PLAN_TIMEOUT, plan)),
+            Box::pin(self.optional(PLAN_TIMEOUT, admin.upgrade_status())),
+        );
+        evidence.plan = plan.and_then(Result::ok).flatten();
+        evidence.upgrade = upgrade.and_then(Result::ok);
+    }
+
+    /// Runs a request as far as the depth allows. A quick check gives it at most `limit`.
+    async fn optional<T>(
+        &self,
+        limit: Duration,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Option<Result<T, Error>> {
+        match self.depth {
+            Depth::Replicas => None,
+            Depth::Quick => {
+                timeout_at(self.deadline.min(Instant::now() + limit), request).await.ok()
+            }
+            Depth::Thorough => Some(request.await),
+        }
+    }
+}

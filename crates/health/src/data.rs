@@ -1,0 +1,68 @@
+//! The rules about the data itself: the number of its copies, whether it can grow, and whether it is complete.
+
+use annulus_proto::v1;
+use annulus_types::GroupId;
+
+use crate::cluster::Cluster;
+use crate::finding::Finding;
+use crate::sample::Sample;
+use crate::text::human_bytes;
+
+pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    findings.extend(under_replicated(sample, cluster));
+    findings.extend(sample.all_reported().filter_map(|(id, node)| disk_full(id, node)));
+    findings.extend((has_restore_marker(sample) == Some(true)).then(incomplete_restore));
+    findings
+}
+
+/// Covers voters that a group lacks in its membership. Members that are not running have other findings.
+fn under_replicated(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
+    let short = |(group, members)| Some((group, cluster.too_few_voters(group, members)?));
+    let (manager, data): (Vec<_>, Vec<_>) =
+        cluster.memberships().filter_map(short).partition(|it| it.0 == GroupId::MANAGER.0);
+    let fewest = data.iter().map(|(_, voters)| *voters).min();
+    let of_data = fewest.map(|(has, wanted)| {
+        let shards = cluster.count_shards(data.iter().map(|(group, _)| *group));
+        let total = cluster.count_shards(sample.groups().map(|group| group.id));
+        format!("{shards} of {total} shards have too few copies, as few as {has} of {wanted}.")
+    });
+    let of_manager = manager
+        .first()
+        .map(|(_, (has, wanted))| format!("The manager has {has} of {wanted} voters."));
+    let problems: Vec<String> = of_data.into_iter().chain(of_manager).collect();
+    (!problems.is_empty()).then(|| {
+        let action = "Start more nodes with `--join` if there are too few. The manager then adds the copies; follow \
+            that with `kvctl moves`.";
+        let finding = Finding::new("under-replicated", None, problems.join(" "), action);
+        finding.critical_if(fewest.is_some_and(|(has, _)| has < 2)).degrades_if(true)
+    })
+}
+
+fn disk_full(id: u32, node: &v1::NodeStatus) -> Option<Finding> {
+    node.is_disk_full().then(|| {
+        let problem = format!(
+            "Node {id} has only {} of free disk space. A group accepts only deletions if a majority of its nodes \
+                are in this state or down.",
+            human_bytes(node.disk_free_bytes)
+        );
+        let action = "Enlarge the disk, remove other programs' files or delete keys. Writes resume by themselves.";
+        Finding::new("disk-full", Some(id), problem, action).critical_if(true).degrades_if(true)
+    })
+}
+
+/// The answer of the most advanced replica. `None` if none has one. Spare copies of a recovery do not count.
+pub fn has_restore_marker(sample: &Sample) -> Option<bool> {
+    let shards = sample.status.nodes.iter().flat_map(|node| &node.shards);
+    let answers = shards.filter(|shard| {
+        shard.has_restore_marker.is_some() && sample.groups().any(|group| group.id == shard.group)
+    });
+    answers.max_by_key(|shard| shard.revision)?.has_restore_marker
+}
+
+fn incomplete_restore() -> Finding {
+    let problem =
+        "A restore is running or was interrupted, so keys may be missing. Backups are refused.";
+    let action = "Wait for `kvctl restore`. If it has stopped, run it again with `--force`.";
+    Finding::new("restore-incomplete", None, problem, action).critical_if(true).degrades_if(true)
+}

@@ -1,0 +1,116 @@
+//! The samples of a cluster, and the decision whether they are enough.
+//!
+//! A quick check adds samples with [`Evidence::push`] until [`Evidence::is_conclusive`], with [`PAUSES`] between them.
+//! An idle, healthy cluster needs one sample, and a problem that may be brief needs a second of them.
+
+use std::time::Duration;
+
+use annulus_proto::v1;
+use annulus_types::Error;
+
+use crate::cluster::{Baseline, Cluster};
+use crate::finding::Finding;
+use crate::sample::Sample;
+use crate::{data, groups, nodes, setup};
+
+/// A replica may trail its group for this long, and a group may take this long to change its leader.
+const GRACE: Duration = Duration::from_secs(1);
+/// The pauses before the further samples of a quick check. The first three add up to the grace period.
+pub const PAUSES: [Duration; 5] = [
+    Duration::from_millis(100),
+    Duration::from_millis(300),
+    Duration::from_millis(600),
+    Duration::from_millis(500),
+    Duration::from_millis(500),
+];
+/// An older sample does not show that a problem has lasted, because it may have gone and come back.
+const MAX_GAP: Duration = Duration::from_secs(3);
+/// The bounds of the period over which rates are measured.
+const MIN_RATE_PERIOD: Duration = Duration::from_secs(3);
+const MAX_RATE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Everything that an observer has learned about the cluster.
+#[derive(Debug, Default)]
+pub struct Evidence {
+    /// A problem counts only if all of these show it. Oldest first.
+    pub samples: Vec<Sample>,
+    /// Samples from before `samples`, which serve only to measure rates. Oldest first.
+    pub older: Vec<Sample>,
+    /// A new rebalance plan. `None` while moves or splits are running or due, or without a manager.
+    pub plan: Option<v1::RebalancePlan>,
+    pub upgrade: Option<v1::UpgradeStatus>,
+}
+
+impl Evidence {
+    /// Adds a sample, and keeps only those that are needed to cover the last second and to measure rates.
+    pub fn push(&mut self, sample: Sample) {
+        let age = |earlier: &Sample| sample.since(earlier);
+        let first = self.samples.iter().rposition(|it| age(it) >= GRACE).unwrap_or(0);
+        let stale = self.samples.iter().filter(|it| age(it) > MAX_GAP).count();
+        self.older.extend(self.samples.drain(..first.max(stale)));
+        let first = self.older.iter().rposition(|it| age(it) >= MIN_RATE_PERIOD).unwrap_or(0);
+        self.older.drain(..first);
+        self.older.retain(|it| age(it) <= MAX_RATE_PERIOD);
+        self.samples.push(sample);
+    }
+
+    /// Whether every problem in the latest sample is certain, so that another sample would tell nothing new.
+    #[must_use]
+    pub fn is_conclusive(&self) -> bool {
+        let (Some(first), Some(last)) = (self.samples.first(), self.samples.last()) else {
+            return false;
+        };
+        let (Ok(cluster), Ok((lasting, recent))) = (self.cluster(), self.findings()) else {
+            return true;
+        };
+        let missed_manager = self.overview().is_none() && cluster.has_manager_leader();
+        let must_watch = missed_manager || lasting.iter().any(|finding| finding.can_be_brief);
+        recent.is_empty() && (!must_watch || last.since(first) >= GRACE)
+    }
+
+    /// The latest sample, indexed. Fails with `NotReady` if there is no cluster yet.
+    pub fn cluster(&self) -> Result<Cluster<'_>, Error> {
+        let last = self.samples.last().ok_or_else(|| Error::not_ready("no node has responded"))?;
+        self.cluster_at(last)
+    }
+
+    /// Whether the manager responded and had no moves, so that a rebalance plan is worth asking for.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        let mut overviews = self.samples.iter().filter_map(|it| it.status.overview.as_ref());
+        self.overview().is_some() && overviews.all(|overview| overview.moves.is_empty())
+    }
+
+    /// The latest reply of the manager.
+    #[must_use]
+    pub fn overview(&self) -> Option<&v1::OverviewReply> {
+        self.samples.iter().rev().find_map(|sample| sample.status.overview.as_ref())
+    }
+
+    /// The sample since which rates are measured, if one is old enough.
+    pub(crate) fn rate_start(&self) -> Option<&Sample> {
+        let (last, first) = (self.samples.last()?, self.older.first().or(self.samples.first())?);
+        (last.since(first) >= MIN_RATE_PERIOD).then_some(first)
+    }
+
+    /// The problems in the latest sample: those that all samples show, and the others.
+    pub(crate) fn findings(&self) -> Result<(Vec<Finding>, Vec<Finding>), Error> {
+        let check = |sample| {
+            let cluster = self.cluster_at(sample)?;
+            let (groups, data) = (groups::check(sample, &cluster), data::check(sample, &cluster));
+            Ok([groups, data, nodes::check(sample), setup::check(sample)].concat())
+        };
+        let mut seen = self.samples.iter().map(check).collect::<Result<Vec<_>, Error>>()?;
+        let latest = seen.pop().unwrap_or_default();
+        Ok(latest.into_iter().partition(|finding| {
+            seen.iter().all(|earlier| earlier.iter().any(|it| it.is_same_problem(finding)))
+        }))
+    }
+
+    /// Measures lag against the latest sample that is a second older, or else against the first.
+    fn cluster_at<'a>(&'a self, sample: &'a Sample) -> Result<Cluster<'a>, Error> {
+        let earlier = self.samples.iter().rfind(|it| sample.since(it) >= GRACE);
+        let baseline = Baseline::of(&earlier.or(self.samples.first()).unwrap_or(sample).status);
+        Ok(Cluster::since(&sample.status, &baseline)?.with_wanted_voters(self.overview()))
+    }
+}

@@ -1,0 +1,136 @@
+//! Applies all rules, and sums up the findings in a verdict and a headline.
+
+use annulus_types::Error;
+use serde::Serialize;
+
+use crate::capacity::{self, Advice};
+use crate::cluster::StatusView;
+use crate::evidence::Evidence;
+use crate::finding::{Finding, Verdict};
+use crate::sample::Sample;
+use crate::text::name_nodes;
+use crate::{data, groups, nodes};
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub verdict: Verdict,
+    /// The verdict with its reasons, in one line.
+    #[serde(skip)]
+    pub headline: String,
+    /// Critical findings first.
+    pub findings: Vec<Finding>,
+    pub advice: Vec<Advice>,
+    /// The checks that could not run, with the reasons.
+    pub skipped: Vec<String>,
+}
+
+/// Applies all rules. Fails with `NotReady` if there is no cluster yet.
+pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
+    let status = evidence.cluster()?.status();
+    let last = evidence.samples.last().expect("the cluster is that of the last sample");
+    let (mut findings, _) = evidence.findings()?;
+    let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or_default();
+    // After a failure, the plan consists of repairs.
+    let plan = evidence.plan.as_ref().filter(|_| verdict == Verdict::Healthy);
+    findings.extend(plan.and_then(groups::pending_rebalance));
+    findings.extend(evidence.upgrade.as_ref().and_then(nodes::unfinished_upgrade));
+    let first = evidence.rate_start();
+    findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
+    findings.sort_by_key(|finding| finding.severity);
+    Ok(Report {
+        verdict,
+        headline: headline(verdict, &findings, &status),
+        advice: first.map(|first| capacity::advise(first, last, &findings)).unwrap_or_default(),
+        skipped: skipped(evidence, last),
+        findings,
+    })
+}
+
+fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> String {
+    let mut down: Vec<u32> = Vec::new();
+    let mut reasons: Vec<String> = Vec::new();
+    for finding in findings.iter().filter(|finding| finding.verdict == Verdict::Degraded) {
+        let id = finding.node.unwrap_or_default();
+        let reason = match finding.check {
+            "node-down" => {
+                down.push(id);
+                continue;
+            }
+            "replica-lag" if finding.groups.len() == 1 => {
+                format!("1 replica on node {id} is catching up")
+            }
+            "replica-lag" => {
+                format!("{} replicas on node {id} are catching up", finding.groups.len())
+            }
+            "replica-halted" | "replica-missing" | "under-replicated" => {
+                "some replicas are missing".to_owned()
+            }
+            "no-manager" => "the manager has no leader".to_owned(),
+            "link-down" => format!("node {id} lacks a link"),
+            "disk-full" => format!("the disk of node {id} is full"),
+            "restore-incomplete" => "a restore is incomplete".to_owned(),
+            "certificate-expiry" => format!("a certificate of node {id} has expired"),
+            other => other.to_owned(),
+        };
+        if !reasons.contains(&reason) {
+            reasons.push(reason);
+        }
+    }
+    if !down.is_empty() {
+        let are = if down.len() == 1 { "is" } else { "are" };
+        reasons.insert(0, format!("{} {are} down", name_nodes(&down)));
+    }
+    let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
+    let is_partial = findings.iter().any(|it| it.check == "restore-incomplete");
+    let well = "All data is available, and all replicas are up to date.";
+    match (verdict, findings.len()) {
+        (Verdict::Healthy, 0) => well.to_owned(),
+        (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
+        (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
+        (Verdict::Degraded, _) if is_partial => format!("Every shard has a leader{reasons}."),
+        (Verdict::Degraded, _) => format!("All data is available{reasons}."),
+        (Verdict::Unavailable, _) => format!(
+            "Some data is unavailable: {} of {} groups have no leader{reasons}.",
+            status.groups.no_leader, status.groups.total
+        ),
+    }
+}
+
+fn skipped(evidence: &Evidence, last: &Sample) -> Vec<String> {
+    let mut skipped = Vec::new();
+    let mut of_nodes = |checks: &str, ids: &[u32], reason: &str| {
+        if !ids.is_empty() {
+            skipped.push(format!("{checks} of {} ({reason})", name_nodes(ids)));
+        }
+    };
+    let measured = "disk latency, links, limits, certificates and CPU";
+    let outdated = &last.diagnostics.outdated;
+    of_nodes(measured, outdated, "older release");
+    let unmeasured = |id: &u32| !outdated.contains(id) && last.measured(*id).is_none();
+    let silent: Vec<u32> = last.diagnostics.silent.iter().copied().filter(unmeasured).collect();
+    of_nodes(measured, &silent, "no response");
+    let unknown = last.all_reported().filter(|(_, node)| node.is_disk_full.is_none());
+    let unknown: Vec<u32> = unknown.map(|(id, _)| id).collect();
+    of_nodes("rejected writes on the disk", &unknown, "older release");
+    let whole = [
+        (
+            evidence.overview().is_none_or(|overview| overview.wanted_voters == 0),
+            "number of copies (the manager did not respond, or a node runs an older release)",
+        ),
+        (
+            data::has_restore_marker(last).is_none(),
+            "unfinished restore (its shard did not respond, or a node runs an older release)",
+        ),
+        (
+            evidence.plan.is_none(),
+            "replica balance (moves or splits are pending, or the manager did not respond)",
+        ),
+        (evidence.upgrade.is_none(), "unfinished upgrade (the manager did not report it)"),
+        (
+            evidence.rate_start().is_none(),
+            "CPU use and failing requests (they take three seconds to measure; run `kvctl doctor`)",
+        ),
+    ];
+    skipped.extend(whole.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    skipped
+}

@@ -1,0 +1,119 @@
+//! The findings that change the verdict, and those that do not.
+
+use super::*;
+
+fn judged(plant: impl Fn(&mut Sample)) -> String {
+    let evidence = evidence(3, plant);
+    format!("{}: {}", diagnose(&evidence).unwrap().verdict.name(), summary(&evidence))
+}
+
+fn groups(sample: &mut Sample) -> &mut Vec<v1::GroupRoute> {
+    &mut sample.status.table.as_mut().unwrap().groups
+}
+
+#[test]
+fn only_findings_about_the_data_change_the_verdict() {
+    let expires = |ms| judged(|it| it.diagnostics.nodes[0].certificate_expires_at_ms = Some(ms));
+    for (found, expected) in [
+        (judged(|_| {}), "healthy: "),
+        (
+            judged(|it| it.diagnostics.nodes[0].max_open_files = Some(256)),
+            "healthy: low-file-limit 1",
+        ),
+        (judged(|it| it.diagnostics.nodes[0].release = "9".into()), "healthy: mixed-versions"),
+        (judged(|it| it.status.nodes[0].disk_free_bytes = GIB), "healthy: low-disk-space 1"),
+        (expires(DAY_MS + 1), "healthy: certificate-expiry 1"),
+        (expires(DAY_MS), "degraded: certificate-expiry 1"),
+        (judged(|it| it.status.nodes[0].is_disk_full = Some(true)), "degraded: disk-full 1"),
+        (judged(|it| it.status.nodes[0].replicas.truncate(1)), "degraded: replica-missing 1"),
+        (judged(|it| it.status.nodes[0].replicas[1].applied_index = 0), "degraded: replica-lag 1"),
+        (judged(|it| it.status.overview = None), "degraded: no-manager"),
+        (judged(|it| it.status.nodes[0].replicas[0].gate_open = false), "unavailable: no-leader"),
+    ] {
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn headline_of_a_healthy_cluster_mentions_its_findings() {
+    let limited = evidence(3, |it| it.diagnostics.nodes[0].max_open_files = Some(256));
+    assert!(diagnose(&limited).unwrap().headline.ends_with("date. 1 problem needs attention."));
+}
+
+#[test]
+fn groups_with_too_few_voters_are_under_replicated() {
+    let mut recovered = evidence(3, |it| {
+        groups(it)[0].members.truncate(2);
+        groups(it)[0].members[1].learner = true;
+        it.status.manager = vec![v1::MemberRoute { node: 1, replica: 9, learner: false }];
+        it.status.nodes[0].replicas.push(v1::ReplicaStatus { replica: 9, ..Default::default() });
+    });
+    let Report { verdict, findings, .. } = diagnose(&recovered).unwrap();
+    assert_eq!((verdict, findings[0].severity), (Verdict::Degraded, Severity::Critical));
+    assert_eq!(
+        findings[0].problem,
+        "1 of 3 shards have too few copies, as few as 1 of 3. The manager has 1 of 3 voters."
+    );
+    let shards = recovered.cluster().unwrap().status().shards;
+    assert_eq!((shards.under_replicated, shards.healthy), (1, 2));
+
+    let leader = &mut recovered.samples[3].status.nodes[0].replicas[3];
+    leader.gate_open = true;
+    leader.set_role(v1::Role::Leader);
+    recovered.samples[3].status.overview = None;
+    assert_eq!(summary(&recovered), "under-replicated", "the manager's reply was late once");
+}
+
+#[test]
+fn move_is_no_fault() {
+    let moving = found(|it| {
+        groups(it)[0].members.push(v1::MemberRoute { node: 2, replica: 8, learner: true });
+        let left = v1::ReplicaStatus {
+            group: 2,
+            replica: 7,
+            halted: "closed".into(),
+            ..Default::default()
+        };
+        it.status.nodes[0].replicas.push(left);
+    });
+    assert_eq!(moving, "");
+}
+
+#[test]
+fn restore_marker_is_read_from_the_most_advanced_replica_in_use() {
+    let marked = |group, revision| {
+        judged(|it| {
+            it.status.nodes[0].shards[0].revision = 5;
+            let has_restore_marker = Some(true);
+            it.status.nodes[1].shards =
+                vec![v1::ShardStatus { group, revision, has_restore_marker, ..Default::default() }];
+        })
+    };
+    assert_eq!(marked(1, 6), "degraded: restore-incomplete");
+    assert_eq!([marked(1, 4), marked(77, 6)], ["healthy: "; 2]);
+}
+
+#[test]
+fn checks_that_older_releases_cannot_answer_are_skipped() {
+    assert_eq!(diagnose(&evidence(3, |_| {})).unwrap().skipped, [""; 0]);
+    let older = evidence(3, |it| {
+        it.status.overview = Some(v1::OverviewReply::default());
+        groups(it)[0].members.truncate(1);
+        for node in &mut it.status.nodes {
+            (node.is_disk_full, node.shards[0].has_restore_marker) = (None, None);
+        }
+    });
+    let Report { findings, skipped, .. } = diagnose(&older).unwrap();
+    assert_eq!((findings.len(), skipped.len()), (0, 3), "{skipped:?}");
+}
+
+#[test]
+fn requests_fail_if_over_one_percent_are_faults() {
+    let failing = |per_mille| {
+        on_node_2(|node| {
+            let (requests, faults) = (node.uptime_ms, node.uptime_ms / 1_000 * per_mille);
+            node.writes = Some(v1::RequestTotals { requests, faults, ..Default::default() });
+        })
+    };
+    assert_eq!([failing(10), failing(11)], ["", "failing-requests 2"]);
+}

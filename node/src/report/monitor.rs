@@ -1,0 +1,167 @@
+//! Applies the health model ([`annulus_health`]) on a node, for the console and the findings metric.
+//!
+//! The console asks for a new assessment each time. A scrape reads the latest one, and keeps [`run`] renewing it for a
+//! few minutes, so that a scrape need not wait for a dead node.
+//!
+//! Invariants:
+//! - The node queries the cluster only while somebody watches or scrapes, and runs one assessment at a time.
+//! - Every query has a timeout. A node or manager that does not respond becomes a finding or a skipped check.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_health::{Evidence, PAUSES, Report, Sample, diagnose};
+use annulus_proto::v1;
+use annulus_runtime::BootTime;
+use annulus_runtime::blocking::in_place;
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use crate::relay::forwarded_request;
+use crate::{ManagerLeader, Node};
+
+/// The pause between assessments for scrapes.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The number of assessments after the last scrape. They last three minutes, several times the usual scrape intervals.
+const ROUNDS_PER_SCRAPE: u32 = 18;
+/// An older assessment is not exported.
+const MAX_AGE: Duration = Duration::from_secs(60);
+/// How long a scrape waits if there is no assessment to export.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for the manager's plan and for the node's request to itself, excluding network latency.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Monitor {
+    /// Locked during an assessment, so that concurrent callers wait for it instead of starting their own.
+    evidence: Mutex<Evidence>,
+    latest: watch::Sender<Option<Arc<Assessment>>>,
+    scraped: Notify,
+}
+
+/// The cluster's health at one moment.
+pub(crate) struct Assessment {
+    pub(crate) report: Report,
+    /// The latest sample, and its nodes and groups as the model sees them.
+    pub(crate) sample: Sample,
+    pub(crate) nodes: Vec<annulus_health::NodeView>,
+    pub(crate) groups: Vec<annulus_health::GroupView>,
+    pub(crate) at: BootTime,
+}
+
+/// Renews the assessment while the node is scraped. Never returns.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut rounds_left = 0;
+    loop {
+        tokio::select! {
+            biased;
+            () = node.monitor.scraped.notified() => rounds_left = ROUNDS_PER_SCRAPE,
+            () = std::future::ready(()), if rounds_left > 0 => rounds_left -= 1,
+        }
+        // Without a result, the next scrape tries again at once.
+        match Box::pin(node.assess()).await {
+            Some(_) => sleep(INTERVAL).await,
+            None => rounds_left = 0,
+        }
+    }
+}
+
+impl Node {
+    /// The assessment for a scrape. `None` if there is no recent one.
+    pub(crate) async fn recent_assessment(&self) -> Option<Arc<Assessment>> {
+        self.host().and(self.tables.current())?;
+        let mut latest = self.monitor.latest.subscribe();
+        self.monitor.scraped.notify_one();
+        let is_recent = |it: &Option<Arc<Assessment>>| {
+            it.as_ref().is_some_and(|it| self.env.clock.boot().since(it.at) <= MAX_AGE)
+        };
+        timeout(SCRAPE_TIMEOUT, latest.wait_for(is_recent)).await.ok()?.ok()?.clone()
+    }
+
+    /// Samples the cluster until the evidence is conclusive. `None` if the node is not part of a running cluster.
+    pub(crate) async fn assess(&self) -> Option<Arc<Assessment>> {
+        let latest = self.monitor.latest.subscribe();
+        let mut evidence = self.monitor.evidence.lock().await;
+        if latest.has_changed().is_ok_and(|has_changed| has_changed) {
+            return latest.borrow().clone();
+        }
+        evidence.push(self.sample().await?);
+        for pause in PAUSES {
+            if in_place(|| evidence.is_conclusive()) {
+                break;
+            }
+            sleep(pause).await;
+            evidence.push(self.sample().await?);
+        }
+        (evidence.plan, evidence.upgrade) = (None, None);
+        if evidence.overview().is_some() {
+            let limit = self.with_latency(REQUEST_TIMEOUT);
+            let _ = timeout(limit, Box::pin(self.ask_manager(&mut evidence, limit))).await;
+        }
+        let assessment = in_place(|| {
+            let (report, cluster) = (diagnose(&evidence).ok()?, evidence.cluster().ok()?);
+            let (sample, at) = (evidence.samples.last()?.clone(), self.env.clock.boot());
+            let (nodes, groups) = (cluster.nodes(), cluster.groups());
+            Some(Arc::new(Assessment { report, sample, nodes, groups, at }))
+        });
+        self.monitor.latest.send_replace(assessment.clone());
+        assessment
+    }
+
+    async fn sample(&self) -> Option<Sample> {
+        let began_us = self.env.clock.monotonic_us();
+        let request = v1::DiagnosticsRequest { probe_disk: true, ..Default::default() };
+        let (status, diagnostics, request_us) = tokio::join!(
+            Box::pin(self.status(false)),
+            Box::pin(self.diagnostics(&request)),
+            Box::pin(timeout(REQUEST_TIMEOUT, self.time_own_request())),
+        );
+        Some(Sample {
+            status: status.ok().filter(|status| status.table.is_some())?,
+            diagnostics: diagnostics.ok()?,
+            request_us: request_us.ok().flatten().unwrap_or(u64::MAX),
+            began_us,
+            ended_us: self.env.clock.monotonic_us(),
+        })
+    }
+
+    /// Shows how much a busy machine delays a request that uses no link.
+    async fn time_own_request(&self) -> Option<u64> {
+        let mut admin = self.connect_admin(self.info.id).await?;
+        let began_us = self.env.clock.monotonic_us();
+        admin.status(v1::StatusRequest { header: None, local: true }).await.ok()?;
+        Some(self.env.clock.monotonic_us() - began_us)
+    }
+
+    /// Adds the state of the upgrade and, if no move or split is due, the rebalance plan.
+    async fn ask_manager(&self, evidence: &mut Evidence, limit: Duration) -> Option<()> {
+        match self.manager_leader() {
+            ManagerLeader::Here(manager) => {
+                evidence.upgrade = manager.upgrade_status().await.ok();
+                if evidence.is_at_rest() && manager.growth().await.ok()?.settled {
+                    evidence.plan = manager.plan().await.ok();
+                }
+            }
+            ManagerLeader::At(leader) => {
+                let mut admin = self.connect_admin(leader).await?;
+                let request = forwarded_request(v1::GetUpgradeRequest::default(), limit);
+                let upgrade = admin.get_upgrade(request).await.ok();
+                evidence.upgrade = upgrade.map(tonic::Response::into_inner);
+                evidence.is_at_rest().then_some(())?;
+                let request = forwarded_request(v1::GetGrowthRequest::default(), limit);
+                // A manager of an older release does not split groups.
+                let is_settled = admin.get_growth(request).await.map_or_else(
+                    |status| status.code() == Code::Unimplemented,
+                    |growth| growth.get_ref().settled,
+                );
+                if is_settled {
+                    let request = forwarded_request(v1::PlanRebalanceRequest::default(), limit);
+                    evidence.plan = Some(admin.plan_rebalance(request).await.ok()?.into_inner());
+                }
+            }
+            ManagerLeader::Unknown => {}
+        }
+        Some(())
+    }
+}
