@@ -13,6 +13,7 @@
 
 mod checks;
 mod data_dir;
+mod files;
 mod flags;
 mod listen;
 mod security;
@@ -30,6 +31,7 @@ use annulus_types::NodeId;
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
+pub(crate) use self::files::RestartCheck;
 pub use self::flags::Flags;
 pub use self::listen::{ListenAddr, ListenAddrError};
 pub use self::units::{ByteSize, Duration, FormatError, Weight};
@@ -135,6 +137,9 @@ settings! {
         slow_request: Duration = Duration::from_millis(100),
         /// Whether to keep request metrics and to track hot keys. The console's charts and `kvctl hot` need them.
         request_metrics: bool = true,
+        /// Whether the console has its key browser: `on`, `off`, or `auto`, which is on only with access control or a
+        /// loopback `http-listen`. Without access control, `on` lets anyone who reaches the HTTP port read all data.
+        console_keys: ConsoleKeys = ConsoleKeys::Auto,
         /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
         /// are reloaded when they change.
         #[serde(serialize_with = "units::lossy_path")]
@@ -163,7 +168,11 @@ settings! {
         jwt_issuer: String = String::new(),
         /// A value that the `aud` claim of a JWT must have.
         jwt_audience: String = String::new(),
-        /// File to which the JSON audit log is appended. If empty, audit records go to the node's log.
+        /// JWT claim with the subject's groups or roles, such as `groups` or `realm_access.roles`. A value gives the
+        /// roles of the policy's user `jwt-group:VALUE`. If empty, claims give no roles.
+        jwt_roles_claim: String = String::new(),
+        /// File to which the JSON audit log is appended, or `-` for standard output. If empty, audit records go to the
+        /// node's log.
         #[serde(serialize_with = "units::lossy_path")]
         audit_log: PathBuf = PathBuf::new(),
         /// Allows plain text on non-loopback addresses, without encryption or authentication. Logs a warning at every
@@ -245,6 +254,17 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum ConsoleKeys {
+    /// Only with access control or on a loopback address
+    Auto,
+    /// Also without access control, for anyone who reaches the HTTP port
+    On,
+    /// Never
+    Off,
 }
 
 /// One configuration error.
@@ -334,6 +354,16 @@ impl Config {
         toml::to_string(self).expect("every setting serialises to TOML")
     }
 
+    /// Whether [`Config::load`] reads an environment variable.
+    #[must_use]
+    pub fn reads_variable(name: &str) -> bool {
+        let defaults = settings::defaults();
+        let is_value =
+            |it: &settings::Setting| it.default_in(&defaults).is_some_and(|it| !it.is_table());
+        name == "ANNULUS_CONFIG"
+            || settings::settings().iter().any(|it| it.variable() == name && is_value(it))
+    }
+
     /// Renders a Markdown table of all settings: name, default, flag, variable and description.
     #[must_use]
     pub fn docs() -> String {
@@ -374,6 +404,8 @@ impl Config {
             target_machine_version: self.unsafe_machine_version,
             tls: None,
             auth: self.auth_options(),
+            console_keys: (self.console_keys != ConsoleKeys::Auto)
+                .then_some(self.console_keys == ConsoleKeys::On),
             observer: annulus_server::kv::ObserverOptions {
                 has_metrics: self.request_metrics,
                 slow_request: Some(self.slow_request.get()).filter(|span| !span.is_zero()),

@@ -1,10 +1,13 @@
 //! Access control on a real cluster with TLS.
 //!
 //! `matrix` tries every method of the protobuf descriptor with every role. The checks in this file need more than one
-//! call: batches, ownership, asserted identities, revocation and rate limits.
+//! call: batches, ownership, asserted identities, revocation and rate limits. `sign_in` and `audit` use the same
+//! cluster.
 
+mod audit;
 mod fixture;
 mod matrix;
+mod sign_in;
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ const SECRET: &str = "{app}secret";
 
 #[tokio::test]
 async fn every_caller_gets_exactly_its_rights() {
-    let fixture = Box::pin(Fixture::start()).await;
+    let mut fixture = Box::pin(Fixture::start()).await;
     fixture.admin.put(SECRET, "hidden").await.unwrap();
     Box::pin(matrix::check(&fixture)).await;
     for node in fixture.cluster.nodes() {
@@ -43,6 +46,8 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(leased_writes_keep_their_order(&fixture)).await;
     Box::pin(rate_limit_counts_each_pipelined_call(&fixture)).await;
     Box::pin(revocation_reaches_open_streams(&fixture)).await;
+    Box::pin(sign_in::check(&mut fixture)).await;
+    Box::pin(audit::check(&fixture)).await;
 }
 
 #[track_caller]
@@ -87,7 +92,7 @@ async fn one_forbidden_key_refuses_the_whole_call(editor: &Stub) {
         batch(&["{app}/partial", SECRET], &[]).into_call(),
         batch(&["{app}/partial"], &[KEY, SECRET]).into_call(),
         put("{app}/partial", fenced(SECRET)).into_call(),
-        v1::PurgeRequest { header: None, keys: keys.clone(), max_version: 1 }.into_call(),
+        v1::PurgeRequest { keys: keys.clone(), max_version: 1, ..Default::default() }.into_call(),
         counter_outside.into_call(),
     ] {
         assert_forbidden(editor.pipelined(vec![call]).await.remove(0));
@@ -286,7 +291,8 @@ async fn leased_writes_keep_their_order(fixture: &Fixture) {
     };
     assert!(first.version < second.version);
 
-    editor.kv::<()>("RevokeLease", v1::RevokeLeaseRequest { header: None, lease }).await.unwrap();
+    let revoke = v1::RevokeLeaseRequest { lease, ..Default::default() };
+    editor.kv::<()>("RevokeLease", revoke).await.unwrap();
     let [Err(ended), Err(blocked)] = &both().await[..] else { panic!("a write succeeded") };
     assert!(ended.kind.is_lease_ended() && blocked.is_retryable(), "{ended}; {blocked}");
 }

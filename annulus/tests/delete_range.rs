@@ -75,7 +75,7 @@ async fn plain_stubs_delete_a_range_through_any_node() {
     for key in &spread {
         let max_version = client.put(key.clone(), "v").await.unwrap().version.0;
         let keys = vec![key.clone().into()];
-        let purged = kv.purge(v1::PurgeRequest { header: None, keys, max_version }).await;
+        let purged = kv.purge(v1::PurgeRequest { keys, max_version, ..Default::default() }).await;
         assert_eq!(purged.unwrap().into_inner().deleted, 1);
     }
     for token in (0..8).map(|shard| shard << 29) {
@@ -83,7 +83,8 @@ async fn plain_stubs_delete_a_range_through_any_node() {
         assert_eq!(advanced.await.unwrap().into_inner().receipt.unwrap().revision, 500);
     }
     let mixed = spread.into_iter().map(Into::into).collect();
-    let refused = kv.purge(v1::PurgeRequest { header: None, keys: mixed, max_version: 1 }).await;
+    let mixed = v1::PurgeRequest { keys: mixed, max_version: 1, ..Default::default() };
+    let refused = kv.purge(mixed).await;
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument, "the keys span shards");
     let refused = kv.delete_range(v1::DeleteRangeRequest::default()).await;
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument, "`all` is not set");

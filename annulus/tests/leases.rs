@@ -106,7 +106,7 @@ async fn stock_stubs_work_at_a_follower(cluster: &Cluster, client: &Client) {
     let keep_alive = v1::KeepAliveRequest { header: None, lease: lease.clone() };
     let renewed = kv.keep_alive(keep_alive.clone()).await.unwrap().into_inner();
     assert_eq!((renewed.alive, renewed.remaining_ms), (true, 60_000));
-    kv.revoke_lease(v1::RevokeLeaseRequest { header: None, lease }).await.unwrap();
+    kv.revoke_lease(v1::RevokeLeaseRequest { lease, ..Default::default() }).await.unwrap();
     assert!(!kv.keep_alive(keep_alive).await.unwrap().into_inner().alive);
     assert_eq!(client.get("{stock}").await.unwrap().value, None);
 }

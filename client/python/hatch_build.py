@@ -20,7 +20,8 @@ PACKAGE = HERE / "src/annulus"
 
 def generate() -> None:
     # A single file gives a single module of type stubs.
-    text = "".join((PROTO / f"{name}.proto").read_text("utf-8") for name in ["common", "kv", "routes", "watch"])
+    names = ["common", "auth", "kv", "routes", "watch"]
+    text = "".join((PROTO / f"{name}.proto").read_text("utf-8") for name in names)
     text = re.sub(r"^(syntax|package|import|option) .*", "", text, flags=re.MULTILINE)
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "api.proto").write_text(f'syntax = "proto3"; package annulus.v1;\n{text}', "utf-8")

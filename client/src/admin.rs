@@ -5,7 +5,7 @@ use std::time::Duration;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::explain_request::About;
 use annulus_proto::{AdminRequest, v1};
-use annulus_types::{MayHaveApplied, limits};
+use annulus_types::{ErrorKind, MayHaveApplied, limits};
 use tonic::Request;
 
 use crate::channels::{Channel, Limits, ReplyFuture, timed};
@@ -39,6 +39,9 @@ macro_rules! rpc {
     };
 }
 
+/// The length of a declaration's detail that an audit record keeps.
+const MAX_DETAIL_BYTES: usize = 1_024;
+
 /// A dry run changes nothing, so it is retried like a read.
 fn access(dry_run: bool) -> Access {
     if dry_run { Access::Read } else { Access::Write }
@@ -51,7 +54,7 @@ impl Client {
         Admin { client: self.clone(), deadline: None }
     }
 
-    /// Returns the identity and permissions that a node sees for this client.
+    /// Returns the identity and permissions that a node sees for this client. Needs no role.
     ///
     /// # Errors
     /// `Unauthenticated` if the credentials are invalid.
@@ -61,6 +64,20 @@ impl Client {
 }
 
 impl Admin {
+    /// Tells a node's audit log that this client starts an `action` that consists of ordinary calls. Returns `false` if
+    /// the node is too old to record it. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn declare(&self, action: &str, detail: &str) -> Result<bool, Error> {
+        let detail = detail[..detail.floor_char_boundary(MAX_DETAIL_BYTES)].to_owned();
+        let declaration = Some(v1::Declaration { action: action.to_owned(), detail });
+        let message = v1::WhoAmIRequest { header: None, declaration };
+        match self.call(Access::Read, message, rpc!(who_am_i)).await {
+            Ok(reply) => Ok(reply.declared),
+            Err(error) if error.kind == ErrorKind::Unimplemented => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Sets the deadline of each call, including retries. Defaults to the client's deadline and is capped at 60 s.
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
@@ -118,8 +135,19 @@ impl Admin {
         change: v1::NodeChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
-        let message = v1::ChangeNodeRequest { header: None, change: Some(change), dry_run };
+        let message = v1::ChangeNodeRequest { change: Some(change), dry_run, ..Default::default() };
         self.call(access(dry_run), message, rpc!(change_node)).await
+    }
+
+    /// Drains a node for a scale-down or, if `surplus` is false, cancels such a drain. A drain that an operator asked
+    /// for is left as it is. The reply has no decisions if nothing changed.
+    ///
+    /// # Errors
+    /// `BadRequest` until the upgrade to state machine version 4 is finished.
+    pub async fn set_surplus(&self, node: u32, surplus: bool) -> Result<v1::ChangeReply, Error> {
+        let surplus = Some(v1::SurplusChange { node, surplus });
+        let message = v1::ChangeNodeRequest { surplus, ..Default::default() };
+        self.call(Access::Write, message, rpc!(change_node)).await
     }
 
     /// Returns the cluster settings.

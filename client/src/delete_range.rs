@@ -4,6 +4,8 @@
 //! purges the keys whose version is at most their shard's position. The shard checks that version again when it applies
 //! the purge, so no retry and no delayed request deletes a key that was written after the position.
 //!
+//! Nodes see only the purges, so the client declares the range to the audit log first.
+//!
 //! # Failure
 //!
 //! The delete is not atomic. An error reports "not applied" only if no key can have been deleted.
@@ -44,7 +46,13 @@ impl Client {
     ///
     /// Fails with `Unimplemented` if there are keys to delete and `kvctl upgrade finish` has not been run.
     pub fn delete_range(&self, range: KeyRange) -> DeleteRange {
-        DeleteRange { client: self.clone(), range, position: None, deadline: None }
+        DeleteRange {
+            client: self.clone(),
+            range,
+            position: None,
+            deadline: None,
+            is_audited: false,
+        }
     }
 
     /// Deletes a range for another caller. `deadline` applies to each request. Not part of the stable API.
@@ -64,7 +72,8 @@ impl Client {
         let position: Position =
             receipts.map(|it| (ShardId(it.shard), Revision(it.revision))).collect();
         let position = (!position.is_empty()).then_some(position);
-        let call = DeleteRange { position, ..self.delete_range(range).deadline(deadline) };
+        let call = self.delete_range(range).deadline(deadline);
+        let call = DeleteRange { position, is_audited: true, ..call };
         Ok(v1::DeleteRangeReply { deleted: call.await?.deleted })
     }
 }
@@ -93,6 +102,8 @@ pub struct DeleteRange {
     range: KeyRange,
     position: Option<Position>,
     deadline: Option<Duration>,
+    /// Whether the node that runs the delete for another caller records it.
+    is_audited: bool,
 }
 
 impl DeleteRange {
@@ -107,6 +118,13 @@ impl DeleteRange {
         Self { deadline: Some(deadline), ..self }
     }
 
+    async fn declare(&self, deadline: Duration) -> Result<bool, Error> {
+        let end = self.range.end().map(|end| format!(" to '{}'", end.escape_ascii()));
+        let (start, end) = (self.range.start().escape_ascii(), end.unwrap_or_default());
+        let detail = format!("all keys from '{start}'{end}");
+        self.client.admin().deadline(deadline).declare("delete_range", &detail).await
+    }
+
     async fn run(&self, deleted: &mut u64) -> Result<(), Error> {
         let (client, range) = (&self.client, &self.range);
         let deadline = self.deadline.unwrap_or(client.default_deadline());
@@ -118,10 +136,12 @@ impl DeleteRange {
             }
         };
         let table = client.cached_routes(self.deadline).await?;
+        let declared = self.is_audited || self.declare(deadline).await?;
         let scan = client.scan(range.clone()).unordered().keys_only();
         let mut pages = scan.consistency(Consistency::Linearizable).deadline(deadline).pages();
         while let Some(page) = pages.try_next().await? {
-            for purges in plan(page.entries, &table, &position)?.chunks(MAX_CONCURRENT_PURGES) {
+            let purges = plan(page.entries, &table, &position, declared)?;
+            for purges in purges.chunks(MAX_CONCURRENT_PURGES) {
                 // Wait for all of them even if one fails, so that the error is accurate.
                 let results = join_all(purges.iter().map(|it| client.run(it, self.deadline))).await;
                 *deleted += results.iter().flatten().map(|(deleted, _)| deleted).sum::<u64>();
@@ -166,6 +186,7 @@ fn plan(
     entries: Vec<ScanEntry>,
     table: &RoutingTable,
     position: &Position,
+    declared: bool,
 ) -> Result<Vec<Purge>, Error> {
     let mut by_shard: BTreeMap<(ShardId, Revision), Vec<Bytes>> = BTreeMap::new();
     for ScanEntry { key, version, .. } in entries {
@@ -180,7 +201,11 @@ fn plan(
         }
     }
     let purges = by_shard.iter().flat_map(|(&(_, max_version), keys)| {
-        keys.chunks(PURGE_KEYS).map(move |keys| Purge { keys: keys.to_vec(), max_version })
+        keys.chunks(PURGE_KEYS).map(move |keys| Purge {
+            keys: keys.to_vec(),
+            max_version,
+            declared,
+        })
     });
     Ok(purges.collect())
 }
@@ -189,6 +214,7 @@ fn plan(
 struct Purge {
     keys: Vec<Bytes>,
     max_version: Revision,
+    declared: bool,
 }
 
 impl Call for Purge {
@@ -196,8 +222,8 @@ impl Call for Purge {
     type Output = (u64, Receipt);
 
     fn message(&self) -> Message {
-        let (keys, max_version) = (self.keys.clone(), self.max_version.0);
-        Message::Purge(v1::PurgeRequest { header: None, keys, max_version })
+        let (keys, max_version, declared) = (self.keys.clone(), self.max_version.0, self.declared);
+        Message::Purge(v1::PurgeRequest { header: None, keys, max_version, declared })
     }
 
     fn decode(&self, answer: Answer, _attempts: u32) -> Result<Self::Output, ConvertError> {

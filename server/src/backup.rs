@@ -190,8 +190,9 @@ impl Backup for BackupService {
     ) -> Result<Response<v1::TakeBackupReply>, Status> {
         let deadline = deadline(&request);
         let caller = authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
+        let action = caller.action("backup", String::new());
         let taken = self.serve_take(request.into_inner(), deadline).await;
-        caller.audit("backup", "", taken.as_ref().err());
+        action.end(taken.as_ref().err());
         taken.map(Response::new).map_err(|error| status_of(&error))
     }
 

@@ -15,6 +15,7 @@
 
 mod access;
 mod admit;
+mod audit;
 mod budget;
 mod fetch;
 mod forward;

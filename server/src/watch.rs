@@ -87,6 +87,15 @@ impl Admitted {
         Some(v1::RequestHeader { on_behalf_of: self.caller.forwarded_as(), ..Default::default() })
     }
 
+    /// Records a watch that subscribes all shards. Only the part with the first shard calls this, so the watch has one
+    /// record. Keys and `{tag}` prefixes have none, because every waiter for a lock watches one.
+    fn audit(&self) {
+        if self.filter.token().is_none() {
+            let detail = format!("prefix '{}'", self.filter.key.escape_ascii());
+            self.caller.data_action("watch", detail.clone()).in_series(detail).end(None);
+        }
+    }
+
     /// Resolves when the caller may no longer read the keys.
     async fn revoked(&self) -> Error {
         self.caller.revoked(|caller| self.filter.check_access(caller)).await

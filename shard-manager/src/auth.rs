@@ -86,7 +86,7 @@ impl Manager {
         policy.tokens.iter_mut().for_each(|token| token.sha256.clear());
         let (leader_state, now) = self.leader_state(term)?;
         let nodes = nodes_of(state, &leader_state.observations, now.mono_ms);
-        Ok(v1::AuthStatus { policy: Some(policy), nodes })
+        Ok(v1::AuthStatus { policy: Some(policy), nodes, privileged: None })
     }
 }
 

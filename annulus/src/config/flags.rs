@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use annulus_engine::EngineKind;
 use annulus_tls::TlsMode;
 
-use super::{ByteSize, Config, Duration, ListenAddr, LogFormat, Role, Weight};
+use super::{ByteSize, Config, ConsoleKeys, Duration, ListenAddr, LogFormat, Role, Weight};
 
 // No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -67,6 +67,9 @@ pub struct Flags {
     /// Whether to keep request metrics and track hot keys
     #[arg(long, value_name = "BOOL")]
     pub request_metrics: Option<bool>,
+    /// Whether the console has its key browser
+    #[arg(long, value_name = "WHEN", value_enum)]
+    pub console_keys: Option<ConsoleKeys>,
     /// This node's certificate; turns TLS on
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
@@ -97,7 +100,10 @@ pub struct Flags {
     /// Required audience of JWTs
     #[arg(long, value_name = "AUDIENCE")]
     pub jwt_audience: Option<String>,
-    /// File for the audit log, instead of the node's log
+    /// JWT claim whose values select the users jwt-group:VALUE
+    #[arg(long, value_name = "CLAIM")]
+    pub jwt_roles_claim: Option<String>,
+    /// File for the audit log, or - for standard output
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
     /// Allow non-loopback addresses, without encryption or authentication
@@ -142,6 +148,7 @@ impl Flags {
             log_format,
             slow_request,
             request_metrics,
+            console_keys,
             tls_cert,
             tls_key,
             tls_ca,
@@ -152,6 +159,7 @@ impl Flags {
             jwks_file,
             jwt_issuer,
             jwt_audience,
+            jwt_roles_claim,
             audit_log,
             unsafe_slow_apply_ms,
             unsafe_machine_version,

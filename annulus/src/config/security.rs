@@ -57,8 +57,8 @@ impl Config {
 
     /// Returns why a node could not currently use its TLS files.
     #[must_use]
-    pub fn tls_problem(&self) -> Option<Problem> {
-        let error = self.open_tls(&Env::real().ok()?).err()?;
+    pub fn tls_problem(&self, env: &Env) -> Option<Problem> {
+        let error = self.open_tls(env).err()?;
         Some(Problem { setting: "tls".to_owned(), reason: error.to_string() })
     }
 
@@ -66,10 +66,12 @@ impl Config {
         annulus_auth::Options {
             requires_tls: self.requires_tls(),
             admin_names: self.tls_admin_names.clone(),
+            node_names: self.tls_node_names.clone(),
             jwt: optional(&self.jwks_file).map(|jwks_file| JwtOptions {
                 jwks_file,
                 issuer: self.jwt_issuer.clone(),
                 audience: self.jwt_audience.clone(),
+                roles_claim: self.jwt_roles_claim.clone(),
             }),
             audit_log: optional(&self.audit_log),
         }
@@ -92,7 +94,7 @@ mod tests {
         let files = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
         let tls = format!("{files}tls-node-names = ['n']\n");
         let public = "listen = '0.0.0.0:7400'\n";
-        let cases: [(String, &[&str]); 11] = [
+        let cases: [(String, &[&str]); 12] = [
             (format!("{tls}{public}"), &[]),
             (format!("{files}tls-peer-ca = 'p'"), &[]),
             (format!("{tls}{public}tls-mode = 'dial'"), &["listen"]),
@@ -102,6 +104,7 @@ mod tests {
             (format!("{files}tls-node-names = ['*', '*.a', '']"), &["tls-node-names"; 2]),
             (format!("{tls}tls-admin-names = ['*.a', ' b']"), &["tls-admin-names"; 2]),
             (format!("{tls}jwks-file = 'j'"), &["jwt-issuer", "jwt-audience"]),
+            (format!("{tls}jwt-roles-claim = 'groups'"), &["jwt-roles-claim"]),
             (format!("{tls}jwt-issuer = 'i'"), &["jwt-issuer"]),
             ("jwks-file = 'j'\njwt-issuer = 'i'\njwt-audience = 'a'".to_owned(), &["jwks-file"]),
         ];

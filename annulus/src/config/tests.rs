@@ -61,6 +61,7 @@ fn non_default() -> Config {
         verify_every: ms(2_000),
         slow_request: ms(250),
         request_metrics: false,
+        console_keys: ConsoleKeys::Off,
         snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
         tls_cert: PathBuf::from("n.pem"),
@@ -73,6 +74,7 @@ fn non_default() -> Config {
         jwks_file: PathBuf::from("jwks.json"),
         jwt_issuer: "idp".to_owned(),
         jwt_audience: "db".to_owned(),
+        jwt_roles_claim: "groups".to_owned(),
         audit_log: PathBuf::from("audit.log"),
         insecure: true,
         unsafe_slow_apply_ms: 7,
@@ -442,10 +444,11 @@ fn every_flag_overrides_its_setting() {
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
         --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s \
-        --slow-request 250ms --request-metrics false --log-format json --insecure \
+        --slow-request 250ms --request-metrics false --console-keys off --log-format json --insecure \
         --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2 --tls-cert n.pem --tls-key n.key \
         --tls-ca ca.pem --tls-peer-ca peers.pem --tls-node-names *.db.example,db --tls-mode dial \
-        --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log";
+        --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log \
+        --jwt-roles-claim groups";
     let config = Config::load(None, std::iter::empty(), flags(line)).unwrap();
     let expected = Config {
         data_dir: PathBuf::from("d"),

@@ -11,7 +11,8 @@ use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_runtime::Env;
+use annulus_runtime::disk::replace_file;
+use annulus_runtime::{Env, RealDisk};
 use annulus_tls::ClientTls;
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use annulus_types::{Error, KeyRange, NodeId};
@@ -27,7 +28,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use crate::support::program;
+use super::sign_in::jwks;
+use crate::support::{Finished, kvctl_command, program, run};
 
 /// The keys of the reader, the writer and the editor.
 pub const PREFIX: &str = "{app}/";
@@ -54,6 +56,8 @@ pub enum Role {
     /// An admin with a certificate.
     Admin,
     Node,
+    /// Signs in with a JWT, once a test has added it to the tokens.
+    Employee,
 }
 
 impl Role {
@@ -65,7 +69,7 @@ impl Role {
 pub struct Fixture {
     pub cluster: Cluster,
     pub admin: Client,
-    tokens: BTreeMap<Role, String>,
+    pub tokens: BTreeMap<Role, String>,
     certificates: TempDir,
 }
 
@@ -90,12 +94,18 @@ impl Fixture {
         for user in ["admin", "stranger"] {
             ca.client(user, validity).unwrap().write(dir, user).unwrap();
         }
+        replace_file(&RealDisk, dir, "jwks", jwks().as_bytes()).unwrap();
         let files = [("cert", "node.pem"), ("key", "node.key"), ("ca", "ca.pem")];
         let flags = files.map(|(flag, file)| format!("--tls-{flag}={}", dir.join(file).display()));
         let flags = flags.into_iter().chain([format!("--tls-node-names={NODE_NAME}")]).collect();
         let layout = Layout { flags, ..Layout::default() };
         let mut cluster = Cluster::prepare(program(), "access", &layout).unwrap();
         for node in cluster.nodes() {
+            let audit = cluster.path().join(format!("audit-{node}"));
+            let (audit, jwks) = (audit.display(), dir.join("jwks"));
+            let files = [format!("--audit-log={audit}"), format!("--jwks-file={}", jwks.display())];
+            let jwt = ["--jwt-issuer=idp", "--jwt-audience=db", "--jwt-roles-claim=realm.groups"];
+            cluster.set_program(node, program(), &[&jwt[..], &[&files[0], &files[1]]].concat());
             cluster.start_node(node).unwrap();
         }
         let connect = || {
@@ -175,6 +185,20 @@ impl Fixture {
         })
         .await
         .unwrap();
+    }
+
+    /// Runs `kvctl` with the role's credential, in the cluster's directory.
+    pub async fn kvctl(&self, role: Role, line: &str) -> Finished {
+        let mut command = kvctl_command(&self.cluster.endpoints(), line.split(' '));
+        let file = |name: &str| self.certificates.path().join(name);
+        command.current_dir(self.cluster.path()).env("ANNULUS_CA", file("ca.pem"));
+        match self.tokens.get(&role) {
+            Some(token) => command.env("ANNULUS_TOKEN", token),
+            None => command
+                .env("ANNULUS_CERT", file(&format!("{}.pem", role.name())))
+                .env("ANNULUS_KEY", file(&format!("{}.key", role.name()))),
+        };
+        run(command, READY).await
     }
 
     /// The node that leads the shard of [`KEY`].

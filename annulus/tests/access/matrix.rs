@@ -47,13 +47,12 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
             Admin, Node,
         ],
         ("Admin", "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves")
-        | ("Admin", "Explain" | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot") => {
-            &[Monitor, Operator, Boss, Admin, Node]
-        }
+        | ("Admin", "Explain" | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot")
+        | ("Admin", "History") => &[Monitor, Operator, Boss, Admin, Node],
         ("Admin", "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance")
         | ("Admin", "CancelMove" | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade")
         | ("Admin", "ChangeGrowth" | "Verify") => &[Operator, Boss, Admin, Node],
-        ("Admin", "Init" | "AdoptNodes" | "Recover") => &[Admin, Node],
+        ("Admin", "Init" | "InitWithAuth" | "AdoptNodes" | "Recover") => &[Admin, Node],
         ("Peer", "Link" | "SendSnapshot" | "Adopt" | "Describe" | "Found" | "Push")
         | ("Peer", "Heartbeat" | "Command" | "Survey" | "BeginEra" | "Appoint") => &[Node],
         _ => panic!("add the roles that may call {service}.{method} to this test"),

@@ -30,6 +30,7 @@ pub mod input;
 pub mod lease;
 pub mod lock;
 pub mod lock_status;
+mod observe;
 pub mod op;
 pub mod plan;
 pub mod recover;
@@ -211,6 +212,12 @@ impl Context {
         if let Some(client) = self.client.get() {
             let _ = tokio::time::timeout(limit, client.close()).await;
         }
+    }
+
+    /// The name of the connected user, if it has no role.
+    pub async fn user_without_role(&self) -> Option<String> {
+        let asked = tokio::time::timeout(self.budget(), self.client.get()?.who_am_i());
+        asked.await.ok()?.ok().filter(|caller| caller.roles.is_empty()).map(|caller| caller.user)
     }
 
     /// Whether the command uses TLS, without which a cluster cannot have access control.

@@ -96,6 +96,20 @@ pub fn answer(error: &Error, format: Format, endpoints: &[String], check_hint: &
     Answer { err, code: exit_code(error), ..Answer::default() }
 }
 
+/// Formats the refusal of a `user` who has no role at all.
+#[must_use]
+pub fn no_role(error: &Error, format: Format, user: &str) -> Answer {
+    let message = format!(
+        "{}: user {user:?} has no role; an admin can grant one with `kvctl auth user add {user:?} ROLE`",
+        error.kind
+    );
+    let err = match format {
+        Format::Table | Format::Value => format!("error: {message}; nothing was applied\n"),
+        Format::Json | Format::Jsonl => document_with(error, message),
+    };
+    Answer { err, code: exit_code(error), ..Answer::default() }
+}
+
 /// Formats a clap error: help on standard output, or a usage error. `suggestion` replaces clap's message.
 #[must_use]
 pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) -> Answer {
@@ -219,7 +233,9 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::Unauthenticated => {
             "pass --cert and --key, or a token that is neither expired nor revoked in --token-file"
         }
-        ErrorKind::Forbidden => "see your permissions with `kvctl auth whoami`",
+        ErrorKind::Forbidden => {
+            "see your permissions with `kvctl auth whoami`, and ask an admin for `kvctl auth user add USER ROLE`"
+        }
         ErrorKind::Unimplemented => "check `kvctl upgrade status`",
         ErrorKind::Internal { .. } => "search the node logs for the id of this error",
     };
@@ -231,6 +247,15 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
 
 /// Formats the fields of `ErrorDetail` as a one-line JSON document.
 fn document(error: &Error) -> String {
+    let message = match &error.kind {
+        // The field name is reported separately, in `field`.
+        ErrorKind::BadRequest { message, .. } => message.clone(),
+        _ => cause(error),
+    };
+    document_with(error, message)
+}
+
+fn document_with(error: &Error, message: String) -> String {
     #[derive(Serialize)]
     struct Document<'a> {
         kind: &'a str,
@@ -246,11 +271,6 @@ fn document(error: &Error) -> String {
         #[serde(flatten)]
         own: Map<String, Value>,
     }
-    let message = match &error.kind {
-        // The field name is reported separately, in `field`.
-        ErrorKind::BadRequest { message, .. } => message.clone(),
-        _ => cause(error),
-    };
     let own = match StorageFailure::of(error) {
         Some((failure, message)) => {
             let reason = (failure == StorageFailure::Unavailable).then_some(("reason", message));

@@ -92,7 +92,14 @@ async fn execute(
     }
     let input = input::read(&cli.action).await?;
     let context = Context::new(&cli.global, format, input, commit)?;
-    bounded(&context, &cli.action).await
+    let done = bounded(&context, &cli.action).await;
+    if let Err(error) = &done
+        && *error == Error::refused(annulus_client::ErrorKind::Forbidden)
+        && let Some(user) = Box::pin(context.user_without_role()).await
+    {
+        return Ok(errors::no_role(error, format, &user));
+    }
+    done
 }
 
 /// Runs a command within `--timeout`, then uses the remaining time to close the client.

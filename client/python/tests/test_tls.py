@@ -40,6 +40,21 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
             with pytest.raises(annulus.Unauthenticated):
                 client.get("shop/n")
 
+        for size, error in [(32_768, annulus.Unauthenticated), (32_769, annulus.BadRequest)]:
+            with pytest.raises(error):
+                annulus.connect(secure.endpoints, ca=ca, token="a" * size)
+
+        secure.run(*auth, "user", "add", "new", "--yes")
+        secret = secure.run(*auth, "token", "create", "new", "--yes", "-o", "value")
+        with annulus.connect(secure.endpoints, ca=ca, token=secret) as client:
+            assert client.who_am_i() == annulus.Identity("new", "token", (), True)
+            for refused in lambda: client.get("shop/n"), lambda: client.incr("shop/n"), client.session:
+                with pytest.raises(annulus.Forbidden, match='"new" has no role; an admin can'):
+                    refused()
+            secure.run(*auth, "user", "add", "new", "shop", "--yes")
+            assert [client.incr(f"shop/{n}") for n in range(8)] == [1] * 8
+            assert client.session().get("shop/0")
+
         for anonymous in [None, ca]:
             with pytest.raises(annulus.Unauthenticated):
                 annulus.connect(secure.endpoints, ca=anonymous)

@@ -36,7 +36,13 @@ impl Client {
 
     /// Ends a lease. Its keys are deleted within about a second. Revoking a lease that has ended succeeds.
     pub fn revoke_lease(&self, id: LeaseId) -> LeaseCall {
-        let request = v1::RevokeLeaseRequest { header: None, lease: id.to_string() };
+        self.revoke_lease_for(id, String::new())
+    }
+
+    /// Like [`Client::revoke_lease`], but with an audit record that states the `purpose`. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn revoke_lease_for(&self, id: LeaseId, purpose: String) -> LeaseCall {
+        let request = v1::RevokeLeaseRequest { header: None, lease: id.to_string(), purpose };
         self.lease_call(Message::RevokeLease(request))
     }
 

@@ -14,7 +14,8 @@ use tonic::{Request, Status};
 
 /// How often a token file is read again, so that a short-lived token can be replaced.
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_TOKEN_BYTES: usize = 8 * 1024;
+/// Nodes have the same limit.
+const MAX_TOKEN_BYTES: usize = 32 * 1024;
 
 /// Where a client gets its token.
 #[derive(Clone)]
@@ -90,8 +91,14 @@ fn read(path: &Path) -> Result<AsciiMetadataValue, Error> {
 
 fn header_value(text: &str) -> Result<AsciiMetadataValue, Error> {
     let token = text.trim_start_matches('\u{feff}').trim();
-    let is_valid = (1..=MAX_TOKEN_BYTES).contains(&token.len())
-        && token.bytes().all(|byte| byte.is_ascii_graphic());
+    if token.len() > MAX_TOKEN_BYTES {
+        let message = format!(
+            "has {} bytes, above the limit of {MAX_TOKEN_BYTES}; have its issuer include fewer groups or claims",
+            token.len()
+        );
+        return Err(Error::bad_request("token", message));
+    }
+    let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
     let value = MetadataValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_valid);
     let mut value = value.ok_or_else(|| {
         let message = format!("must be 1 to {MAX_TOKEN_BYTES} ASCII characters without spaces");
@@ -113,6 +120,13 @@ mod tests {
         for text in ["", "\n", "a b", "a\nb", "é"] {
             assert!(header_value(text).is_err(), "{text:?}");
         }
+    }
+
+    #[test]
+    fn token_may_have_32_kib() {
+        assert!(header_value(&"a".repeat(32_768)).is_ok());
+        let error = header_value(&"a".repeat(32_769)).unwrap_err().to_string();
+        assert!(error.contains("has 32769 bytes, above the limit of 32768"), "{error}");
     }
 
     #[tokio::test]

@@ -175,7 +175,7 @@ impl Builder {
     }
 
     /// Connects and fetches the routing table from the first endpoint that has one. If the cluster is not initialized
-    /// yet, this still succeeds, and the first call fetches the table.
+    /// yet, or the user has no role, this still succeeds, and the first call fetches the table.
     ///
     /// # Errors
     /// Fails if an endpoint is not a valid `host:port`, or if none responds before the deadline. A TLS

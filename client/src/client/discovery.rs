@@ -31,9 +31,11 @@ impl Inner {
         while let Some(left) = deadline.left() {
             match self.refresh(left).await {
                 Ok(_) => return Ok(()),
-                Err(Failure::Reported(Error { kind: ErrorKind::NotReady { .. }, .. })) => {
-                    return Ok(());
-                }
+                // A user without a role gets no routes, but can still ask who it is.
+                Err(Failure::Reported(Error {
+                    kind: ErrorKind::NotReady { .. } | ErrorKind::Forbidden,
+                    ..
+                })) => return Ok(()),
                 Err(Failure::Reported(error)) if !error.is_retryable() => return Err(error),
                 // An attempt that the deadline cut short is less informative than the previous one.
                 Err(_) if failure.is_some() && deadline.left().is_none() => break,

@@ -137,7 +137,7 @@ impl Client {
         if seen.holder.is_none() && self.key_lease(seen.key.clone()).await?.is_some() {
             return Ok(false);
         }
-        self.revoke_lease(lease).await?;
+        self.revoke_lease_for(lease, format!("unlock '{}'", seen.key.escape_ascii())).await?;
         for key in [Some(&seen.key), ticket].into_iter().flatten() {
             let revoked =
                 |error| Error { may_have_applied: MayHaveApplied::Yes, op: None, ..error };

@@ -3,8 +3,10 @@
 //! Failure: a JWKS file or audit log that is unusable at startup is an error. A JWKS file that becomes unusable later
 //! is logged once, and the previous keys stay in use.
 
+mod setup;
+
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +17,7 @@ use annulus_runtime::{Clock, Disk, Env, OnEnd};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{mpsc, watch};
 
+use crate::audit::output::Output;
 use crate::audit::{self, Audit};
 use crate::jwt::{Jwks, JwtOptions};
 use crate::policy::Policy;
@@ -29,8 +32,10 @@ pub struct Options {
     pub requires_tls: bool,
     /// The common names of the client certificates that always have the admin role.
     pub admin_names: Vec<String>,
+    /// The names that mark a certificate as a node's. Only for display: the transport checks them.
+    pub node_names: Vec<String>,
     pub jwt: Option<JwtOptions>,
-    /// The file for audit records. Without one, they go to the node's log.
+    /// The file or stream for audit records; `-` is standard output. Without one, they go to the node's log.
     pub audit_log: Option<PathBuf>,
 }
 
@@ -97,22 +102,17 @@ impl Authority {
 
     /// Reads the JWKS file, opens the audit log, and spawns the tasks that maintain them. Blocks on disk I/O.
     pub fn open(env: &Env, options: Options) -> Result<Arc<Self>, OpenError> {
-        let mut queue = None;
-        if let Some(path) = options.audit_log.clone() {
-            if let Err(error) = audit::append(&*env.disk, &path, b"") {
-                let reason =
-                    format!("{error}; it must be a writable file in an existing directory");
-                return Err(OpenError { setting: "audit-log", path, reason });
-            }
-            let (sender, receiver) = mpsc::channel(audit::QUEUE_RECORDS);
-            env.tasks.spawn(
-                "audit log",
-                OnEnd::Ignore,
-                audit::write_file(env.clone(), path, receiver),
-            );
-            queue = Some(sender);
+        let open = |path| Output::open(path).map_err(|error| unusable_audit_log(path, &error));
+        let output = options.audit_log.as_deref().map(open);
+        let output = output.transpose()?;
+        let (sender, queue) = mpsc::channel(audit::QUEUE_RECORDS);
+        let sender = output.is_some().then_some(sender);
+        let authority = Self::with_queue(env.clock.clone(), options, sender);
+        if let Some(output) = output {
+            let (own, own_env) = (Arc::clone(&authority), env.clone());
+            let draining = async move { own.audit.drain(own_env, output, queue).await };
+            env.tasks.spawn("audit log", OnEnd::Ignore, draining);
         }
-        let authority = Self::with_queue(env.clock.clone(), options, queue);
         if let Some(jwt) = authority.options.jwt.clone() {
             let file = read_jwks(&*env.disk, &jwt);
             if let Err(reason) = authority.load_jwks(&file, &jwt) {
@@ -183,6 +183,22 @@ impl Authority {
         self.options.requires_tls && self.policy.load().source.is_none()
     }
 
+    /// Adds the names of the certificates that have every right at this node.
+    pub fn add_privileged_names(&self, status: &mut v1::AuthStatus) {
+        let v1::PrivilegedNames { admins, nodes } = status.privileged.get_or_insert_default();
+        for (all, own) in [(admins, &self.options.admin_names), (nodes, &self.options.node_names)] {
+            all.extend_from_slice(own);
+            all.sort();
+            all.dedup();
+        }
+    }
+
+    /// The number of records that could not be written to the audit log, and went to the node's log instead.
+    #[must_use]
+    pub fn lost_audit_records(&self) -> u64 {
+        self.audit.lost.load(Ordering::Relaxed)
+    }
+
     /// The number of refused calls, by reason.
     #[must_use]
     pub fn refusals(&self) -> [(&'static str, u64); 3] {
@@ -193,6 +209,13 @@ impl Authority {
             ("rate_limited", count(Refusal::RateLimited)),
         ]
     }
+}
+
+fn unusable_audit_log(path: &Path, error: &std::io::Error) -> OpenError {
+    let reason = format!(
+        "{error}; it must be a writable file in an existing directory, or - for standard output"
+    );
+    OpenError { setting: "audit-log", path: path.to_owned(), reason }
 }
 
 /// The contents of the JWKS file, or the reason why it cannot be read.

@@ -2,6 +2,9 @@
 //!
 //! The `call` parameter of a check names the operation in the audit log.
 
+mod actions;
+mod describe;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::net::SocketAddr;
@@ -11,12 +14,14 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_types::{Error, ErrorKind, KeyRange, Limit, Owner};
+use arc_swap::ArcSwapOption;
 
+pub use self::actions::Action;
 use crate::audit::Record;
 use crate::authority::{Authority, Refusal};
 use crate::identity::{ADMIN_SUFFIX, ANONYMOUS, Connection, Identity, NODE};
 use crate::methods::{Requirement, requirement};
-use crate::policy::{ADMIN, ALL_RIGHTS, Access, NO_RIGHTS, Policy, Rights, owner_of};
+use crate::policy::{ALL_RIGHTS, Access, Limiter, NO_RIGHTS, Policy, Rights, owner_of};
 
 /// Timers do not follow the wall clock, so a stream checks its credential's expiry at least this often.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
@@ -57,6 +62,18 @@ struct Inner {
     authority: Arc<Authority>,
     identity: Identity,
     remote: Option<SocketAddr>,
+    /// Saves a stream from looking up hundreds of groups for each key.
+    membership: ArcSwapOption<Membership>,
+}
+
+/// What one version of the policy gives a user together with its groups.
+struct Membership {
+    source: Arc<v1::AuthPolicy>,
+    /// The caller's groups that the policy names.
+    groups: Vec<String>,
+    rights: Rights,
+    /// The lowest rate limit among these groups, which all members share.
+    limiter: Option<Arc<Limiter>>,
 }
 
 impl fmt::Debug for Caller {
@@ -68,7 +85,8 @@ impl fmt::Debug for Caller {
 
 impl Caller {
     fn new(authority: &Arc<Authority>, identity: Identity, remote: Option<SocketAddr>) -> Self {
-        Self(Arc::new(Inner { authority: Arc::clone(authority), identity, remote }))
+        let (authority, membership) = (Arc::clone(authority), ArcSwapOption::empty());
+        Self(Arc::new(Inner { authority, identity, remote, membership }))
     }
 
     /// Whether key checks can fail.
@@ -119,7 +137,7 @@ impl Caller {
     pub fn may_read(&self, key: &[u8]) -> bool {
         let policy = self.0.authority.policy.load();
         let allows = |rights: &Rights| rights.allows_key(Access::Read, key);
-        !self.is_enforced() || self.is_node() || self.rights(&policy).is_ok_and(allows)
+        !self.is_enforced() || self.is_node() || self.has_rights(&policy, allows) == Ok(true)
     }
 
     /// Succeeds only if the caller's grants cover the whole range.
@@ -147,8 +165,11 @@ impl Caller {
         }
         let policy = self.0.authority.policy.load();
         // An expired or revoked credential must not use up its user's limit.
-        let user = self.authenticate(&policy).ok().and_then(|name| policy.users.get(name));
-        let Some(limiter) = user.and_then(|user| user.limiter.as_ref()) else { return Ok(()) };
+        let Ok(name) = self.authenticate(&policy) else { return Ok(()) };
+        let own = policy.users.get(name).and_then(|user| user.limiter.as_ref());
+        let membership = self.membership(&policy, name);
+        let shared = membership.as_ref().and_then(|membership| membership.limiter.as_ref());
+        let Some(limiter) = own.or(shared) else { return Ok(()) };
         limiter.take(calls).map_err(|wait| {
             let why = || format!("over the limit of {} calls per second", limiter.per_second);
             let retry_after_ms = u32::try_from(wait.as_millis() + 1).unwrap_or(u32::MAX);
@@ -185,7 +206,7 @@ impl Caller {
     /// Whether the caller is a node or has the admin role, even if access control is off.
     #[must_use]
     pub fn is_admin(&self) -> bool {
-        self.rights(&self.0.authority.policy.load()).is_ok_and(Rights::is_admin)
+        self.has_rights(&self.0.authority.policy.load(), Rights::is_admin) == Ok(true)
     }
 
     /// Whether the caller is a node that acts for itself.
@@ -204,7 +225,11 @@ impl Caller {
         let policy = self.0.authority.policy.load();
         match self.authenticate(&policy) {
             Ok(name) if self.0.identity.is_always_admin() => format!("{name}{ADMIN_SUFFIX}"),
-            name => name.unwrap_or(ANONYMOUS).to_owned(),
+            Ok(name) => match self.membership(&policy, name) {
+                Some(it) if !it.groups.is_empty() => format!("{name}\t{}", it.groups.join("\t")),
+                _ => name.to_owned(),
+            },
+            Err(_) => ANONYMOUS.to_owned(),
         }
     }
 
@@ -250,44 +275,6 @@ impl Caller {
         }
     }
 
-    /// Records an administrative action and its error, if it failed. `detail` must not contain secrets or values.
-    pub fn audit(&self, call: &str, detail: &str, error: Option<&Error>) {
-        let result = error.map_or("ok", |error| error.kind.name());
-        self.record(&self.0.authority.policy.load(), "action", call, result, detail);
-    }
-
-    /// Describes the caller's identity and permissions.
-    ///
-    /// # Errors
-    /// `Unauthenticated` if the caller presents an invalid credential, even while access control is off.
-    pub fn who_am_i(&self) -> Result<v1::WhoAmIReply, Error> {
-        let policy = self.0.authority.policy.load();
-        self.check_has_policy(&policy)?;
-        let mut reply = v1::WhoAmIReply {
-            method: self.0.identity.method().to_owned(),
-            enabled: policy.is_enabled(),
-            ..Default::default()
-        };
-        if matches!(self.0.identity, Identity::Anonymous) {
-            return Ok(reply);
-        }
-        let refuse = |why: &str| self.refuse(Refusal::Unauthenticated, "WhoAmI", || why.to_owned());
-        let name = self.authenticate(&policy).map_err(refuse)?;
-        reply.user = name.trim_ascii().to_owned();
-        if let Some(source) = &policy.source {
-            let user = source.users.iter().find(|user| user.name == name);
-            reply.roles = user.map(|user| user.roles.clone()).unwrap_or_default();
-            let roles = source.roles.iter().filter(|role| reply.roles.contains(&role.name));
-            reply.grants = roles.flat_map(|role| role.grants.clone()).collect();
-        }
-        if self.is_admin() {
-            reply.roles.retain(|role| role != ADMIN);
-            reply.roles.insert(0, ADMIN.to_owned());
-            reply.grants = vec![v1::PrefixGrant { read: true, write: true, ..Default::default() }];
-        }
-        Ok(reply)
-    }
-
     /// The user whom the credential names, whether or not it is still valid.
     fn name<'a>(&'a self, policy: &'a Policy) -> Option<&'a str> {
         match &self.0.identity {
@@ -327,12 +314,38 @@ impl Caller {
         self.name(policy).ok_or("the API token is unknown or was revoked")
     }
 
-    fn rights<'a>(&'a self, policy: &'a Policy) -> Result<&'a Rights, &'static str> {
+    /// Applies `allows` to the caller's rights, or returns the reason why the credential is not valid now.
+    fn has_rights(
+        &self,
+        policy: &Policy,
+        allows: impl FnOnce(&Rights) -> bool,
+    ) -> Result<bool, &'static str> {
         let name = self.authenticate(policy)?;
         if self.0.identity.is_always_admin() {
-            return Ok(&ALL_RIGHTS);
+            return Ok(allows(&ALL_RIGHTS));
         }
-        Ok(policy.users.get(name).map_or(&NO_RIGHTS, |user| &user.rights))
+        Ok(match self.membership(policy, name) {
+            Some(membership) => allows(&membership.rights),
+            None => allows(policy.users.get(name).map_or(&NO_RIGHTS, |user| &user.rights)),
+        })
+    }
+
+    /// `None` if the credential has no groups.
+    fn membership(&self, policy: &Policy, name: &str) -> Option<Arc<Membership>> {
+        let claimed = self.0.identity.groups();
+        let source = policy.source.as_ref().filter(|_| !claimed.is_empty())?;
+        let cached = self.0.membership.load_full().filter(|it| Arc::ptr_eq(&it.source, source));
+        cached.or_else(|| {
+            let known = claimed.iter().filter(|group| policy.users.contains_key(*group));
+            let groups: Vec<String> = known.cloned().collect();
+            let users = || groups.iter().map(|group| &policy.users[group]);
+            let rights = Rights::union(users().chain(policy.users.get(name)));
+            let limiters = users().filter_map(|user| user.limiter.clone());
+            let limiter = limiters.min_by_key(|limiter| limiter.per_second);
+            let new = Arc::new(Membership { source: Arc::clone(source), groups, rights, limiter });
+            self.0.membership.store(Some(Arc::clone(&new)));
+            Some(new)
+        })
     }
 
     fn check_has_policy(&self, policy: &Policy) -> Result<(), Error> {
@@ -372,7 +385,7 @@ impl Caller {
         allows: impl FnOnce(&Rights) -> bool,
         needs: impl FnOnce() -> String,
     ) -> Result<(), Error> {
-        match self.rights(policy).map(|rights| self.is_node() || allows(rights)) {
+        match self.has_rights(policy, |rights| self.is_node() || allows(rights)) {
             Ok(true) => Ok(()),
             Ok(false) => {
                 Err(self.refuse(Refusal::Forbidden, call, || format!("needs {}", needs())))
@@ -405,7 +418,7 @@ impl Caller {
         result: &'static str,
         detail: &str,
     ) {
-        let Inner { authority, identity, remote } = &*self.0;
+        let Inner { authority, identity, remote, .. } = &*self.0;
         let (user, method) = match identity {
             Identity::Node => ("", "node"),
             _ => (self.name(policy).unwrap_or_default(), identity.method()),

@@ -1,6 +1,9 @@
 //! A caller's credential, and its form in `RequestHeader.on_behalf_of`.
 //!
 //! A bearer token takes precedence over a client certificate, and an invalid token never falls back to it.
+//!
+//! A forwarded user's groups follow its name, each after a tab. A node that does not know groups takes the whole text
+//! for the name of a user without roles, and refuses the call.
 
 use std::net::SocketAddr;
 
@@ -13,6 +16,11 @@ pub(crate) const NODE: &str = "\tnode";
 pub(crate) const ANONYMOUS: &str = "\tanonymous";
 pub(crate) const ADMIN_SUFFIX: &str = "\tadmin";
 
+/// Enough for a JWT with 600 group ids. The client libraries have the same limit.
+pub const MAX_TOKEN_BYTES: usize = 32 * 1024;
+pub(crate) const TOO_LONG: &str =
+    "the token is above the limit of 32768 bytes; have its issuer include fewer groups or claims";
+
 /// The facts that the transport has verified about a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
@@ -24,6 +32,8 @@ pub struct Connection {
     pub expires_at_s: Option<u64>,
     /// The other side's address, for the audit log.
     pub remote: Option<SocketAddr>,
+    /// Whether the other side uses plain text although the node has certificates.
+    pub skips_tls: bool,
 }
 
 pub(crate) enum Identity {
@@ -44,13 +54,16 @@ pub(crate) enum Identity {
     Forwarded {
         name: String,
         is_admin: bool,
+        groups: Vec<String>,
     },
 }
 
 impl Identity {
     pub(crate) fn of_certificate(connection: &Connection, admin_names: &[String]) -> Self {
         let Some(name) = connection.common_name.clone() else { return Self::Anonymous };
-        if check_name("user", &name).is_err() || name.starts_with(jwt::USER_PREFIX) {
+        let is_reserved =
+            [jwt::USER_PREFIX, jwt::GROUP_PREFIX].iter().any(|it| name.starts_with(it));
+        if check_name("user", &name).is_err() || is_reserved {
             return Self::Invalid("the certificate's common name is not a valid user name");
         }
         let is_admin = admin_names.contains(&name);
@@ -65,6 +78,7 @@ impl Identity {
         };
         let token = token.trim();
         match jwks {
+            _ if token.len() > MAX_TOKEN_BYTES => Self::Invalid(TOO_LONG),
             _ if is_api_token(token) => Self::Token(sha256(token.as_bytes())),
             Some(jwks) => jwks.verify(token, now_s).map_or_else(Self::Invalid, Self::Jwt),
             None => Self::Invalid("the token is not an API token, and this node has no JWKS file"),
@@ -76,7 +90,18 @@ impl Identity {
             return Self::Anonymous;
         }
         let admin = text.strip_suffix(ADMIN_SUFFIX);
-        Self::Forwarded { name: admin.unwrap_or(text).to_owned(), is_admin: admin.is_some() }
+        let mut parts = admin.unwrap_or(text).split('\t').map(str::to_owned);
+        let name = parts.next().unwrap_or_default();
+        let groups = parts.filter(|part| part.starts_with(jwt::GROUP_PREFIX)).collect();
+        Self::Forwarded { name, is_admin: admin.is_some(), groups }
+    }
+
+    /// The names under which the policy may give the caller further roles.
+    pub(crate) fn groups(&self) -> &[String] {
+        match self {
+            Self::Jwt(jwt::Verified { groups, .. }) | Self::Forwarded { groups, .. } => groups,
+            _ => &[],
+        }
     }
 
     /// Whether the caller has the admin role under every policy.

@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //!
-//! - A caller stores its credential, never its rights. Every check uses the current policy and time, so revocation and
-//!   expiry reach streams that are already open.
+//! - A caller keeps no rights beyond one version of the policy. Every check uses the current policy and time, so
+//!   revocation and expiry reach streams that are already open.
 //! - An enabled policy denies everything that it does not allow, including unknown methods.
 //! - A node that requires TLS and has no policy serves only other nodes and admin certificates.
 //! - A refusal is "not applied". It does not tell the caller why a credential is invalid; the audit log does.
@@ -26,10 +26,10 @@ mod tests;
 mod token;
 
 pub use authority::{Authority, OpenError, Options};
-pub use caller::Caller;
+pub use caller::{Action, Caller};
 pub use change::{apply, describe};
-pub use identity::Connection;
-pub use jwt::JwtOptions;
+pub use identity::{Connection, MAX_TOKEN_BYTES};
+pub use jwt::{GROUP_PREFIX, JwtOptions};
 pub use methods::{Requirement, requirement};
 pub use policy::{ADMIN, Access, MONITOR, OPERATOR};
 pub use token::generate_token;

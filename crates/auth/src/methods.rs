@@ -55,7 +55,8 @@ pub fn requirement(path: &str) -> Option<Requirement> {
         }
         // The console's static files contain no data.
         ("", "") | ("console", _) => Public,
-        ("", "metrics") | ("api", "cluster" | "locate") => Monitor,
+        ("", "metrics") | ("api", "cluster" | "locate" | "history") => Monitor,
+        ("api", "keys" | "key") => Keys,
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",
@@ -91,7 +92,9 @@ fn admin(method: &str) -> Option<Requirement> {
     Some(match method {
         "WhoAmI" => Requirement::Public,
         "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves" | "Explain"
-        | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot" => Requirement::Monitor,
+        | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot" | "History" => {
+            Requirement::Monitor
+        }
         // `Verify` changes no keys, but it writes to the log and reads a group's whole state.
         "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance" | "CancelMove"
         | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade" | "ChangeGrowth" | "Verify" => {
@@ -100,7 +103,7 @@ fn admin(method: &str) -> Option<Requirement> {
         // An export contains the policy with its token hashes.
         "GetAuth" | "ChangeAuth" | "ExportManager" => Requirement::Admin,
         // These calls are needed when the policy is missing or cannot be changed.
-        "Init" | "AdoptNodes" | "Recover" => Requirement::AdminCertificate,
+        "Init" | "InitWithAuth" | "AdoptNodes" | "Recover" => Requirement::AdminCertificate,
         _ => return None,
     })
 }

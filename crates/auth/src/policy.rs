@@ -108,6 +108,21 @@ impl Rights {
         Self { level, read: Grants(Vec::new()), write: Grants(Vec::new()) }
     }
 
+    /// Combines the rights of several users. A role that many of them have is included once.
+    pub(crate) fn union<'a>(users: impl Iterator<Item = &'a User>) -> Self {
+        let mut all = Self::default();
+        for User { rights, .. } in users {
+            all.level = all.level.max(rights.level);
+            all.read.0.extend_from_slice(&rights.read.0);
+            all.write.0.extend_from_slice(&rights.write.0);
+        }
+        for Grants(roles) in [&mut all.read, &mut all.write] {
+            roles.sort_by_key(Arc::as_ptr);
+            roles.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        }
+        all
+    }
+
     pub(crate) fn is_admin(&self) -> bool {
         self.level == Level::Admin
     }

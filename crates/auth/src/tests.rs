@@ -1,5 +1,6 @@
 //! Tests through the crate's public interface, and their fixtures.
 
+mod audit;
 mod changes;
 mod checks;
 mod files;

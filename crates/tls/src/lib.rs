@@ -28,7 +28,7 @@ pub use client::ClientTls;
 pub use error::{TlsError, handshake_failure};
 pub use node::{NodeTls, NodeTlsOptions, Port, RejectedFiles, TlsMode};
 pub use refuse::{TLS_REQUIRED, TLS_REQUIRED_HEADER};
-pub use trust::Remote;
+pub use trust::{Remote, matches_name};
 
 #[cfg(test)]
 mod tests;

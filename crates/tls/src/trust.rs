@@ -177,7 +177,8 @@ fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
 }
 
 /// Compares names without regard to case. A leading `*` in the pattern stands for one label.
-fn matches_name(pattern: &str, name: &str) -> bool {
+#[must_use]
+pub fn matches_name(pattern: &str, name: &str) -> bool {
     match pattern.strip_prefix("*.") {
         Some(domain) => {
             name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain))

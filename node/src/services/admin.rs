@@ -167,7 +167,17 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitReply>, Status> {
         let permit = Permit::check("Init", &request, None)?;
         let request = request.get_ref();
-        let work = async { bootstrap::init(&self.0, request).await.map_err(to_status) };
+        let work = async { bootstrap::init(&self.0, request, None).await.map_err(to_status) };
+        permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
+    }
+
+    async fn init_with_auth(
+        &self,
+        request: Request<v1::InitRequest>,
+    ) -> Result<Response<v1::InitReply>, Status> {
+        let permit = Permit::check("InitWithAuth", &request, None)?;
+        let (request, admin) = (request.get_ref(), Some(&permit.caller));
+        let work = async { bootstrap::init(&self.0, request, admin).await.map_err(to_status) };
         permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
     }
 
@@ -213,11 +223,21 @@ impl Admin for AdminService {
         reply.map(Response::new).map_err(to_status)
     }
 
+    async fn history(
+        &self,
+        request: Request<v1::HistoryRequest>,
+    ) -> Result<Response<v1::HistoryReply>, Status> {
+        self.open("History", request)?;
+        Ok(Response::new(self.0.own_history()))
+    }
+
     manager_methods! {
         overview(OverviewRequest) -> OverviewReply: |manager, _| manager.overview().await;
-        change_node(ChangeNodeRequest) -> ChangeReply: |manager, parsed| match parsed.change {
-            Some(change) => manager.change_node(change, parsed.dry_run).await,
-            None => Err(missing("change")),
+        change_node(ChangeNodeRequest) -> ChangeReply: |manager, parsed| match (parsed.change, parsed.surplus) {
+            (Some(change), None) => manager.change_node(change, parsed.dry_run).await,
+            (None, Some(surplus)) => manager.set_surplus(surplus, parsed.dry_run).await,
+            (Some(_), Some(_)) => Err(Error::bad_request("surplus", "cannot be combined with `change`")),
+            (None, None) => Err(missing("change")),
         };
         get_settings(GetSettingsRequest) -> ClusterSettings: |manager, _| manager.settings().await;
         change_settings(ChangeSettingsRequest) -> ChangeReply: |manager, parsed| match parsed.settings {
@@ -256,7 +276,21 @@ impl Admin for AdminService {
         };
         what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
         recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;
-        get_auth(GetAuthRequest) -> AuthStatus: |manager, _| manager.auth_status().await;
+    }
+
+    async fn get_auth(
+        &self,
+        request: Request<v1::GetAuthRequest>,
+    ) -> Result<Response<v1::AuthStatus>, Status> {
+        let from_manager = self.on_manager_leader(
+            ("GetAuth", String::new()),
+            request,
+            |manager, _, _| Box::pin(async move { manager.auth_status().await }),
+            |mut admin, parsed| Box::pin(async move { admin.get_auth(parsed).await }),
+        );
+        let mut reply = from_manager.await?;
+        self.0.authority.add_privileged_names(reply.get_mut());
+        Ok(reply)
     }
 
     async fn change_auth(
@@ -277,14 +311,23 @@ impl Admin for AdminService {
             };
         let remote: RemoteHandler<v1::ChangeAuthRequest, v1::AuthStatus> =
             |mut admin, parsed| Box::pin(async move { admin.change_auth(parsed).await });
-        self.on_manager_leader(("ChangeAuth", detail), request, local, remote).await
+        let mut reply =
+            self.on_manager_leader(("ChangeAuth", detail), request, local, remote).await?;
+        self.0.authority.add_privileged_names(reply.get_mut());
+        Ok(reply)
     }
 
     async fn who_am_i(
         &self,
         request: Request<v1::WhoAmIRequest>,
     ) -> Result<Response<v1::WhoAmIReply>, Status> {
-        self.open("WhoAmI", request)?.permit.caller.who_am_i().map(Response::new).map_err(to_status)
+        let ParsedRequest { message, permit, .. } = self.open("WhoAmI", request)?;
+        let mut reply = permit.caller.who_am_i().map_err(to_status)?;
+        if let Some(declaration) = message.declaration {
+            permit.caller.declare(declaration).map_err(to_status)?;
+            reply.declared = true;
+        }
+        Ok(Response::new(reply))
     }
 
     async fn get_upgrade(

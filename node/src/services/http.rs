@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_runtime::OnEnd;
+use annulus_server::KvService;
 use annulus_types::{Error, ErrorKind};
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -31,7 +32,12 @@ use crate::report::health;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves until the node stops. Connections come from the node's `Env`, which rules out `axum::serve`.
-pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Acceptor) {
+pub(super) async fn run(
+    node: Arc<Node>,
+    registry: Registry,
+    kv: KvService,
+    mut acceptor: Acceptor,
+) {
     // Load balancers probe with HEAD and OPTIONS too, so every method is accepted.
     let router = Router::new()
         .route("/healthz", any(async || "alive\n"))
@@ -39,14 +45,16 @@ pub(super) async fn run(node: Arc<Node>, registry: Registry, mut acceptor: Accep
         .route("/metrics", any(scrape))
         .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
         .with_state((Arc::clone(&node), registry))
-        .merge(console::routes(&node));
+        .merge(console::routes(&node, kv));
     loop {
         let Accepted { stream, connection, permit } = tokio::select! {
             accepted = acceptor.next() => accepted,
             _ = node.env.tasks.stop_requested() => return,
         };
         let authority = Arc::clone(&node.authority);
+        let (connection, plain_text) = (Arc::new(connection), Arc::clone(&node.setup.plain_text));
         let service = MapRequest::new(router.clone(), move |mut request: Request<Incoming>| {
+            plain_text.record(&connection, &request);
             let caller = authenticate(&authority, &connection, &request);
             request.extensions_mut().insert(caller);
             request
@@ -80,8 +88,18 @@ async fn readiness(State((node, _)): State<(Arc<Node>, Registry)>) -> (StatusCod
     }
 }
 
+/// Checks that the caller may use `path`, and otherwise tells it what it lacks.
+fn deny(caller: &Caller, path: &str) -> Option<Response> {
+    let error = caller.check_method(path).err()?;
+    Some(refusal_with(&error, &caller.explain(path, &error)))
+}
+
 fn refusal(error: &Error) -> Response {
-    let text = format!("{error}\n");
+    refusal_with(error, &error.to_string())
+}
+
+fn refusal_with(error: &Error, message: &str) -> Response {
+    let text = format!("{message}\n");
     match error.kind {
         ErrorKind::Unauthenticated => {
             (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
@@ -95,10 +113,11 @@ async fn scrape(
     State((node, registry)): State<(Arc<Node>, Registry)>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
-    if let Err(error) = caller.check_method("/metrics") {
-        return refusal(&error);
+    if let Some(denial) = deny(&caller, "/metrics") {
+        return denial;
     }
-    match metrics::render(&node, &registry) {
+    let assessment = node.recent_assessment().await;
+    match metrics::render(&node, &registry, assessment.as_deref()) {
         Ok(text) => ([(header::CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::access::Restricted;
+use super::audit::Notable;
 use crate::deadline::working_limit;
 use crate::leases::Query;
 use crate::operation::{self, BuildAnswer, Scan, Work};
@@ -95,6 +96,7 @@ pub(super) struct Write {
     pub(super) version: u16,
     /// The caller, if the shard may refuse it as the owner of a writer or lease. Used for the audit log.
     pub(super) claimant: Option<Caller>,
+    pub(super) notable: Option<Box<Notable>>,
     /// The encoded operation.
     pub(super) body: Bytes,
     pub(super) answer: BuildAnswer,
@@ -142,6 +144,7 @@ pub(super) fn admit(
         Call::RevokeLease(_) if context.caller.is_admin() => None,
         _ => context.caller.owner(),
     };
+    let notable = Notable::of(&context.caller, &call);
     Ok(match operation::validate(call, &context.header, cluster)? {
         Work::Read(key) => Admitted::Read(key),
         Work::Scan(scan) => Admitted::Scan(scan),
@@ -166,6 +169,7 @@ pub(super) fn admit(
                 lease,
                 version,
                 claimant,
+                notable,
                 body,
                 answer,
             })

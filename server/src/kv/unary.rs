@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
-use annulus_proto::convert::{standard_status_of, status_of};
+use annulus_proto::convert::{range_of, standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::Restricted;
 use super::admit::{self, Admitted, Context};
+use super::audit::describe_range;
 use super::budget::{Charge, ReplyBudget, Unsent};
 use super::forward::{Forward, forward, forward_missing, should_forward};
 use super::metrics::Timer;
@@ -132,7 +133,11 @@ impl KvService {
                 return Err(Error::bad_request("fence", message));
             }
             let serving = self.serving.get(&context.header)?;
-            serving.forward.delete_range(request, context.remaining()).await
+            let keys = describe_range(&range_of(request.range.clone())?);
+            let action = context.caller.data_action(request.spec().name, keys);
+            let result = serving.forward.delete_range(request, context.remaining()).await;
+            action.end(result.as_ref().err());
+            result
         };
         let result = attempt.await;
         self.finish(&rpc, result, rpc.budget.charge())
@@ -159,8 +164,10 @@ impl KvService {
                 let (token, lease) = (write.token, write.lease);
                 serving.check_lease(context, token, lease).await?;
                 let Routed { group, body, pending } = serving.route(write)?;
-                let applied = group.propose(pending.shard, body, context.remaining()).await?;
-                rpc.stages.get_or_init(|| applied.stages);
+                let applied = group.propose(pending.shard, body, context.remaining()).await;
+                if let Ok(applied) = &applied {
+                    rpc.stages.get_or_init(|| applied.stages);
+                }
                 pending.finish(serving, applied)
             }
         }

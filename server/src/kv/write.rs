@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use annulus_auth::Caller;
+use annulus_auth::{Action, Caller};
 use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
@@ -13,7 +13,7 @@ use annulus_types::{Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, Ser
 use bytes::Bytes;
 
 use super::admit::Write;
-use super::{Serving, stale_route};
+use super::{Serving, audit, stale_route};
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 
@@ -33,6 +33,7 @@ pub(super) struct PendingWrite {
     replica: ReplicaId,
     spec: &'static CallSpec,
     claimant: Option<Caller>,
+    action: Option<Box<Action>>,
     answer: BuildAnswer,
 }
 
@@ -51,6 +52,7 @@ impl Serving {
             grows,
             version,
             claimant,
+            notable,
             body,
             answer,
             ..
@@ -71,8 +73,9 @@ impl Serving {
             let message = format!("token {token} belongs to shard {}, not to {expected}", shard.id);
             return Err(Error::bad_request("shard", message));
         }
-        let pending =
-            PendingWrite { shard: shard.id, replica: group.replica(), spec, claimant, answer };
+        let action = notable.and_then(|notable| notable.begin(self, &shard));
+        let replica = group.replica();
+        let pending = PendingWrite { shard: shard.id, replica, spec, claimant, action, answer };
         Ok(Routed { group, body, pending })
     }
 
@@ -106,7 +109,20 @@ fn version_error(required: u16, role: Role, cluster_version: Option<u16>) -> Err
 }
 
 impl PendingWrite {
-    pub(super) fn finish(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
+    pub(super) fn finish(
+        mut self,
+        serving: &Serving,
+        applied: Result<Proposed, Error>,
+    ) -> Result<Answer, Error> {
+        let action = self.action.take();
+        let result = applied.and_then(|applied| self.into_answer(serving, applied));
+        if let Some(action) = action {
+            audit::end(*action, result.as_ref().err());
+        }
+        result
+    }
+
+    fn into_answer(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
         let outcome = Outcome::decode(applied.reply)
             .map_err(|error| serving.internal_error("cannot decode a write's outcome", &error))?;
         let Some(at) = outcome.point() else { return Err(self.rejection(serving, outcome)) };

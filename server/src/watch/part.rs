@@ -126,6 +126,7 @@ impl<'a> Part<'a> {
         let Admitted { serving, filter, .. } = admitted;
         let located = request.tokens.iter().map(|token| serving.locate(Token(*token)));
         let located = located.collect::<Result<Vec<_>, _>>()?;
+        let has_first_shard = located.iter().any(|(shard, _)| shard.owns(Token(0)));
         let mut groups: Vec<_> = located.iter().map(|(_, group)| Arc::clone(group)).collect();
         groups.sort_by_key(|group| group.id());
         groups.dedup_by_key(|group| group.id());
@@ -149,7 +150,11 @@ impl<'a> Part<'a> {
             Ok(Track { index, token, listener, cursor, sent, page: None })
         });
         let tracks: Vec<_> = tracks.collect();
-        Ok(Self { filter, tracks: try_join_all(tracks).await?, answered: 0, goal: None })
+        let tracks = try_join_all(tracks).await?;
+        if has_first_shard {
+            admitted.audit();
+        }
+        Ok(Self { filter, tracks, answered: 0, goal: None })
     }
 
     async fn run(mut self, outlet: &mut Outlet) -> Result<Infallible, Error> {

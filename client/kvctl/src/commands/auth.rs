@@ -5,6 +5,7 @@
 //!
 //! A token is generated here, and only its hash is sent. It is printed once, and never after a dry run or an error.
 
+mod privileged;
 mod views;
 
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub async fn auth(context: &Context, args: &Auth) -> Result<Answer, Error> {
     let status = client.admin().deadline(context.budget()).auth().await?;
     let policy = status.policy.unwrap_or_default();
     Ok(match args.command {
-        AuthCommand::User(_) => views::users(format, &policy),
+        AuthCommand::User(_) => views::users(format, &policy, status.privileged.as_ref()),
         AuthCommand::Role(_) => views::roles(format, encoding, &policy),
         AuthCommand::Token(_) => views::tokens(format, &policy, now_s),
         _ => views::status(format, &policy, &status.nodes),
@@ -147,17 +148,21 @@ async fn submit(context: &Context, request: Request, consent: &Consent) -> Resul
     }
     let admin = context.connect_for_bulk().await?.admin();
     if is_removal(&change) {
-        let policy = admin.auth().await.map_err(nothing_applied)?.policy.unwrap_or_default();
-        if let Some(what) = missing(&policy, &change) {
-            let err = format!("{what}; nothing was changed\n");
+        let status = admin.auth().await.map_err(nothing_applied)?;
+        if let Some(what) = missing(&status.policy.clone().unwrap_or_default(), &change) {
+            let warning =
+                privileged::warning(&change, &status).map(|it| format!("warning: {it}\n"));
+            let err = format!("{what}; nothing was changed\n{}", warning.unwrap_or_default());
             return Ok(Answer { err, code: exit::NO, ..Answer::default() });
         }
     }
-    let mut status = admin.change_auth(change, consent.dry_run).await?;
+    let mut status = admin.change_auth(change.clone(), consent.dry_run).await?;
     if !consent.dry_run {
         let _ = tokio::time::timeout(context.limit, wait_for_nodes(&admin, &mut status)).await;
     }
-    Ok(ChangeView::new(text, consent.dry_run, &status, token).answer(context.format))
+    let mut view = ChangeView::new(text, consent.dry_run, &status, token);
+    view.warning = privileged::warning(&change, &status);
+    Ok(view.answer(context.format))
 }
 
 fn is_removal(change: &Change) -> bool {

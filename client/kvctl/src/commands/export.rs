@@ -198,6 +198,9 @@ async fn copy(
         if dry_run { check(&path, output, force) } else { open(&path, output, &job, force) }
     };
     let (target, progress) = on_files(&args.path, opening).await?;
+    if !dry_run {
+        client.admin().declare("export", &format!("prefix '{}'", prefix.escape_ascii())).await?;
+    }
     let (resumed, token) = (progress.keys, progress.page_token.clone());
     if token.is_some() {
         let age = humantime::format_duration(progress.age());

@@ -141,7 +141,7 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
         }
         LeaseCommand::Revoke(lease) => {
             let id = lease.parse()?;
-            return Ok(status_answer(context, &client.await?.revoke_lease(id).await?, None));
+            client.await?.revoke_lease_for(id, "kvctl lease revoke".to_owned()).await?
         }
         LeaseCommand::KeepAlive { lease, once } => {
             let id = lease.parse()?;

@@ -202,12 +202,20 @@ impl<'a> Job<'a> {
         Ok(!is_needed || consent::confirm(&self.args.consent, change).await?)
     }
 
-    /// Runs the `work` that changes the cluster until it ends or a stop signal arrives.
+    /// Declares the restore to the audit log, and runs the `work` that changes the cluster until it ends or a stop
+    /// signal arrives.
     async fn change<T>(
         &self,
         remedy: &str,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
+        let Restore { prefix, missing, force, access, settings, no_keys, .. } = self.args;
+        let detail = format!(
+            "force={force} missing={missing} access={access} settings={settings} no_keys={no_keys} {}, \
+                prefix={prefix:?}",
+            self.description
+        );
+        self.client.admin().declare("restore", &detail).await.map_err(nothing_applied)?;
         self.dest.be_patient();
         tokio::select! {
             () = stop_signal() => {

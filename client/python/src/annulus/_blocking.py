@@ -174,6 +174,7 @@ class Client(Keys, _Resource[aio.Client]):
     """A connection to a cluster, created by `connect`. Threads can share it."""
 
     session = _adapt(aio.Client.session, Session)
+    who_am_i = _blocking(aio.Client.who_am_i)
     op_status = _blocking(aio.Client.op_status)
     watch = _opening(aio.Client.watch, Watch)
     lease = _opening(aio.Client.lease, Lease)

@@ -23,6 +23,7 @@ from . import _pb as pb
 from ._errors import (
     Closed,
     Error,
+    Forbidden,
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
@@ -39,6 +40,7 @@ File = str | os.PathLike[str]
 Token = str | Callable[[], str]
 
 _BOM = "\ufeff"
+_MAX_TOKEN_BYTES = 32 << 10
 _PROBE_INTERVAL_S = 4.0
 _OPTIONS = [
     # Nodes of the first two releases ignore the limit that a multi-get asks for.
@@ -117,6 +119,8 @@ class Cluster:
         self.timeout = seconds("timeout", timeout)
         self.id = b""
         self.shards = 0
+        self.refusal: str | None = None
+        """Why `id` and `shards` are not known yet: the user has no role."""
         self.current = 0
         self.resources: set[Callable[[], Awaitable[None]]] = set()
         """Closes each lease and watch that is open."""
@@ -147,8 +151,19 @@ class Cluster:
         return finalizer
 
     async def connect(self) -> None:
-        table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, self.retry(None))
-        self.id, self.shards = table.cluster_id, len(table.shards)
+        try:
+            await self._identify(self.retry(None))
+        except Forbidden as error:
+            self.refusal = str(error)
+
+    async def _identify(self, retry: "Retry") -> None:
+        table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
+        self.id, self.shards, self.refusal = table.cluster_id, len(table.shards), None
+
+    async def check_role(self, retry: "Retry") -> None:
+        """Completes `connect` for a user who had no role then, or raises `Forbidden`."""
+        if self.refusal is not None:
+            await self._identify(retry)
 
     async def close(self) -> None:
         self._is_closed = True
@@ -200,8 +215,11 @@ class Cluster:
         metadata = []
         if self._token is not None:
             token = (self._token() if callable(self._token) else self._token).removeprefix(_BOM).strip()
-            if not re.fullmatch(r"[!-~]{1,8192}", token):
-                raise invalid("token", "must be 1 to 8192 ASCII characters without spaces")
+            if len(token) > _MAX_TOKEN_BYTES:
+                remedy = "have its issuer include fewer groups or claims"
+                raise invalid("token", f"has {len(token)} bytes, above the limit of {_MAX_TOKEN_BYTES}; {remedy}")
+            if not re.fullmatch(r"[!-~]+", token):
+                raise invalid("token", f"must be 1 to {_MAX_TOKEN_BYTES} ASCII characters without spaces")
             metadata.append(("authorization", f"Bearer {token}"))
         request.header.cluster_id = self.id
         if not (channels := self._channels):
@@ -213,6 +231,8 @@ class Cluster:
         self, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
     ) -> Reply:
         """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
+        if method.startswith("Kv/"):
+            await self.check_role(retry)
         is_in_doubt = False
         while True:
             try:

@@ -69,6 +69,18 @@ class OpStatus:
 
 
 @dataclass(frozen=True)
+class Identity:
+    """A client as the cluster sees it."""
+
+    user: str | None
+    method: str
+    """`certificate`, `token`, `jwt` or `none`."""
+    roles: tuple[str, ...]
+    enabled: bool
+    """Whether access control is enabled."""
+
+
+@dataclass(frozen=True)
 class Fence:
     """Makes a write fail with `Fenced` unless the lock `key` is still held with this fencing token."""
 

@@ -81,6 +81,7 @@ class Writers:
             raise invalid("value", "must be at most 1 MiB, and a batch at most 8 MiB")
         self._cluster.check_open()
         retry = self._cluster.retry(timeout)
+        await self._cluster.check_role(retry)
         # The end of the time is kept for a status request.
         reserve = min(2.0, (retry.deadline - now()) / 4)
         retry.deadline -= reserve

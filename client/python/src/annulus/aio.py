@@ -10,12 +10,13 @@ from typing import Any
 from . import _pb as pb
 from ._cluster import Cluster, File, Token, credentials, parse_endpoints
 from ._election import Election, Observer
+from ._errors import Forbidden
 from ._keys import Keys
 from ._lease import Lease, lease_call
 from ._lock import Lock, PendingLock
 from ._runtime import Asyncio, Opening, now
 from ._session import Revisions
-from ._types import Data, Duration, OpStatus, to_bytes, ttl_ms
+from ._types import Data, Duration, Identity, OpStatus, to_bytes, ttl_ms
 from ._watch import Watch
 from ._writers import Writers, parse_op_id
 
@@ -70,15 +71,25 @@ class Client(Keys):
 
     def session(self, token: bytes | None = None) -> Session:
         """Starts a session, or continues the one with this token."""
+        if self._cluster.refusal is not None:
+            raise Forbidden(self._cluster.refusal)
         return Session(self._cluster, self._writers, Revisions(self._cluster.id, token))
+
+    async def who_am_i(self, *, timeout: Duration | None = None) -> Identity:
+        """Returns the user and roles that a node sees for this client. Needs no role."""
+        retry = self._cluster.retry(timeout)
+        reply = await self._cluster.call("Admin/WhoAmI", pb.WhoAmIRequest(), pb.WhoAmIReply, retry)
+        return Identity(reply.user or None, reply.method, tuple(reply.roles), reply.enabled)
 
     async def op_status(self, op_id: str, *, timeout: Duration | None = None) -> OpStatus:
         """Resolves an `OutcomeUnknown`. A write that has not been applied then never will be.
 
         An id resolves for ten minutes, or for at least one minute in a shard with more than 8,192 writers.
         """
+        retry = self._cluster.retry(timeout)
+        await self._cluster.check_role(retry)
         query = parse_op_id(self._cluster.id, op_id)
-        reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, self._cluster.retry(timeout))
+        reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, retry)
         return OpStatus(_OP_STATES[reply.state], reply.version, reply.value if reply.HasField("value") else None)
 
     def watch(

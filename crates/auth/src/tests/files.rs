@@ -1,4 +1,4 @@
-//! JWTs with their JWKS file, and the audit log.
+//! JWTs with their JWKS file, and the records of refusals.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::*;
-use crate::audit::MAX_REFUSALS_PER_SECOND;
+use crate::audit::MAX_RECORDS_PER_SECOND;
 use crate::{Access, JwtOptions, OpenError, generate_token};
 
-struct Fixture {
-    dir: TempDir,
-    env: Env,
+pub(super) struct Fixture {
+    pub(super) dir: TempDir,
+    pub(super) env: Env,
 }
 
 impl Fixture {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let env = Env { clock: clock(), blocking: Blocking::Inline, ..Env::real().unwrap() };
         Self { dir: TempDir::new().unwrap(), env }
     }
 
-    fn publish(&self, keys: &[Value]) {
+    pub(super) fn publish(&self, keys: &[Value]) {
         self.write_jwks(&format!("\u{feff}{:#}\r\n", json!({ "keys": keys })));
     }
 
@@ -36,9 +36,10 @@ impl Fixture {
         replace_file(&RealDisk, self.dir.path(), "jwks", text.as_bytes()).unwrap();
     }
 
-    fn open(&self) -> Result<Arc<Authority>, OpenError> {
+    pub(super) fn open(&self) -> Result<Arc<Authority>, OpenError> {
         let jwks_file = self.dir.path().join("jwks");
-        let jwt = Some(JwtOptions { jwks_file, issuer: "idp".into(), audience: "db".into() });
+        let (issuer, audience, roles_claim) = ("idp".into(), "db".into(), "access.my.app".into());
+        let jwt = Some(JwtOptions { jwks_file, issuer, audience, roles_claim });
         let audit_log = Some(self.dir.path().join("audit"));
         let authority = Authority::open(&self.env, Options { jwt, audit_log, ..options() })?;
         authority.install(policy(&[user("jwt:ann", &["monitor"])]));
@@ -46,7 +47,7 @@ impl Fixture {
     }
 
     /// Lets the background tasks run for two seconds of paused time, and reads the log.
-    async fn audit_log(&self) -> Vec<Value> {
+    pub(super) async fn audit_log(&self) -> Vec<Value> {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let file = read_file(&RealDisk, &self.dir.path().join("audit"), 1 << 20).unwrap();
         str::from_utf8(&file).unwrap().lines().map(|line| line.parse().unwrap()).collect()
@@ -130,6 +131,94 @@ async fn jwt_needs_the_right_key_algorithm_and_claims() {
     }
 }
 
+/// Returns an authority, and a function that signs in with a value of the roles claim.
+fn with_groups(fixture: &Fixture) -> (Arc<Authority>, impl Fn(Value) -> Caller) {
+    let (key, jwk) = ed25519(1);
+    fixture.publish(&[jwk]);
+    let authority = fixture.open().unwrap();
+    change(&authority, &grant("shop", "shop/", true, false));
+    change(&authority, &user("jwt-group:/staff", &["shop"]));
+    let own = Arc::clone(&authority);
+    (authority, move |groups| {
+        let mut claims = claims();
+        claims["access"] = json!({ "my.app": groups });
+        bearer(&own, &signed(&json!({ "alg": "EdDSA" }), &claims, |it| key.sign(it)))
+    })
+}
+
+fn read_shop(caller: &Caller) -> Result<(), Error> {
+    caller.check_key("get", Access::Read, b"shop/1")
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_gives_only_the_roles_that_the_policy_maps_it_to() {
+    let fixture = Fixture::new();
+    let (authority, sign_in) = with_groups(&fixture);
+    for (groups, roles) in [
+        (json!("/staff"), &["monitor", "shop"][..]),
+        (json!([7, "admin", "/staff", "/staff", null]), &["monitor", "shop"]),
+        (
+            json!(["admin", "shop", "root", "/Staff", "x\tjwt-group:/staff", "\tadmin"]),
+            &["monitor"],
+        ),
+        (json!({ "/staff": true }), &["monitor"]),
+    ] {
+        let caller = sign_in(groups.clone());
+        let node = authority.node();
+        let forwarded = node.on_behalf_of(&caller.forwarded_as()).unwrap();
+        for caller in [&caller, &*forwarded] {
+            let reply = caller.who_am_i().unwrap();
+            assert_eq!(reply.user, "jwt:ann");
+            assert_eq!(reply.roles, roles, "{groups}");
+            assert_eq!(read_shop(caller).is_ok(), roles.len() == 2, "{groups}");
+        }
+    }
+    assert_eq!(outcome(read_shop(&named(&authority, "jwt-group:/staff"))), "Unauthenticated");
+
+    // A release without groups looks up the whole text as a user, unless it has the suffix of an admin certificate.
+    change(&authority, &user("jwt-group:admin", &["shop"]));
+    let text = sign_in(json!("admin")).forwarded_as();
+    assert!(crate::change::check_name("user", &text).is_err() && !text.ends_with("\tadmin"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_of_a_group_reach_open_streams() {
+    let fixture = Fixture::new();
+    let (authority, sign_in) = with_groups(&fixture);
+    let (caller, node) = (sign_in(json!(["/staff", "later"])), authority.node());
+    let forwarded = node.on_behalf_of(&caller.forwarded_as()).unwrap();
+    assert!(read_shop(&caller).is_ok() && read_shop(&forwarded).is_ok());
+
+    change(&authority, &limit("jwt-group:/staff", 1));
+    assert_eq!([(); 2].map(|()| outcome(caller.throttle("get", 1))), ["ok", "Overloaded"]);
+    change(&authority, &Change::RemoveUser("jwt-group:/staff".into()));
+    assert!(read_shop(&caller).is_err() && read_shop(&forwarded).is_err());
+    change(&authority, &user("jwt-group:later", &["admin"]));
+    assert!(caller.is_admin());
+    assert_eq!(outcome(caller.check_method("/annulus.v1.Admin/Recover")), "Forbidden");
+}
+
+#[tokio::test(start_paused = true)]
+async fn refusal_explains_a_missing_role_or_a_token_that_is_too_long() {
+    let fixture = Fixture::new();
+    let (authority, sign_in) = with_groups(&fixture);
+    let explain =
+        |caller: &Caller, path| caller.explain(path, &caller.check_method(path).unwrap_err());
+    let with_ids = |count| sign_in((0..count).map(|id| format!("{id:036}")).collect());
+    assert_eq!(outcome(scrape(&with_ids(600))), "ok");
+    for (caller, path, expected) in [
+        (with_ids(700), "/metrics", "above the limit of 32768 bytes"),
+        (with_ids(0), "/annulus.v1.Admin/Verify", "needs the operator role; an admin can"),
+        (named(&authority, "new"), "/annulus.v1.Kv/Get", "\"new\" has no role; an admin can"),
+    ] {
+        assert!(explain(&caller, path).contains(expected), "{}", explain(&caller, path));
+    }
+    assert_eq!(
+        explain(&bearer(&authority, "a.b.c"), "/metrics"),
+        "the caller is not authenticated"
+    );
+}
+
 #[tokio::test(start_paused = true)]
 async fn rsa_key_accepts_only_its_declared_algorithm() {
     let rsa: Value = include_str!("../../testdata/rsa.json").parse().unwrap();
@@ -173,14 +262,14 @@ async fn audit_log_summarises_a_flood_and_keeps_every_action() {
     let (secret, token) = generate_token("jwt:ann", 0).unwrap();
     change(&authority, &Change::AddToken(token.clone()));
     let caller = bearer(&authority, &secret);
-    for _ in 0..MAX_REFUSALS_PER_SECOND + 700 {
+    for _ in 0..MAX_RECORDS_PER_SECOND + 700 {
         assert!(caller.check_key("put", Access::Write, b"a\n\xff").is_err());
     }
-    named(&authority, "root").audit("change", &"é".repeat(5_000), None);
+    named(&authority, "root").action("change", "é".repeat(5_000)).end(None);
 
     let records = fixture.audit_log().await;
     let [first, .., action, summary] = &records[..] else { panic!("{records:?}") };
-    assert_eq!(records.len(), MAX_REFUSALS_PER_SECOND as usize + 2);
+    assert_eq!(records.len(), MAX_RECORDS_PER_SECOND as usize + 2);
     let expected = json!({
         "time": "1970-01-01T00:16:40.000Z", "event": "refusal", "user": "jwt:ann", "method": "token", "token": token.id,
         "remote": null, "call": "put", "result": "Forbidden", "detail": "needs write access to the key 'a\\n\\xff'",

@@ -41,24 +41,13 @@ impl Permit {
         if requirement(&self.path) == Some(Requirement::Monitor) {
             return work.await;
         }
-        let error = Some(Error::unknown(ErrorKind::Cancelled));
-        let mut action = Action { permit: self, detail, error };
+        let mut action = self.caller.action(&self.path, detail.clone());
+        // A recovery is idempotent, and its progress is followed by repeating the call.
+        if self.path.ends_with("/Recover") {
+            action = action.in_series(detail);
+        }
         let result = work.await;
-        action.error = result.as_ref().err().map(error_of);
-        drop(action);
+        action.end(result.as_ref().err().map(error_of).as_ref());
         result
-    }
-}
-
-/// Writes its record when dropped, because a change goes on even if its caller disconnects.
-struct Action<'a> {
-    permit: &'a Permit,
-    detail: String,
-    error: Option<Error>,
-}
-
-impl Drop for Action<'_> {
-    fn drop(&mut self) {
-        self.permit.caller.audit(&self.permit.path, &self.detail, self.error.as_ref());
     }
 }

@@ -43,7 +43,7 @@ fn changes_show_up_in_the_lists() {
     let policy = policy();
     assert_eq!(document(&views::status(Format::Json, &policy, &[]))["enabled"], true);
     assert_eq!(
-        document(&views::users(Format::Json, &policy)),
+        document(&views::users(Format::Json, &policy, None)),
         json!([
             {"name": "ada", "roles": ["admin"], "rate_limit": null},
             {"name": "bob", "roles": ["shop"], "rate_limit": 50},
@@ -85,6 +85,7 @@ fn change_prints_a_stored_token_and_names_the_nodes_that_lack_it() {
     let status = v1::AuthStatus {
         policy: Some(v1::AuthPolicy { version: 5, ..v1::AuthPolicy::default() }),
         nodes: vec![node(1, Some(5)), node(2, Some(4)), node(3, None)],
+        privileged: None,
     };
     for dry_run in [false, true] {
         let Request { text: change, token, .. } = request("token create bob");
@@ -96,4 +97,36 @@ fn change_prints_a_stored_token_and_names_the_nodes_that_lack_it() {
         assert_eq!(json["token"], json!((!dry_run).then_some(secret)));
         assert_eq!(json["pending_nodes"], if dry_run { json!([]) } else { json!([2]) });
     }
+}
+
+#[test]
+fn user_who_keeps_every_right_is_pointed_out() {
+    let names = v1::PrivilegedNames { admins: vec!["bob".into()], nodes: vec!["*.db".into()] };
+    let warning = |line: &str, privileged| {
+        let (mut policy, change) = (policy(), request(line).change);
+        for change in [&request("user add jwt-group:staff shop").change, &change] {
+            annulus_auth::apply(&mut policy, change).unwrap();
+        }
+        let status = v1::AuthStatus { policy: Some(policy), nodes: Vec::new(), privileged };
+        privileged::warning(&change, &status).unwrap_or_default()
+    };
+    for (line, expected) in [
+        ("user remove bob", "is in --tls-admin-names; to revoke it, restart"),
+        ("user revoke bob shop", "--tls-admin-names"),
+        ("user add a.DB monitor", "--tls-node-names"),
+        ("user remove jwt:bob", "groups"),
+    ] {
+        assert!(warning(line, Some(names.clone())).contains(expected), "{line}");
+    }
+    for line in ["user add bob admin", "user remove admin", "user add jwt:bob shop"] {
+        assert_eq!(warning(line, Some(names.clone())), "", "{line}");
+    }
+    assert!(warning("user remove admin", None).contains("may be in --tls-admin-names"));
+
+    let list = |format| views::users(format, &policy(), Some(&names));
+    assert_eq!(document(&list(Format::Json))[1]["privileged_by"], "tls-admin-names");
+    assert!(list(Format::Table).err.contains("[\"bob\"]"));
+    let caller = v1::WhoAmIReply { privileged_by: "tls-admin-names".into(), ..Default::default() };
+    let whoami = views::whoami(Format::Table, Encoding::Text, &caller);
+    assert!(text(&whoami).contains("through --tls-admin-names"));
 }

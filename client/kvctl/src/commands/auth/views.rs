@@ -6,6 +6,7 @@ use annulus_auth::{ADMIN, MONITOR, OPERATOR};
 use annulus_proto::v1;
 use serde::Serialize;
 
+use super::privileged;
 use crate::output::{Answer, Format, Table, commas, numbers, or_dash, pairs, words};
 use crate::values::{Encoding, json_forms};
 
@@ -28,6 +29,9 @@ pub struct ChangeView {
     /// Nodes that respond, but have not confirmed the change.
     pending_nodes: Vec<u64>,
     unreachable_nodes: Vec<u64>,
+    /// The rights that the user keeps despite the change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     #[serde(flatten)]
     token: Option<NewToken>,
 }
@@ -66,6 +70,7 @@ impl ChangeView {
             enabled: status.policy.as_ref().is_some_and(|policy| policy.enabled),
             pending_nodes: if dry_run { Vec::new() } else { pending_nodes(status) },
             unreachable_nodes: unreachable.map(|it| it.node).collect(),
+            warning: None,
             token: token.filter(|_| !dry_run),
         }
     }
@@ -87,7 +92,9 @@ impl ChangeView {
             }
             None => format!("{}{}\n", if view.dry_run { "would " } else { "done: " }, view.change),
         });
-        Answer { err: notes.iter().map(|note| ["note: ", note, "\n"].concat()).collect(), ..answer }
+        let notes = notes.iter().map(|note| ["note: ", note, "\n"].concat());
+        let warning = self.warning.iter().map(|warning| ["warning: ", warning, "\n"].concat());
+        Answer { err: notes.chain(warning).collect(), ..answer }
     }
 }
 
@@ -191,6 +198,8 @@ pub fn whoami(format: Format, encoding: Encoding, reply: &v1::WhoAmIReply) -> An
         roles: &'a [String],
         grants: Vec<GrantView>,
         enabled: bool,
+        groups: &'a [String],
+        privileged_by: Option<&'a String>,
     }
     let view = CallerView {
         user: Some(&reply.user).filter(|user| !user.is_empty()),
@@ -198,32 +207,51 @@ pub fn whoami(format: Format, encoding: Encoding, reply: &v1::WhoAmIReply) -> An
         roles: &reply.roles,
         grants: grant_views(&reply.grants),
         enabled: reply.enabled,
+        groups: &reply.groups,
+        privileged_by: Some(&reply.privileged_by).filter(|reason| !reason.is_empty()),
     };
     Answer::one(format, &view, |view| {
+        let source = match reply.privileged_by.as_str() {
+            "" if view.roles.is_empty() && view.user.is_some() => {
+                " (an admin can grant one with `kvctl auth user add`)".to_owned()
+            }
+            "" if view.groups.is_empty() => String::new(),
+            "" => format!(" (as a member of {})", commas(view.groups)),
+            "node" => " (a node's certificate, whatever the policy says)".to_owned(),
+            setting => format!(" (through --{setting}, whatever the policy says)"),
+        };
         pairs(&[
             ("user", or_dash(view.user)),
             ("credential", view.method.to_owned()),
-            ("roles", commas(view.roles)),
+            ("roles", commas(view.roles) + &source),
             ("keys", grants_text(encoding, &reply.grants)),
             ("access control", enforcement(view.enabled)),
         ])
     })
 }
 
-pub fn users(format: Format, policy: &v1::AuthPolicy) -> Answer {
+pub fn users(
+    format: Format,
+    policy: &v1::AuthPolicy,
+    names: Option<&v1::PrivilegedNames>,
+) -> Answer {
     #[derive(Serialize)]
     struct UserView {
         name: String,
         roles: Vec<String>,
         rate_limit: Option<u32>,
+        /// The setting through which a certificate with this name has every right.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        privileged_by: Option<&'static str>,
     }
     let view = |user: &v1::AuthUser| UserView {
         name: user.name.clone(),
         roles: user.roles.clone(),
         rate_limit: Some(user.rate_limit).filter(|rate| *rate > 0),
+        privileged_by: names.and_then(|names| privileged::setting_of(&user.name, names)),
     };
     let views: Vec<_> = policy.users.iter().map(view).collect();
-    Answer::list(format, &views, |views| {
+    let answer = Answer::list(format, &views, |views| {
         let table = Table::of(
             views,
             [
@@ -233,7 +261,9 @@ pub fn users(format: Format, policy: &v1::AuthPolicy) -> Answer {
             ],
         );
         table.to_string()
-    })
+    });
+    let err = if format == Format::Table { privileged::note(names) } else { String::new() };
+    Answer { err, ..answer }
 }
 
 pub fn roles(format: Format, encoding: Encoding, policy: &v1::AuthPolicy) -> Answer {
