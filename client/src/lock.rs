@@ -366,8 +366,9 @@ impl Lock {
 }
 
 /// The prefix of a lock's tickets. It starts with the lock's key, so that one grant covers both, and has the same
-/// routing key.
-pub(crate) fn ticket_prefix(key: &[u8]) -> Result<Bytes, Error> {
+/// routing key. Not part of the stable API.
+#[doc(hidden)]
+pub fn ticket_prefix(key: &[u8]) -> Result<Bytes, Error> {
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         let message = format!("must be 1 to {MAX_KEY_BYTES} bytes for a lock, got {}", key.len());
         return Err(Error::bad_request("key", message));

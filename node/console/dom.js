@@ -59,5 +59,13 @@ function scaled(value, base, units) {
 export const count = (value) => scaled(value >= 10 ? Math.round(value) : value, 1000, ["", "k", "M", "G"]);
 export const bytes = (value) => scaled(value, 1024, [" B", " KiB", " MiB", " GiB", " TiB"]);
 export const duration = (us) => scaled(us, 1000, [" µs", " ms", " s"]);
+export const percent = (value) => (value == null ? UNKNOWN : `${Number(value.toFixed(value < 10 ? 1 : 0))} %`);
+export const clock = (ms) => new Date(ms).toLocaleTimeString();
+
+export function period(ms) {
+  const [size, unit] = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"]].find(([size]) => ms >= 2 * size) ?? [1000, "s"];
+  return `${Math.round(ms / size)} ${unit}`;
+}
+
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const sum = (values) => values.reduce((total, value) => total + value, 0);

@@ -1,11 +1,17 @@
 // Polls the node, holds the page's state and handles input. URLs are relative, so a proxy may add a path prefix.
 
-import { HISTORY_MS, chart } from "./chart.js";
-import { byId, count, duration, show } from "./dom.js";
+import { MAX_GAP_MS, chart, positionIn, spanFor } from "./chart.js";
+import { byId, clock, count, duration, show } from "./dom.js";
+import * as past from "./history.js";
+import * as keys from "./keys.js";
 import * as panels from "./panels.js";
 import { centre, ring } from "./ring.js";
 
 const POLL_MS = 1000;
+const HISTORY_POLL_MS = 5000;
+// The page's own samples are finer than the history. They are kept this long, and used for charts up to this span.
+const LIVE_MS = 300_000;
+const PAGES = ["overview", "history", "keys"];
 const TIMEOUT_MS = 10_000;
 const TOKEN = "annulus-token";
 
@@ -16,9 +22,9 @@ const CHARTS = {
     format: count,
     minimum: 10,
     series: [
-      { name: "reads", style: "reads", of: (it) => it.reads.per_second },
-      { name: "writes", style: "writes", of: (it) => it.writes.per_second },
-      { name: "failed", style: "faults", of: (it) => it.reads.faults_per_second + it.writes.faults_per_second },
+      { name: "reads", style: "reads", of: (it) => it.traffic?.reads.per_second },
+      { name: "writes", style: "writes", of: (it) => it.traffic?.writes.per_second },
+      { name: "failed", style: "faults", of: (it) => it.traffic && it.traffic.reads.faults_per_second + it.traffic.writes.faults_per_second },
     ],
   },
   latency: {
@@ -27,17 +33,24 @@ const CHARTS = {
     format: duration,
     minimum: 1000,
     series: [
-      { name: "read p99", style: "reads", of: (it) => it.reads.p99_us },
-      { name: "write p99", style: "writes", of: (it) => it.writes.p99_us },
-      { name: "read p50", style: "reads median", of: (it) => it.reads.p50_us },
-      { name: "write p50", style: "writes median", of: (it) => it.writes.p50_us },
+      { name: "read p99", style: "reads", of: (it) => it.traffic?.reads.p99_us },
+      { name: "write p99", style: "writes", of: (it) => it.traffic?.writes.p99_us },
+      { name: "read p50", style: "reads median", of: (it) => it.traffic?.reads.p50_us },
+      { name: "write p50", style: "writes median", of: (it) => it.traffic?.writes.p50_us },
     ],
   },
 };
 
-const main = document.querySelector("main");
 let layout = null;
 let samples = [];
+let history = null;
+let historyError = null;
+let historyDue = 0;
+// The end and the length of the charts' time axis, and the time that the user points at.
+let axis = { now: 0, span: 0, cursor: null };
+let verdict = null;
+let hasAllFindings = false;
+let hasListedKeys = false;
 let found = null;
 let pinnedNode = null;
 let hovered = { node: null, shard: null };
@@ -68,50 +81,82 @@ async function poll() {
   else showCluster(reply);
 }
 
-function showVerdict(verdict, plans) {
-  document.title = `${panels.LEVELS[verdict.level].join(" ")} · Annulus`;
-  show("verdict", panels.verdict(verdict, plans));
+async function pollHistory() {
+  if (performance.now() < historyDue) return;
+  historyDue = Infinity;
+  [history, historyError] = await get("api/history").then((reply) => [reply, null], (error) => [history, error]);
+  historyDue = performance.now() + HISTORY_POLL_MS;
+  showTimeline();
+  showCharts();
 }
 
-function showRefusal({ status }) {
+// The key browser needs no monitor role, so it does not depend on the cluster's data.
+function showPage() {
+  const current = PAGES.find((name) => location.hash === `#${name}`) ?? PAGES[0];
+  for (const name of PAGES) {
+    byId(`${name}-page`).hidden = name !== current || (name !== "keys" && !layout);
+    document.querySelector(`nav [href="#${name}"]`).ariaCurrent = name === current ? "page" : null;
+  }
+  byId("range").hidden = current === "keys" || !layout;
+  if (current === "keys" && !hasListedKeys) {
+    hasListedKeys = true;
+    keys.search();
+  }
+  showCharts();
+}
+
+function showVerdict(latest, plans) {
+  verdict = [latest, plans];
+  document.title = `${panels.LEVELS[latest.level].join(" ")} · Annulus`;
+  show("verdict", panels.verdict(latest, plans, hasAllFindings));
+}
+
+function showRefusal({ status, message }) {
   let headline = "This cluster needs a token or a client certificate.";
-  if (status === 403) headline = "This user does not have the monitor role.";
+  if (status === 403) headline = "This user does not have the monitor role. Only the key browser works without it.";
   else if (sessionStorage.getItem(TOKEN)) headline = "The token is invalid, expired or revoked.";
-  showVerdict({ level: "locked", headline });
+  showVerdict({ level: "locked", headline, findings: status === 403 ? [{ action: message }] : [] });
   show("hot");
-  main.hidden = byId("use-token").hidden = true;
-  byId("sign-in").hidden = false;
+  layout = null;
+  showPage();
+  byId("sign-in").hidden = status === 403;
+  byId("use-token").hidden = status !== 403;
 }
 
 function showFailure({ status, message }) {
   const problem = status ? `${message}.` : "This node does not respond.";
-  const advice = status ? "" : "The cluster may still be well: open the console of another node.";
-  const headline = layout ? `The page shows the state at ${new Date(samples.at(-1).at).toLocaleTimeString()}.` : "";
-  showVerdict({ level: "offline", headline, findings: [{ problem, advice }] });
-  main.classList.add("stale");
+  const action = status ? "" : "The cluster may still be well: open the console of another node.";
+  const headline = layout ? `The page shows the state at ${clock(samples.at(-1).at)}.` : "";
+  showVerdict({ level: "offline", headline, findings: [{ problem, action }] });
+  document.body.classList.add("stale");
 }
 
 function showCluster({ cluster, hot_keys }) {
   const { plans, hot, at_ms: at } = cluster;
   showVerdict(cluster.verdict, plans);
   const name = cluster.layout && `Cluster ${cluster.layout.id.slice(0, 8)} · `;
-  show("source", name, `seen from node ${cluster.node} at ${new Date(at).toLocaleTimeString()}`);
+  show("source", name, `seen from node ${cluster.node} at ${clock(at)}`);
   byId("use-token").hidden = location.protocol !== "https:";
-  main.classList.remove("stale");
-  main.hidden = !cluster.layout;
-  if (main.hidden) return;
+  document.body.classList.remove("stale");
+  if (!cluster.layout) {
+    layout = null;
+    return showPage();
+  }
   layout = {
     ...cluster.layout,
     groups: new Map(cluster.layout.groups.map((group) => [group.id, group])),
     load: new Map(hot.shards),
     moving: new Set(plans?.unfinished.filter(panels.isRunning).map((change) => change.group)),
   };
-  samples = samples.filter((sample) => sample.at < at && sample.at >= at - HISTORY_MS);
-  samples.push({ at, traffic: cluster.traffic });
+  // After a pause, the history fills the gap.
+  if (at - samples.at(-1)?.at > MAX_GAP_MS) samples = [];
+  samples = samples.filter((sample) => sample.at < at && sample.at >= at - LIVE_MS);
+  samples.push({ at, traffic: cluster.traffic, isPartial: layout.nodes.some((node) => !node.traffic) });
   show("changes", panels.changes(plans, layout.manager, layout.groups));
   show("hot", panels.hotKeys(hot_keys, hot));
   showLayout();
-  showCharts();
+  showPage();
+  pollHistory();
 }
 
 function showLayout() {
@@ -125,15 +170,29 @@ function showShard() {
   show("location", panels.location(layout, found));
 }
 
-function showCharts() {
-  if (main.hidden) return;
-  for (const [id, options] of Object.entries(CHARTS)) {
-    const { width } = getComputedStyle(byId(id));
-    show(id, chart(options, samples, parseFloat(width)));
-  }
+function showTimeline() {
+  show("timeline", history && layout && past.timeline(history, layout.groups, byId("routine").checked));
 }
 
-// Returns the id of the node or shard that an event happened on, or null.
+function showCharts() {
+  if (!layout) return;
+  const [recorded, now] = [history ? past.samplesOf(history) : [], samples.at(-1).at];
+  const span = spanFor(Math.min(byId("range").value, now - (recorded[0] ?? samples[0]).at));
+  axis = { ...axis, now, span };
+  const live = samples.filter((it) => it.traffic && (span <= LIVE_MS || it.at > (history?.at_ms ?? 0)));
+  const traffic = [...recorded.filter((it) => it.at < (live[0]?.at ?? Infinity)), ...live];
+  const draw = (id, options, data) => {
+    if (byId(id).offsetParent) show(id, chart(options, data, axis, parseFloat(getComputedStyle(byId(id)).width)));
+  };
+  for (const [id, options] of Object.entries(CHARTS)) [id, `past-${id}`].forEach((it) => draw(it, options, traffic));
+  // These charts have a line per node, so a missing node needs no shading.
+  const usage = recorded.map(({ at, index }) => ({ at, index }));
+  for (const [id, options] of Object.entries(past.usageCharts(history ?? { nodes: [] }))) draw(id, options, usage);
+  const failure = historyError && panels.muted(`The history is not up to date: ${historyError.message}.`);
+  for (const id of ["gaps", "past-gaps"]) show(id, failure?.cloneNode(true), history && past.omissions(history, span));
+}
+
+// Returns the id of the node or shard, or the time, that an event happened on, or null.
 function idAt(event, kind) {
   const element = event.target.closest(`[data-${kind}]`);
   return element && Number(element.dataset[kind]);
@@ -142,8 +201,26 @@ function idAt(event, kind) {
 document.addEventListener("pointerover", (event) => {
   const before = hovered;
   hovered = { node: event.pointerType === "mouse" ? idAt(event, "node") : null, shard: idAt(event, "shard") };
+  if (!layout) return;
   if (hovered.node !== before.node) showLayout();
   else if (hovered.shard !== before.shard) showShard();
+});
+
+// Pointing at a chart or an event marks that time in all charts.
+for (const type of ["pointermove", "pointerdown"]) {
+  document.addEventListener(type, (event) => {
+    const plot = event.target.closest(".chart");
+    const cursor = plot ? axis.now - positionIn(plot, event) * axis.span : idAt(event, "at");
+    if (cursor === axis.cursor) return;
+    axis.cursor = cursor;
+    showCharts();
+  });
+}
+
+byId("verdict").addEventListener("click", (event) => {
+  if (!event.target.closest("button")) return;
+  hasAllFindings = !hasAllFindings;
+  showVerdict(...verdict);
 });
 
 byId("nodes").addEventListener("click", (event) => {
@@ -171,6 +248,11 @@ byId("sign-in").addEventListener("submit", (event) => {
   sessionStorage.setItem(TOKEN, byId("token").value.trim());
   byId("token").value = "";
   byId("sign-in").hidden = true;
+  // Nothing that the previous user could read stays on the page.
+  hasListedKeys = false;
+  show("key-list");
+  show("key-detail");
+  showPage();
   poll();
 });
 
@@ -185,5 +267,10 @@ byId("sign-out").addEventListener("click", () => {
 });
 
 document.addEventListener("visibilitychange", () => document.hidden || poll());
+byId("range").addEventListener("change", showCharts);
+byId("routine").addEventListener("change", showTimeline);
 addEventListener("resize", showCharts);
+addEventListener("hashchange", showPage);
+keys.start(get);
+showPage();
 poll();

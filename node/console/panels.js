@@ -1,8 +1,8 @@
 // The verdict, the tables and the lists. Each function turns data into elements.
 
-import { UNKNOWN, bytes, colour, count, duration, html, plural, sum } from "./dom.js";
+import { UNKNOWN, bytes, colour, count, duration, html, percent, plural, sum } from "./dom.js";
 
-const MAX_FINDINGS = 6;
+const MAX_FINDINGS = 4;
 const MAX_CHANGES = 6;
 
 // The symbol and the name of each level. The last two come from the page, and the others from the node.
@@ -15,7 +15,7 @@ export const LEVELS = {
   locked: ["?", "Sign in"],
 };
 
-const NODE_SYMBOLS = { up: "●", draining: "◐", unreachable: "▲", down: "✕" };
+const NODE_SYMBOLS = { up: "●", draining: "◐", down: "✕" };
 
 // The name of each state of a move or split, and the percentage of the work that precedes it.
 const STEPS = {
@@ -34,25 +34,38 @@ const STEPS = {
   FAILED: ["✕ failed", null],
 };
 
-const muted = (...text) => html("p", { class: "muted" }, text);
-const heading = (title, note) => html("h2", {}, title, html("small", {}, note));
+export const muted = (...text) => html("p", { class: "muted" }, text);
+export const heading = (title, note) => html("h2", {}, title, html("small", {}, note));
 const badge = (node) => html("span", { class: `badge ${colour(node)}`, title: `node ${node}` }, node);
-const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
+export const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", {}, part) : part));
 
 export const isRunning = (change) => !change.state.endsWith("PLANNED");
 
 // Each column is a title, a CSS class and a function that returns a row's cell.
-function table(columns, rows, attributes = () => ({})) {
+export function table(columns, rows, attributes = () => ({})) {
   const head = columns.map(([title, style]) => html("th", { class: style, scope: "col" }, title));
   const cells = (row) => columns.map(([, style, cell]) => html("td", { class: style }, cell(row)));
   const body = rows.map((row) => html("tr", attributes(row), cells(row)));
   return html("div", { class: "scroll" }, html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body)));
 }
 
-export function verdict({ level, headline, findings = [] }, plans) {
+export function verdict({ level, headline, findings = [], skipped = [] }, plans, hasAll) {
   const [symbol, name] = LEVELS[level];
   const pending = plans?.unfinished.length;
-  const item = ({ problem, advice }) => html("li", {}, html("b", {}, problem), " ", withCode(advice));
+  const more = [
+    findings.length > MAX_FINDINGS && plural(findings.length - MAX_FINDINGS, "more finding"),
+    skipped.length > 0 && plural(skipped.length, "skipped check"),
+  ].filter(Boolean);
+  const sentence = (text) => (text ? withCode(text.replace(/^[a-z]/, (it) => it.toUpperCase()).replace(/\.?$/, ".")) : null);
+  const item = ({ check, severity, problem, action }) =>
+    html(
+      "li",
+      {},
+      severity && [html("span", { class: `severity ${severity}`, title: `check: ${check}` }, severity), " "],
+      html("b", {}, sentence(problem)),
+      " ",
+      sentence(action),
+    );
   return html(
     "div",
     { class: `verdict ${level}` },
@@ -61,12 +74,9 @@ export function verdict({ level, headline, findings = [] }, plans) {
       "div",
       {},
       html("p", {}, html("strong", {}, name), headline, pending > 0 && ` Rebalancing: ${plural(pending, "step")} to go.`),
-      html(
-        "ul",
-        {},
-        findings.slice(0, MAX_FINDINGS).map(item),
-        findings.length > MAX_FINDINGS && html("li", {}, `And ${findings.length - MAX_FINDINGS} more.`),
-      ),
+      html("ul", {}, (hasAll ? findings : findings.slice(0, MAX_FINDINGS)).map(item)),
+      hasAll && html("ul", { class: "muted" }, skipped.map((it) => html("li", {}, "Not checked: ", withCode(it)))),
+      more.length > 0 && html("button", { class: "link" }, hasAll ? "Show less" : `Show ${more.join(" and ")}`),
     ),
   );
 }
@@ -86,6 +96,8 @@ export function nodes({ nodes, groups, shards, manager }, pinned) {
     ["Req/s", "number", ({ traffic }) => count(traffic && traffic.reads.per_second + traffic.writes.per_second)],
     ["Write p99", "number", (node) => duration(node.traffic?.writes.p99_us)],
     ["Fsync", "number", (node) => duration(node.sync_us)],
+    ["CPU", "number", (node) => html("span", { title: node.cores && `of ${node.cores * 100} %` }, percent(node.cpu_percent))],
+    ["Memory", "number", (node) => bytes(node.resident_bytes)],
     ["Data", "number", (node) => bytes(node.bytes)],
     ["Disk free", "number", (node) => bytes(node.disk_free_bytes)],
   ];

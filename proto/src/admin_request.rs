@@ -41,6 +41,7 @@ admin_requests!(
     GetGrowthRequest,
     GetSettingsRequest,
     GetUpgradeRequest,
+    HistoryRequest,
     HotRequest,
     ListMovesRequest,
     MoveLeaderRequest,

@@ -193,6 +193,73 @@ def check_endpoints(cluster: Cluster) -> None:
     print(f"ok: 200 requests share {len(moments)} collection(s)")
 
 
+def go(page: Page, name: str) -> None:
+    page.get_by_role("link", name=name).click()
+
+
+def browse(page: Page, prefix: str) -> None:
+    page.get_by_label("Keys that start with").fill(prefix)
+    page.get_by_role("button", name="List", exact=True).click()
+
+
+def check_keys(cluster: Cluster, page: Page) -> None:
+    value = "<img src=x onerror=alert('value')>`code`"
+    cluster.kvctl("put", KEY, f"{value}\u202e", "--ttl", "3h")
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda number: cluster.kvctl("put", f"page/{number:02}", "v"), range(52)))
+    go(page, "Keys")
+    page.get_by_role("button", name=KEY).click()
+    see(page, "#key-detail pre", value + r"\u{202e}", "a value with markup and an invisible character is text")
+    see(page, "#key-detail", "in 3 h", "a key shows its TTL")
+    assert page.locator("#keys-page img").count() == 0
+    browse(page, "page/")
+    expect(page.locator("#key-list [data-key]")).to_have_count(50)
+    see(page, "#key-list", "page/49", "a prefix lists its first page")
+    page.get_by_role("button", name="Next").click()
+    expect(page.locator("#key-list .key code")).to_have_text(["page/50", "page/51"])
+    page.get_by_role("button", name="Previous").click()
+    see(page, "#key-list", "page/00", "pages turn both ways")
+
+    lock = [cluster.annulus.with_name("kvctl"), f"--endpoints=127.0.0.1:{cluster.port}", "lock", "job", "--", "cat"]
+    # Each command holds the lock until its input is closed.
+    with ExitStack() as holders:
+        processes = [subprocess.Popen(lock, stdin=subprocess.PIPE, env=ENVIRONMENT) for _ in range(2)]
+        for process in processes:
+            holders.enter_context(process)
+        for process in processes:
+            holders.callback(process.stdin.close)
+        wait_until("one command waits", lambda: '"length":1' in cluster.get("/api/key?key=job")[1])
+        wait_until("the other one holds", lambda: '"found":true' in cluster.get("/api/key?key=job")[1])
+        holder = json.loads(cluster.get("/api/key?key=job")[1])
+        browse(page, "job")
+        page.get_by_role("button", name="job", exact=True).click()
+        see(page, "#key-detail", f"fencing token {holder['version']}", "a lock shows its holder")
+        expect(page.locator("#key-detail .queue li")).to_have_count(1)
+    go(page, "Overview")
+
+
+def check_history(browser: Browser, cluster: Cluster) -> None:
+    """Opens a new page when the writes, the join and the failure are over."""
+    wait_until("the history has the failure", lambda: "node 2 is down" in cluster.get("/api/history")[1])
+    with open_page(browser, cluster.url) as page:
+        go(page, "History")
+        for chart in ["#past-throughput .chart .writes", "#cpu .chart .n0", "#memory .chart .n3"]:
+            expect(page.locator(chart)).to_have_attribute("d", re.compile("M"))
+        print("ok: a new page has the charts of the past")
+        see(page, "#past-gaps", "node 2 (no reply)", "the history names the node that it lacks")
+        for kind, text in {"split": "new group", "move": "to node 4", "node_down": "node 2 is down"}.items():
+            expect(page.locator(f"#timeline li:has(.{kind})", has_text=text).first).to_be_visible()
+        expect(page.locator("#timeline .transfer")).to_have_count(0)
+        page.get_by_label("planned transfers").check()
+        see(page, "#timeline", "handed", "the timeline has splits, moves, a down node, and on request transfers")
+        page.set_viewport_size({"width": 360, "height": 740})
+        for name in ["Overview", "History", "Keys"]:
+            go(page, name)
+            expect(page.locator(f"#{name.lower()}-page")).to_be_visible()
+            assert page.evaluate("document.documentElement.scrollWidth") <= 360, name
+        print("ok: every page fits a phone")
+
+
 def check_join_and_failure(annulus: Path, browser: Browser) -> None:
     cluster = Cluster(annulus, Path("plain"), free_ports(), tls=False)
     line = f"dev --dir plain --port-base {cluster.port} --shards 32 --zones {ZONE}"
@@ -210,6 +277,9 @@ def check_join_and_failure(annulus: Path, browser: Browser) -> None:
         answer = f"{KEY} has token {place['token']} and belongs to shard {place['shard']} "
         see(page, "#location", answer, "the page locates a key like kvctl")
         check_endpoints(cluster)
+        expect(page.locator("#nodes [data-node='1']")).to_contain_text(re.compile(r"\d %[\d.]+ MiB"))
+        print("ok: a node shows its CPU and memory")
+        check_keys(cluster, page)
 
         cluster.dev("add-node")
         see(page, "#nodes", "4 of 4 up", "the new node appears")
@@ -222,7 +292,9 @@ def check_join_and_failure(annulus: Path, browser: Browser) -> None:
         see(page, "#nodes [data-node='2']", "down", "the killed node is down")
         see(page, "#verdict", "Degraded", "the cluster is degraded")
         see(page, "#verdict", f"Node 2 (127.0.0.1:{cluster.port + 10}) is down", "the verdict names the node")
+        expect(page.locator("#verdict li:has(.severity) code").first).to_be_visible()
         expect(page.locator("#ring .missing").first).to_be_visible()
+        check_history(browser, cluster)
 
         cluster.dev("stop-node", "3", "--kill")
         see(page, "#changes", "the manager does not respond", "the page works without a manager")
@@ -256,7 +328,17 @@ def check_access_control(annulus: Path, browser: Browser) -> None:
             see(page, "#verdict", "invalid", "a wrong token is refused")
             sign_in(tokens["app"])
             see(page, "#verdict", "does not have the monitor role", "a user without the role is refused")
+            cluster.kvctl("put", "shop/cart", "apples")
+            go(page, "Keys")
+            see(page, "#key-list", "a prefix that you may read", "a reader cannot list all keys")
+            browse(page, "shop/")
+            page.get_by_role("button", name="shop/cart").click()
+            see(page, "#key-detail", "apples", "a reader without the monitor role browses its prefix")
+            page.get_by_role("button", name="Use a token").click()
             sign_in(f" {tokens['watcher']} ")
+            see(page, "#key-list", "Permission denied", "a monitor cannot browse keys")
+            assert "apples" not in page.content()
+            go(page, "Overview")
             see(page, "#nodes", "3 of 3 up", "a monitor sees the cluster")
             heat(cluster, page, "hidden", "shop/cart", "payroll")
             assert not re.search("shop/cart|payroll", page.content() + reply_to("watcher").text())

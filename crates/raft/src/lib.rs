@@ -49,6 +49,7 @@ pub use group::members::{MemberView, MembershipView};
 pub use group::verify::{ComparedReplica, Comparison, Verdict};
 pub use group::{Group, GroupStatus, ReadGrant};
 pub use host::Host;
+pub use host::leadership::{LeaderChange, Succession};
 pub use host::open::GroupSpec;
 pub use host::options::Options;
 pub use host::recovery::FrozenRecord;

@@ -125,6 +125,7 @@ impl Process {
             memory: MemoryBudget::default_budget(),
             engine_override: machine.open_engine(),
             slow_apply: Duration::ZERO,
+            console_keys: None,
             tls: None,
             auth: Default::default(),
             target_machine_version: if world.plan.upgrades_version {

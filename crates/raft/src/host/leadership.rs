@@ -1,12 +1,48 @@
-//! Transfers this node's leaderships before shutdown, and logs leadership changes.
+//! Transfers this node's leaderships before shutdown, and records leadership changes.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+
+use annulus_runtime::BootTime;
+use annulus_types::{GroupId, NodeId};
+use parking_lot::Mutex;
 
 use crate::group::Group;
 use crate::host::Host;
 
+const MAX_LEADER_CHANGES: usize = 1_000;
+
+/// The latest leaderships that this node has taken, oldest first.
+pub(crate) type LeaderChanges = Arc<Mutex<VecDeque<LeaderChange>>>;
+
+/// A replica on this node became the leader of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LeaderChange {
+    pub group: GroupId,
+    pub at: BootTime,
+    pub succession: Succession,
+}
+
+/// How a replica became the leader. `from` is `None` if the previous leader is no longer a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Succession {
+    /// The previous leader did not hand over, and was last heard `silence` ago.
+    Failover { from: Option<NodeId>, silence: Duration },
+    /// The previous leader handed over.
+    Transfer { from: Option<NodeId> },
+    /// The replica has heard from no other leader since it opened or last led.
+    Election,
+}
+
 impl Host {
+    /// The latest leaderships that this node has taken since it started, oldest first.
+    #[must_use]
+    pub fn leader_changes(&self) -> Vec<LeaderChange> {
+        self.leader_changes.lock().iter().copied().collect()
+    }
+
     /// Tries to transfer every leadership to a reachable voter, allowing `limit` per group.
     pub async fn transfer_leaderships(&self, limit: Duration) {
         let transferred = self
@@ -46,10 +82,25 @@ impl Host {
     }
 }
 
-pub(crate) async fn log_leadership_changes(group: Arc<Group>) {
+/// Classifies the leadership that the replica has just taken. It last led in `own_term`, or 0.
+fn leader_change(group: &Group, own_term: u64) -> LeaderChange {
+    let (promises, at) = (&group.replica.promises, group.env.clock.boot());
+    let previous = promises.last_contact().filter(|contact| contact.vote.term >= own_term);
+    let succession = previous.map_or(Succession::Election, |contact| {
+        let from = group.replica.members.node_of(contact.vote.leader);
+        if promises.transfer_from() == Some(contact.vote) || promises.has_resigned(contact) {
+            Succession::Transfer { from }
+        } else {
+            Succession::Failover { from, silence: at.since(contact.at) }
+        }
+    });
+    LeaderChange { group: group.id(), at, succession }
+}
+
+pub(crate) async fn log_leadership_changes(group: Arc<Group>, changes: LeaderChanges) {
     let (replica, id) = (group.replica(), group.id());
     let mut lease = group.replica.lease.watch();
-    let mut led = None;
+    let (mut led, mut own_term) = (None, 0);
     loop {
         let leading = lease.borrow_and_update().leading.map(|vote| vote.term);
         if leading != led {
@@ -59,6 +110,14 @@ pub(crate) async fn log_leadership_changes(group: Arc<Group>) {
                     tracing::info!(group = %id, %replica, term, "lost leadership")
                 }
                 (None, None) => {}
+            }
+            if let Some(term) = leading {
+                let change = leader_change(&group, std::mem::replace(&mut own_term, term));
+                let mut changes = changes.lock();
+                if changes.len() == MAX_LEADER_CHANGES {
+                    changes.pop_front();
+                }
+                changes.push_back(change);
             }
             led = leading;
         }

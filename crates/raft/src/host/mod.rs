@@ -7,7 +7,7 @@
 mod checkpointer;
 mod disk_limits;
 mod heartbeats;
-mod leadership;
+pub(crate) mod leadership;
 mod log_purge;
 pub(crate) mod open;
 pub(crate) mod options;
@@ -58,6 +58,7 @@ pub struct Host {
     pub(crate) announced_version: AtomicU16,
     pub(crate) disk_space: NodeDiskSpace,
     pub(crate) queue_budget: Arc<QueueBudget>,
+    pub(crate) leader_changes: leadership::LeaderChanges,
     pub(crate) weaken: Weakened,
 }
 

@@ -33,11 +33,11 @@ impl Host {
             }
         });
 
-        let leading = Arc::clone(group);
+        let (leading, changes) = (Arc::clone(group), Arc::clone(&self.leader_changes));
         self.env.tasks.spawn("leadership log", OnEnd::Ignore, async move {
             let replica = Arc::clone(&leading.replica);
             tokio::select! {
-                () = log_leadership_changes(leading) => {}
+                () = log_leadership_changes(leading, changes) => {}
                 () = replica.health.until_ended() => {}
             }
         });

@@ -79,6 +79,7 @@ impl Host {
             registry: Registry::default(),
             children,
             announced_version: 0.into(),
+            leader_changes: Arc::default(),
             weaken,
         });
         ticker::spawn(&host);

@@ -1,16 +1,18 @@
 //! The web console: the static files in `node/console`, and the read-only JSON endpoints that they call.
 //!
-//! - The files are public. Data needs the monitor role, and the name of a hot key needs read access to that key.
+//! - The files are public. Data about the cluster needs the monitor role. A key's name or value needs read access to
+//!   that key, both among the hot keys and in the key browser (`keys`).
 //! - All viewers share one [`Snapshot`], so a node queries the cluster at most once a second, and only while somebody
-//!   watches. Key names are filtered for each caller afterwards.
+//!   watches. Key names are filtered for each caller afterwards. The nodes' histories are shared in the same way.
 //! - The JSON belongs to the page of the same binary. It is not a stable interface.
 
 mod cluster;
+mod history;
+mod keys;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod traffic;
-mod verdict;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,6 +20,9 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::v1;
+use annulus_runtime::BootTime;
+use annulus_runtime::blocking::in_place;
+use annulus_server::KvService;
 use annulus_types::limits::KEY_BYTES;
 use annulus_types::token::{routing_key, token_of};
 use annulus_types::{Error, NodeInfo};
@@ -38,10 +43,12 @@ use crate::Node;
 
 /// A snapshot is served for this long after its collection has finished.
 const SNAPSHOT_REUSE: Duration = Duration::from_secs(1);
+/// The same for the history, which is larger.
+const HISTORY_REUSE: Duration = Duration::from_secs(2);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// The path, content type and text of each static file.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 10] = [
     ("/", "text/html; charset=utf-8", include_str!("../../../console/index.html")),
     ("/console/style.css", "text/css; charset=utf-8", include_str!("../../../console/style.css")),
     ("/console/icon.svg", "image/svg+xml", include_str!("../../../console/icon.svg")),
@@ -50,6 +57,8 @@ const FILES: [(&str, &str, &str); 8] = [
     ("/console/ring.js", SCRIPT, include_str!("../../../console/ring.js")),
     ("/console/chart.js", SCRIPT, include_str!("../../../console/chart.js")),
     ("/console/panels.js", SCRIPT, include_str!("../../../console/panels.js")),
+    ("/console/history.js", SCRIPT, include_str!("../../../console/history.js")),
+    ("/console/keys.js", SCRIPT, include_str!("../../../console/keys.js")),
 ];
 
 /// Allows only the node's own files. Trusted Types make the browser reject `innerHTML` and its relatives.
@@ -61,15 +70,20 @@ struct Console {
     node: Arc<Node>,
     /// Locked during a collection, so that concurrent requests wait for it instead of starting their own.
     latest: Mutex<Option<Arc<Snapshot>>>,
+    /// The JSON of the history, and when its collection finished. Locked like `latest`.
+    history: Mutex<Option<(String, BootTime)>>,
 }
 
-pub(super) fn routes(node: &Arc<Node>) -> Router {
-    let console = Arc::new(Console { node: Arc::clone(node), latest: Mutex::default() });
+pub(super) fn routes(node: &Arc<Node>, kv: KvService) -> Router {
+    let (latest, history) = Default::default();
+    let console = Arc::new(Console { node: Arc::clone(node), latest, history });
     let mut router = Router::new()
         .route("/api/cluster", get(show_cluster))
         .route("/api/locate", get(locate))
-        .route_layer(from_fn_with_state(Arc::clone(node), admit))
-        .with_state(console);
+        .route("/api/history", get(show_history))
+        .with_state(console)
+        .merge(keys::routes(node, kv))
+        .route_layer(from_fn_with_state(Arc::clone(node), admit));
     for (path, content_type, text) in FILES {
         router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)));
     }
@@ -101,9 +115,9 @@ async fn admit(
             advertises\n";
         return (StatusCode::MISDIRECTED_REQUEST, text).into_response();
     }
-    match caller.check_method(request.uri().path()) {
-        Ok(()) => next.run(request).await,
-        Err(error) => refusal(&error),
+    match super::deny(&caller, request.uri().path()) {
+        None => next.run(request).await,
+        Some(denial) => denial,
     }
 }
 
@@ -128,6 +142,19 @@ async fn show_cluster(
     let snapshot = console.snapshot().await;
     let keys = hot_keys(&snapshot.hot_keys, |key| caller.may_read(key));
     reply(format!(r#"{{"cluster":{},"hot_keys":{keys}}}"#, snapshot.json))
+}
+
+async fn show_history(State(console): State<Arc<Console>>) -> Response {
+    let (mut latest, clock) = (console.history.lock().await, &console.node.env.clock);
+    match &*latest {
+        Some((json, at)) if clock.boot().since(*at) < HISTORY_REUSE => reply(json.clone()),
+        _ => {
+            let at_ms = clock.wall_ms();
+            let all = Box::pin(console.node.collect_history()).await;
+            let json = in_place(|| history::describe(&all, at_ms).to_string());
+            reply(latest.insert((json, clock.boot())).0.clone())
+        }
+    }
 }
 
 impl Console {
@@ -169,9 +196,14 @@ async fn locate(State(console): State<Arc<Console>>, uri: Uri) -> Response {
     reply(json!({ "token": token.0, "tag": tag, "shard": shard.id.0 }).to_string())
 }
 
+/// The bytes of a query parameter. Empty if it is absent.
+fn parameter(query: &str, name: &str) -> Vec<u8> {
+    let encoded = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    percent_decode_str(&encoded.unwrap_or_default().replace('+', " ")).collect()
+}
+
 fn key_of(query: &str) -> Result<Vec<u8>, Error> {
-    let encoded = query.split('&').find_map(|pair| pair.strip_prefix("key=")).unwrap_or_default();
-    let key: Vec<u8> = percent_decode_str(&encoded.replace('+', " ")).collect();
+    let key = parameter(query, "key");
     if !(1..=KEY_BYTES).contains(&key.len()) {
         let reason = format!("must have 1 to {KEY_BYTES} bytes, but has {}", key.len());
         return Err(Error::bad_request("key", reason));
@@ -186,6 +218,10 @@ fn printable(key: &[u8]) -> String {
         for character in chunk.valid().chars() {
             match character {
                 '"' | '\'' => text.push(character),
+                // Unicode classes these as letters or symbols, but they are blank.
+                '\u{115f}' | '\u{1160}' | '\u{2800}' | '\u{3164}' | '\u{ffa0}' => {
+                    text.extend(character.escape_unicode());
+                }
                 _ => text.extend(character.escape_debug()),
             }
         }

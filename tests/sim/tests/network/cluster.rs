@@ -162,6 +162,7 @@ impl Cluster {
             observer: Default::default(),
             verify_interval: None,
             slow_apply: ms(0),
+            console_keys: None,
             target_machine_version: DEFAULT_MACHINE_VERSION,
         };
         Box::pin(Node::start(self.env(id), options)).await.unwrap();

@@ -1,7 +1,6 @@
 //! Collects everything that the console shows. All sources are queried concurrently and have timeouts, so a dead node
 //! or manager delays a snapshot by about a second and leaves its fields empty.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -9,7 +8,6 @@ use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::traffic::Traffic;
-use super::verdict::Verdict;
 use crate::relay::forwarded_request;
 use crate::report::health;
 use crate::{ManagerLeader, Node};
@@ -33,8 +31,6 @@ pub(super) struct Snapshot {
     finished_us: u64,
     /// The counters from which the next snapshot computes rates.
     measurements: Vec<v1::NodeDiagnostics>,
-    /// The groups that had no leader.
-    leaderless: BTreeSet<u64>,
 }
 
 impl Snapshot {
@@ -44,25 +40,29 @@ impl Snapshot {
 
     pub(super) async fn collect(node: &Node, previous: Option<&Self>) -> Self {
         let previous = previous.filter(|it| it.age(node) < MAX_COMPARED_AGE);
-        let (everything, itself) = (v1::DiagnosticsRequest::default(), node.authority.node());
+        let itself = node.authority.node();
         let busiest = v1::HotRequest { limit: HOT_SHARDS, ..Default::default() };
-        let (status, diagnostics, hot, plans) = tokio::join!(
-            Box::pin(node.status(false)),
-            Box::pin(node.diagnostics(&everything)),
+        let (assessment, hot, plans) = tokio::join!(
+            Box::pin(node.assess()),
             Box::pin(node.hot(&busiest, &itself)),
             Box::pin(fetch_plans(node)),
         );
         let (finished_us, at_ms) = (node.env.clock.monotonic_us(), node.env.clock.wall_ms());
         let mut view = json!({ "node": node.info.id.0, "at_ms": at_ms });
-        let Some(status) = status.ok().filter(|status| status.table.is_some()) else {
-            view["verdict"] = json!(Verdict::waiting(node.info.id.0, health::not_ready(node)));
+        let Some(assessment) = assessment else {
+            view["verdict"] = waiting(node);
             return Self { json: view.to_string(), finished_us, ..Self::default() };
         };
         let (measurements, mut hot) =
-            (diagnostics.unwrap_or_default().nodes, hot.unwrap_or_default());
+            (assessment.sample.diagnostics.nodes.clone(), hot.unwrap_or_default());
         let before = previous.map_or(&[][..], |it| &it.measurements);
-        let cluster = Cluster::new(&status, &measurements, before);
-        view["verdict"] = json!(Verdict::of(&cluster, previous.map(|it| &it.leaderless)));
+        let cluster = Cluster::new(&assessment, before);
+        view["verdict"] = json!({
+            "level": assessment.report.verdict,
+            "headline": assessment.report.headline,
+            "findings": assessment.report.findings,
+            "skipped": assessment.report.skipped,
+        });
         view["layout"] = json!(cluster);
         view["traffic"] = json!(Traffic::between(before, &measurements));
         view["plans"] = json!(plans.map(|(moves, growth)| describe_plans(&moves, &growth)));
@@ -74,9 +74,21 @@ impl Snapshot {
             "window_ms": hot.window_ms,
         });
         hot.keys.truncate(HOT_KEYS);
-        let leaderless = cluster.leaderless().map(|group| group.id).collect();
-        Self { json: view.to_string(), hot_keys: hot.keys, finished_us, measurements, leaderless }
+        Self { json: view.to_string(), hot_keys: hot.keys, finished_us, measurements }
     }
+}
+
+/// Takes the place of the verdict while the node is not part of a running cluster.
+fn waiting(node: &Node) -> Value {
+    let (id, reason) = (node.info.id.0, health::not_ready(node));
+    let finding = json!({
+        "check": "not-serving",
+        "severity": "warning",
+        "node": id,
+        "problem": format!("Node {id} {}.", reason.as_deref().unwrap_or("is starting")),
+        "action": "For a new cluster, run `annulus init`. Otherwise check the node's log and its `--join` addresses.",
+    });
+    json!({ "level": "waiting", "headline": "This node is not serving yet.", "findings": [finding], "skipped": [] })
 }
 
 /// Asks the manager's leader for its moves and splits, including the finished ones.

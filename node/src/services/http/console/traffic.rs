@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use annulus_proto::v1;
 use serde::Serialize;
 
+use crate::report::history::counts;
+
 #[derive(Debug, Serialize)]
 pub(super) struct Traffic {
     pub(super) reads: Rates,
@@ -18,6 +20,16 @@ pub(super) struct Rates {
     /// `None` if no request finished.
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
+}
+
+/// A node's CPU use between two readings, where 100 is one core. `None` if it has restarted.
+pub(super) fn cpu_percent(
+    before: &[v1::NodeDiagnostics],
+    now: &v1::NodeDiagnostics,
+) -> Option<f64> {
+    let before = before.iter().find(|it| it.info == now.info && it.uptime_ms < now.uptime_ms)?;
+    let cpu_us = now.cpu_us.checked_sub(before.cpu_us)?;
+    Some(cpu_us as f64 / 10.0 / (now.uptime_ms - before.uptime_ms) as f64)
 }
 
 type Readings<'a> = (&'a v1::NodeDiagnostics, &'a v1::NodeDiagnostics);
@@ -46,33 +58,58 @@ fn rates(
     pairs: &[Readings<'_>],
     totals: fn(&v1::NodeDiagnostics) -> Option<&v1::RequestTotals>,
 ) -> Rates {
-    let (mut rates, mut finished, mut buckets) = (Rates::default(), 0, BTreeMap::new());
+    let mut sum = Sum::default();
     for (before, now) in pairs {
-        let seconds = (now.uptime_ms - before.uptime_ms) as f64 / 1_000.0;
+        let per_second = 1_000.0 / (now.uptime_ms - before.uptime_ms) as f64;
         let (Some(before), Some(now)) = (totals(before), totals(now)) else { continue };
-        rates.per_second += now.requests.saturating_sub(before.requests) as f64 / seconds;
-        rates.faults_per_second += now.faults.saturating_sub(before.faults) as f64 / seconds;
-        finished += now.finished.saturating_sub(before.finished);
-        for (index, bucket) in now.latency.iter().enumerate() {
-            let earlier = before.latency.get(index).map_or(0, |bucket| bucket.count);
-            *buckets.entry(bucket.max_us).or_default() += bucket.count.saturating_sub(earlier);
-        }
+        let bounds_us: Vec<_> = now.latency.iter().map(|bucket| bucket.max_us).collect();
+        sum.add(&counts(before, now), &bounds_us, per_second);
     }
-    let at = |fraction| percentile(&buckets, finished, fraction);
-    Rates { p50_us: at(0.5), p99_us: at(0.99), ..rates }
+    sum.rates()
 }
 
-/// Interpolates in a cumulative histogram like Prometheus does. A rank beyond the last bucket yields its bound.
-fn percentile(buckets: &BTreeMap<u64, u64>, total: u64, fraction: f64) -> Option<f64> {
-    if total == 0 {
-        return None;
-    }
-    let (rank, mut lower_us, mut below) = (total as f64 * fraction, 0.0, 0.0);
-    for (max_us, count) in buckets.iter().map(|(us, count)| (*us as f64, *count as f64)) {
-        if count >= rank {
-            return Some(lower_us + (max_us - lower_us) * (rank - below) / (count - below));
+/// The requests per second of several nodes or intervals.
+#[derive(Default)]
+pub(super) struct Sum {
+    requests: f64,
+    faults: f64,
+    finished: f64,
+    /// A cumulative histogram, by upper bound in microseconds.
+    buckets: BTreeMap<u64, f64>,
+}
+
+impl Sum {
+    /// Adds `counts`, each multiplied by `weight`.
+    pub(super) fn add(&mut self, counts: &v1::RequestCounts, bounds_us: &[u64], weight: f64) {
+        self.requests += counts.requests as f64 * weight;
+        self.faults += counts.faults as f64 * weight;
+        self.finished += counts.finished as f64 * weight;
+        for (max_us, count) in bounds_us.iter().zip(&counts.latency) {
+            *self.buckets.entry(*max_us).or_default() += *count as f64 * weight;
         }
-        (lower_us, below) = (max_us, count);
     }
-    (!buckets.is_empty()).then_some(lower_us)
+
+    pub(super) fn rates(&self) -> Rates {
+        Rates {
+            per_second: self.requests,
+            faults_per_second: self.faults,
+            p50_us: self.percentile(0.5),
+            p99_us: self.percentile(0.99),
+        }
+    }
+
+    /// Interpolates like Prometheus does. A rank beyond the last bucket yields its bound.
+    fn percentile(&self, fraction: f64) -> Option<f64> {
+        if self.finished <= 0.0 {
+            return None;
+        }
+        let (rank, mut lower_us, mut below) = (self.finished * fraction, 0.0, 0.0);
+        for (max_us, count) in self.buckets.iter().map(|(us, count)| (*us as f64, *count)) {
+            if count >= rank {
+                return Some(lower_us + (max_us - lower_us) * (rank - below) / (count - below));
+            }
+            (lower_us, below) = (max_us, count);
+        }
+        (!self.buckets.is_empty()).then_some(lower_us)
+    }
 }
