@@ -93,6 +93,8 @@ async fn node_is_unready_with_a_reason_until_its_lost_replicas_are_rebuilt() {
     wait_unready(&cluster, 3, "not rebuilt yet (4 left): moves are paused").await;
 
     // The node remembers that without a manager.
+    let has_table = || async { cluster.data_dir(3).join("routes").exists() };
+    wait_until("node 3 has stored a routing table", READY, has_table).await.unwrap();
     cluster.kill_all().unwrap();
     cluster.start_node(3).unwrap();
     wait_unready(&cluster, 3, "not rebuilt yet (4 left): the manager does not respond").await;
