@@ -208,3 +208,27 @@ tests:
             exp_annotations:
               summary: "`kvctl doctor` reports failing-requests on node 1."
               runbook: docs/operations/alerts.md#annulushealthfinding
+
+  - name: the replicas of a node that is down are not replaced
+    interval: 1m
+    input_series:
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x15
+      - series: annulus_health_findings{job="annulus", instance="a", check="node-down", node="2"}
+        values: 1x15
+      - series: annulus_group_voters{job="annulus", instance="a", group="1"}
+        values: 3x15
+      - series: annulus_group_gate_open{job="annulus", instance="a", group="1"}
+        values: 1x15
+      - series: annulus_group_is_voter{job="annulus", instance="a", group="1"}
+        values: 1x15
+      - series: annulus_group_has_leader{job="annulus", instance="a", group="1"}
+        values: 1x15
+    alert_rule_test:
+      - alertname: AnnulusUnderReplicated
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus }
+            exp_annotations:
+              summary: 1 group(s) have lost a replica that has not been replaced.
+              runbook: docs/operations/alerts.md#annulusunderreplicated
