@@ -180,7 +180,7 @@ pub async fn run(args: InitArgs) -> u8 {
             0
         }
         Err(error) => {
-            let (happened, advice) = explain(&error);
+            let (happened, advice) = explain(&error, settings.auth);
             let (reason, place) = (reason_of(&error), endpoints.join(", "));
             eprintln!("annulus init: {reason} (endpoints {place}); {happened}; {advice}");
             exit_code(&error)
@@ -189,7 +189,7 @@ pub async fn run(args: InitArgs) -> u8 {
 }
 
 /// Says what a failed command did to the cluster, and what to do next.
-fn explain(error: &Error) -> (&'static str, &'static str) {
+fn explain(error: &Error, auth: bool) -> (&'static str, &'static str) {
     if is_open(error) {
         return ("nothing was changed", OPEN_ADVICE);
     }
@@ -198,6 +198,10 @@ fn explain(error: &Error) -> (&'static str, &'static str) {
         MayHaveApplied::Yes | MayHaveApplied::Unknown => "the cluster may have been created",
     };
     let advice = match &error.kind {
+        // A node that has no policy yet answers an unknown method in the same way.
+        ErrorKind::Forbidden if auth => {
+            "--auth needs an admin's certificate in --cert, and nodes that are newer than release 0.1.3"
+        }
         kind if is_denied(kind) => DENIED_ADVICE,
         ErrorKind::BadRequest { .. } => "correct that, then run the command again",
         _ => "check that all nodes are running, then run the command again",
@@ -293,13 +297,7 @@ async fn bootstrap(client: &Client, settings: Settings) -> Result<Created, Error
     } else {
         client.init(shards, lanes, replication).await
     };
-    let is_outdated = match answer.as_ref().map_err(|error| &error.kind) {
-        Err(ErrorKind::Unimplemented) => auth,
-        // A node without a policy refuses an unknown method to everyone, but shows its status to an admin.
-        Err(ErrorKind::Forbidden) => auth && client.status(true).await.is_ok(),
-        _ => false,
-    };
-    if is_outdated {
+    if auth && answer.as_ref().is_err_and(|error| error.kind == ErrorKind::Unimplemented) {
         let message =
             "the first runs an older release, which cannot start with access control; upgrade it";
         return Err(Error::bad_request("endpoints", message));
