@@ -5,7 +5,7 @@ import { clock, html, svg } from "./dom.js";
 // A line is also interrupted where samples are further apart, such as while the tab was hidden.
 export const MAX_GAP_MS = 15_000;
 const SPANS_MS = [0.5, 1, 2, 5, 10, 15, 30, 60].map((minutes) => minutes * 60_000);
-const [HEIGHT, LEFT, TOP, BOTTOM] = [128, 56, 8, 20];
+const [HEIGHT, LEFT, TOP, BOTTOM] = [128, 60, 8, 20];
 const MAX_LEGEND = 12;
 
 // Rounds up to a number whose half is round too.
@@ -40,7 +40,9 @@ export function chart({ title, unit, format, minimum, series }, all, { now, span
       return `${isJoined ? "L" : "M"}${x(sample.at)},${y(value(line, sample))}h0`;
     });
   const shade = (sample, index) =>
-    sample.isPartial && index > 0 ? `M${x(samples[index - 1].at)},${TOP}H${x(sample.at)}V${y(0)}H${x(samples[index - 1].at)}Z` : "";
+    sample.isPartial && index > 0
+      ? `M${x(samples[index - 1].at)},${TOP}H${x(sample.at)}V${y(0)}H${x(samples[index - 1].at)}Z`
+      : "";
   const hasCursor = cursor !== null && now - cursor <= span;
   const distance = (sample) => Math.abs(sample.at - cursor);
   const near = () => samples.filter((it) => distance(it) <= MAX_GAP_MS).sort((a, b) => distance(a) - distance(b))[0];
@@ -67,7 +69,9 @@ export function chart({ title, unit, format, minimum, series }, all, { now, span
       ]),
       svg("text", { x: LEFT, y: HEIGHT - 4 }, ago(span)),
       svg("text", { x: width, y: HEIGHT - 4, "text-anchor": "end" }, "now"),
-      series.filter((line) => highest(line) > 0).map((line) => svg("path", { d: path(line).join(""), class: `line ${line.style}` })),
+      series
+        .filter((line) => highest(line) > 0)
+        .map((line) => svg("path", { d: path(line).join(""), class: `line ${line.style}` })),
       hasCursor && svg("path", { d: `M${x(cursor)},${TOP}V${y(0)}`, class: "moment" }),
     ),
     html("ul", { class: "values" }, (series.length > MAX_LEGEND ? largest() : series).map(key)),

@@ -63,7 +63,11 @@ export const percent = (value) => (value == null ? UNKNOWN : `${Number(value.toF
 export const clock = (ms) => new Date(ms).toLocaleTimeString();
 
 export function period(ms) {
-  const [size, unit] = [[86_400_000, "d"], [3_600_000, "h"], [60_000, "min"]].find(([size]) => ms >= 2 * size) ?? [1000, "s"];
+  const [size, unit] = [
+    [86_400_000, "d"],
+    [3_600_000, "h"],
+    [60_000, "min"],
+  ].find(([size]) => ms >= 2 * size) ?? [1000, "s"];
   return `${Math.round(ms / size)} ${unit}`;
 }
 

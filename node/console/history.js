@@ -27,12 +27,19 @@ export function samplesOf({ steps, nodes, at_ms, end_ms, step_ms, omissions }) {
     traffic: step?.traffic,
     isPartial: step?.nodes < total,
   });
-  return steps.map(sample).slice(0, Math.max(...nodes.map((node) => node.cpu_percent.length))).reverse();
+  return steps
+    .map(sample)
+    .slice(0, Math.max(...nodes.map((node) => node.cpu_percent.length)))
+    .reverse();
 }
 
 export function usageCharts({ nodes }) {
   const lines = (field) =>
-    nodes.map((node) => ({ name: `node ${node.id}`, style: `node ${colour(node.id)}`, of: (it) => node[field][it.index] }));
+    nodes.map((node) => ({
+      name: `node ${node.id}`,
+      style: `node ${colour(node.id)}`,
+      of: (it) => node[field][it.index],
+    }));
   const mebibytes = (mib) => (mib === null ? UNKNOWN : mib < 10_000 ? `${mib} MiB` : `${Math.round(mib / 1024)} GiB`);
   return {
     cpu: { title: "CPU", unit: "100 % is one core", format: percent, minimum: 10, series: lines("cpu_percent") },
@@ -51,7 +58,9 @@ export function omissions({ nodes, at_ms, omissions }, span) {
     ...younger.map((node) => `node ${node.id} before its start at ${clock(at_ms - node.recorded_ms)}`),
     omissions.manager && "the manager's events (none of its replicas reports them)",
   ].filter(Boolean);
-  return missing.length > 0 && muted(html("i", { class: "swatch partial" }), `The history lacks ${missing.join("; ")}.`);
+  return (
+    missing.length > 0 && muted(html("i", { class: "swatch partial" }), `The history lacks ${missing.join("; ")}.`)
+  );
 }
 
 export function timeline({ events, at_ms }, groups, hasRoutine) {

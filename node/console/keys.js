@@ -12,37 +12,56 @@ const requests = { "key-list": 0, "key-detail": 0 };
 
 function failure({ status, message }) {
   const advice = { 401: " Sign in first.", 403: " Enter a prefix that you may read." }[status] ?? "";
-  return html("p", { class: "refused", role: "alert" }, withCode(`${message[0].toUpperCase()}${message.slice(1)}.${advice}`));
+  return html(
+    "p",
+    { class: "refused", role: "alert" },
+    withCode(`${message[0].toUpperCase()}${message.slice(1)}.${advice}`),
+  );
 }
 
 async function load(id, path, render) {
   const own = ++requests[id];
   byId(id).classList.add("loading");
-  const { reply, error } = await get(path).then((reply) => ({ reply }), (error) => ({ error }));
+  const { reply, error } = await get(path).then(
+    (reply) => ({ reply }),
+    (error) => ({ error }),
+  );
   if (own !== requests[id]) return;
   byId(id).classList.remove("loading");
   show(id, error ? failure(error) : render(reply));
 }
 
 function listing() {
-  const open = (it) => html("button", { class: "link", "aria-pressed": it.encoded === selected }, html("code", {}, it.key));
+  const open = (it) =>
+    html("button", { class: "link", "aria-pressed": it.encoded === selected }, html("code", {}, it.key));
   const columns = [
     ["Key", "key", open],
     ["Version", "number", (it) => it.version],
     ["Expires", "number", (it) => (it.has_lease ? "with lease" : it.ttl_ms ? `in ${period(it.ttl_ms)}` : UNKNOWN)],
   ];
   const turn = (name, isPossible) => html("button", { "data-turn": name, disabled: isPossible ? null : "" }, name);
-  const nothing = page.next ? "No keys on this page, but more may follow." : `No ${tokens.length > 1 ? "more " : ""}keys have this prefix.`;
+  const nothing = page.next
+    ? "No keys on this page, but more may follow."
+    : `No ${tokens.length > 1 ? "more " : ""}keys have this prefix.`;
   return [
     page.keys.length ? table(columns, page.keys, (it) => ({ "data-key": it.encoded })) : muted(nothing),
     (tokens.length > 1 || page.next) &&
-      html("div", { class: "pages" }, turn("Previous", tokens.length > 1), `Page ${tokens.length}`, turn("Next", page.next)),
+      html(
+        "div",
+        { class: "pages" },
+        turn("Previous", tokens.length > 1),
+        `Page ${tokens.length}`,
+        turn("Next", page.next),
+      ),
   ];
 }
 
 function leaseOf({ error, id, has_ended, remaining_ms, ttl_ms }) {
   if (error) return `unknown: ${error}`;
-  return [html("code", {}, id), has_ended ? ", ended" : ttl_ms && `, ${period(remaining_ms)} of ${period(ttl_ms)} left`];
+  return [
+    html("code", {}, id),
+    has_ended ? ", ended" : ttl_ms && `, ${period(remaining_ms)} of ${period(ttl_ms)} left`,
+  ];
 }
 
 function lock({ found, lease, queue, version }) {
@@ -52,11 +71,18 @@ function lock({ found, lease, queue, version }) {
   if (lease) state = lease.id ? `Held by the lease above, with fencing token ${version}.` : "";
   const unlisted = queue.length - queue.waiters.length;
   return [
-    heading(queue.length ? "Lock" : "If this key is a lock", `${queue.is_complete ? "" : "at least "}${plural(queue.length, "waiter")}`),
+    heading(
+      queue.length ? "Lock" : "If this key is a lock",
+      `${queue.is_complete ? "" : "at least "}${plural(queue.length, "waiter")}`,
+    ),
     html("p", {}, state),
     queue.is_complete
       ? [
-          html("ol", { class: "queue" }, queue.waiters.map((waiter) => html("li", {}, "lease ", html("code", {}, waiter)))),
+          html(
+            "ol",
+            { class: "queue" },
+            queue.waiters.map((waiter) => html("li", {}, "lease ", html("code", {}, waiter))),
+          ),
           unlisted > 0 && muted(`And ${unlisted} more.`),
         ]
       : muted(withCode("The queue is too long to show here. Use `kvctl lock --status`.")),
@@ -75,10 +101,13 @@ function detail(key) {
             {},
             row("Version", key.version),
             row("Size", bytes(key.bytes)),
-            key.lease ? row("Lease", leaseOf(key.lease)) : row("Expires", key.ttl_ms === null ? "never" : `in ${period(key.ttl_ms)}`),
+            key.lease
+              ? row("Lease", leaseOf(key.lease))
+              : row("Expires", key.ttl_ms === null ? "never" : `in ${period(key.ttl_ms)}`),
           ),
           key.bytes > 0 && html("pre", { tabindex: 0 }, key.preview),
-          isCut && muted(withCode(`These are the first ${bytes(key.preview_bytes)}. \`kvctl get\` prints the whole value.`)),
+          isCut &&
+            muted(withCode(`These are the first ${bytes(key.preview_bytes)}. \`kvctl get\` prints the whole value.`)),
         ]
       : muted("This key does not exist."),
     lock(key),

@@ -24,7 +24,11 @@ const CHARTS = {
     series: [
       { name: "reads", style: "reads", of: (it) => it.traffic?.reads.per_second },
       { name: "writes", style: "writes", of: (it) => it.traffic?.writes.per_second },
-      { name: "failed", style: "faults", of: (it) => it.traffic && it.traffic.reads.faults_per_second + it.traffic.writes.faults_per_second },
+      {
+        name: "failed",
+        style: "faults",
+        of: (it) => it.traffic && it.traffic.reads.faults_per_second + it.traffic.writes.faults_per_second,
+      },
     ],
   },
   latency: {
@@ -70,7 +74,10 @@ async function get(path) {
 async function poll() {
   clearTimeout(timer);
   const own = ++polls;
-  const { reply, error } = await get("api/cluster").then((reply) => ({ reply }), (error) => ({ error }));
+  const { reply, error } = await get("api/cluster").then(
+    (reply) => ({ reply }),
+    (error) => ({ error }),
+  );
   if (own !== polls) return;
   // A refusal is audited, so it is not repeated.
   const isRefused = [401, 403].includes(error?.status);
@@ -84,7 +91,10 @@ async function poll() {
 async function pollHistory() {
   if (performance.now() < historyDue) return;
   historyDue = Infinity;
-  [history, historyError] = await get("api/history").then((reply) => [reply, null], (error) => [history, error]);
+  [history, historyError] = await get("api/history").then(
+    (reply) => [reply, null],
+    (error) => [history, error],
+  );
   historyDue = performance.now() + HISTORY_POLL_MS;
   showTimeline();
   showCharts();

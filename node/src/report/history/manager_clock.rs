@@ -1,6 +1,6 @@
 //! Converts times on the manager's replicated clock to ages.
 //!
-//! That clock never runs ahead, but it loses time when the manager changes its leader, so one offset does not fit all of
+//! That clock never runs ahead, but it loses time when the manager changes its leader, so one offset does not fit all
 //! its history. Seeing the clock at some value proves that everything up to that value has happened. Each such sighting
 //! gives a lower bound for an event's age, and a sighting under the event's own leader gives the age itself.
 

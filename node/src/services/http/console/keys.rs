@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - Every read is a call of the `Kv` service with the viewer's identity, like that of a client without a routing table.
+//! - Every read is a call of the `Kv` service with the viewer's identity, as from a client without a routing table.
 //!   The service checks, throttles, audits and forwards it, and gives it the default deadline.
 //! - A request makes at most four such calls, and each has a limit on its result.
 //! - Keys and values leave only as escaped text, or percent-encoded for the next request.
