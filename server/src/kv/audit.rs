@@ -22,6 +22,7 @@ enum Kind {
     /// A part of a range delete that has no record.
     Purge {
         detail: String,
+        max_version: u64,
     },
     Advance {
         min_revision: u64,
@@ -37,7 +38,8 @@ impl Notable {
         let kind = match call {
             Call::Purge(purge) if !purge.declared => {
                 let (count, first) = (purge.keys.len(), purge.keys.first()?.escape_ascii());
-                Kind::Purge { detail: format!("{count} keys, starting with '{first}'") }
+                let detail = format!("{count} keys, starting with '{first}'");
+                Kind::Purge { detail, max_version: purge.max_version }
             }
             Call::Advance(advance) if advance.min_revision > 0 => {
                 Kind::Advance { min_revision: advance.min_revision }
@@ -55,7 +57,10 @@ impl Notable {
     pub(super) fn begin(self, serving: &Serving, shard: &Shard) -> Option<Box<Action>> {
         let Self { caller, name, kind } = self;
         Some(Box::new(match kind {
-            Kind::Purge { detail } => caller.data_action(name, detail).in_series(String::new()),
+            // All purges of one range delete in a shard have the same `max_version`.
+            Kind::Purge { detail, max_version } => {
+                caller.data_action(name, detail).in_series(format!("{} {max_version}", shard.id))
+            }
             Kind::Advance { min_revision } => {
                 let detail = format!("to revision {min_revision}");
                 caller.data_action(name, detail.clone()).in_series(detail)

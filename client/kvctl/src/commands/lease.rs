@@ -141,7 +141,8 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
         }
         LeaseCommand::Revoke(lease) => {
             let id = lease.parse()?;
-            client.await?.revoke_lease_for(id, "kvctl lease revoke".to_owned()).await?
+            let status = client.await?.revoke_lease_for(id, "kvctl lease revoke".into()).await?;
+            return Ok(status_answer(context, &status, None));
         }
         LeaseCommand::KeepAlive { lease, once } => {
             let id = lease.parse()?;
