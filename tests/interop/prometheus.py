@@ -231,7 +231,7 @@ def check_queries(cluster: Cluster) -> None:
         return bool(result) and all(label in series["metric"] for series in result for label in labels)
 
     wait_for("queries without data", lambda: [query for query, labels in queries if not has_data(query, labels)], [])
-    print(f"ok: all {len(targets)} dashboard queries return data, and the rules use only metrics that exist")
+    print("ok: all dashboard queries except the findings return data, and the rules use only metrics that exist")
 
 
 def stubs(name: str) -> Any:
