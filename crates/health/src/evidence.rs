@@ -14,7 +14,7 @@ use crate::sample::Sample;
 use crate::{data, groups, nodes, setup};
 
 /// A replica may trail its group for this long, and a group may take this long to change its leader.
-const GRACE: Duration = Duration::from_secs(1);
+pub const GRACE: Duration = Duration::from_secs(1);
 /// The pauses before the further samples of a quick check. The first three add up to the grace period.
 pub const PAUSES: [Duration; 5] = [
     Duration::from_millis(100),
@@ -103,7 +103,8 @@ impl Evidence {
         let mut seen = self.samples.iter().map(check).collect::<Result<Vec<_>, Error>>()?;
         let latest = seen.pop().unwrap_or_default();
         Ok(latest.into_iter().partition(|finding| {
-            seen.iter().all(|earlier| earlier.iter().any(|it| it.is_same_problem(finding)))
+            !finding.is_new
+                && seen.iter().all(|earlier| earlier.iter().any(|it| it.is_same_problem(finding)))
         }))
     }
 

@@ -62,6 +62,9 @@ pub struct Finding {
     /// Whether a healthy cluster shows it for a moment, so that one sample proves nothing.
     #[serde(skip)]
     pub(crate) can_be_brief: bool,
+    /// Whether the sample itself shows that the problem is less than a second old.
+    #[serde(skip)]
+    pub(crate) is_new: bool,
     /// The groups that have the problem. Empty if it is not about groups.
     #[serde(skip)]
     pub(crate) groups: Vec<u64>,
@@ -83,6 +86,7 @@ impl Finding {
             action: action.into(),
             verdict: Verdict::Healthy,
             can_be_brief: false,
+            is_new: false,
             groups: Vec::new(),
         }
     }

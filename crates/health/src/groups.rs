@@ -6,6 +6,7 @@ use annulus_proto::v1;
 use annulus_types::GroupId;
 
 use crate::cluster::{Cluster, NodeView, StatusView};
+use crate::evidence::GRACE;
 use crate::finding::{Finding, Verdict};
 use crate::sample::Sample;
 use crate::text::{commas, name_nodes};
@@ -42,9 +43,19 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
             `kvctl recover --help`.";
         let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
         // Every leadership transfer and split leaves a group without a lease for a moment.
-        let finding = finding.brief_if(cluster.lost_majority().is_none()).in_groups(groups);
-        Finding { verdict: Verdict::Unavailable, ..finding }
+        let can_be_brief = cluster.lost_majority().is_none();
+        let is_new = can_be_brief && groups.iter().all(|id| was_led_recently(sample, *id));
+        let finding = finding.brief_if(can_be_brief).in_groups(groups);
+        Finding { verdict: Verdict::Unavailable, is_new, ..finding }
     })
+}
+
+/// A staleness bound proves that the group had a leader that long ago. A busy leader loses and renews its lease all the
+/// time, so every sample may happen to miss it.
+fn was_led_recently(sample: &Sample, group: u64) -> bool {
+    let replicas = sample.all_measured().flat_map(|(_, node)| &node.replicas);
+    let mut bounds_us = replicas.filter(|it| it.group == group).filter_map(|it| it.staleness_us);
+    bounds_us.any(|us| u128::from(us) < GRACE.as_micros())
 }
 
 fn no_manager(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {

@@ -111,7 +111,7 @@ fn skipped(evidence: &Evidence, last: &Sample) -> Vec<String> {
     of_nodes(measured, &silent, "no response");
     let unknown = last.all_reported().filter(|(_, node)| node.is_disk_full.is_none());
     let unknown: Vec<u32> = unknown.map(|(id, _)| id).collect();
-    of_nodes("rejected writes on the disk", &unknown, "older release");
+    of_nodes("files, settings, memory and rejected writes", &unknown, "older release");
     let whole = [
         (
             evidence.overview().is_none_or(|overview| overview.wanted_voters == 0),

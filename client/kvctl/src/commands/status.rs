@@ -245,6 +245,7 @@ mod tests {
 Some data is unavailable: 1 of 2 groups have no leader; node 2 is down.
   critical: no-leader: Writes to 1 of 2 shards fail, because their groups have no leader.
   critical: node-down: Node 2 (n2:7400) is down: it does not respond.
+  warning: missing-zone: No zone is set for node 3, although other nodes have one.
   `kvctl doctor` says what to do.
 
 cluster        abababababababababababababababab

@@ -61,6 +61,19 @@ fn group_is_unavailable_only_if_it_stays_leaderless() {
 }
 
 #[test]
+fn lease_that_is_renewed_between_the_samples_is_no_missing_leader() {
+    let renewed = |ago_us| {
+        planted(|_, it| {
+            it.status.nodes[0].replicas[0].gate_open = false;
+            let lag = v1::ReplicaLag { group: 1, staleness_us: Some(ago_us), ..Default::default() };
+            it.diagnostics.nodes[1].replicas.push(lag);
+        })
+        .1
+    };
+    assert_eq!([renewed(999_999), renewed(1_000_000)], ["", "no-leader"]);
+}
+
+#[test]
 fn certain_problems_need_one_sample() {
     let limited = planted(|_, it| it.diagnostics.nodes[0].max_open_files = Some(256));
     assert_eq!(limited, (0, "low-file-limit 1".to_owned()));
