@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use annulus_auth::Authority;
 use annulus_proto::v1;
-use annulus_runtime::Env;
+use annulus_runtime::{Disk, Env};
 use anyhow::{Context as _, ensure};
 
 use crate::data_dir::records;
@@ -24,7 +24,17 @@ const NEEDS_TLS: &str = "access control is enabled in this cluster, so the node 
 
 /// Creates the node's authority with the stored policy. Blocks on disk I/O.
 pub(crate) fn open(env: &Env, options: &Options) -> anyhow::Result<Arc<Authority>> {
-    let stored = match records::read::<v1::AuthPolicy>(&*env.disk, &options.data_dir, FILE) {
+    let stored = read(&*env.disk, options)?;
+    let authority = Authority::open(env, options.auth.clone())?;
+    if let Some(policy) = stored {
+        authority.install(policy);
+    }
+    Ok(authority)
+}
+
+/// Returns the stored policy, if any. Fails if the node cannot start with it. Blocks on disk I/O.
+pub(crate) fn read(disk: &dyn Disk, options: &Options) -> anyhow::Result<Option<v1::AuthPolicy>> {
+    let stored = match records::read::<v1::AuthPolicy>(disk, &options.data_dir, FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         read => Some(read.with_context(|| {
             format!(
@@ -35,11 +45,7 @@ pub(crate) fn open(env: &Env, options: &Options) -> anyhow::Result<Arc<Authority
         })?),
     };
     ensure!(options.auth.requires_tls || !stored.as_ref().is_some_and(|it| it.enabled), NEEDS_TLS);
-    let authority = Authority::open(env, options.auth.clone())?;
-    if let Some(policy) = stored {
-        authority.install(policy);
-    }
-    Ok(authority)
+    Ok(stored)
 }
 
 /// Applies heartbeat replies. The heartbeat task owns it, so updates never overlap.
@@ -76,7 +82,7 @@ impl PolicyUpdater {
     }
 }
 
-async fn store(node: &Node, policy: &v1::AuthPolicy) -> io::Result<()> {
+pub(crate) async fn store(node: &Node, policy: &v1::AuthPolicy) -> io::Result<()> {
     let (disk, dir, policy) =
         (Arc::clone(&node.env.disk), node.options.data_dir.clone(), policy.clone());
     node.env.blocking.run_io(move || records::write(&*disk, &dir, FILE, &policy)).await

@@ -19,8 +19,8 @@ use crate::control::fences::Fences;
 use crate::control::policy;
 
 const DELETE: &str = "Check the disk, and delete the file.";
-const RESUME: &str = "Check the disk, and delete the file. It is needed only until `annulus init` has finished; if that \
-    was interrupted, run `annulus init --adopt`.";
+const RESUME: &str = "Check the disk, and delete the file. It is needed only until `annulus init` has finished; \
+    if that was interrupted, run `annulus init --adopt`.";
 
 /// Returns the problems of the data directory in `options`, which need not exist. Blocking.
 #[must_use]

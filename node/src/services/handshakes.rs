@@ -82,6 +82,7 @@ impl Handshakes {
                 common_name: remote.user,
                 expires_at_s: remote.expires_at_ms.map(|ms| ms / 1_000),
                 remote: plain.remote,
+                skips_tls: !remote.is_tls,
             };
             Ok((Accepted { stream, connection, permit }, remote.ignored_certificate))
         });
