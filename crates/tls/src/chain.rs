@@ -78,6 +78,8 @@ pub(crate) struct Chain {
     /// The possible issuers, in the order of their expiry.
     issuers: Vec<Link>,
     pub(crate) expiry: Expiry,
+    /// When other nodes begin to refuse the chain.
+    pub(crate) refused_at_ms: u64,
     /// Why a root in the CA file refuses the chain, although it is valid up to an intermediate in that file.
     pub(crate) refusal_by_root: Option<Error>,
 }
@@ -94,6 +96,9 @@ impl Chain {
         }
         issuers.sort_by_key(|link| link.expiry.at_ms);
         verify(&leaf, &issuers, now).map_err(|error| cert.error(&defect(&error)))?;
+        let (cas, intermediates): (Vec<_>, Vec<_>) =
+            issuers.iter().cloned().partition(|link| link.is_trusted);
+        let refused_at_ms = first_expiry(&leaf, &intermediates, &cas, now).at_ms;
 
         // OpenSSL follows an intermediate in the CA file up to its root.
         let mut to_root = issuers.clone();
@@ -105,12 +110,8 @@ impl Chain {
             issuers = to_root;
         }
 
-        // Drop the issuers as they expire, until the path breaks. Unused and renewed ones never break it.
-        let needed = (0..issuers.len())
-            .take_while(|index| issuers[*index].expiry.at_ms < leaf.expiry.at_ms)
-            .find(|index| verify(&leaf, &issuers[index + 1..], now).is_err());
-        let expiry = needed.map_or(&leaf, |index| &issuers[index]).expiry.clone();
-        Ok(Self { leaf, issuers, expiry, refusal_by_root })
+        let expiry = first_expiry(&leaf, &issuers, &[], now);
+        Ok(Self { leaf, issuers, expiry, refused_at_ms, refusal_by_root })
     }
 
     /// Returns the flaws with their explanations. `hosts` is `None` for a client's certificate.
@@ -147,6 +148,14 @@ impl Chain {
         }
         flaws
     }
+}
+
+/// Drops `issuers` as they expire, until the path breaks. Unused and renewed ones never break it.
+fn first_expiry(leaf: &Link, issuers: &[Link], ageless: &[Link], now: UnixTime) -> Expiry {
+    let needed = (0..issuers.len())
+        .take_while(|index| issuers[*index].expiry.at_ms < leaf.expiry.at_ms)
+        .find(|index| verify(leaf, &[&issuers[index + 1..], ageless].concat(), now).is_err());
+    needed.map_or(leaf, |index| &issuers[index]).expiry.clone()
 }
 
 /// Separates the trusted CAs from the intermediates.

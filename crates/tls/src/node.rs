@@ -163,9 +163,10 @@ impl NodeTls {
         self.0.loaded.load().chain.expiry.at_ms
     }
 
+    /// Whether other nodes refuse the certificate because of its age. They ignore the dates of a trusted CA.
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms >= self.expires_at_ms()
+        now_ms >= self.0.loaded.load().chain.refused_at_ms
     }
 
     /// Returns the advertised hosts for which the node's certificate is not valid.

@@ -104,8 +104,9 @@ fn expiry_is_that_of_the_first_certificate_that_the_chain_needs() {
         let left_ms = at_ms.cast_signed() - now_ms.cast_signed();
         assert_eq!((left_ms + 43_200_000).div_euclid(86_400_000), days, "{certificate}");
         assert!(certificate.contains(name), "{certificate}");
-        assert_eq!((node.expires_at_ms(), node.is_expired(now_ms)), (at_ms, days < 0));
-        assert!(node.is_expired(at_ms) && !node.is_expired(at_ms - 1));
+        assert_eq!((node.expires_at_ms(), node.is_expired(now_ms)), (at_ms, false));
+        assert_eq!(node.is_expired(at_ms), !certificate.starts_with("the CA"), "{certificate}");
+        assert!(!node.is_expired(at_ms - 1));
     }
 }
 
