@@ -147,6 +147,9 @@ impl Config {
                 });
             }
         }
+        checks.require(has_jwt || self.jwt_roles_claim.is_empty(), "jwt-roles-claim", || {
+            "requires jwks-file".to_owned()
+        });
         for (name, claim) in
             [("jwt-issuer", &self.jwt_issuer), ("jwt-audience", &self.jwt_audience)]
         {
