@@ -36,6 +36,7 @@ mod services;
 mod sizes;
 mod space;
 mod start;
+mod state;
 
 pub use annulus_health::memory_shortage;
 pub use data_dir::check::check_data_dir;

@@ -20,10 +20,11 @@ use crate::control::command::RunningCommands;
 use crate::control::fences::Fences;
 use crate::data_dir::last_backup::LastBackup;
 use crate::machines::Machines;
-use crate::report::monitor::Monitor;
-use crate::report::setup::Setup;
-use crate::report::startup::Startup;
 use crate::sizes::Sizes;
+use crate::state::history::History;
+use crate::state::monitor::Monitor;
+use crate::state::setup::Setup;
+use crate::state::startup::Startup;
 use crate::{DataDir, Options};
 
 pub struct Node {
@@ -53,7 +54,7 @@ pub struct Node {
     pub(crate) client_connections: Connections,
     pub(crate) peer_connections: Connections,
     pub(crate) last_backup: Arc<LastBackup>,
-    pub(crate) history: Mutex<crate::report::history::History>,
+    pub(crate) history: Mutex<History>,
     pub(crate) monitor: Monitor,
     /// When the node started, on the monotonic clock.
     pub(crate) started_us: u64,

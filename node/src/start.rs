@@ -28,10 +28,10 @@ use crate::data_dir::stores;
 use crate::forward::Forwarder;
 use crate::machines::Machines;
 use crate::node::Node;
-use crate::report::setup::Setup;
-use crate::report::startup::Startup;
 use crate::report::{health, heartbeat, history, scrub};
 use crate::sizes::Sizes;
+use crate::state::setup::Setup;
+use crate::state::startup::Startup;
 use crate::{DataDir, Options, space};
 
 /// The time that a stopping node allows for transferring its leaderships.
@@ -140,7 +140,7 @@ impl Node {
             started_us,
             last_manager_leader: Mutex::new(None),
             machines: Machines::default(),
-            monitor: crate::report::monitor::Monitor::default(),
+            monitor: crate::state::monitor::Monitor::default(),
             has_opened_replicas: AtomicBool::new(false),
             is_leaving: AtomicBool::new(false),
             has_slow_disk: AtomicBool::new(false),

@@ -10,15 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_health::{Evidence, PAUSES, Report, Sample, diagnose};
+use annulus_health::{Evidence, PAUSES, Sample, diagnose};
 use annulus_proto::v1;
-use annulus_runtime::BootTime;
 use annulus_runtime::blocking::in_place;
-use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 
 use crate::relay::forwarded_request;
+use crate::state::monitor::Assessment;
 use crate::{ManagerLeader, Node};
 
 /// The pause between assessments for scrapes.
@@ -31,24 +30,6 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the manager's plan and for the node's request to itself, excluding network latency.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-
-#[derive(Default)]
-pub(crate) struct Monitor {
-    /// Locked during an assessment, so that concurrent callers wait for it instead of starting their own.
-    evidence: Mutex<Evidence>,
-    latest: watch::Sender<Option<Arc<Assessment>>>,
-    scraped: Notify,
-}
-
-/// The cluster's health at one moment.
-pub(crate) struct Assessment {
-    pub(crate) report: Report,
-    /// The latest sample, and its nodes and groups as the model sees them.
-    pub(crate) sample: Sample,
-    pub(crate) nodes: Vec<annulus_health::NodeView>,
-    pub(crate) groups: Vec<annulus_health::GroupView>,
-    pub(crate) at: BootTime,
-}
 
 /// Renews the assessment while the node is scraped. Never returns.
 pub(crate) async fn run(node: Arc<Node>) {

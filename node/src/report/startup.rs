@@ -10,72 +10,16 @@
 //! - Replies are ignored after the first one without missing replicas. A failure at run time does not restart the wait.
 //! - Every wait has a reason, which `/readyz` shows.
 
-use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_raft::Host;
-use annulus_runtime::Disk;
 use annulus_types::{GroupId, GroupRoute, MemberRole, Role, RoutingTable};
-use parking_lot::Mutex;
 
 use super::catch_up::CatchUp;
 use crate::Node;
 use crate::data_dir::records;
-
-/// Holds the number of missing replicas when it was written, as a `google.protobuf.UInt32Value`.
-const FILE: &str = "rebuilding";
-const OPENING: &str = "its replicas are opening";
-
-pub(crate) struct Startup(Mutex<State>);
-
-struct State {
-    /// The number of replicas that the manager last reported as missing.
-    missing: u32,
-    /// Whether the manager has reported that none is missing.
-    is_complete: bool,
-    /// The reason why the node is not admitted, or why its replicas are not being rebuilt. May be empty.
-    obstacle: String,
-    /// The result of the last [`StartupCheck::run`].
-    waiting_for: Option<String>,
-}
-
-impl Startup {
-    /// Blocking.
-    pub(crate) fn open(disk: &dyn Disk, dir: &Path) -> Self {
-        let missing = match records::read(disk, dir, FILE) {
-            Ok(missing) => missing,
-            Err(error) => u32::from(error.kind() != io::ErrorKind::NotFound),
-        };
-        let (obstacle, waiting_for) = (String::new(), Some(OPENING.to_owned()));
-        Self(Mutex::new(State { missing, is_complete: false, obstacle, waiting_for }))
-    }
-
-    /// Describes the replicas that the manager has reported as missing, if there are any.
-    pub(super) fn rebuilding(&self) -> Option<String> {
-        let missing = self.0.lock().missing;
-        (missing > 0)
-            .then(|| self.explain(&format!("its replicas are not rebuilt yet ({missing} left)")))
-    }
-
-    /// Returns the reason why the replicas that the node has are not ready yet.
-    pub(super) fn waiting_for(&self) -> Option<String> {
-        self.0.lock().waiting_for.clone()
-    }
-
-    /// Appends the current obstacle to `reason`.
-    pub(super) fn explain(&self, reason: &str) -> String {
-        match self.0.lock().obstacle.as_str() {
-            "" => reason.to_owned(),
-            obstacle => format!("{reason}: {obstacle}"),
-        }
-    }
-
-    pub(super) fn set_obstacle(&self, obstacle: &str) {
-        obstacle.clone_into(&mut self.0.lock().obstacle);
-    }
-}
+use crate::state::startup::{FILE, OPENING};
 
 /// Handles the reply to the heartbeat of an admitted node. Must not be called concurrently.
 pub(super) async fn record_reply(node: &Node, reply: &v1::HeartbeatReply) {

@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::incoming::ConnectionInfo;
-use crate::report::plain_text::PlainTextClients;
+use crate::state::plain_text::PlainTextClients;
 
 /// The services whose calls count against the rate limit here. `Kv` and `Watch` count their calls themselves. Routes and
 /// health checks are exempt, so that a throttled client does not take the node for dead.

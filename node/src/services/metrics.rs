@@ -10,7 +10,7 @@ use prometheus::{
 };
 
 use crate::report::health;
-use crate::report::monitor::Assessment;
+use crate::state::monitor::Assessment;
 use crate::{ManagerLeader, Node, process, space};
 
 /// Renders the metrics in `registry` and the node's current state in the Prometheus text format.

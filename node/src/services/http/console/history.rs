@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::traffic::{Sum, Traffic};
 use crate::report::diagnostics::Collected;
-use crate::report::history::{STEP_MS, STEPS, keep_latest};
+use crate::report::history::keep_latest;
+use crate::state::history::{STEP_MS, STEPS};
 
 /// Each node of a backup records it separately, within this time.
 const SAME_BACKUP_MS: u64 = 5_000;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use annulus_proto::v1;
 use serde::Serialize;
 
-use crate::report::history::counts;
+use crate::state::history::counts;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Traffic {

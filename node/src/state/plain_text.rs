@@ -70,7 +70,7 @@ impl PlainTextClients {
     }
 
     /// Returns one connection of each host, most recent first.
-    pub(super) fn report(&self) -> Vec<v1::PlainTextClient> {
+    pub(crate) fn report(&self) -> Vec<v1::PlainTextClient> {
         let now_us = self.clock.monotonic_us();
         let mut all = self.connections.lock();
         all.retain(|_, seen| seen.is_open() || now_us < seen.last_request_us + MEMORY_US);

@@ -13,7 +13,7 @@ const CATCH_UP_MS: u64 = 5_000;
 const MAX_SIGHTINGS: usize = 64;
 
 #[derive(Default)]
-pub(super) struct ManagerClock {
+pub(crate) struct ManagerClock {
     /// Oldest first.
     sightings: VecDeque<Sighting>,
     /// Events before this time on the boot clock may be older than they seem.
@@ -28,7 +28,7 @@ struct Sighting {
 
 impl ManagerClock {
     /// Notes that the last applied entry has the time `clock_ms`.
-    pub(super) fn observe(&mut self, clock_ms: u64, now_ms: u64) {
+    pub(crate) fn observe(&mut self, clock_ms: u64, now_ms: u64) {
         let mut offset_ms = now_ms.cast_signed() - clock_ms.cast_signed();
         match self.sightings.back() {
             _ if clock_ms == 0 => return,
@@ -53,7 +53,7 @@ impl ManagerClock {
     }
 
     /// The age of the time `clock_ms`, and whether it may be older. `None` if the clock has not reached that time.
-    pub(super) fn age(&self, clock_ms: u64, now_ms: u64) -> Option<(u64, bool)> {
+    pub(crate) fn age(&self, clock_ms: u64, now_ms: u64) -> Option<(u64, bool)> {
         let later = self.sightings.iter().filter(|it| it.clock_ms >= clock_ms);
         let at_ms = later.map(|it| it.offset_ms).min()? + clock_ms.cast_signed();
         let may_be_older = self.watched_since_ms > 0 && at_ms < self.watched_since_ms.cast_signed();
