@@ -132,8 +132,9 @@ impl Observer {
 pub async fn agree(observer: &Observer, expected: &[(&str, u64)], verdict: &str) {
     let expect = |source| Box::pin(observer.expect(source, expected, verdict));
     // The console goes first, because it renews the result that the metric shows.
-    let (status, console) = tokio::join!(expect(Source::Status), expect(Source::Console));
-    let (doctor, metric) = tokio::join!(expect(Source::Doctor), expect(Source::Metric));
+    let on_node = async { (expect(Source::Console).await, expect(Source::Metric).await) };
+    let (status, doctor, (console, metric)) =
+        tokio::join!(expect(Source::Status), expect(Source::Doctor), on_node);
     for other in [status, console, metric] {
         assert_eq!(other.findings, doctor.findings);
     }

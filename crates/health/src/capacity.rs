@@ -42,7 +42,20 @@ fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
 
 pub fn check(first: &Sample, last: &Sample) -> Vec<Finding> {
     let failing = |(id, node)| failing_requests(id, first.measured(id)?, node);
-    busy_nodes(first, last).into_iter().chain(last.all_measured().filter_map(failing)).collect()
+    let mut findings = busy_nodes(first, last);
+    if has_same_leaders(first, last) {
+        findings.extend(last.all_measured().filter_map(failing));
+    }
+    findings
+}
+
+/// During a split or a change of leader, nodes refuse requests for a moment, and clients retry them.
+pub fn has_same_leaders(first: &Sample, last: &Sample) -> bool {
+    let leaders = |sample: &Sample| -> Vec<_> {
+        let replicas = sample.status.nodes.iter().flat_map(|node| &node.replicas);
+        replicas.map(|it| (it.group, it.term, it.leader, it.gate_open)).collect()
+    };
+    leaders(first) == leaders(last)
 }
 
 /// Does not change the verdict, because clients cause it too, with short deadlines or too much load.

@@ -130,6 +130,10 @@ fn skipped(evidence: &Evidence, last: &Sample) -> Vec<String> {
             evidence.rate_start().is_none(),
             "CPU use and failing requests (they take three seconds to measure; run `kvctl doctor`)",
         ),
+        (
+            evidence.rate_start().is_some_and(|first| !capacity::has_same_leaders(first, last)),
+            "failing requests (groups or their leaders have just changed)",
+        ),
     ];
     skipped.extend(whole.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
     skipped

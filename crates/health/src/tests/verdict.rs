@@ -116,4 +116,12 @@ fn requests_fail_if_over_one_percent_are_faults() {
         })
     };
     assert_eq!([failing(10), failing(11)], ["", "failing-requests 2"]);
+
+    let mut split = evidence(3, |_| {});
+    let refused = v1::RequestTotals { requests: 100, faults: 50, ..Default::default() };
+    split.samples[3].diagnostics.nodes[1].writes = Some(refused);
+    split.samples[3].status.nodes[1]
+        .replicas
+        .push(v1::ReplicaStatus { group: 9, ..Default::default() });
+    assert_eq!((summary(&split).as_str(), diagnose(&split).unwrap().skipped.len()), ("", 1));
 }
