@@ -16,6 +16,7 @@ use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::{Disk as _, RealDisk};
 use annulus_tls::ClientTls;
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
+use annulus_types::KeyRange;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
@@ -158,6 +159,13 @@ async fn init_with_auth_never_leaves_a_new_cluster_open() {
     .await
     .unwrap();
     assert!(!admin.admin().auth().await.unwrap().policy.unwrap().enabled);
+
+    // An open cluster ignores an invalid token, also in an action that is declared to the audit log.
+    let tls = ClientTls::from_ca_file(dir.join("ca.pem")).unwrap();
+    let builder = Client::builder().endpoints([cluster.endpoint(1)]).tls(tls).token("expired");
+    let client = Box::pin(builder.deadline(READY).connect()).await.unwrap();
+    let is_deleted = || async { client.delete_range(KeyRange::prefix("k")).await.is_ok() };
+    Box::pin(wait_until("the range is deleted", READY, is_deleted)).await.unwrap();
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ impl Client {
 
 impl Admin {
     /// Tells a node's audit log that this client starts an `action` that consists of ordinary calls. Returns `false` if
-    /// the node is too old to record it. Not part of the stable API.
+    /// the node does not confirm that. Not part of the stable API.
     #[doc(hidden)]
     pub async fn declare(&self, action: &str, detail: &str) -> Result<bool, Error> {
         let detail = detail[..detail.floor_char_boundary(MAX_DETAIL_BYTES)].to_owned();
@@ -73,7 +73,10 @@ impl Admin {
         let message = v1::WhoAmIRequest { header: None, declaration };
         match self.call(Access::Read, message, rpc!(who_am_i)).await {
             Ok(reply) => Ok(reply.declared),
-            Err(error) if error.kind == ErrorKind::Unimplemented => Ok(false),
+            // `WhoAmI` refuses an invalid token even while access control is off, and the action's own calls do not.
+            Err(Error { kind: ErrorKind::Unimplemented | ErrorKind::Unauthenticated, .. }) => {
+                Ok(false)
+            }
             Err(error) => Err(error),
         }
     }

@@ -322,12 +322,12 @@ impl Admin for AdminService {
         request: Request<v1::WhoAmIRequest>,
     ) -> Result<Response<v1::WhoAmIReply>, Status> {
         let ParsedRequest { message, permit, .. } = self.open("WhoAmI", request)?;
-        let mut reply = permit.caller.who_am_i().map_err(to_status)?;
+        let declared = message.declaration.is_some();
         if let Some(declaration) = message.declaration {
             permit.caller.declare(declaration).map_err(to_status)?;
-            reply.declared = true;
         }
-        Ok(Response::new(reply))
+        let reply = permit.caller.who_am_i().map_err(to_status)?;
+        Ok(Response::new(v1::WhoAmIReply { declared, ..reply }))
     }
 
     async fn get_upgrade(
