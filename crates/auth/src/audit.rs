@@ -67,8 +67,7 @@ impl Summary {
 #[derive(Default)]
 struct Limits {
     second: u64,
-    /// Refusals and data actions together. Actions above the limit displace the refusals of the next second.
-    recorded: u32,
+    refusals: u32,
     actions_by_user: BTreeMap<String, u32>,
     skipped_refusals: Summary,
     skipped_actions: Summary,
@@ -94,10 +93,7 @@ impl Audit {
         let second = self.clock.monotonic_us() / 1_000_000;
         let mut limits = self.limits.lock();
         if limits.second < second {
-            let excess = limits.recorded.saturating_sub(MAX_RECORDS_PER_SECOND);
-            limits.recorded =
-                if limits.second + 1 == second { excess.min(MAX_RECORDS_PER_SECOND) } else { 0 };
-            limits.second = second;
+            (limits.second, limits.refusals) = (second, 0);
             limits.actions_by_user.clear();
             limits.recent.retain(|_, at| *at + REPEAT_WINDOW_S > second);
         }
@@ -107,8 +103,8 @@ impl Audit {
     /// Whether to record a refusal of `user`. If not, it is counted for the next summary.
     pub(crate) fn admits_refusal(&self, user: &str) -> bool {
         let mut limits = self.limits();
-        if limits.recorded < MAX_RECORDS_PER_SECOND {
-            limits.recorded += 1;
+        if limits.refusals < MAX_RECORDS_PER_SECOND {
+            limits.refusals += 1;
             return true;
         }
         self.skip(&mut limits.skipped_refusals, user);
@@ -122,7 +118,6 @@ impl Audit {
         let count = users.get(user).copied().unwrap_or_default();
         if count < MAX_RECORDS_PER_SECOND && (count > 0 || users.len() < MAX_TRACKED) {
             users.insert(user.to_owned(), count + 1);
-            limits.recorded += 1;
             return true;
         }
         self.skip(&mut limits.skipped_actions, user);

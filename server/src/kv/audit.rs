@@ -5,6 +5,7 @@
 use annulus_auth::{Action, Caller};
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::limits::KEY_BYTES;
 use annulus_types::{Error, KeyRange, LeaseId};
 
 use super::Serving;
@@ -37,7 +38,9 @@ impl Notable {
     pub(super) fn of(caller: &Caller, call: &Call) -> Option<Box<Self>> {
         let kind = match call {
             Call::Purge(purge) if !purge.declared => {
-                let (count, first) = (purge.keys.len(), purge.keys.first()?.escape_ascii());
+                // The call is not validated yet, and a longer key will be refused.
+                let first = purge.keys.first().filter(|key| key.len() <= KEY_BYTES)?;
+                let (count, first) = (purge.keys.len(), first.escape_ascii());
                 let detail = format!("{count} keys, starting with '{first}'");
                 Kind::Purge { detail, max_version: purge.max_version }
             }

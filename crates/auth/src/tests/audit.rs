@@ -41,14 +41,15 @@ async fn flood_of_declarations_is_summarised_and_hides_no_other_user() {
     let (fixture, authority) = open();
     let app = named(&authority, "app");
     assert_eq!(declare(&app, "/annulus.v1.Admin/ChangeAuth"), "BadRequest");
-    assert_eq!(declare(&named(&authority, "stranger"), "export"), "Forbidden");
     for _ in 0..MAX_RECORDS_PER_SECOND + 300 {
         assert_eq!(declare(&app, "export"), "ok");
     }
+    assert_eq!(declare(&named(&authority, "stranger"), "export"), "Forbidden");
     declare(&named(&authority, "root"), "restore");
 
     let records = fixture.audit_log().await;
-    let [_, flood @ .., other, skipped] = &records[..] else { panic!("{records:?}") };
+    let [flood @ .., refusal, other, skipped] = &records[..] else { panic!("{records:?}") };
+    assert_eq!(refusal["user"], "stranger");
     assert_eq!(flood.len(), MAX_RECORDS_PER_SECOND as usize);
     let fields = ["event", "user", "call", "result", "detail"].map(|name| &other[name]);
     assert_eq!(fields, ["declared", "root", "restore", "started", "a\nb"]);
