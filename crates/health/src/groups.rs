@@ -60,7 +60,8 @@ fn was_led_recently(sample: &Sample, group: u64) -> bool {
 
 fn no_manager(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
     (!cluster.has_manager_leader()).then(|| {
-        let problem = "The manager has no leader. Reads and writes do not need it, but no replica is repaired or moved.";
+        let problem = "The manager has no leader. Reads and writes do not need it, but no replica is \
+            repaired or moved.";
         let action = "Start a majority of the manager's nodes. If they are lost for good, see `annulus init --help` \
             for `--adopt`.";
         let members = &sample.status.manager;

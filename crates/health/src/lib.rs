@@ -1,9 +1,9 @@
 //! The health model: a pure function from observations of a cluster to findings and a verdict.
 //!
 //! `kvctl status`, `doctor`, `node can-stop`, the console and the findings metric collect [`Sample`]s into
-//! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and [`diagnose`]
-//! applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes` for machines,
-//! `setup` for their configuration, and `capacity` for load.
+//! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
+//! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
+//! for machines, `setup` for their configuration, and `capacity` for load.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not reported.

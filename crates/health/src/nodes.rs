@@ -139,7 +139,9 @@ fn open_files(id: u32, node: &v1::NodeDiagnostics) -> Option<Finding> {
             "Node {id} may open only {limit} files. It uses {connections} of {allowed} client connections."
         );
         let wanted = limit.saturating_mul(2).max(65_536);
-        let action = format!("Raise the limit to {wanted} (`ulimit -n`, or `LimitNOFILE` in systemd) and restart the node.");
+        let action = format!(
+            "Raise the limit to {wanted} (`ulimit -n`, or `LimitNOFILE` in systemd) and restart the node."
+        );
         Finding::new("low-file-limit", Some(id), problem, action).critical_if(is_crowded)
     })
 }

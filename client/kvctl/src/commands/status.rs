@@ -1,4 +1,4 @@
-//! `status`, `nodes`, `groups` and `shards`: different views of the same status reply. [`Cluster`] explains the numbers.
+//! `status`, `nodes`, `groups` and `shards`: views of the same status reply. [`Cluster`] explains the numbers.
 
 use annulus_client::Error;
 use annulus_health::{
