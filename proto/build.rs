@@ -29,6 +29,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["."])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().bytes(".").out_dir(out).compile_fds(descriptors)?;
+    tonic_prost_build::configure().bytes(".").out_dir(&out).compile_fds(descriptors)?;
+    let code = out.join("annulus.v1.rs");
+    std::fs::write(&code, with_server_codec(&std::fs::read_to_string(&code)?))?;
     Ok(())
+}
+
+/// The generator's `codec_path` would also apply to clients and to the peer service, whose messages have other bounds.
+fn with_server_codec(code: &str) -> String {
+    let modules = code.split_inclusive("\npub mod ").map(|module| match module.split(' ').next() {
+        Some(name) if name.ends_with("_server") && name != "peer_server" => {
+            module.replace("tonic_prost::ProstCodec", "crate::codec::ServerCodec")
+        }
+        _ => module.to_owned(),
+    });
+    modules.collect()
 }

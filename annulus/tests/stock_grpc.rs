@@ -69,4 +69,24 @@ async fn any_node_serves_any_call_even_after_another_node_crashes() {
     let refused = kv.put(request(v1::PutRequest::default())).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(matches!(detail(&refused).kind, Some(Kind::BadRequest(_))));
+    requests_with_countless_items_are_refused(&mut kv).await;
+}
+
+async fn requests_with_countless_items_are_refused(kv: &mut KvClient<Channel>) {
+    let batch = v1::BatchRequest { keys: vec!["".into(); 600_000], ..Default::default() };
+    let refused = kv.batch(batch).await.unwrap_err();
+    assert!(refused.message().contains("more than 500000 fields"), "{refused}");
+    assert!(matches!(detail(&refused).kind, Some(Kind::BadRequest(_))));
+
+    let calls = vec![v1::PipelineCall::default(); 70_000];
+    let sections = vec![v1::PipelineSection { header: None, calls }];
+    let requests = futures_util::stream::iter([v1::PipelineRequest { sections }]);
+    let mut replies = kv.pipeline(requests).await.unwrap().into_inner();
+    let refused = loop {
+        match replies.message().await {
+            Ok(reply) => assert!(reply.unwrap().answers.is_empty()),
+            Err(status) => break status,
+        }
+    };
+    assert!(refused.message().contains("limit of 65536"), "{refused}");
 }

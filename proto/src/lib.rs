@@ -7,6 +7,7 @@
 mod admin_request;
 #[doc(hidden)]
 pub mod calls;
+mod codec;
 pub mod convert;
 pub mod metadata;
 

@@ -8,6 +8,8 @@ pub const KEY_BYTES: usize = 4 * 1024;
 pub const VALUE_BYTES: usize = 1024 * 1024;
 /// The maximum size of a gRPC message to decode.
 pub const DECODE_BYTES: usize = 16 * 1024 * 1024;
+/// The number of fields and list items that a client's request may have at all levels together.
+pub const REQUEST_FIELDS: usize = 500_000;
 /// The maximum size of the pieces into which a peer message is split (N2).
 pub const PEER_PIECE_BYTES: usize = 64 * 1024;
 /// The maximum size of the operations in one Raft entry. A larger operation gets an entry of its own (W9).
@@ -71,6 +73,8 @@ pub const MULTI_GET_KEYS: usize = 1_000;
 pub const MULTI_GET_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of calls in flight on one pipeline.
 pub const PIPELINE_CALLS: usize = 8 * 1024;
+/// The maximum number of calls in one pipeline message. Each call needs a reply, even if it is refused.
+pub const PIPELINE_MESSAGE_CALLS: usize = 8 * PIPELINE_CALLS;
 /// The maximum total size of the calls in flight on one pipeline.
 pub const PIPELINE_BYTES: usize = 8 * 1024 * 1024;
 /// A pipeline message accepts no more calls or replies once it reaches this size.

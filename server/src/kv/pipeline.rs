@@ -26,11 +26,13 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest as _;
+use annulus_proto::convert::standard_status_of;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposal};
 use annulus_types::limits::{
     PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
+    PIPELINE_MESSAGE_CALLS,
 };
 use annulus_types::{Error, ErrorKind, Limit, Token};
 use futures_util::Stream;
@@ -142,6 +144,15 @@ impl Pipeline {
     }
 
     fn start_message(&mut self, message: v1::PipelineRequest) {
+        let calls: usize = message.sections.iter().map(|section| section.calls.len()).sum();
+        if calls > PIPELINE_MESSAGE_CALLS {
+            let reason = format!(
+                "a message has {calls}, above the limit of {PIPELINE_MESSAGE_CALLS}; send smaller messages"
+            );
+            let failure = standard_status_of(&Error::bad_request("calls", reason));
+            (self.requests, self.failure) = (None, Some(failure));
+            return;
+        }
         let mut batch = WriteBatch::default();
         for section in message.sections {
             self.start_section(section, &mut batch);
