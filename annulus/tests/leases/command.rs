@@ -152,7 +152,7 @@ async fn session_leader_may_be_in_another_pid_namespace(kvctl: &str) {
         ]);
         timeout(READY, unshare.stdin(Stdio::null()).kill_on_drop(true).status())
     };
-    if !unshare("true").await.unwrap().unwrap().success() {
+    if !unshare(&format!("{kvctl} version >/dev/null")).await.unwrap().unwrap().success() {
         eprintln!("not checked: this system does not allow new PID namespaces");
         return;
     }
