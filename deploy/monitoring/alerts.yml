@@ -1,8 +1,10 @@
 # Alert rules. docs/operations/alerts.md has the runbooks, and *.test.yml the tests. A critical alert means that
 # requests fail or are about to; a warning can wait for working hours.
 #
-# - The labels cluster, namespace and job identify a cluster. The first two are optional.
-# - Dropping the labels service and endpoint merges the series of a pod that is scraped through two Services.
+# - The labels cluster, namespace and job identify a cluster, so its nodes must agree in them. The first two are
+#   optional.
+# - An alert about a target keeps its labels, because routes and silences match on them. Sums use
+#   `max without (service, endpoint)` to count a pod once if it is scraped through two Services.
 # - A rule for something that `kvctl doctor` checks uses its finding or its threshold. The part before
 #   `unless ... annulus_health_age_seconds` applies only to clusters that export no findings, such as those of 0.1.3.
 groups:
@@ -11,12 +13,10 @@ groups:
       # The targets that are nodes, by their job's name or by their metrics. A pod needs only one target that works.
       - record: annulus:up
         expr: |
-          max without (service, endpoint) (
-            (
-              up{job=~".*annulus.*"}
-              or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
-            ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
-          )
+          (
+            up{job=~"annulus.*|.*-annulus-peers"}
+            or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
+          ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
 
       # A node that is cut off finds all others down, so use the findings of the manager's leader if it has a result.
       - record: annulus:findings
@@ -60,7 +60,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusnodedown
 
       - alert: AnnulusNodeNotReady
-        expr: max without (service, endpoint) (annulus_node_ready) == 0
+        expr: annulus_node_ready == 0
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -68,7 +68,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusnodenotready
 
       - alert: AnnulusNodeRestarting
-        expr: max without (service, endpoint) (resets(annulus_process_uptime_seconds[30m])) > 3
+        expr: resets(annulus_process_uptime_seconds[30m]) > 3
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has restarted {{ $value }} times in 30 minutes."
@@ -76,7 +76,7 @@ groups:
 
       - alert: AnnulusLinkDown
         expr: |
-          max without (service, endpoint) (annulus_link_up) == 0
+          annulus_link_up == 0
           and on (cluster, namespace, job, peer) label_replace(annulus_node_info, "peer", "$1", "node", "(.*)")
         for: 5m
         labels: { severity: warning }
@@ -230,10 +230,7 @@ groups:
           runbook: docs/operations/alerts.md#annulushighlatency
 
       - alert: AnnulusConnectionsNearLimit
-        expr: |
-          max without (service, endpoint) (
-            annulus_connections{port="client"} / ignoring (port) annulus_max_client_connections
-          ) >= 0.8
+        expr: annulus_connections{port="client"} / ignoring (port) annulus_max_client_connections >= 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -244,13 +241,11 @@ groups:
     rules:
       - alert: AnnulusSlowFsync
         expr: |
-          max without (service, endpoint) (
-            rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m]) > 0.05
-            unless on (cluster, namespace, job) annulus_health_age_seconds
-            or rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m])
-            and on (cluster, namespace, job, instance) (
-              annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="slow-disk"}
-            )
+          rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m]) > 0.05
+          unless on (cluster, namespace, job) annulus_health_age_seconds
+          or rate(annulus_wal_sync_duration_seconds_sum[5m]) / rate(annulus_wal_sync_duration_seconds_count[5m])
+          and on (cluster, namespace, job, instance) (
+            annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="slow-disk"}
           )
         for: 10m
         labels: { severity: warning }
@@ -260,17 +255,15 @@ groups:
 
       - alert: AnnulusDiskSpaceLow
         expr: |
-          max without (service, endpoint) (
+          (
             (
-              (
-                annulus_disk_free_bytes < 0.1 * annulus_disk_size_bytes
-                or annulus_disk_free_bytes < 2 * annulus_disk_reserve_bytes
-              ) unless on (cluster, namespace, job) annulus_health_age_seconds
-              or annulus_disk_free_bytes and on (cluster, namespace, job, instance) (
-                annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="low-disk-space"}
-              )
-            ) unless annulus_disk_free_bytes < annulus_disk_reserve_bytes
-          )
+              annulus_disk_free_bytes < 0.1 * annulus_disk_size_bytes
+              or annulus_disk_free_bytes < 2 * annulus_disk_reserve_bytes
+            ) unless on (cluster, namespace, job) annulus_health_age_seconds
+            or annulus_disk_free_bytes and on (cluster, namespace, job, instance) (
+              annulus_node_info and on (cluster, namespace, job, node) annulus:findings{check="low-disk-space"}
+            )
+          ) unless annulus_disk_free_bytes < annulus_disk_reserve_bytes
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -278,7 +271,7 @@ groups:
           runbook: docs/operations/alerts.md#annulusdiskspacelow
 
       - alert: AnnulusDiskFull
-        expr: max without (service, endpoint) (annulus_disk_free_bytes < annulus_disk_reserve_bytes)
+        expr: annulus_disk_free_bytes < annulus_disk_reserve_bytes
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -287,7 +280,7 @@ groups:
 
       # Compaction starts at 8 runs, and writes slow down at 20.
       - alert: AnnulusCompactionBacklog
-        expr: max without (service, endpoint) (avg_over_time(annulus_engine_compaction_backlog_runs[5m])) >= 16
+        expr: avg_over_time(annulus_engine_compaction_backlog_runs[5m]) >= 16
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -306,7 +299,7 @@ groups:
   - name: annulus-tls
     rules:
       - alert: AnnulusCertificateExpiring
-        expr: max without (service, endpoint) (annulus_tls_certificate_expiry_seconds) - time() < 14 * 86400
+        expr: (annulus_tls_certificate_expiry_seconds - time()) < 14 * 86400
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -314,7 +307,7 @@ groups:
           runbook: docs/operations/alerts.md#annuluscertificateexpiring
 
       - alert: AnnulusCertificateReloadFailed
-        expr: max without (service, endpoint) (annulus_tls_reload_failed) == 1
+        expr: annulus_tls_reload_failed == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -7,7 +7,7 @@ global:
 rule_files: [alerts.yml]
 
 scrape_configs:
-  # Use one job per cluster, with a name that contains "annulus".
+  # Use one job per cluster, with a name that starts with "annulus".
   - job_name: annulus
     static_configs:
       # List the HTTP address of every node. With compose.five.yaml, add node4 and node5.

@@ -11,6 +11,59 @@ tests:
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
 
+  - name: a job with a prefix is down, and has never been scraped
+    interval: 1m
+    input_series:
+      - series: up{job="prod-annulus-peers", instance="a"}
+        values: 0x9
+      - series: up{job="annulus-staging", instance="b"}
+        values: 1x9
+    alert_rule_test:
+      - alertname: AnnulusClusterDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: prod-annulus-peers }
+            exp_annotations:
+              summary: Prometheus cannot scrape any node.
+              runbook: docs/operations/alerts.md#annulusclusterdown
+
+  - name: a proxy that is down is no cluster
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x60
+      - series: up{job="shop-annulus-proxy", instance="b"}
+        values: 0x60
+    promql_expr_test:
+      - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
+
+  - name: alerts keep the labels of their target
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a", service="db", endpoint="http"}
+        values: 0x9
+      - series: up{job="annulus", instance="b", service="db", endpoint="http"}
+        values: 1x9
+      - series: annulus_disk_free_bytes{job="annulus", instance="b", service="db", endpoint="http"}
+        values: 1024x9
+      - series: annulus_disk_reserve_bytes{job="annulus", instance="b", service="db", endpoint="http"}
+        values: 2048x9
+    alert_rule_test:
+      - alertname: AnnulusNodeDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, instance: a, service: db, endpoint: http }
+            exp_annotations:
+              summary: Prometheus cannot scrape a.
+              runbook: docs/operations/alerts.md#annulusnodedown
+      - alertname: AnnulusDiskFull
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: annulus, instance: b, service: db, endpoint: http }
+            exp_annotations:
+              summary: b is using its disk reserve, with 1kiB left.
+              runbook: docs/operations/alerts.md#annulusdiskfull
+
   - name: a job with any name counts once its targets have served metrics
     interval: 1m
     input_series:
@@ -33,11 +86,11 @@ tests:
   - name: a failing target does not count if its pod is scraped through another
     interval: 1m
     input_series:
-      - series: up{job="prod-annulus", instance="a:7400", pod="p"}
+      - series: up{job="annulus", instance="a:7400", pod="p"}
         values: 0x60
-      - series: up{job="prod-annulus-peers", instance="a:7402", pod="p"}
+      - series: up{job="annulus-peers", instance="a:7402", pod="p"}
         values: 1x60
-      - series: annulus_node_ready{job="prod-annulus-peers", instance="a:7402", pod="p"}
+      - series: annulus_node_ready{job="annulus-peers", instance="a:7402", pod="p"}
         values: 1x60
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }
@@ -64,9 +117,9 @@ tests:
   - name: a renamed job is quiet
     interval: 1m
     input_series:
-      - series: up{job="annulus", instance="a"}
+      - series: up{job="annulus-old", instance="a"}
         values: 1 stale
-      - series: annulus_node_info{job="annulus", instance="a", node="1"}
+      - series: annulus_node_info{job="annulus-old", instance="a", node="1"}
         values: 1 stale
       - series: up{job="prod-annulus-peers", instance="a"}
         values: _ 1x60

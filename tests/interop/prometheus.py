@@ -39,6 +39,8 @@ ENVIRONMENT = {"PATH": os.environ["PATH"]}
 # The name that the Prometheus Operator gives the job of the Helm release "prod".
 JOB = "prod-annulus-peers"
 MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
+# These alerts have the label `instance`, but not the other labels of their target.
+AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded"}
 # Grafana's variables, with all nodes selected.
 VARIABLES = {"$job": JOB, "$instance": ".*", "$__rate_interval": "1m"}
 
@@ -156,16 +158,22 @@ def rules() -> list[dict[str, Any]]:
 
 def on_kubernetes(test: Any, neighbours: list[Any]) -> Any:
     """The same test with a prefixed job, two Services per pod, and a cluster of the same name in another namespace."""
-    test = json.loads(re.sub(r'(job=\\"|"job": ")annulus', r"\1prod-annulus", json.dumps(test)))
+    test = json.loads(re.sub(r'(job=\\"|"job": ")annulus(?!-)', rf"\1{JOB}", json.dumps(test)))
+    services = ["peers", "client"]
 
     def relabel(series: list[Any], labels: str) -> list[Any]:
         return [item | {"series": item["series"].replace("{", f"{{{labels}, ")} for item in series]
 
-    own = [relabel(test["input_series"], f'namespace="db", service="{service}"') for service in ["peers", "client"]]
+    own = [relabel(test["input_series"], f'namespace="db", service="{it}", endpoint="http"') for it in services]
     test["input_series"] = own[0] + own[1] + relabel(neighbours, 'namespace="staging"')
     for case in test.get("alert_rule_test", []):
+        expected = []
         for alert in case["exp_alerts"]:
-            alert["exp_labels"]["namespace"] = "db"
+            labels = alert["exp_labels"] | {"namespace": "db"}
+            per_target = "instance" in labels and case["alertname"] not in AGGREGATED_ALERTS
+            targets = [{"service": service, "endpoint": "http"} for service in services] if per_target else [{}]
+            expected += [alert | {"exp_labels": labels | target} for target in targets]
+        case["exp_alerts"] = expected
     return test
 
 
@@ -176,7 +184,7 @@ def healthy_cluster() -> list[Any]:
     values |= {'annulus_node_info,node="3"': "1", 'annulus_manager_node_down,node="3"': "0"}
     values |= {"annulus_backup_last_success_timestamp_seconds": "0+60"}
     return [
-        {"series": re.sub(r"^(\w+)(.*)", r'\1{job="prod-annulus",instance="z"\2}', name), "values": f"{value}x1700"}
+        {"series": re.sub(r"^(\w+)(.*)", rf'\1{{job="{JOB}",instance="z"\2}}', name), "values": f"{value}x1700"}
         for name, value in values.items()
     ]
 
@@ -202,8 +210,9 @@ def check_rules(directory: Path) -> None:
     documented = set(re.findall(r"(?m)^\| `([\w-]+)`", (ROOT / "docs/operations/doctor.md").read_text()))
     assert checks <= documented, f"unknown checks: {checks - documented}"
 
-    # That test needs a Prometheus without any cluster.
-    moved = [on_kubernetes(it, healthy_cluster()) for it in tests if it["name"] != "service discovery finds no node"]
+    # The first needs a Prometheus without any cluster, and the second has its own Service.
+    skipped = {"service discovery finds no node", "alerts keep the labels of their target"}
+    moved = [on_kubernetes(it, healthy_cluster()) for it in tests if it["name"] not in skipped]
     (directory / "moved.yml").write_text(yaml.safe_dump(suites[0] | {"tests": moved}))
     run("promtool", "test", "rules", str(directory / "moved.yml"), timeout_s=600)
     print(f"ok: {len(moved)} rule tests also pass with a prefixed job, two Services and a second cluster")
