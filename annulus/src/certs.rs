@@ -104,7 +104,9 @@ impl CertsArgs {
                 self.report_node(&name);
             }
             Action::Client { user, name } => {
-                if user.eq_ignore_ascii_case(NODE_NAME) || user.starts_with("jwt:") {
+                let is_jwt =
+                    ["jwt:", annulus_auth::GROUP_PREFIX].iter().any(|it| user.starts_with(it));
+                if user.eq_ignore_ascii_case(NODE_NAME) || is_jwt {
                     let why =
                         format!("{user:?} is reserved for nodes or JWTs; choose another user name");
                     return Err(UsageError(why).into());

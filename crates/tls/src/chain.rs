@@ -39,6 +39,7 @@ pub(crate) enum Flaw {
     Expired,
     CannotSign,
     CannotServe,
+    UnusableIssuer(&'static str),
     MissingHost(String),
 }
 
@@ -49,6 +50,10 @@ struct Link {
     subject: Vec<u8>,
     issuer: Vec<u8>,
     is_trusted: bool,
+    /// Whether a client has it: the node sends it, or it is a root.
+    reaches_clients: bool,
+    starts_at_s: i64,
+    can_issue: bool,
     expiry: Expiry,
 }
 
@@ -67,6 +72,9 @@ fn links(pem: &Pem, is_trusted: bool) -> Result<Vec<Link>, TlsError> {
             subject: parsed.subject().as_raw().to_vec(),
             issuer: parsed.issuer().as_raw().to_vec(),
             is_trusted,
+            reaches_clients: !is_trusted || parsed.subject().as_raw() == parsed.issuer().as_raw(),
+            starts_at_s: parsed.validity().not_before.timestamp(),
+            can_issue: parsed.key_usage().ok().flatten().is_none_or(|it| it.value.key_cert_sign()),
             expiry: Expiry { at_ms: expires_at_ms(der).unwrap_or_default(), certificate },
         })
     };
@@ -110,7 +118,10 @@ impl Chain {
             issuers = to_root;
         }
 
-        let expiry = first_expiry(&leaf, &issuers, &[], now);
+        // A renewed intermediate in the CA file does not help the clients that trust only the root.
+        let sent: Vec<_> = issuers.iter().filter(|link| link.reaches_clients).cloned().collect();
+        let is_complete = verify(&leaf, &sent, now).is_ok();
+        let expiry = first_expiry(&leaf, if is_complete { &sent } else { &issuers }, &[], now);
         Ok(Self { leaf, issuers, expiry, refused_at_ms, refusal_by_root })
     }
 
@@ -121,6 +132,7 @@ impl Chain {
             let (name, date) = (&self.expiry.certificate, self.expiry.date());
             flaws.push((Flaw::Expired, TlsError(format!("{name} expired at {date}; renew it"))));
         }
+        flaws.extend(self.unusable_issuers(now_ms));
         let mut add = |flaw, problem: &str| {
             flaws.push((flaw, TlsError(format!("{} {problem}", self.leaf.expiry.certificate))));
         };
@@ -147,6 +159,28 @@ impl Chain {
             }
         }
         flaws
+    }
+
+    /// Finds the issuers that OpenSSL refuses, and that have no usable namesake.
+    fn unusable_issuers(&self, now_ms: u64) -> impl Iterator<Item = (Flaw, TlsError)> {
+        let problem = move |link: &Link| match link {
+            Link { can_issue: false, .. } => Some("lacks the key usage keyCertSign"),
+            _ if link.starts_at_s > (now_ms / 1_000).cast_signed() => Some("is not valid yet"),
+            _ => (now_ms >= link.expiry.at_ms).then_some("has expired"),
+        };
+        // An expired CA matters only if the chain needs it, which `expiry` tells.
+        let relevant =
+            self.issuers.iter().filter(move |it| !it.is_trusted || now_ms < it.expiry.at_ms);
+        relevant.filter_map(move |link| {
+            let replaces = |other: &Link| {
+                other.subject == link.subject
+                    && (other.reaches_clients || !link.reaches_clients)
+                    && problem(other).is_none()
+            };
+            let text = problem(link).filter(|_| !self.issuers.iter().any(replaces))?;
+            let error = TlsError(format!("{} {text}", link.expiry.certificate));
+            Some((Flaw::UnusableIssuer(text), error))
+        })
     }
 }
 

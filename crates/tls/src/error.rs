@@ -116,6 +116,10 @@ pub(crate) fn defect(error: &Error) -> String {
             "is not a node certificate: it needs the usage serverAuth, and a name in tls-node-names if that is set"
                 .to_owned()
         }
+        // rustls has no variant for this error of webpki.
+        CertificateError::Other(other) if other.to_string() == "NameConstraintViolation" => {
+            "has a name that the name constraints of its CA forbid".to_owned()
+        }
         other => format!("is invalid: {other}"),
     }
 }

@@ -147,10 +147,7 @@ impl Authority {
         let mut parsed: Vec<_> = all.iter().filter_map(|it| Some((it, pem::parse(it)?))).collect();
         let ca = parsed.first().map(|(_, ca)| ca).filter(|ca| ca.is_ca());
         let ca = ca.ok_or_else(|| cert.error("is not a CA certificate"))?;
-        if ca.key_usage().ok().flatten().is_some_and(|usage| !usage.value.key_cert_sign()) {
-            return Err(cert.error("may not sign certificates: it lacks the key usage keyCertSign"));
-        }
-        let signer = KeyPair::from_pem(&key.text)
+        let signer = KeyPair::try_from(&key.private_key()?)
             .map_err(|_| key.error("is not in PKCS#8 format; convert it with `openssl pkey`"))?;
         let mut placeholder = CertificateParams::default();
         for extension in ca.extensions() {
@@ -203,7 +200,7 @@ impl Authority {
         self.sign(params(user, Vec::new(), validity)?)
     }
 
-    /// Checks a new certificate as a node with this CA would: a node's for `hosts`, or a client's without them.
+    /// Checks a new certificate as nodes and clients with this CA would: a node's for `hosts`, or a client's without them.
     /// Returns the expiry of the CA if that comes before the certificate's own.
     pub fn verify(
         &self,

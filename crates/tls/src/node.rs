@@ -31,7 +31,7 @@ use tokio_rustls::TlsAcceptor;
 
 use self::loaded::{Files, Loaded};
 pub use self::reload::RejectedFiles;
-use crate::chain::{Expiry, Flaw};
+use crate::chain::Expiry;
 use crate::error::{Side, TlsError, explain, explain_io, handshake_failure};
 use crate::trust::{Remote, expires_at_ms, unix_time};
 use crate::{dial, refuse, stream};
@@ -167,15 +167,6 @@ impl NodeTls {
     #[must_use]
     pub fn is_expired(&self, now_ms: u64) -> bool {
         now_ms >= self.0.loaded.load().chain.refused_at_ms
-    }
-
-    /// Returns the advertised hosts for which the node's certificate is not valid.
-    #[must_use]
-    pub fn missing_hosts(&self) -> Vec<String> {
-        let Shared { loaded, options, clock, .. } = &*self.0;
-        let flaws = loaded.load().chain.flaws(Some(&options.hosts), clock.wall_ms());
-        let host = |(flaw, _)| if let Flaw::MissingHost(host) = flaw { Some(host) } else { None };
-        flaws.into_iter().filter_map(host).collect()
     }
 
     /// Returns a digest of the trusted CAs. Their order, and renewals that keep name and key, do not change it.

@@ -83,7 +83,7 @@ impl Pem {
         Ok(Arc::new(roots))
     }
 
-    fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
+    pub(crate) fn private_key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
         if self.text.contains("BEGIN ENCRYPTED") || self.text.contains("Proc-Type: 4,ENCRYPTED") {
             return Err(self.error("has an encrypted key; decrypt it with `openssl pkey`"));
         }

@@ -40,6 +40,10 @@ fn changed(mut params: CertificateParams, change: fn(&mut CertificateParams)) ->
     params
 }
 
+fn only_for_crls(params: &mut CertificateParams) {
+    params.key_usages = vec![KeyUsagePurpose::CrlSign];
+}
+
 impl Fixture {
     fn install(&self, leaf: &Signer, intermediates: &str, cas: &str) {
         self.write("node.key", &leaf.key().serialize_pem());
@@ -58,7 +62,7 @@ impl Fixture {
 
     fn authority(&self, ca: &Signer, above: &str) -> Result<Authority, TlsError> {
         self.write("issuer.pem", &(ca.pem() + above));
-        self.write("issuer.key", &ca.key().serialize_pem());
+        self.write("issuer.key", &(ca.pem() + &ca.key().serialize_pem()));
         Authority::open(&self.path("issuer.pem"), &self.path("issuer.key"))
     }
 }
@@ -96,6 +100,7 @@ fn expiry_is_that_of_the_first_certificate_that_the_chain_needs() {
         (&long, renewed.clone() + &root_for(2), root_for(-1) + &root_for(30), 30, "ca.pem"),
         (&long, String::new(), renewed.clone(), 40, "the CA \"CN=mid\""),
         (&long, String::new(), renewed.clone() + &root, 20, "CN=root"),
+        (&long, mid.clone(), renewed.clone() + &root, 10, "the intermediate CA \"CN=mid\""),
         (&long, mid.clone(), root_for(-3), -3, "CN=root"),
     ] {
         fixture.install(leaf, &intermediates, &cas);
@@ -105,7 +110,9 @@ fn expiry_is_that_of_the_first_certificate_that_the_chain_needs() {
         assert_eq!((left_ms + 43_200_000).div_euclid(86_400_000), days, "{certificate}");
         assert!(certificate.contains(name), "{certificate}");
         assert_eq!((node.expires_at_ms(), node.is_expired(now_ms)), (at_ms, false));
-        assert_eq!(node.is_expired(at_ms), !certificate.starts_with("the CA"), "{certificate}");
+        // Nodes ignore the dates in their CA file, which may also have the intermediate.
+        let is_trusted = certificate.starts_with("the CA") || cas.contains(&renewed);
+        assert_eq!(node.is_expired(at_ms), !is_trusted, "{certificate}");
         assert!(!node.is_expired(at_ms - 1));
     }
 }
@@ -153,6 +160,13 @@ async fn reload_refuses_files_that_are_worse() {
     let mid = sign(for_clients, Some(&root));
     fixture.install(&sign(node_params(9), Some(&mid)), &mid.pem(), &root.pem());
     assert_rejected(&node, "serverAuth", false).await;
+    let mid = sign(changed(ca_params("mid", 9), only_for_crls), Some(&root));
+    fixture.install(&sign(node_params(9), Some(&mid)), &mid.pem(), &root.pem());
+    assert_rejected(&node, "keyCertSign", false).await;
+    let mid = sign(ca_params("mid", -1), Some(&root));
+    let renewed = ca_params("mid", 9).signed_by(mid.key(), &root).unwrap().pem();
+    fixture.install(&sign(node_params(9), Some(&mid)), &mid.pem(), &(root.pem() + &renewed));
+    assert_rejected(&node, "node.pem has expired", false).await;
     fixture.install(&good, "", &ca_params("root", -1).self_signed(root.key()).unwrap().pem());
     assert_rejected(&node, "ca.pem expired at", false).await;
     fixture.install(&good, "", &fixture.ca.issued().cert_pem);
@@ -168,7 +182,6 @@ async fn reload_refuses_files_that_are_worse() {
 async fn flaw_of_the_old_certificate_does_not_block_its_renewal() {
     let fixture = Fixture::new();
     let node = fixture.advertising(&["127.0.0.1", "proxy.test"]);
-    assert_eq!(node.missing_hosts(), ["proxy.test"]);
     fixture.renew(&["127.0.0.1"], Validity::days(3));
     assert_applied(&node).await;
     fixture.renew(&["proxy.test"], Validity::days(9));
@@ -179,7 +192,6 @@ async fn flaw_of_the_old_certificate_does_not_block_its_renewal() {
     assert_rejected(&node, "name 127.0.0.1", false).await;
     fixture.env.clock.simulate_suspend(2 * DAY);
     assert_applied(&node).await;
-    assert_eq!(node.missing_hosts(), ["127.0.0.1"]);
 }
 
 #[tokio::test]
@@ -238,12 +250,13 @@ fn unusable_certificates_fail_verification() {
         ca.verify(&ca.node(&hosts, day())?, Some(&hosts))
     };
     assert_eq!(issue(&mid, &root.pem(), "*.db.test"), Ok(None));
-    assert_refused(issue(&root, "", "other.test"), "name constraints");
+    assert_refused(issue(&root, "", "other.test"), "name constraints of its CA");
     assert_refused(issue(&mid, &root.pem(), "other.test"), "name constraints");
     assert_refused(issue(&mid, "", "*.test"), "not valid for the name");
     assert_refused(issue(&sign(ca_params("old", -1), None), "", "a.test"), "expired at");
-    let for_crls =
-        changed(ca_params("crl", 9), |it| it.key_usages = vec![KeyUsagePurpose::CrlSign]);
+    let later = changed(ca_params("later", 9), |it| it.not_before = it.not_after - DAY);
+    assert_refused(issue(&sign(later, None), "", "a.test"), "is not valid yet");
+    let for_crls = changed(ca_params("crl", 9), only_for_crls);
     assert_refused(issue(&sign(for_crls, None), "", "a.test"), "keyCertSign");
 }
 
