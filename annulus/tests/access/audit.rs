@@ -88,7 +88,8 @@ async fn act_with_kvctl(fixture: &Fixture) -> Vec<String> {
         fixture.kvctl(Role::Employee, line).await.json();
     }
     vec![
-        format!("revoke_lease ok lease {lease} of user admin: unlock 'job'"),
+        // A call that is sent again no longer finds the lease's owner.
+        format!("revoke_lease ok lease {lease}"),
         "export started prefix 'cli/'".to_owned(),
         "import started 1 keys".to_owned(),
         "backup ok".to_owned(),
@@ -116,6 +117,32 @@ pub async fn check(fixture: &Fixture) {
     actions.retain(|action| matches!(action.split(' ').nth(1), Some("ok" | "started")));
     let distinct: BTreeSet<_> = actions.iter().collect();
     assert_eq!(distinct.len(), expected().count(), "{actions:#?}");
+}
+
+#[tokio::test]
+async fn records_survive_in_the_file_that_also_takes_the_log() {
+    let layout = Layout { nodes: 1, ..Layout::default() };
+    let cluster = Cluster::prepare(program(), "audit-shared", &layout).unwrap();
+    let (listen, http, ports) =
+        (cluster.endpoint(1), cluster.http(1), PortBlock::reserve(1).unwrap());
+    let peer = format!("127.0.0.1:{}", ports.peer(1));
+    let line = format!(
+        "exec \"$0\" start --node-id 1 --data-dir data --listen {listen} --peer-listen {peer} --join {peer} \
+            --http-listen {http} --audit-log /dev/stdout >log 2>&1"
+    );
+    let mut command = tokio::process::Command::new("sh");
+    command.args(["-c", &line]).arg(program()).current_dir(cluster.path()).kill_on_drop(true);
+    let (mut node, client) = (command.spawn().unwrap(), connect(&cluster).await);
+    let init = || async { client.init(1, 0, 0).await.is_ok() };
+    Box::pin(wait_until("the cluster is initialized", READY, init)).await.unwrap();
+    let has_record = || {
+        let log = read_file(&RealDisk, &cluster.path().join("log"), 1 << 26).unwrap();
+        String::from_utf8_lossy(&log).contains(r#""call":"/annulus.v1.Admin/Init""#)
+    };
+    wait_until("the record is written", READY, || std::future::ready(has_record())).await.unwrap();
+    signal(&node, Signal::TERM);
+    tokio::time::timeout(READY, node.wait()).await.unwrap().unwrap();
+    assert!(has_record(), "the last lines of the log have overwritten the record");
 }
 
 /// Standard output is a socket, as under systemd.

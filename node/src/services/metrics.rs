@@ -188,18 +188,19 @@ impl Samples {
     }
 
     fn security(&self, node: &Node) -> Result<()> {
+        let authority = &node.authority;
+        let help = "Audit records that went to the node's log because the audit log failed.";
+        self.counter("annulus_audit_lost_records_total", help, authority.lost_audit_records())?;
         let Some(tls) = &node.options.tls else { return Ok(()) };
-        let help = "When the node's certificate expires, in seconds since the Unix epoch.";
+        let help =
+            "The first expiry in the node's certificate chain, in seconds since the Unix epoch.";
         self.gauge("annulus_tls_certificate_expiry_seconds", help, tls.expires_at_ms() / 1_000)?;
         let help = "1 if the certificate files are invalid and the previous ones are in use.";
         self.gauge("annulus_tls_reload_failed", help, tls.has_reload_error().into())?;
-        let authority = &node.authority;
         let help = "1 if access control is enabled.";
         self.gauge("annulus_auth_enabled", help, authority.is_enabled().into())?;
         let version = authority.policy_version().unwrap_or_default();
         self.gauge("annulus_auth_policy_version", "Version of the access policy.", version)?;
-        let help = "Audit records that went to the node's log because the audit log failed.";
-        self.counter("annulus_audit_lost_records_total", help, authority.lost_audit_records())?;
         let refusals = Opts::new("annulus_auth_refusals_total", "Calls that were refused.");
         let refusals = IntCounterVec::new(refusals, &["reason"])?;
         for (reason, total) in authority.refusals() {

@@ -165,7 +165,7 @@ pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     }
     let resumed = resume.progress(&client, &mut summary).await.map_err(nothing_applied)?;
     let (records, prefix) = (summary.records, source.prefix.escape_ascii());
-    let detail = format!("{records} keys with prefix '{prefix}', if_absent={}", args.if_absent);
+    let detail = format!("{records} keys, added prefix '{prefix}', if_absent={}", args.if_absent);
     client.admin().declare("import", &detail).await.map_err(nothing_applied)?;
 
     let (progress, watched) = watch::channel(resumed);

@@ -41,14 +41,17 @@ impl Output {
         if path == Path::new("-") {
             return stream(Some(duplicate(io::stdout().as_fd())?));
         }
-        let Some(target) = fs::metadata(path).ok().filter(|target| !target.is_file()) else {
-            return open_for_append(path).map(|_| Self::File(path.to_owned()));
-        };
-        // `/dev/stdout` cannot be opened if it is a socket, or a pipe that another user has created.
+        let file = || open_for_append(path).map(|_| Self::File(path.to_owned()));
+        let Ok(target) = fs::metadata(path) else { return file() };
+        // `/dev/stdout` cannot be opened if it is a socket, or a pipe that another user has created. If it is a file,
+        // the node's log would overwrite what another descriptor appends.
         for own in [duplicate(io::stdout().as_fd())?, duplicate(io::stderr().as_fd())?] {
-            if own.metadata().is_ok_and(|it| (it.dev(), it.ino()) == (target.dev(), target.ino())) {
+            if is_same_file(&own, &target) {
                 return stream(Some(own));
             }
+        }
+        if target.is_file() {
+            return file();
         }
         stream(if target.file_type().is_fifo() { None } else { Some(open_for_append(path)?) })
     }
@@ -79,6 +82,9 @@ impl Output {
             }
             Self::Stream(path, file) => {
                 let file = &mut *file.lock();
+                // A log shipper may create its pipe anew when it starts.
+                let pipe = fs::metadata(path).ok().filter(|it| it.file_type().is_fifo());
+                file.take_if(|open| pipe.is_some_and(|pipe| !is_same_file(open, &pipe)));
                 let file = match file {
                     Some(file) => file,
                     None => file.insert(OpenOptions::new().write(true).open(path)?),
@@ -104,6 +110,10 @@ impl Output {
         };
         (written.load(Ordering::Relaxed), result)
     }
+}
+
+fn is_same_file(file: &File, other: &fs::Metadata) -> bool {
+    file.metadata().is_ok_and(|it| (it.dev(), it.ino()) == (other.dev(), other.ino()))
 }
 
 fn open_for_append(path: &Path) -> io::Result<File> {

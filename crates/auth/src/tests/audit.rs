@@ -76,7 +76,18 @@ async fn series_gets_one_record_per_user_and_minute() {
 async fn pipe_that_stalls_or_closes_loses_only_counted_records() {
     let fixture = Fixture::new();
     let path = fixture.dir.path().join("audit");
-    assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    let make_pipe = || {
+        assert!(std::process::Command::new("mkfifo").arg(&path).status().unwrap().success());
+    };
+    let read_line = |index: usize| {
+        let path = path.clone();
+        tokio::task::spawn_blocking(move || {
+            let mut lines =
+                BufReader::new(OpenOptions::new().read(true).open(path).unwrap()).lines();
+            lines.nth(index).unwrap().unwrap().parse::<Value>().unwrap()
+        })
+    };
+    make_pipe();
     fixture.publish(&[]);
     let authority = fixture.open().unwrap();
     let act = || named(&authority, "root").action("change", String::new()).end(None);
@@ -84,11 +95,7 @@ async fn pipe_that_stalls_or_closes_loses_only_counted_records() {
     // The pipe has no reader yet.
     (0..QUEUE_RECORDS + 7).for_each(|_| act());
     assert_eq!(authority.lost_audit_records(), 7);
-    let read = tokio::task::spawn_blocking(move || {
-        let lines = BufReader::new(OpenOptions::new().read(true).open(path).unwrap()).lines();
-        lines.take(QUEUE_RECORDS + 1).last().unwrap().unwrap().parse::<Value>().unwrap()
-    });
-    let last = read.await.unwrap();
+    let last = read_line(QUEUE_RECORDS).await.unwrap();
     assert_eq!((&last["event"], &last["count"]), (&json!("lost"), &json!(7)));
 
     let is_counted = async {
@@ -98,4 +105,10 @@ async fn pipe_that_stalls_or_closes_loses_only_counted_records() {
         }
     };
     tokio::time::timeout(Duration::from_secs(30), is_counted).await.unwrap();
+
+    RealDisk.remove_file(&path).unwrap();
+    make_pipe();
+    act();
+    let next = tokio::time::timeout(Duration::from_secs(30), read_line(0)).await.unwrap().unwrap();
+    assert_eq!(next["call"], "change");
 }
