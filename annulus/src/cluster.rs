@@ -230,7 +230,10 @@ impl Layout {
                 "every user of this machine can enter {dir} and may read its data; run `chmod o-rwx` on it"
             );
         }
-        start_child(disk, &self.program, &self.log(id), args, &self.variables, kill_on_drop)
+        let mut variables = self.variables.clone();
+        // Anyone who reaches the console of a local cluster also reaches its client port.
+        variables.entry("ANNULUS_CONSOLE_KEYS".to_owned()).or_insert_with(|| "on".to_owned());
+        start_child(disk, &self.program, &self.log(id), args, &variables, kill_on_drop)
             .with_context(|| format!("cannot start node {id}"))
     }
 

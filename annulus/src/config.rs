@@ -137,8 +137,8 @@ settings! {
         slow_request: Duration = Duration::from_millis(100),
         /// Whether to keep request metrics and to track hot keys. The console's charts and `kvctl hot` need them.
         request_metrics: bool = true,
-        /// Whether the console has its key browser: `on`, `off`, or `auto`, which is on only with access control or a
-        /// loopback `http-listen`. Without access control, `on` lets anyone who reaches the HTTP port read all data.
+        /// Whether the console has its key browser: `on`, `off`, or `auto`, which is on only with access control.
+        /// Without access control, `on` lets anyone who reaches the HTTP port read all data.
         console_keys: ConsoleKeys = ConsoleKeys::Auto,
         /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
         /// are reloaded when they change.
@@ -259,7 +259,7 @@ pub enum LogFormat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsoleKeys {
-    /// Only with access control or on a loopback address
+    /// Only with access control
     Auto,
     /// Also without access control, for anyone who reaches the HTTP port
     On,

@@ -50,6 +50,7 @@ impl Viewer {
                 if status != 503 {
                     return (status, reply.split_once("\r\n\r\n").unwrap().1.to_owned());
                 }
+                tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
         tokio::time::timeout(READY, Box::pin(attempts)).await.expect(path)
@@ -88,7 +89,9 @@ fn has_event(history: &Value, kind: &str, text: &str) -> bool {
 
 #[tokio::test]
 async fn console_shows_keys_and_what_happened_while_nobody_watched() {
-    let mut cluster = start_with_shards("console", &Layout::default(), 4).await;
+    let variables = vec![("ANNULUS_CONSOLE_KEYS".to_owned(), "on".to_owned())];
+    let layout = Layout { variables, ..Layout::default() };
+    let mut cluster = start_with_shards("console", &layout, 4).await;
     let (client, viewer) = (connect(&cluster).await, Viewer::of(&cluster, 1));
     Box::pin(pages_list_every_key_once(&client, &viewer)).await;
     Box::pin(values_are_escaped_and_bounded(&client, &viewer)).await;
@@ -103,7 +106,7 @@ async fn console_shows_keys_and_what_happened_while_nobody_watched() {
     // Node 3 hands its group over and gets it back, but node 2 just disappears.
     cluster.wait_homes(&client).await.unwrap();
     cluster.stop(3).await.unwrap();
-    cluster.set_program(3, program(), &["--console-keys=off"]);
+    cluster.set_program(3, program(), &["--console-keys=auto"]);
     cluster.start_node(3).unwrap();
     viewer
         .wait_for("history", "a transfer appears", |it| has_event(it, "transfer", "node 3"))

@@ -61,7 +61,7 @@ pub struct Options {
     pub tls: Option<NodeTls>,
     /// The settings for authentication and the audit log. The access policy itself comes from the manager.
     pub auth: annulus_auth::Options,
-    /// Whether the console shows keys and values. `None`: only with access control or on a loopback address.
+    /// Whether the console shows keys and values. `None`: only with access control.
     pub console_keys: Option<bool>,
     /// The settings for request metrics and the slow-request log.
     pub observer: annulus_server::kv::ObserverOptions,

@@ -48,14 +48,14 @@ pub(super) fn routes(node: &Arc<Node>, kv: KvService) -> Router {
         .with_state(Arc::new(Browser { node: Arc::clone(node), kv, budget }))
 }
 
-/// Explains why the browser is off, if it is. Without access control, an HTTP port that was opened for monitoring must
-/// not expose the data unless the operator says so.
-fn why_off(setting: Option<bool>, has_policy: bool, is_loopback: bool) -> Option<&'static str> {
+/// Explains why the browser is off, if it is. Without access control, an HTTP port that was opened or proxied for
+/// monitoring must not expose the data unless the operator says so.
+fn why_off(setting: Option<bool>, has_policy: bool) -> Option<&'static str> {
     match setting {
         Some(false) => {
             Some("the key browser is off, because this node has `console-keys = \"off\"`")
         }
-        None if !has_policy && !is_loopback => Some(
+        None if !has_policy => Some(
             "the key browser is off, because anyone who reaches this port could read all data; enable access \
                 control, or start the node with `console-keys = \"on\"`",
         ),
@@ -69,8 +69,7 @@ async fn serve(
     uri: Uri,
 ) -> Response {
     let Node { options, authority, .. } = &*browser.node;
-    let is_loopback = options.http_listen.ip().is_loopback();
-    if let Some(reason) = why_off(options.console_keys, authority.is_enabled(), is_loopback) {
+    if let Some(reason) = why_off(options.console_keys, authority.is_enabled()) {
         return (StatusCode::NOT_FOUND, format!("{reason}\n")).into_response();
     }
     let (viewer, query) = (Viewer { browser: &browser, caller }, uri.query().unwrap_or_default());
@@ -209,12 +208,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_port_without_access_control_needs_the_setting() {
-        let places = [(false, false), (true, false), (false, true)];
-        let is_on =
-            |setting| places.map(|(policy, local)| why_off(setting, policy, local).is_none());
-        assert_eq!(is_on(None), [false, true, true]);
-        assert_eq!((is_on(Some(true)), is_on(Some(false))), ([true; 3], [false; 3]));
-        assert!(why_off(None, false, false).unwrap().contains("console-keys"));
+    fn browser_needs_access_control_or_the_setting() {
+        let is_on = |setting| [false, true].map(|policy| why_off(setting, policy).is_none());
+        assert_eq!(
+            [None, Some(true), Some(false)].map(is_on),
+            [[false, true], [true; 2], [false; 2]]
+        );
+        assert!(why_off(None, false).unwrap().contains("console-keys"));
     }
 }
