@@ -10,7 +10,7 @@ impl Config {
     /// Returns why a node could not currently use or create its data directory.
     #[must_use]
     pub fn data_dir_problem(&self) -> Option<Problem> {
-        let existing = self.data_dir.ancestors().find(|dir| dir.exists());
+        let existing = self.data_dir.ancestors().find(|dir| dir.exists() || dir.is_symlink());
         let dir = existing.filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let reason = if !dir.is_dir() {
             "is not a directory"
@@ -36,6 +36,8 @@ mod tests {
             Config { data_dir: data_dir.to_owned(), ..Config::default() }.data_dir_problem()
         };
         assert_eq!(problem(&dir.path().join("not/there/yet")), None);
+        std::os::unix::fs::symlink("unmounted", dir.path().join("link")).unwrap();
+        assert!(problem(&dir.path().join("link")).is_some());
         let message = problem(&file.path().join("below")).unwrap().to_string();
         assert_eq!(message, format!("data-dir: {} is not a directory", file.path().display()));
     }

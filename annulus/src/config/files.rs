@@ -2,7 +2,7 @@
 //!
 //! `annulus config check` runs these checks once. A node repeats them, and reports the result in its diagnostics.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use annulus_proto::v1::FileProblem;
 use annulus_runtime::Env;
@@ -26,7 +26,12 @@ impl Config {
 
     /// Returns the problems of the data directory and of the files that the settings name. Blocking.
     pub(crate) fn file_problems(&self, env: &Env) -> Vec<FileProblem> {
-        let options = self.node_options();
+        let mut options = self.node_options();
+        // A start creates the data directory before it opens the audit log.
+        let is_created = |dir: &Path| {
+            dir.file_name().is_some() && self.data_dir.starts_with(dir) && !dir.exists()
+        };
+        options.auth.audit_log.take_if(|path| path.parent().is_some_and(is_created));
         let mut problems = match self.data_dir_problem() {
             Some(problem) => vec![blocks_start(&problem)],
             None => annulus_node::check_data_dir(&*env.disk, &options),
@@ -76,8 +81,6 @@ impl RestartCheck {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use annulus_runtime::disk::replace_file;
     use annulus_runtime::{Disk, RealDisk};
 
@@ -128,7 +131,7 @@ mod tests {
         write(dir.path(), "html", "<html>502 Bad Gateway</html>");
         let fifo = std::process::Command::new("mkfifo").arg(dir.path().join("fifo")).status();
         assert!(fifo.unwrap().success());
-        for audit_log in ["new", "good", "fifo"] {
+        for audit_log in ["new", "data/new", "good", "fifo"] {
             assert_eq!(check("good", audit_log), []);
         }
         for jwks_file in ["html", "missing", "fifo"] {
