@@ -72,11 +72,6 @@ impl fmt::Display for Error {
             Some(limit) => limit.fmt(f)?,
             None => self.kind.fmt(f)?,
         }
-        if self.kind == ErrorKind::Forbidden {
-            f.write_str(
-                ": the user has no role that allows this call; an admin can grant one with `kvctl auth user add`",
-            )?;
-        }
         match &self.op {
             Some(op) => write!(f, " (operation {op})"),
             None => Ok(()),

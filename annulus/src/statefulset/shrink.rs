@@ -227,7 +227,7 @@ async fn advance(
 async fn drain(admin: &Admin, id: u32) -> Result<(), Error> {
     match admin.set_surplus(id, true).await {
         // Before state machine version 4, the manager cannot record who started a drain.
-        Err(Error { kind: ErrorKind::BadRequest { .. }, .. }) => {
+        Err(Error { kind: ErrorKind::BadRequest { field, .. }, .. }) if field != "node" => {
             eprintln!("a rollback will not undrain node {id}: `kvctl upgrade finish` has not run");
             let change = v1::NodeChange { node: id, change: Some(Change::Draining(true)) };
             admin.change_node(change, false).await.map(drop)
