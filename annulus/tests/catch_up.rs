@@ -4,7 +4,7 @@
 use annulus_client::{Client, Consistency};
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
-use annulus_proto::v1::Role;
+use annulus_runtime::disk::replace_file;
 use annulus_runtime::{Disk, RealDisk};
 
 use crate::support::{kvctl_at, program, start_with_shards};
@@ -104,8 +104,8 @@ async fn node_is_unready_with_a_reason_until_its_lost_replicas_are_rebuilt() {
     wait_until("node 3 is ready", 3 * READY, || cluster.is_ready(3)).await.unwrap();
     assert_eq!(keys_at(&cluster, 3).await, 1);
     let status = Client::connect([cluster.endpoint(3)]).await.unwrap().status(true).await.unwrap();
-    let voters = status.nodes[0].replicas.iter().filter(|it| it.role() != Role::Learner);
-    assert_eq!(voters.count(), 4, "three data groups and the manager: {status:?}");
+    let running = status.nodes[0].replicas.iter().filter(|it| it.halted.is_empty());
+    assert_eq!(running.count(), 4, "three data groups and the manager: {status:?}");
 
     // Replicas that arrived as snapshots cannot be rebuilt from the log alone.
     set_paused(true).await;
@@ -119,6 +119,20 @@ async fn node_is_unready_with_a_reason_until_its_lost_replicas_are_rebuilt() {
     // A new node has no replicas to wait for.
     let new = cluster.add_node().unwrap();
     wait_until("the new node is ready", READY, || cluster.is_ready(new)).await.unwrap();
+
+    // A node whose settings the cluster refuses must stop a rolling update.
+    cluster.stop(new).await.unwrap();
+    replace_file(&RealDisk, cluster.path(), "odd.toml", b"timing.lease = '900ms'").unwrap();
+    let config = format!("--config={}/odd.toml", cluster.path().display());
+    cluster.set_program(new, program(), &[&config]);
+    cluster.start_node(new).unwrap();
+    let is_refused =
+        || async { cluster.readiness(new).await.contains("not admit it: timing.lease") };
+    wait_until("the node reports its refusal", READY, is_refused).await.unwrap();
+    cluster.kill(new).unwrap();
+    cluster.set_program(new, program(), &[]);
+    cluster.start_node(new).unwrap();
+    wait_until("the new node is ready again", READY, || cluster.is_ready(new)).await.unwrap();
 
     // The failure of others leaves a node ready, even when its groups have lost their majority.
     wait_until("node 1 is ready", READY, || cluster.is_ready(1)).await.unwrap();

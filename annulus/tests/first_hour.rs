@@ -77,9 +77,9 @@ impl Terminal {
             text = text.replace(&self.peer(node), &format!("PEER-{node}"));
             text = text.replace(&self.cluster.http(node), &format!("HTTP-{node}"));
         }
-        // `status` also lists true findings about the machine, such as a low file limit.
+        // `status` also lists true findings about the machine, such as a low file limit, and skipped checks.
         let is_finding = |line: &&str| {
-            ["  warning: ", "  critical: ", "  `kvctl doctor`"]
+            ["  warning: ", "  critical: ", "  `kvctl doctor`", "  not checked: "]
                 .iter()
                 .any(|it| line.starts_with(it))
         };

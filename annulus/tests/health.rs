@@ -1,91 +1,115 @@
 //! `status`, `doctor`, the console and the findings metric agree on real processes, in bad states and in good ones.
 
+mod load;
 mod observer;
+mod scene;
 mod setup;
 
-use std::cell::Cell;
-use std::time::Duration;
+use std::future::ready;
 
-use annulus_client::Client;
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
+use annulus_runtime::{Disk as _, RealDisk};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
 
 use self::observer::{Observer, Source, agree};
-use crate::recover::adopt;
-use crate::support::{connect, kvctl_at, program};
+use self::scene::{Scene, Step};
+use crate::support::{connect, program};
 
 const RESTORE_MARKER: &str = "annulus/restore-in-progress";
-
-#[derive(Clone, Copy, Debug)]
-enum Step {
-    /// Runs a command until it succeeds.
-    Kvctl(&'static str),
-    MarkRestore,
-    UnmarkRestore,
-    Hang(u16),
-    /// Kills a node and takes its data directory away.
-    Lose(u16),
-    Start(u16),
-    Adopt,
-}
 
 /// The steps that lead to a state from the one before, and the state's findings and verdict.
 type State = (&'static [Step], &'static [(&'static str, u64)], &'static str);
 
 /// A finding that the next state lacks has been repaired.
-const STATES: [State; 7] = {
-    use Step::{Adopt, Hang, Kvctl, Lose, MarkRestore, Start, UnmarkRestore};
+const STATES: [State; 12] = {
+    use Step::*;
+    const PAUSE: Step = Run("kvctl rebalance pause --yes");
+    const RESUME: Step = Run("kvctl rebalance resume --yes");
     [
-        (&[Kvctl("rebalance pause --yes")], &[("moves-paused", 0)], "healthy"),
+        (
+            &[
+                Lead { manager: 1, data: 2 },
+                CutLink(2, 3),
+                Run("kvctl put a 1"),
+                Run("kvctl put b 1"),
+            ],
+            &[("link-down", 2), ("replica-lag", 3)],
+            "degraded",
+        ),
+        (&[Heal, Run("kvctl leader balance --yes"), PAUSE], &[("moves-paused", 0)], "healthy"),
         (&[Lose(3), Start(3)], &[("moves-paused", 0), ("replica-missing", 3)], "degraded"),
-        (&[Kvctl("rebalance resume --yes"), MarkRestore], &[("restore-incomplete", 0)], "degraded"),
-        (&[UnmarkRestore, Hang(3)], &[("node-down", 3)], "degraded"),
+        (
+            &[RESUME, Ready(3), Run("kvctl put annulus/restore-in-progress 1")],
+            &[("restore-incomplete", 0)],
+            "degraded",
+        ),
+        (
+            &[Run("kvctl delete annulus/restore-in-progress"), PAUSE, LoseEngine(3), Start(3)],
+            &[("moves-paused", 0), ("replica-halted", 3)],
+            "degraded",
+        ),
+        (&[RESUME, Lose(3), StartAndFillDisk(3)], &[("disk-full", 3)], "degraded"),
+        (&[RESUME, Hang(3)], &[("node-down", 3)], "degraded"),
         (
             &[Lose(2), Lose(3)],
             &[("no-leader", 0), ("no-manager", 0), ("node-down", 2), ("node-down", 3)],
             "unavailable",
         ),
-        (&[Adopt, Kvctl("recover --lost 2,3 --yes")], &[("under-replicated", 0)], "degraded"),
-        (&[Start(2), Start(3)], &[], "healthy"),
+        (
+            &[Run("init --adopt --force --yes"), Run("kvctl recover --lost 2,3 --yes")],
+            &[("under-replicated", 0)],
+            "degraded",
+        ),
+        (&[Start(2), Start(3), Ready(2), Ready(3)], &[], "healthy"),
+        // Node 3 has a valid certificate from a CA that expires soon.
+        (&[RestartWithTls], &[("certificate-expiry", 3)], "healthy"),
+        (
+            &[
+                MisconfigureNode2,
+                BreakJwks(2),
+                Corrupt(2, "adoption"),
+                Corrupt(3, "birth"),
+                UsePlainText(1),
+            ],
+            &[
+                ("cannot-restart", 2),
+                ("certificate-expiry", 3),
+                ("ignored-file", 2),
+                ("ignored-file", 3),
+                ("memory-limit", 2),
+                ("plain-text-clients", 1),
+                ("security-mismatch", 0),
+            ],
+            "healthy",
+        ),
     ]
 };
 
-async fn take(step: Step, cluster: &mut Cluster, client: &Client, state: usize) {
-    match step {
-        Step::Kvctl(line) => {
-            let succeeds = || async { kvctl_at(cluster, 1, line).await.code == 0 };
-            wait_until(line, READY, succeeds).await.unwrap();
-        }
-        Step::MarkRestore => drop(client.put(RESTORE_MARKER, "").await.unwrap()),
-        Step::UnmarkRestore => drop(client.delete(RESTORE_MARKER).await.unwrap()),
-        Step::Hang(node) => cluster.pause(node).unwrap(),
-        Step::Lose(node) => {
-            cluster.kill(node).unwrap();
-            cluster.stash_data_dir(node, &format!("lost-{state}")).unwrap();
-        }
-        Step::Start(node) => cluster.start_node(node).unwrap(),
-        Step::Adopt => adopt(cluster),
-    }
-}
-
-#[tokio::test]
+/// The proxy between the nodes runs in this process, so it needs a thread that no step blocks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_sources_agree_on_each_bad_state_and_on_its_repair() {
-    let mut cluster = Cluster::start_with_lanes(program(), 3, "health", 1).await.unwrap();
-    let (client, observer) = (connect(&cluster).await, Observer::of(&cluster, 1));
-    for (state, (steps, findings, verdict)) in STATES.into_iter().enumerate() {
+    let mut scene = Box::pin(Scene::new()).await;
+    for (steps, findings, verdict) in STATES {
         println!("{steps:?}");
-        for step in steps {
-            Box::pin(take(*step, &mut cluster, &client, state)).await;
+        if !steps.iter().all(|step| scene.can_take(*step)) {
+            eprintln!("not checked: this system does not allow {steps:?}");
+            continue;
         }
-        agree(&observer, findings, verdict).await;
+        for step in steps {
+            Box::pin(scene.take(*step)).await;
+        }
+        agree(&scene.observer, findings, verdict).await;
         if findings == [("under-replicated", 0)] {
-            let shards = &observer.kvctl("status").await["shards"];
-            assert_eq!(shards["under_replicated"], shards["total"]);
+            wait_until("status counts all shards as under-replicated", READY, || async {
+                let shards = &scene.observer.kvctl("status").await["shards"];
+                shards["total"].is_u64() && shards["under_replicated"] == shards["total"]
+            })
+            .await
+            .unwrap();
         } else if findings == [("node-down", 3)] {
             wait_until("the manager's leader exports the node that is down", READY, || async {
-                let pages = [1, 2].map(|node| Observer::of(&cluster, node));
+                let pages = [1, 2].map(|node| Observer::of(&scene.cluster, node));
                 let pages = join_all(pages.iter().map(|it| it.get("/metrics"))).await;
                 pages.concat().contains("annulus_manager_node_down{node=\"3\"} 1")
             })
@@ -93,10 +117,12 @@ async fn all_sources_agree_on_each_bad_state_and_on_its_repair() {
             .unwrap();
         }
     }
+    Box::pin(scene.setup.check_and_repair_node_2(&scene.cluster, &scene.observer)).await;
+    Box::pin(scene.setup.expire_and_renew_node_3(&scene.cluster)).await;
 }
 
 #[tokio::test]
-async fn single_node_is_healthy_and_scrapes_alone_keep_the_metric_current() {
+async fn single_node_keeps_the_metric_current_and_stops_without_its_data_directory() {
     let layout = Layout { nodes: 1, ..Layout::default() };
     let mut cluster = Cluster::prepare(program(), "health-single", &layout).unwrap();
     cluster.start_node(1).unwrap();
@@ -112,71 +138,9 @@ async fn single_node_is_healthy_and_scrapes_alone_keep_the_metric_current() {
     agree(&observer, &[], "healthy").await;
     client.put(RESTORE_MARKER, "").await.unwrap();
     observer.expect(Source::Metric, &[("restore-incomplete", 0)], "degraded").await;
-}
 
-/// The checks that a stall of the whole machine makes true for a moment.
-const STALL_CHECKS: [&str; 8] = [
-    "failing-requests",
-    "link-down",
-    "no-leader",
-    "no-manager",
-    "node-down",
-    "replica-imbalance",
-    "replica-lag",
-    "replica-missing",
-];
-
-/// Polls all sources for as long as one run of `doctor` takes. Returns what they found.
-async fn watch(observer: &Observer) -> Vec<String> {
-    let is_done = Cell::new(false);
-    let poll = async |source| {
-        let mut found = Vec::new();
-        while !is_done.get() {
-            let health = Box::pin(observer.read(source, &[])).await;
-            is_done.set(is_done.get() || matches!(source, Source::Doctor));
-            for (check, ..) in &health.findings {
-                assert!(STALL_CHECKS.contains(&check.as_str()), "{source:?}: {health:?}");
-            }
-            if health.verdict != "healthy" || !health.findings.is_empty() {
-                found.push(format!("{source:?}: {health:?}"));
-            }
-            sleep(Duration::from_millis(250)).await;
-        }
-        found
-    };
-    let sources = [Source::Status, Source::Console, Source::Metric, Source::Doctor];
-    join_all(sources.map(poll)).await.concat()
-}
-
-#[tokio::test]
-async fn healthy_cluster_under_load_raises_nothing_while_groups_split() {
-    let cluster = Cluster::start(program(), 3, "health-load").await.unwrap();
-    let (client, observer) = (connect(&cluster).await, Observer::of(&cluster, 1));
-    let limits = || async {
-        kvctl_at(&cluster, 1, "settings set max_group_bytes 1MiB --yes").await.code == 0
-    };
-    wait_until("groups split at 1 MiB", READY, limits).await.unwrap();
-    // The data grows by at most 1.25 MiB a second, and only up to 64 MiB.
-    let writer = async |writer| {
-        for n in (0..256).cycle() {
-            let _ = client.put(format!("key-{writer}-{n}"), vec![7; 32 << 10]).await;
-            sleep(Duration::from_millis(200)).await;
-        }
-    };
-    let load = join_all((0..8).map(writer));
-    let groups = async || observer.kvctl("status").await["groups"]["total"].as_u64();
-    // A starved machine has real problems, so one quiet period with a split is enough.
-    let quiet_split = async {
-        let deadline = Instant::now() + 3 * READY;
-        loop {
-            let (before, found) = (groups().await, watch(&observer).await);
-            let after = groups().await;
-            println!("{before:?} to {after:?} groups: {found:?}");
-            if found.is_empty() && before.is_some() && after > before {
-                return;
-            }
-            assert!(Instant::now() < deadline, "no split without findings");
-        }
-    };
-    tokio::select! { _ = load => unreachable!(), () = Box::pin(quiet_split) => {} }
+    RealDisk.rename(&cluster.data_dir(1), &cluster.path().join("moved")).unwrap();
+    let has_failed =
+        || ready(cluster.exit_status(1).unwrap().is_some_and(|it| it.code() == Some(1)));
+    wait_until("the node has exited with 1", READY, has_failed).await.unwrap();
 }

@@ -151,7 +151,8 @@ async fn init_with_auth_never_leaves_a_new_cluster_open() {
         assert_closed(&cluster, node).await;
     }
 
-    admin.admin().change_auth(Change::Enable(false), false).await.unwrap();
+    let opens = || async { admin.admin().change_auth(Change::Enable(false), false).await.is_ok() };
+    wait_until("access control is turned off", READY, opens).await.unwrap();
     init(&cluster, "ann", "--auth").await.assert(1, "access control is off");
     wait_until("the RPC reports the open cluster", READY, || async {
         admin.init_with_auth(4, 0, 0).await.is_err_and(|it| it.to_string().contains("is off"))

@@ -100,8 +100,15 @@ impl Manager {
             nodes: state.nodes.iter().map(node).collect(),
             manager: manager.unwrap_or_default(),
             moves: state.unfinished().cloned().collect(),
-            wanted_voters: voters::wanted_in_data_groups(&state),
-            wanted_manager_voters: voters::wanted_in_manager_group(&state),
+        })
+    }
+
+    /// How many voters the groups should have. Needs no leader. `None` until this replica has the manager's state.
+    pub fn wanted_voters(&self) -> Option<v1::WantedVoters> {
+        let state = self.state().ok()?;
+        Some(v1::WantedVoters {
+            data: voters::wanted_in_data_groups(&state),
+            manager: voters::wanted_in_manager_group(&state),
         })
     }
 

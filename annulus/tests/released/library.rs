@@ -6,13 +6,31 @@ use std::time::Duration;
 use annulus_client::{
     Builder, Client, ClusterId, Consistency, Counted, Error, ErrorKind, Found, IncrResult,
     KeyError, MayHaveApplied, Mode, MoveKind, MoveState, NodeChange, NodeChangeKind, NodeId,
-    NodeState, OpIdText, OpReport, OpState, ParseOpIdError, Receipt, Revision, Role, ServedBy,
-    Session, SettingsChange, ShardId, Stats, StatusReply, Token, Written, ring_walk,
+    NodeOverview, NodeState, OpIdText, OpReport, OpState, OverviewReply, ParseOpIdError, Receipt,
+    Revision, Role, ServedBy, Session, SettingsChange, ShardId, Stats, StatusReply, Token, Written,
+    ring_walk,
 };
 use annulus_runtime::Env;
 
 const LONG: Duration = Duration::from_secs(30);
 const TTL: Duration = Duration::from_secs(300);
+
+/// Compiles only while the exported messages have exactly the fields of the release.
+#[expect(dead_code, clippy::unneeded_field_pattern, reason = "the compiler makes the check")]
+fn exported_messages(status: StatusReply, overview: OverviewReply, node: NodeOverview) {
+    let StatusReply { table: _, nodes: _, manager: _, manager_leader: _, overview: _ } = status;
+    let OverviewReply {
+        leader: _,
+        term: _,
+        era: _,
+        paused: _,
+        table_version: _,
+        nodes: _,
+        manager: _,
+        moves: _,
+    } = overview;
+    let NodeOverview { node: _, state: _, draining: _, seats: _, silent_ms: _ } = node;
+}
 
 /// Goes through the library on a cluster of nodes 1 to 4 in which homes lead.
 pub async fn first_program(endpoints: Vec<String>) -> Result<(), Error> {

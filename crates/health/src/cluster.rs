@@ -138,8 +138,8 @@ pub struct Cluster<'a> {
     reply: &'a v1::StatusReply,
     table: &'a v1::RoutingTable,
     baseline: Baseline,
-    /// The overview that says how many voters the groups should have.
-    wanted: Option<&'a v1::OverviewReply>,
+    /// How many voters the groups should have, if any node says so.
+    pub(crate) wanted: Option<v1::WantedVoters>,
     /// Node reports by node id.
     nodes: BTreeMap<u32, &'a v1::NodeStatus>,
     /// Replica reports and the reporting node, by group and replica id.
@@ -181,7 +181,7 @@ impl<'a> Cluster<'a> {
             reply,
             table,
             baseline: Baseline::default(),
-            wanted: reply.overview.as_ref(),
+            wanted: majority::wanted_voters(reply),
             nodes: BTreeMap::new(),
             replicas: BTreeMap::new(),
             shards: BTreeMap::new(),
@@ -229,7 +229,10 @@ impl<'a> Cluster<'a> {
             table_version: self.table.version,
             paused: self.reply.overview.as_ref().map(|overview| overview.paused),
             manager: ManagerView {
-                leader: self.reply.manager_leader.or_else(|| self.leader(0).map(|(node, _)| node)),
+                leader: match &self.reply.overview {
+                    Some(_) => self.reply.manager_leader,
+                    None => self.leader(GroupId::MANAGER.0).map(|(node, _)| node),
+                },
                 members: self.reply.manager.iter().map(|member| member.node).collect(),
             },
             nodes,

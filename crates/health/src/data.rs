@@ -11,7 +11,8 @@ use crate::text::human_bytes;
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(under_replicated(sample, cluster));
-    findings.extend(sample.all_reported().filter_map(|(id, node)| disk_full(id, node)));
+    let full = sample.all_reported().filter(|(_, node)| node.is_disk_full());
+    findings.extend(full.map(|(id, node)| disk_full(id, node, unwritable_shards(sample, cluster))));
     findings.extend((has_restore_marker(sample) == Some(true)).then(incomplete_restore));
     findings
 }
@@ -39,16 +40,27 @@ fn under_replicated(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
     })
 }
 
-fn disk_full(id: u32, node: &v1::NodeStatus) -> Option<Finding> {
-    node.is_disk_full().then(|| {
-        let problem = format!(
-            "Node {id} has only {} of free disk space. A group accepts only deletions if a majority of its nodes \
-                are in this state or down.",
-            human_bytes(node.disk_free_bytes)
-        );
-        let action = "Enlarge the disk, remove other programs' files or delete keys. Writes resume by themselves.";
-        Finding::new("disk-full", Some(id), problem, action).critical_if(true).degrades_if(true)
-    })
+/// The number of shards whose groups have no majority on nodes with free space.
+fn unwritable_shards(sample: &Sample, cluster: &Cluster<'_>) -> usize {
+    let has_space = |member: &&v1::MemberRoute| {
+        sample.all_reported().any(|(id, node)| id == member.node && !node.is_disk_full())
+    };
+    let unwritable = sample.groups().filter(|group| {
+        let voters = || group.members.iter().filter(|member| !member.learner);
+        2 * voters().filter(has_space).count() <= voters().count()
+    });
+    cluster.count_shards(unwritable.map(|group| group.id))
+}
+
+fn disk_full(id: u32, node: &v1::NodeStatus, unwritable_shards: usize) -> Finding {
+    let effect = match unwritable_shards {
+        0 => "Writes still work, but may fail if another node fills up or goes down.".to_owned(),
+        count => format!("Writes other than deletions fail in {count} of the shards."),
+    };
+    let free = human_bytes(node.disk_free_bytes);
+    let problem = format!("Node {id} has only {free} of free disk space. {effect}");
+    let action = "Enlarge the disk, remove other programs' files or delete keys. Writes resume by themselves.";
+    Finding::new("disk-full", Some(id), problem, action).critical_if(true).degrades_if(true)
 }
 
 /// The answer of the most advanced replica. `None` if none has one. Spare copies of a recovery do not count.

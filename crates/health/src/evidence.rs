@@ -68,6 +68,12 @@ impl Evidence {
         recent.is_empty() && (!must_watch || last.since(first) >= GRACE)
     }
 
+    /// Whether the latest sample shows a problem that has not lasted long enough to count.
+    #[must_use]
+    pub fn has_new_problem(&self) -> bool {
+        self.findings().is_ok_and(|(_, recent)| !recent.is_empty())
+    }
+
     /// The latest sample, indexed. Fails with `NotReady` if there is no cluster yet.
     pub fn cluster(&self) -> Result<Cluster<'_>, Error> {
         let last = self.samples.last().ok_or_else(|| Error::not_ready("no node has responded"))?;
@@ -112,6 +118,6 @@ impl Evidence {
     fn cluster_at<'a>(&'a self, sample: &'a Sample) -> Result<Cluster<'a>, Error> {
         let earlier = self.samples.iter().rfind(|it| sample.since(it) >= GRACE);
         let baseline = Baseline::of(&earlier.or(self.samples.first()).unwrap_or(sample).status);
-        Ok(Cluster::since(&sample.status, &baseline)?.with_wanted_voters(self.overview()))
+        Cluster::since(&sample.status, &baseline)
     }
 }

@@ -109,9 +109,16 @@ impl Finding {
     }
 
     /// Whether both are the same rule's findings about the same node, and share a group if they name any. Their
-    /// figures may differ.
+    /// figures may differ. The stages in which a node loses and regains its replicas count as one rule, and
+    /// so do nodes that are down in turn.
     pub(crate) fn is_same_problem(&self, other: &Self) -> bool {
-        (self.check, self.node) == (other.check, other.node)
-            && (self.groups.is_empty() || self.groups.iter().any(|id| other.groups.contains(id)))
+        const STAGES: [&str; 4] = ["node-down", "replica-halted", "replica-missing", "replica-lag"];
+        let are_stages = STAGES.contains(&self.check) && STAGES.contains(&other.check);
+        let share_group = self.groups.is_empty()
+            || other.groups.is_empty()
+            || self.groups.iter().any(|id| other.groups.contains(id));
+        let are_down = [self.check, other.check] == ["node-down"; 2];
+        are_down
+            || self.node == other.node && (self.check == other.check || are_stages) && share_group
     }
 }

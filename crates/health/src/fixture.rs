@@ -55,6 +55,7 @@ pub fn reply() -> v1::StatusReply {
             disk_free_bytes: 5000,
             wal_bytes: 1,
             is_disk_full: Some(false),
+            wanted_voters: None,
         }
     };
     v1::StatusReply {

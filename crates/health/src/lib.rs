@@ -6,7 +6,8 @@
 //! for machines, `setup` for their configuration, and `capacity` for load.
 //!
 //! Invariants:
-//! - A problem counts only if every sample shows it, so a short stall or an election is not reported.
+//! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
+//!   only the latest samples show is listed as skipped.
 //! - The [`Verdict`] follows from the findings alone.
 //!
 //! A check whose data is missing, because the manager is down or a node runs an older release, is listed as skipped.

@@ -4,7 +4,7 @@ use annulus_types::Error;
 use serde::Serialize;
 
 use crate::capacity::{self, Advice};
-use crate::cluster::StatusView;
+use crate::cluster::{Cluster, StatusView};
 use crate::evidence::Evidence;
 use crate::finding::{Finding, Verdict};
 use crate::sample::Sample;
@@ -26,9 +26,9 @@ pub struct Report {
 
 /// Applies all rules. Fails with `NotReady` if there is no cluster yet.
 pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
-    let status = evidence.cluster()?.status();
+    let cluster = evidence.cluster()?;
     let last = evidence.samples.last().expect("the cluster is that of the last sample");
-    let (mut findings, _) = evidence.findings()?;
+    let (mut findings, recent) = evidence.findings()?;
     let verdict = findings.iter().map(|finding| finding.verdict).max().unwrap_or_default();
     // After a failure, the plan consists of repairs.
     let plan = evidence.plan.as_ref().filter(|_| verdict == Verdict::Healthy);
@@ -39,9 +39,9 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     findings.sort_by_key(|finding| finding.severity);
     Ok(Report {
         verdict,
-        headline: headline(verdict, &findings, &status),
+        headline: headline(verdict, &findings, &cluster.status()),
         advice: first.map(|first| capacity::advise(first, last, &findings)).unwrap_or_default(),
-        skipped: skipped(evidence, last),
+        skipped: recent.iter().map(unconfirmed).chain(skipped(evidence, last, &cluster)).collect(),
         findings,
     })
 }
@@ -81,13 +81,16 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
         reasons.insert(0, format!("{} {are} down", name_nodes(&down)));
     }
     let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
-    let is_partial = findings.iter().any(|it| it.check == "restore-incomplete");
+    let has = |check| findings.iter().any(|it| it.check == check);
     let well = "All data is available, and all replicas are up to date.";
     match (verdict, findings.len()) {
         (Verdict::Healthy, 0) => well.to_owned(),
         (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
         (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
-        (Verdict::Degraded, _) if is_partial => format!("Every shard has a leader{reasons}."),
+        (Verdict::Degraded, _) if has("restore-incomplete") => {
+            format!("Every shard has a leader{reasons}.")
+        }
+        (Verdict::Degraded, _) if has("disk-full") => format!("All data can be read{reasons}."),
         (Verdict::Degraded, _) => format!("All data is available{reasons}."),
         (Verdict::Unavailable, _) => format!(
             "Some data is unavailable: {} of {} groups have no leader{reasons}.",
@@ -96,7 +99,12 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
     }
 }
 
-fn skipped(evidence: &Evidence, last: &Sample) -> Vec<String> {
+fn unconfirmed(finding: &Finding) -> String {
+    let at = finding.node.map(|id| format!(" on node {id}")).unwrap_or_default();
+    format!("whether {}{at} lasts (it has just appeared; check again)", finding.check)
+}
+
+fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<String> {
     let mut skipped = Vec::new();
     let mut of_nodes = |checks: &str, ids: &[u32], reason: &str| {
         if !ids.is_empty() {
@@ -112,19 +120,21 @@ fn skipped(evidence: &Evidence, last: &Sample) -> Vec<String> {
     let unknown = last.all_reported().filter(|(_, node)| node.is_disk_full.is_none());
     let unknown: Vec<u32> = unknown.map(|(id, _)| id).collect();
     of_nodes("files, settings, memory and rejected writes", &unknown, "older release");
+    let balance = match evidence.overview() {
+        None => "replica balance (the manager did not respond)",
+        Some(_) if !evidence.is_at_rest() => "replica balance (moves are running)",
+        Some(_) => "replica balance (splits are due, or the manager's plan came late)",
+    };
     let whole = [
         (
-            evidence.overview().is_none_or(|overview| overview.wanted_voters == 0),
-            "number of copies (the manager did not respond, or a node runs an older release)",
+            cluster.wanted.is_none(),
+            "number of copies (the manager's nodes did not respond, or run an older release)",
         ),
         (
             data::has_restore_marker(last).is_none(),
             "unfinished restore (its shard did not respond, or a node runs an older release)",
         ),
-        (
-            evidence.plan.is_none(),
-            "replica balance (moves or splits are pending, or the manager did not respond)",
-        ),
+        (evidence.plan.is_none(), balance),
         (evidence.upgrade.is_none(), "unfinished upgrade (the manager did not report it)"),
         (
             evidence.rate_start().is_none(),

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 
+/// The space that a node of 0.1.3 keeps free with the default settings, unless that is over a quarter of its disk.
+const DEFAULT_RESERVE_BYTES: u64 = 928 << 20;
+
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
     pub status: v1::StatusReply,
@@ -29,6 +32,22 @@ impl Sample {
     /// The time that has certainly passed between the reports in `earlier` and those in this sample.
     pub(crate) fn since(&self, earlier: &Self) -> Duration {
         Duration::from_micros(self.began_us.saturating_sub(earlier.ended_us))
+    }
+
+    /// Whether a node has little space, but does not say whether it has reached its reserve.
+    pub fn may_hide_full_disk(status: &v1::StatusReply) -> bool {
+        let is_low = |it: &v1::NodeStatus| it.disk_free_bytes < DEFAULT_RESERVE_BYTES;
+        status.nodes.iter().any(|node| node.is_disk_full.is_none() && is_low(node))
+    }
+
+    /// Marks the disks of such nodes as full if they are below the default reserve.
+    pub fn estimate_full_disks(&mut self) {
+        for node in self.status.nodes.iter_mut().filter(|node| node.is_disk_full.is_none()) {
+            let measured = self.diagnostics.nodes.iter().find(|it| it.info == node.info);
+            let reserve =
+                measured.map_or(0, |it| DEFAULT_RESERVE_BYTES.min(it.disk_total_bytes / 4));
+            node.is_disk_full = (node.disk_free_bytes < reserve).then_some(true);
+        }
     }
 
     /// The diagnostics of each node that sent them, with its id.

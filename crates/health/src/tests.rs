@@ -37,6 +37,7 @@ fn sample(count: u32, second: u64) -> Sample {
         engine_bytes: GIB,
         disk_free_bytes: 20 * GIB,
         is_disk_full: Some(false),
+        wanted_voters: Some(v1::WantedVoters { data: 3, manager: 3 }),
         shards: vec![v1::ShardStatus {
             group: 1,
             has_restore_marker: Some(false),
@@ -71,11 +72,7 @@ fn sample(count: u32, second: u64) -> Sample {
         status: v1::StatusReply {
             table: Some(table),
             nodes: ids().map(status).collect(),
-            overview: Some(v1::OverviewReply {
-                wanted_voters: 3,
-                wanted_manager_voters: 3,
-                ..Default::default()
-            }),
+            overview: Some(v1::OverviewReply::default()),
             ..Default::default()
         },
         diagnostics: v1::DiagnosticsReply {
@@ -128,6 +125,8 @@ fn healthy_cluster_has_no_findings_even_if_one_sample_shows_problems() {
     evidence.samples[3].diagnostics.nodes[0].sync = syncs_in(900);
     evidence.samples[3].status.nodes.pop();
     assert_eq!(summary(&evidence), "");
+    let skipped = diagnose(&evidence).unwrap().skipped.concat();
+    assert!(evidence.has_new_problem() && skipped.contains("node-down on node 5"), "{skipped}");
 }
 
 #[test]
@@ -218,7 +217,7 @@ fn failures_are_reported_without_a_manager() {
     });
     down.plan = None;
     assert_eq!(summary(&down), "no-leader, node-down 3, no-manager");
-    assert_eq!(diagnose(&down).unwrap().skipped.len(), 3);
+    assert_eq!(diagnose(&down).unwrap().skipped.len(), 2);
     assert_eq!(found(|it| it.status.nodes[1].replicas[0].applied_index = 99), "replica-lag 2");
     assert_eq!(
         found(|it| it.status.nodes[1].replicas[0].halted = "corrupt".into()),

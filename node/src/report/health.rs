@@ -36,6 +36,9 @@ pub(crate) fn not_ready(node: &Node) -> Option<String> {
     let Some(host) = node.opening_host() else {
         return Some(node.startup.explain("belongs to no cluster yet"));
     };
+    if node.startup.0.lock().is_refused {
+        return Some(node.startup.explain("the manager does not admit it"));
+    }
     if node.tables.current().is_none() {
         return Some(node.startup.explain("has not received a routing table yet"));
     }

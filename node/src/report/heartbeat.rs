@@ -284,7 +284,7 @@ impl HeartbeatSender {
             return;
         }
         if !reply.admitted {
-            self.node.startup.set_obstacle(&reply.reason);
+            self.node.startup.record_refusal(&reply.reason);
             if self.logged_reason.as_ref() != Some(&reply.reason) {
                 tracing::warn!(reason = reply.reason, "the manager does not admit this node");
                 self.logged_reason = Some(reply.reason.clone());

@@ -98,13 +98,15 @@ impl Node {
             Box::pin(self.diagnostics(&request)),
             Box::pin(timeout(REQUEST_TIMEOUT, self.time_own_request())),
         );
-        Some(Sample {
+        let mut sample = Sample {
             status: status.ok().filter(|status| status.table.is_some())?,
             diagnostics: diagnostics.ok()?,
             request_us: request_us.ok().flatten().unwrap_or(u64::MAX),
             began_us,
             ended_us: self.env.clock.monotonic_us(),
-        })
+        };
+        sample.estimate_full_disks();
+        Some(sample)
     }
 
     /// Shows how much a busy machine delays a request that uses no link.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_tls::NodeTls;
 
+use crate::data_dir::identity::Identity;
 use crate::{Node, memory_limit_bytes};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,28 +23,47 @@ impl Node {
     ) {
         let node = Arc::clone(self);
         self.env.tasks.spawn_until_stop("setup check", async move {
+            let report = |failure: &str, action: &str| {
+                let problem = format!("reading the files that a start needs {failure}");
+                let problem =
+                    v1::FileProblem { problem, blocks_start: true, action: action.into() };
+                node.setup.set_problems(vec![problem]);
+            };
             loop {
-                let check = move || (check_files(), memory_limit_bytes(), check_files);
+                let own = Arc::clone(&node);
+                let check = move || {
+                    own.stop_if_data_dir_is_gone();
+                    (check_files(), memory_limit_bytes(), check_files)
+                };
                 let mut check = std::pin::pin!(node.env.blocking.run(check));
                 let checked = match tokio::time::timeout(CHECK_TIMEOUT, &mut check).await {
                     Ok(checked) => checked,
                     Err(_) => {
-                        node.setup.set_problems(vec![v1::FileProblem {
-                            problem: "reading the files that a start needs hangs".to_owned(),
-                            blocks_start: true,
-                            action: "Check the mounts of the files in the node's settings."
-                                .to_owned(),
-                        }]);
+                        report("hangs", "Check the mounts of the files in the node's settings.");
                         check.await
                     }
                 };
-                let Ok((problems, limit_bytes, returned)) = checked else { return };
+                let Ok((problems, limit_bytes, returned)) = checked else {
+                    return report(
+                        "has panicked",
+                        "Read the node's log, and report this as a bug.",
+                    );
+                };
                 check_files = returned;
                 node.setup.set_problems(problems);
                 *node.setup.memory_limit_bytes.lock() = limit_bytes;
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         });
+    }
+
+    /// The node would otherwise acknowledge writes to files that no start can find. Blocking.
+    fn stop_if_data_dir_is_gone(&self) {
+        let dir = &self.options.data_dir;
+        if self.host().is_some() && matches!(Identity::read(&*self.env.disk, dir), Ok(None)) {
+            tracing::error!(folder = %dir.display(), "the data directory or its identity files were removed");
+            self.env.tasks.request_stop("the data directory is gone");
+        }
     }
 
     pub(super) fn setup_facts(&self) -> v1::NodeSetup {

@@ -30,7 +30,7 @@ pub(super) async fn record_reply(node: &Node, reply: &v1::HeartbeatReply) {
         if state.is_complete {
             return;
         }
-        state.is_complete = missing == 0;
+        (state.is_complete, state.is_refused) = (missing == 0, false);
         std::mem::replace(&mut state.missing, missing)
     };
     if (before == 0) == (missing == 0) {

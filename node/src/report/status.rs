@@ -146,6 +146,7 @@ impl Node {
             engine_bytes: self.engine.stats().bytes,
             disk_free_bytes: space.map_or(0, |space| space.free),
             is_disk_full: host.as_deref().map(Host::is_short_of_disk),
+            wanted_voters: self.manager().and_then(|manager| manager.wanted_voters()),
             wal_bytes: host.map_or(0, |host| host.wal().stats().bytes_on_disk),
         }
     }

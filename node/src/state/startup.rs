@@ -19,6 +19,8 @@ pub(crate) struct State {
     pub(crate) missing: u32,
     /// Whether the manager has reported that none is missing.
     pub(crate) is_complete: bool,
+    /// Whether the manager has refused the node before that.
+    pub(crate) is_refused: bool,
     /// The reason why the node is not admitted, or why its replicas are not being rebuilt. May be empty.
     obstacle: String,
     /// The result of the last check of the node's own replicas.
@@ -33,7 +35,13 @@ impl Startup {
             Err(error) => u32::from(error.kind() != io::ErrorKind::NotFound),
         };
         let (obstacle, waiting_for) = (String::new(), Some(OPENING.to_owned()));
-        Self(Mutex::new(State { missing, is_complete: false, obstacle, waiting_for }))
+        Self(Mutex::new(State {
+            missing,
+            is_complete: false,
+            is_refused: false,
+            obstacle,
+            waiting_for,
+        }))
     }
 
     /// Describes the replicas that the manager has reported as missing, if there are any.
@@ -54,6 +62,12 @@ impl Startup {
             "" => reason.to_owned(),
             obstacle => format!("{reason}: {obstacle}"),
         }
+    }
+
+    pub(crate) fn record_refusal(&self, reason: &str) {
+        self.set_obstacle(reason);
+        let mut state = self.0.lock();
+        state.is_refused = !state.is_complete;
     }
 
     pub(crate) fn set_obstacle(&self, obstacle: &str) {

@@ -37,10 +37,16 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
     let client = context.connect_for_bulk().await?;
     let observer = Observer::new(&client, Depth::Thorough, context.limit);
     let mut evidence = Evidence::default();
-    for round in 0..SAMPLES {
-        if round > 0 {
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+    evidence.samples.push(observer.sample().await?);
+    // A problem that appears meanwhile is watched for just as long.
+    for _ in 1..2 * SAMPLES {
+        if evidence.samples.len() == SAMPLES {
+            if !evidence.has_new_problem() {
+                break;
+            }
+            evidence.samples.remove(0);
         }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         evidence.samples.push(observer.sample().await?);
     }
     observer.ask_manager(&mut evidence).await;

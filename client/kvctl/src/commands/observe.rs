@@ -71,6 +71,12 @@ impl<'a> Observer<'a> {
             Box::pin(self.optional(MEASUREMENT_TIMEOUT, admin.diagnostics(true))),
         );
         let status = status?;
+        let diagnostics = match diagnostics {
+            None if self.depth == Depth::Replicas && Sample::may_hide_full_disk(&status) => {
+                Some(Box::pin(admin.diagnostics(false)).await)
+            }
+            diagnostics => diagnostics,
+        };
         let known = Cluster::new(&status)?.nodes().into_iter();
         let running = known.filter(|it| matches!(it.state, "up" | "draining")).map(|it| it.id);
         let diagnostics = match diagnostics {
@@ -83,7 +89,9 @@ impl<'a> Observer<'a> {
         };
         let request_us = request_us.and_then(Result::ok).unwrap_or(u64::MAX);
         let ended_us = self.clock.monotonic_us();
-        Ok(Sample { status, diagnostics, request_us, began_us, ended_us })
+        let mut sample = Sample { status, diagnostics, request_us, began_us, ended_us };
+        sample.estimate_full_disks();
+        Ok(sample)
     }
 
     /// Adds the rebalance plan and the state of the upgrade, if the manager responds.

@@ -122,6 +122,7 @@ fn status_table(diagnosis: &Diagnosis) -> String {
     if !findings.is_empty() {
         findings.push_str("  `kvctl doctor` says what to do.\n");
     }
+    findings.extend(diagnosis.skipped.iter().map(|it| ["  not checked: ", it, "\n"].concat()));
     format!("{}\n{findings}\n{}{head}\n{nodes}", diagnosis.headline, advice.unwrap_or_default())
 }
 
@@ -240,13 +241,15 @@ mod tests {
     fn status_prints_a_summary_and_a_node_table() {
         let mut reply = reply();
         reply.nodes.remove(1);
-        let status = diagnosis(reply);
+        let mut status = diagnosis(reply);
+        status.skipped.truncate(1);
         let expected = "\
 Some data is unavailable: 1 of 2 groups have no leader; node 2 is down.
   critical: no-leader: Writes to 1 of 2 shards fail, because their groups have no leader.
   critical: node-down: Node 2 (n2:7400) is down: it does not respond.
   warning: missing-zone: No zone is set for node 3, although other nodes have one.
   `kvctl doctor` says what to do.
+  not checked: number of copies (the manager's nodes did not respond, or run an older release)
 
 cluster        abababababababababababababababab
 table version  4

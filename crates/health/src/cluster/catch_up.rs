@@ -107,7 +107,12 @@ impl<'a> Cluster<'a> {
         let others: Vec<_> = members.iter().filter(|member| member.node != node).collect();
         let Some(spare) = others.len().checked_sub(members.len() / 2 + 1) else {
             let reason = format!("too few replicas: has {}, needs at least 3", members.len());
-            return Some(Blocker { group, reason, permanent: true });
+            // The routing table of a wiped node omits the replicas that are being rebuilt on it.
+            let stores = self.table.nodes.iter().filter(|info| info.storage).count();
+            let will_grow = group != GroupId::MANAGER.0
+                && stores >= 3
+                && self.wanted.is_some_and(|wanted| wanted.data >= 3);
+            return Some(Blocker { group, reason, permanent: !will_grow });
         };
         // A node with a full disk is of no use to its groups already, and may need a restart to get a larger one.
         let is_full = |id| self.nodes.get(&id).is_some_and(|status| status.is_disk_full());
@@ -189,6 +194,17 @@ mod tests {
         assert_eq!(all_full, [""; 0]);
         let moving = after(|it| it.table.as_mut().unwrap().groups[0].members[1].learner = true);
         assert!(moving[0].contains("being moved"), "{moving:?}");
+    }
+
+    #[test]
+    fn waiting_helps_if_a_small_group_has_nodes_to_grow_on() {
+        for (data, permanent) in [(3, false), (2, true)] {
+            let mut reply = connected();
+            reply.nodes[0].wanted_voters = Some(v1::WantedVoters { data, manager: 1 });
+            reply.table.as_mut().unwrap().groups[0].members.truncate(2);
+            let blockers = Cluster::new(&reply).unwrap().blockers(1).unwrap();
+            assert_eq!((blockers[0].group, blockers[0].permanent), (10, permanent));
+        }
     }
 
     #[test]

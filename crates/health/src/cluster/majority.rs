@@ -21,12 +21,14 @@ pub struct LostMajority {
     pub has_manager: bool,
 }
 
-impl<'a> Cluster<'a> {
-    /// Takes the wanted numbers of voters from `overview`, so that one late reply of the manager hides nothing.
-    pub(crate) fn with_wanted_voters(self, overview: Option<&'a v1::OverviewReply>) -> Self {
-        Self { wanted: overview, ..self }
-    }
+/// The numbers that the manager's leader reports, or else another of its replicas.
+pub(super) fn wanted_voters(reply: &v1::StatusReply) -> Option<v1::WantedVoters> {
+    let reports =
+        reply.nodes.iter().filter_map(|it| Some((it.info.as_ref()?.id, it.wanted_voters?)));
+    reports.max_by_key(|(id, _)| Some(*id) == reply.manager_leader).map(|(_, wanted)| wanted)
+}
 
+impl Cluster<'_> {
     /// The number of voters and the number wanted, if the former is lower. `None` also if either is unknown.
     pub(crate) fn too_few_voters(
         &self,
@@ -34,9 +36,7 @@ impl<'a> Cluster<'a> {
         members: &[v1::MemberRoute],
     ) -> Option<(usize, usize)> {
         let is_manager = group == GroupId::MANAGER.0;
-        let wanted = self
-            .wanted
-            .map(|it| if is_manager { it.wanted_manager_voters } else { it.wanted_voters });
+        let wanted = self.wanted.map(|it| if is_manager { it.manager } else { it.data });
         let (has, wanted) = (members.iter().filter(|it| !it.learner).count(), wanted? as usize);
         (1..wanted).contains(&has).then_some((has, wanted))
     }

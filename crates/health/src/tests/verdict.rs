@@ -41,8 +41,60 @@ fn headline_of_a_healthy_cluster_mentions_its_findings() {
 }
 
 #[test]
+fn node_that_returns_without_its_replicas_is_never_healthy_in_between() {
+    let mut wiped = evidence(3, |it| it.status.nodes[2].replicas.clear());
+    wiped.samples[0].status.nodes.pop();
+    let Report { verdict, findings, .. } = diagnose(&wiped).unwrap();
+    assert_ne!(verdict, Verdict::Healthy);
+    assert!(findings.iter().any(|it| it.check == "replica-missing"), "{findings:?}");
+}
+
+#[test]
+fn nodes_that_are_down_in_turn_are_never_healthy_in_between() {
+    let mut in_turn = evidence(3, |_| {});
+    for (sample, down) in in_turn.samples.iter_mut().zip([2, 2, 1, 1]) {
+        sample.status.nodes.remove(down);
+    }
+    assert_eq!(summary(&in_turn), "node-down 2");
+}
+
+#[test]
+fn older_node_has_a_full_disk_below_the_default_reserve() {
+    let with_mib = |free: u64, total: u64| {
+        let mut evidence = evidence(3, |it| {
+            let node = &mut it.status.nodes[0];
+            (node.is_disk_full, node.disk_free_bytes) = (None, free << 20);
+            it.diagnostics.nodes[0].disk_total_bytes = total << 20;
+            it.estimate_full_disks();
+        });
+        evidence.samples.remove(0).status.nodes[0].is_disk_full()
+    };
+    assert!(with_mib(927, 100_000) && with_mib(149, 600));
+    assert!(!with_mib(928, 100_000) && !with_mib(150, 600));
+}
+
+#[test]
+fn full_disk_says_whether_writes_fail() {
+    for (full, effect) in [(1, "Writes still work"), (2, "fail in 3 of the shards")] {
+        let fill = |it: &mut Sample| {
+            it.status.nodes[..full].iter_mut().for_each(|node| node.is_disk_full = Some(true));
+        };
+        let Report { headline, findings, .. } = diagnose(&evidence(3, fill)).unwrap();
+        assert!(headline.starts_with("All data can be read; the disk"), "{headline}");
+        assert!(findings[0].problem.contains(effect), "{findings:?}");
+    }
+}
+
+#[test]
+fn last_known_leader_of_the_manager_is_not_shown() {
+    let cut_off =
+        evidence(3, |it| (it.status.overview, it.status.manager_leader) = (None, Some(1)));
+    assert_eq!(cut_off.cluster().unwrap().status().manager.leader, None);
+}
+
+#[test]
 fn groups_with_too_few_voters_are_under_replicated() {
-    let mut recovered = evidence(3, |it| {
+    let recovered = evidence(3, |it| {
         groups(it)[0].members.truncate(2);
         groups(it)[0].members[1].learner = true;
         it.status.manager = vec![v1::MemberRoute { node: 1, replica: 9, learner: false }];
@@ -56,12 +108,19 @@ fn groups_with_too_few_voters_are_under_replicated() {
     );
     let shards = recovered.cluster().unwrap().status().shards;
     assert_eq!((shards.under_replicated, shards.healthy), (1, 2));
+}
 
-    let leader = &mut recovered.samples[3].status.nodes[0].replicas[3];
-    leader.gate_open = true;
-    leader.set_role(v1::Role::Leader);
-    recovered.samples[3].status.overview = None;
-    assert_eq!(summary(&recovered), "under-replicated", "the manager's reply was late once");
+#[test]
+fn leader_of_the_manager_has_the_last_word_on_the_wanted_voters() {
+    let with_leader_wanting = |data: Option<u32>| {
+        found(|it| {
+            groups(it)[0].members.truncate(2);
+            it.status.manager_leader = Some(2);
+            it.status.nodes[1].wanted_voters =
+                data.map(|data| v1::WantedVoters { data, manager: 1 });
+        })
+    };
+    assert_eq!([Some(2), None].map(with_leader_wanting), ["", "under-replicated"]);
 }
 
 #[test]
@@ -97,9 +156,9 @@ fn restore_marker_is_read_from_the_most_advanced_replica_in_use() {
 fn checks_that_older_releases_cannot_answer_are_skipped() {
     assert_eq!(diagnose(&evidence(3, |_| {})).unwrap().skipped, [""; 0]);
     let older = evidence(3, |it| {
-        it.status.overview = Some(v1::OverviewReply::default());
         groups(it)[0].members.truncate(1);
         for node in &mut it.status.nodes {
+            node.wanted_voters = None;
             (node.is_disk_full, node.shards[0].has_restore_marker) = (None, None);
         }
     });
