@@ -1,8 +1,7 @@
 //! The data directory: its identity and the files in it.
 
-pub(crate) mod check;
 pub(crate) mod identity;
 pub(crate) mod last_backup;
-mod plans;
+pub(crate) mod plans;
 pub(crate) mod records;
 pub(crate) mod stores;

@@ -23,6 +23,7 @@ mod bootstrap;
 mod connections;
 mod control;
 mod data_dir;
+mod file_check;
 mod forward;
 mod log;
 mod machines;
@@ -39,8 +40,8 @@ mod start;
 mod state;
 
 pub use annulus_health::memory_shortage;
-pub use data_dir::check::check_data_dir;
 pub use data_dir::identity::{DataDir, Identity, IdentityError};
+pub use file_check::check_data_dir;
 pub use log::{LogDriver, LogThread};
 pub use memory::{MemoryBudget, memory_limit_bytes};
 pub(crate) use node::ManagerLeader;

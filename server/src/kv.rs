@@ -44,11 +44,10 @@ use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv;
 use annulus_raft::{Group, Host};
 use annulus_runtime::{Blocking, Env};
-use annulus_types::{ClusterId, Error, ErrorKind, NodeId, SessionToken, Token};
+use annulus_types::{ClusterId, Error, ErrorKind, MayHaveApplied, NodeId, SessionToken, Token};
 use tonic::{Request, Response, Status, Streaming};
 
 pub use self::budget::{ReplyBudget, Unsent};
-pub(crate) use self::forward::should_forward;
 pub use self::forward::{Forward, Updates};
 pub use self::observer::{Observer, ObserverOptions};
 use self::pipeline::Pipeline;
@@ -145,6 +144,19 @@ impl KvService {
 /// these errors. The code that sends them replaces one with [`Serving::stale_route_with_table`].
 pub(crate) fn stale_route() -> Error {
     Error::refused(ErrorKind::StaleRoute { routes: None })
+}
+
+/// Whether another node may be able to serve a call that this node rejected with `error`.
+pub(crate) fn should_forward(error: &Error) -> bool {
+    let concerns_node = matches!(
+        error.kind,
+        ErrorKind::NotLeader { .. }
+            | ErrorKind::StaleRoute { .. }
+            | ErrorKind::Moving { .. }
+            | ErrorKind::NotReady { .. }
+            | ErrorKind::TooStale { .. }
+    );
+    concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
 impl Serving {

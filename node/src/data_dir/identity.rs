@@ -197,7 +197,7 @@ impl DataDir {
     }
 
     /// Fails if `node` could not open the directory, even if it were not locked. Changes nothing.
-    pub(super) fn check(disk: &dyn Disk, dir: &Path, node: NodeId) -> Result<(), IdentityError> {
+    pub(crate) fn check(disk: &dyn Disk, dir: &Path, node: NodeId) -> Result<(), IdentityError> {
         Self::read_identity(disk, dir, node, Weakened::default()).map(drop)
     }
 

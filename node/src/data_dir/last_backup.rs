@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::data_dir::records;
 
 /// Holds the Unix time in milliseconds, as a `google.protobuf.UInt64Value`.
-pub(super) const FILE: &str = "last-backup";
+pub(crate) const FILE: &str = "last-backup";
 
 pub(crate) struct LastBackup {
     env: Env,

@@ -10,8 +10,8 @@ use prost::Message;
 use super::identity::DataDir;
 use super::records;
 
-pub(super) const PLAN_FILE: &str = "birth";
-pub(super) const ADOPTION_FILE: &str = "adoption";
+pub(crate) const PLAN_FILE: &str = "birth";
+pub(crate) const ADOPTION_FILE: &str = "adoption";
 
 impl DataDir {
     /// Returns the stored bootstrap plan, if any. A plan for another cluster is ignored: it is left over from an `init`

@@ -13,15 +13,15 @@ use annulus_proto::convert::{Item, Items};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::{Error, ErrorKind, MayHaveApplied};
+use annulus_types::Error;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use tokio::sync::watch;
 
-use super::Serving;
 use super::admit::Context;
 use super::budget::Charge;
 use super::multi::value_room;
+use super::{Serving, should_forward};
 
 /// The replies of a forwarded watch.
 pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
@@ -75,19 +75,6 @@ pub trait Forward: Send + Sync {
         progress: watch::Receiver<u64>,
         reserve: crate::watch::Reserve,
     ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>>;
-}
-
-/// Whether another node may be able to serve a call that this node rejected with `error`.
-pub(crate) fn should_forward(error: &Error) -> bool {
-    let concerns_node = matches!(
-        error.kind,
-        ErrorKind::NotLeader { .. }
-            | ErrorKind::StaleRoute { .. }
-            | ErrorKind::Moving { .. }
-            | ErrorKind::NotReady { .. }
-            | ErrorKind::TooStale { .. }
-    );
-    concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
 /// Forwards a call for its caller, and counts any value that it returns against the reply memory budget.

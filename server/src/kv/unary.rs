@@ -19,12 +19,12 @@ use super::access::Restricted;
 use super::admit::{self, Admitted, Context};
 use super::audit::describe_range;
 use super::budget::{Charge, ReplyBudget, Unsent};
-use super::forward::{Forward, forward, forward_missing, should_forward};
+use super::forward::{Forward, forward, forward_missing};
 use super::metrics::Timer;
 use super::multi::reply_within;
 use super::trace::TraceParent;
 use super::write::Routed;
-use super::{KvService, budget_of, caller_of};
+use super::{KvService, budget_of, caller_of, should_forward};
 use crate::deadline::deadline_of;
 use crate::operation::multi_get;
 

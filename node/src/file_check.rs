@@ -12,11 +12,10 @@ use annulus_runtime::Disk;
 use annulus_server::Tables;
 use prost::Message;
 
-use super::identity::DataDir;
-use super::{last_backup, plans, records};
-use crate::Options;
 use crate::control::fences::Fences;
 use crate::control::policy;
+use crate::data_dir::{last_backup, plans, records};
+use crate::{DataDir, Options};
 
 const DELETE: &str = "Check the disk, and delete the file.";
 const RESUME: &str = "Check the disk, and delete the file. It is needed only until `annulus init` has finished; \
