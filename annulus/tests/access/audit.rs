@@ -75,9 +75,11 @@ async fn act_with_kvctl(fixture: &Fixture) -> Vec<String> {
     let lease = fixture.admin.grant_lease(ttl).near("job").await.unwrap().id;
     assert_eq!(lease.token(), token_of(b"job"));
     fixture.admin.put("job", "").lease(lease).await.unwrap();
+    let unused = fixture.admin.grant_lease(ttl).await.unwrap().id;
     for line in [
         &format!("put cli/1 {VALUE}"),
         "unlock job --yes",
+        &format!("lease revoke {unused}"),
         "export out.jsonl --prefix cli/",
         "import out.jsonl --dry-run",
         "import out.jsonl",
@@ -90,6 +92,7 @@ async fn act_with_kvctl(fixture: &Fixture) -> Vec<String> {
     vec![
         // A call that is sent again no longer finds the lease's owner.
         format!("revoke_lease ok lease {lease}"),
+        format!("revoke_lease ok lease {unused}"),
         "export started prefix 'cli/'".to_owned(),
         "import started 1 keys".to_owned(),
         "backup ok".to_owned(),
@@ -110,6 +113,9 @@ pub async fn check(fixture: &Fixture) {
     let waited = wait_until("every action is recorded", READY, is_complete).await;
     let mut actions = actions(fixture);
     assert!(waited.is_ok(), "{actions:#?}");
+    for purpose in [": unlock 'job'", ": kvctl lease revoke"] {
+        assert!(actions.iter().any(|it| it.ends_with(purpose)), "{actions:#?}");
+    }
     for record in &sent_once {
         assert_eq!(actions.iter().filter(|it| *it == record).count(), 1, "{actions:#?}");
     }

@@ -40,6 +40,8 @@ pub enum Step {
     BreakJwks(u16),
     Corrupt(u16, &'static str),
     UsePlainText(u16),
+    ScrapeInPlainText(u16),
+    IssueForAnotherHost(u16),
 }
 
 pub struct Scene {
@@ -125,8 +127,19 @@ impl Scene {
             Step::UsePlainText(node) => {
                 let client = Client::builder().endpoints([cluster.endpoint(node)]).deadline(READY);
                 let client = Box::pin(client.connect()).await.unwrap();
-                self.plain_client.insert(client).status(true).await.unwrap();
+                let admin = self.plain_client.insert(client).admin();
+                let diagnostics = admin.diagnostics(false).await.unwrap();
+                let compared = &diagnostics.nodes[0].setup.as_ref().unwrap().security;
+                assert_eq!(
+                    compared.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(" "),
+                    "tls-mode tls-ca audit-log tls-admin-names tls-node-names jwt-issuer jwt-audience \
+                        jwt-roles-claim jwks-file"
+                );
             }
+            Step::ScrapeInPlainText(node) => {
+                Observer::of(cluster, node).get("/metrics").await;
+            }
+            Step::IssueForAnotherHost(node) => self.setup.issue_for_another_host(node),
         }
     }
 }

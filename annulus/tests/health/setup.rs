@@ -40,6 +40,11 @@ impl Setup {
         ca.node(&["127.0.0.1"], validity).unwrap().write(&self.dir, &node.to_string()).unwrap();
     }
 
+    pub fn issue_for_another_host(&self, node: u16) {
+        let issued = self.ca.node(&["other.test"], Validity::days(365)).unwrap();
+        issued.write(&self.dir, &node.to_string()).unwrap();
+    }
+
     pub fn write_jwks(&self, node: u16, text: &str) {
         replace_file(&RealDisk, &self.dir, &format!("{node}.jwks"), text.as_bytes()).unwrap();
     }

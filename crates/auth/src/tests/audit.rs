@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::files::Fixture;
 use super::*;
+use crate::audit::output::Output;
 use crate::audit::{MAX_RECORDS_PER_SECOND, QUEUE_RECORDS};
 
 fn open() -> (Fixture, Arc<Authority>) {
@@ -70,6 +71,11 @@ async fn series_gets_one_record_per_user_and_minute() {
         assert_eq!(fixture.audit_log().await.len(), expected);
         tokio::time::sleep(Duration::from_secs(60)).await;
     }
+}
+
+#[test]
+fn dash_is_standard_output() {
+    assert!(matches!(Output::open("-".as_ref()), Ok(Output::Stream(..))));
 }
 
 #[tokio::test]
