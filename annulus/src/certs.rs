@@ -198,12 +198,8 @@ fn write_verified(
     name: &str,
 ) -> anyhow::Result<()> {
     let refused = |error| UsageError(format!("nothing was written: {error}"));
-    if let Some(expiry) = ca.verify(issued, hosts).map_err(refused)? {
-        eprintln!(
-            "note: {} expires at {}, before the new certificate",
-            expiry.certificate,
-            expiry.date()
-        );
+    if let Some(note) = ca.verify(issued, hosts).map_err(refused)? {
+        eprintln!("note: {note}");
     }
     Ok(issued.write(dir, name)?)
 }

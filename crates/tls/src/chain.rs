@@ -39,6 +39,7 @@ pub(crate) enum Flaw {
     Expired,
     CannotSign,
     CannotServe,
+    MissingIntermediate,
     UnusableIssuer(&'static str),
     MissingHost(String),
 }
@@ -90,6 +91,8 @@ pub(crate) struct Chain {
     pub(crate) refused_at_ms: u64,
     /// Why a root in the CA file refuses the chain, although it is valid up to an intermediate in that file.
     pub(crate) refusal_by_root: Option<Error>,
+    /// Whether the path to a root needs an intermediate that is only in the CA file.
+    lacks_intermediate: bool,
 }
 
 impl Chain {
@@ -121,8 +124,19 @@ impl Chain {
         // A renewed intermediate in the CA file does not help the clients that trust only the root.
         let sent: Vec<_> = issuers.iter().filter(|link| link.reaches_clients).cloned().collect();
         let is_complete = verify(&leaf, &sent, now).is_ok();
-        let expiry = first_expiry(&leaf, if is_complete { &sent } else { &issuers }, &[], now);
-        Ok(Self { leaf, issuers, expiry, refused_at_ms, refusal_by_root })
+        let has_lapsed = |link: &&Link| {
+            !is_complete
+                && !link.is_trusted
+                && unix_time(link.expiry.at_ms) <= now
+                && issuers.iter().any(|it| !it.reaches_clients && it.subject == link.subject)
+        };
+        let expiry = match sent.iter().find(has_lapsed) {
+            Some(link) => link.expiry.clone(),
+            None => first_expiry(&leaf, if is_complete { &sent } else { &issuers }, &[], now),
+        };
+        let has_root = refusal_by_root.is_none() && sent.iter().any(|link| link.is_trusted);
+        let lacks_intermediate = has_root && !is_complete;
+        Ok(Self { leaf, issuers, expiry, refused_at_ms, refusal_by_root, lacks_intermediate })
     }
 
     /// Returns the flaws with their explanations. `hosts` is `None` for a client's certificate.
@@ -143,6 +157,10 @@ impl Chain {
         let (Some(hosts), Ok(leaf)) = (hosts, ParsedCertificate::try_from(&self.leaf.der)) else {
             return flaws;
         };
+        if self.lacks_intermediate {
+            let problem = "is not followed by the intermediates that clients need to reach the root; append them";
+            add(Flaw::MissingIntermediate, problem);
+        }
         let (roots, intermediates) = split(&self.issuers);
         if let Err(error) = verify_server_cert_signed_by_trust_anchor(
             &leaf,

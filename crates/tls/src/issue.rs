@@ -17,7 +17,7 @@ use rcgen::{
 use rustls::{CertificateError, Error};
 use x509_parser::extensions::ParsedExtension;
 
-use crate::chain::{Chain, Expiry};
+use crate::chain::{Chain, Flaw};
 use crate::dial::server_name;
 use crate::error::{TlsError, defect};
 use crate::pem::{self, Pem};
@@ -201,12 +201,12 @@ impl Authority {
     }
 
     /// Checks a new certificate as nodes and clients with this CA would: a node's for `hosts`, or a client's without them.
-    /// Returns the expiry of the CA if that comes before the certificate's own.
+    /// Returns a note if the CA expires before the certificate, or if nodes accept it but other clients do not.
     pub fn verify(
         &self,
         issued: &Issued,
         hosts: Option<&[String]>,
-    ) -> Result<Option<Expiry>, TlsError> {
+    ) -> Result<Option<String>, TlsError> {
         let ca = Pem::new(self.origin.clone(), self.issued.cert_pem.as_bytes());
         let cert = Pem::new("the new file".to_owned(), issued.cert_pem.as_bytes());
         let key = Pem::new("the new key".to_owned(), issued.key_pem.as_bytes());
@@ -237,10 +237,18 @@ impl Authority {
         }
         let examples: Option<Vec<_>> =
             hosts.map(|hosts| hosts.iter().map(|host| host.replace('*', "any")).collect());
-        match chain.flaws(examples.as_deref(), now_ms).into_iter().next() {
-            Some((_, error)) => Err(error),
-            None => Ok((Some(chain.expiry.at_ms) < remote.expires_at_ms).then_some(chain.expiry)),
+        let (name, date) = (&chain.expiry.certificate, chain.expiry.date());
+        let mut note = (Some(chain.expiry.at_ms) < remote.expires_at_ms)
+            .then(|| format!("{name} expires at {date}, before the new certificate"));
+        for (flaw, error) in chain.flaws(examples.as_deref(), now_ms) {
+            // A cluster that already runs with such a CA must still be able to renew its certificates.
+            if !matches!(flaw, Flaw::Expired | Flaw::UnusableIssuer(_)) {
+                return Err(error);
+            }
+            note =
+                Some(format!("browsers, Python and curl will refuse the new certificate: {error}"));
         }
+        Ok(note)
     }
 
     fn sign(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {

@@ -166,7 +166,9 @@ async fn reload_refuses_files_that_are_worse() {
     let mid = sign(ca_params("mid", -1), Some(&root));
     let renewed = ca_params("mid", 9).signed_by(mid.key(), &root).unwrap().pem();
     fixture.install(&sign(node_params(9), Some(&mid)), &mid.pem(), &(root.pem() + &renewed));
-    assert_rejected(&node, "node.pem has expired", false).await;
+    assert_rejected(&node, "node.pem expired at", false).await;
+    fixture.install(&sign(node_params(9), Some(&mid)), "", &(root.pem() + &renewed));
+    assert_rejected(&node, "not followed by the intermediates", false).await;
     fixture.install(&good, "", &ca_params("root", -1).self_signed(root.key()).unwrap().pem());
     assert_rejected(&node, "ca.pem expired at", false).await;
     fixture.install(&good, "", &fixture.ca.issued().cert_pem);
@@ -228,7 +230,7 @@ async fn intermediate_issues_certificates_that_its_root_accepts() {
     let ca = fixture.authority(&sign(ca_params("mid", 9), Some(&root)), &root.pem()).unwrap();
     let issued = ca.node(&HOSTS, Validity::days(5)).unwrap();
     let limit = ca.verify(&issued, Some(&HOSTS.map(Into::into))).unwrap().unwrap();
-    assert!(limit.certificate.contains("CN=root"), "{limit:?}");
+    assert!(limit.contains("CN=root"), "{limit:?}");
     assert_eq!(ca.verify(&ca.client("ada", day()).unwrap(), None), Ok(None));
     issued.write(fixture.dir.path(), "node").unwrap();
     fixture.write("ca.pem", &root.pem());
@@ -253,11 +255,17 @@ fn unusable_certificates_fail_verification() {
     assert_refused(issue(&root, "", "other.test"), "name constraints of its CA");
     assert_refused(issue(&mid, &root.pem(), "other.test"), "name constraints");
     assert_refused(issue(&mid, "", "*.test"), "not valid for the name");
-    assert_refused(issue(&sign(ca_params("old", -1), None), "", "a.test"), "expired at");
-    let later = changed(ca_params("later", 9), |it| it.not_before = it.not_after - DAY);
-    assert_refused(issue(&sign(later, None), "", "a.test"), "is not valid yet");
-    let for_crls = changed(ca_params("crl", 9), only_for_crls);
-    assert_refused(issue(&sign(for_crls, None), "", "a.test"), "keyCertSign");
+    for (ca, problem) in [
+        (ca_params("old", -1), "expired at"),
+        (
+            changed(ca_params("later", 9), |it| it.not_before = it.not_after - DAY),
+            "is not valid yet",
+        ),
+        (changed(ca_params("crl", 9), only_for_crls), "keyCertSign"),
+    ] {
+        let note = issue(&sign(ca, None), "", "a.test").unwrap().unwrap();
+        assert!(note.contains("will refuse") && note.contains(problem), "{note}");
+    }
 }
 
 #[test]
