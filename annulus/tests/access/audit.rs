@@ -9,8 +9,8 @@ use std::process::Stdio;
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::{PortBlock, wait_until};
 use annulus_proto::v1;
-use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_file;
+use annulus_runtime::{Disk as _, RealDisk};
 use annulus_types::{KeyRange, token_of};
 use prost::Message as _;
 use rustix::process::Signal;
@@ -127,6 +127,11 @@ pub async fn check(fixture: &Fixture) {
 
 #[tokio::test]
 async fn records_survive_in_the_file_that_also_takes_the_log() {
+    Box::pin(share_file("/dev/stdout >log", false)).await;
+    Box::pin(share_file("log >>log", true)).await;
+}
+
+async fn share_file(output: &str, rotate: bool) {
     let layout = Layout { nodes: 1, ..Layout::default() };
     let cluster = Cluster::prepare(program(), "audit-shared", &layout).unwrap();
     let (listen, http, ports) =
@@ -134,15 +139,19 @@ async fn records_survive_in_the_file_that_also_takes_the_log() {
     let peer = format!("127.0.0.1:{}", ports.peer(1));
     let line = format!(
         "exec \"$0\" start --node-id 1 --data-dir data --listen {listen} --peer-listen {peer} --join {peer} \
-            --http-listen {http} --audit-log /dev/stdout >log 2>&1"
+            --http-listen {http} --audit-log {output} 2>&1"
     );
     let mut command = tokio::process::Command::new("sh");
     command.args(["-c", &line]).arg(program()).current_dir(cluster.path()).kill_on_drop(true);
     let (mut node, client) = (command.spawn().unwrap(), connect(&cluster).await);
     let init = || async { client.init(1, 0, 0).await.is_ok() };
+    if rotate {
+        Box::pin(wait_until("the node has opened its files", READY, init)).await.unwrap();
+        RealDisk.rename(&cluster.path().join("log"), &cluster.path().join("log.1")).unwrap();
+    }
     Box::pin(wait_until("the cluster is initialized", READY, init)).await.unwrap();
     let has_record = || {
-        let log = read_file(&RealDisk, &cluster.path().join("log"), 1 << 26).unwrap();
+        let log = read_file(&RealDisk, &cluster.path().join("log"), 1 << 26).unwrap_or_default();
         String::from_utf8_lossy(&log).contains(r#""call":"/annulus.v1.Admin/Init""#)
     };
     wait_until("the record is written", READY, || std::future::ready(has_record())).await.unwrap();

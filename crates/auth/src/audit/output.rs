@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use annulus_runtime::Env;
 use parking_lot::Mutex;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, OFlags, access, fcntl_getfl};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
@@ -44,9 +44,13 @@ impl Output {
         let file = || open_for_append(path).map(|_| Self::File(path.to_owned()));
         let Ok(target) = fs::metadata(path) else { return file() };
         // `/dev/stdout` cannot be opened if it is a socket, or a pipe that another user has created. If it is a file,
-        // the node's log would overwrite what another descriptor appends.
+        // the node's log would overwrite what another descriptor appends, unless it appends too.
+        let can_rotate =
+            target.is_file() && !["/dev", "/proc"].iter().any(|it| path.starts_with(it));
         for own in [duplicate(io::stdout().as_fd())?, duplicate(io::stderr().as_fd())?] {
-            if is_same_file(&own, &target) {
+            if is_same_file(&own, &target)
+                && !(can_rotate && fcntl_getfl(&own)?.contains(OFlags::APPEND))
+            {
                 return stream(Some(own));
             }
         }
