@@ -143,8 +143,14 @@ async fn single_node_keeps_the_metric_current_and_stops_without_its_data_directo
     client.put(RESTORE_MARKER, "").await.unwrap();
     observer.expect(Source::Metric, &[("restore-incomplete", 0)], "degraded").await;
 
-    RealDisk.rename(&cluster.data_dir(1), &cluster.path().join("moved")).unwrap();
-    let has_failed =
-        || ready(cluster.exit_status(1).unwrap().is_some_and(|it| it.code() == Some(1)));
-    wait_until("the node has exited with 1", READY, has_failed).await.unwrap();
+    let (data, moved) = (cluster.data_dir(1), cluster.path().join("moved"));
+    for path in [data.join("log"), data] {
+        cluster.wait_ready().await.unwrap();
+        RealDisk.rename(&path, &moved).unwrap();
+        let has_failed =
+            || ready(cluster.exit_status(1).unwrap().is_some_and(|it| it.code() == Some(1)));
+        wait_until("the node has exited with 1", READY, has_failed).await.unwrap();
+        RealDisk.rename(&moved, &path).unwrap();
+        cluster.start_node(1).unwrap();
+    }
 }

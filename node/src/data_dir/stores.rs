@@ -1,18 +1,30 @@
 //! Opens the write-ahead log and the storage engine in the data directory.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use annulus_engine::{Engine, EngineKind};
-use annulus_runtime::Env;
+use annulus_runtime::{Disk, Env};
 use annulus_server::Tables;
 use annulus_wal::{Wal, Writer};
 use anyhow::Context as _;
 
 use crate::Options;
 
+/// Returns the directories of the log and of the engine.
+fn dirs(options: &Options) -> [PathBuf; 2] {
+    ["log", &format!("engine-{}", options.engine)].map(|name| options.data_dir.join(name))
+}
+
+/// Returns whether the directory of an open store certainly no longer exists.
+pub(crate) fn is_one_gone(disk: &dyn Disk, options: &Options) -> bool {
+    let [log, engine] = dirs(options).map(|dir| matches!(disk.exists(&dir), Ok(false)));
+    log || (engine && options.engine != EngineKind::Memory && options.engine_override.is_none())
+}
+
 pub(crate) fn open_log(env: &Env, options: &Options) -> anyhow::Result<(Wal, Writer)> {
     let random = env.random.clone();
-    let dir = options.data_dir.join("log");
+    let [dir, _] = dirs(options);
     let opened = Wal::open(Arc::clone(&env.disk), &dir, options.log.clone(), move || random.u64());
     opened.with_context(|| dir.display().to_string())
 }
@@ -30,7 +42,7 @@ pub(crate) fn open_engine(
     if let Some(engine) = &options.engine_override {
         return Ok(Arc::clone(engine));
     }
-    let dir = options.data_dir.join(format!("engine-{}", options.engine));
+    let [_, dir] = dirs(options);
     let memory = options.memory.engine;
     // sled is rebuilt from checkpoint files. If those are unusable too, their replicas stay closed, and the quarantined
     // directory remains for repair.

@@ -10,6 +10,7 @@ use annulus_proto::v1;
 use annulus_tls::NodeTls;
 
 use crate::data_dir::identity::Identity;
+use crate::data_dir::stores;
 use crate::{Node, memory_limit_bytes};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,9 +60,12 @@ impl Node {
 
     /// The node would otherwise acknowledge writes to files that no start can find. Blocking.
     fn stop_if_data_dir_is_gone(&self) {
-        let dir = &self.options.data_dir;
-        if self.host().is_some() && matches!(Identity::read(&*self.env.disk, dir), Ok(None)) {
-            tracing::error!(folder = %dir.display(), "the data directory or its identity files were removed");
+        let (dir, disk) = (&self.options.data_dir, &*self.env.disk);
+        if self.host().is_some()
+            && (matches!(Identity::read(disk, dir), Ok(None))
+                || stores::is_one_gone(disk, &self.options))
+        {
+            tracing::error!(folder = %dir.display(), "the data directory, or its identity, log or engine, was removed");
             self.env.tasks.request_stop("the data directory is gone");
         }
     }
