@@ -117,7 +117,11 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
     let unmeasured = |id: &u32| !outdated.contains(id) && last.measured(*id).is_none();
     let silent: Vec<u32> = last.diagnostics.silent.iter().copied().filter(unmeasured).collect();
     of_nodes(measured, &silent, "no response");
-    let unknown = last.all_reported().filter(|(_, node)| node.is_disk_full.is_none());
+    // The full disk of an older node is an estimate.
+    let is_older = |id| last.measured(id).is_some_and(|node| node.setup.is_none());
+    let unknown = last.all_reported();
+    let unknown =
+        unknown.filter(|(id, it)| it.is_disk_full.is_none_or(|full| full && is_older(*id)));
     let unknown: Vec<u32> = unknown.map(|(id, _)| id).collect();
     of_nodes("files, settings, memory and rejected writes", &unknown, "older release");
     let balance = match evidence.overview() {

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 
+use crate::text::name_nodes;
+
 /// The space that a node of 0.1.3 keeps free with the default settings, unless that is over a quarter of its disk.
 const DEFAULT_RESERVE_BYTES: u64 = 928 << 20;
 
@@ -48,6 +50,16 @@ impl Sample {
                 measured.map_or(0, |it| DEFAULT_RESERVE_BYTES.min(it.disk_total_bytes / 4));
             node.is_disk_full = (node.disk_free_bytes < reserve).then_some(true);
         }
+    }
+
+    /// Says which nodes besides `node` may have a full disk that the estimate misses, if any.
+    pub fn unchecked_disks(&self, node: u32) -> Option<String> {
+        let older = self.all_reported().filter(|(id, it)| *id != node && it.is_disk_full.is_none());
+        let older: Vec<u32> = older.map(|(id, _)| id).collect();
+        let nodes = (!older.is_empty()).then(|| name_nodes(&older))?;
+        Some(format!(
+            "disk reserve of {nodes} (older release; see the metric annulus_disk_reserve_bytes)"
+        ))
     }
 
     /// The diagnostics of each node that sent them, with its id.

@@ -21,6 +21,7 @@ struct CanStopView {
     node: u32,
     can_stop: bool,
     blockers: Vec<Blocker>,
+    skipped: Vec<String>,
 }
 
 /// Runs `kvctl node can-stop`. Fails with `BadRequest` for an unknown node.
@@ -52,7 +53,9 @@ pub async fn can_stop(context: &Context, args: &NodeCanStop) -> Result<Answer, E
 async fn check(client: &Client, node: u32, limit: Duration) -> Result<CanStopView, Error> {
     let evidence = Observer::new(client, Depth::Replicas, limit).until_conclusive().await?;
     let blockers = evidence.cluster()?.blockers(node)?;
-    Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers })
+    let skipped = evidence.samples.last().and_then(|it| it.unchecked_disks(node));
+    let skipped = skipped.into_iter().collect();
+    Ok(CanStopView { node, can_stop: blockers.is_empty(), blockers, skipped })
 }
 
 /// Each distinct reason, with the number of groups it affects.
@@ -72,8 +75,11 @@ fn reasons(blockers: &[Blocker]) -> Vec<String> {
 fn text(view: &CanStopView) -> String {
     let node = view.node;
     if view.can_stop {
+        let skipped: Vec<_> =
+            view.skipped.iter().map(|it| format!("Not checked: {it}\n")).collect();
         return format!(
-            "Node {node} can be stopped: each of its groups keeps an up-to-date majority.\n"
+            "Node {node} can be stopped: each of its groups keeps an up-to-date majority.\n{}",
+            skipped.concat()
         );
     }
     format!("Node {node} cannot be stopped safely.\n  {}\n", reasons(&view.blockers).join("\n  "))

@@ -67,7 +67,15 @@ fn older_node_has_a_full_disk_below_the_default_reserve() {
             it.diagnostics.nodes[0].disk_total_bytes = total << 20;
             it.estimate_full_disks();
         });
-        evidence.samples.remove(0).status.nodes[0].is_disk_full()
+        let skipped = diagnose(&evidence).unwrap().skipped;
+        assert!(skipped[0].ends_with("of node 1 (older release)"), "{skipped:?}");
+        let sample = evidence.samples.remove(0);
+        let is_full = sample.status.nodes[0].is_disk_full();
+        assert_eq!(
+            (sample.unchecked_disks(1), sample.unchecked_disks(2).is_none()),
+            (None, is_full)
+        );
+        is_full
     };
     assert!(with_mib(927, 100_000) && with_mib(149, 600));
     assert!(!with_mib(928, 100_000) && !with_mib(150, 600));
