@@ -69,6 +69,19 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-tls",
         ]),
     ),
+    ("annulus-text", Allowed::Only(&[])),
+    ("annulus-load", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-client"])),
+    (
+        "annulus-transfer",
+        Allowed::Only(&[
+            "annulus-types",
+            "annulus-runtime",
+            "annulus-proto",
+            "annulus-client",
+            "annulus-text",
+            "annulus-auth",
+        ]),
+    ),
     ("annulus-server", Allowed::Only(ROLE)),
     ("annulus-shard-manager", Allowed::Only(ROLE)),
     ("annulus-node", Allowed::Only(NODE)),
@@ -80,7 +93,9 @@ const EDGES: &[(&str, Allowed)] = &[
         "annulus-kvctl",
         Allowed::Only(&[
             "annulus-auth",
-            "annulus-benches",
+            "annulus-load",
+            "annulus-text",
+            "annulus-transfer",
             "annulus-client",
             "annulus-health",
             "annulus-proto",
@@ -94,6 +109,7 @@ const EDGES: &[(&str, Allowed)] = &[
         Allowed::Only(&[
             "annulus-client",
             "annulus-harness",
+            "annulus-load",
             "annulus-proto",
             "annulus-runtime",
             "annulus-types",

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use annulus_kvctl::text::decode_text;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_file;
+use annulus_text::decode::decode_text;
 use toml::{Table, Value};
 
 use super::settings::{defaults, settings};

@@ -1,6 +1,6 @@
 //! Parses and formats values with units.
 //!
-//! Durations and sizes come from [`annulus_kvctl::units`]. Parsing never rounds or assumes a unit, and its errors name
+//! Durations and sizes come from [`annulus_text::units`]. Parsing never rounds or assumes a unit, and its errors name
 //! the expected format ([`FormatError`]).
 //!
 //! Invariant: a displayed value parses back to the same value.
@@ -9,7 +9,7 @@ use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
-pub use annulus_kvctl::units::{ByteSize, Duration};
+pub use annulus_text::units::{ByteSize, Duration};
 use serde::{Deserialize, Serialize};
 
 /// A value in the wrong format.

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use annulus_client::{Client, NodeId, RoutingTable};
 use annulus_kvctl::names::GroupNames;
-use annulus_kvctl::units::human_bytes;
 use annulus_proto::v1;
 use annulus_runtime::Env;
+use annulus_text::units::human_bytes;
 use annulus_types::MemberRole;
 use anyhow::bail;
 

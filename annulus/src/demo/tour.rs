@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use annulus_client::{Client, NodeId, Session};
 use annulus_kvctl::names::GroupNames;
-use annulus_kvctl::units::human_bytes;
 use annulus_runtime::{Env, Random};
+use annulus_text::units::human_bytes;
 use anyhow::Context as _;
 
 use super::failover::{Outcome, Target, kill_leader, restart_node, target};

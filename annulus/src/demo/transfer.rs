@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use annulus_client::{Consistency, KeyRange};
-use annulus_kvctl::units::human_bytes;
 use annulus_runtime::disk;
+use annulus_text::units::human_bytes;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;

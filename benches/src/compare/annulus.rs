@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use annulus_benches::{Cluster, Meter, Space};
 use annulus_client::Client;
 use annulus_harness::cluster::Cluster as Nodes;
+use annulus_load::{Cluster, Meter, Space};
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use anyhow::Result;
 

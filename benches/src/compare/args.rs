@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_benches::Workload;
-use annulus_benches::drive::MAX_IN_FLIGHT;
-use annulus_benches::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
+use annulus_load::Workload;
+use annulus_load::drive::MAX_IN_FLIGHT;
+use annulus_load::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand, value_parser};
 

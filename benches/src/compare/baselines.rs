@@ -6,8 +6,8 @@ mod sync;
 
 use std::sync::Arc;
 
-use annulus_benches::{Meter, Space, Workload};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
+use annulus_load::{Meter, Space, Workload};
 use anyhow::{Context as _, Result};
 
 use crate::args::Compare;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::Distribution;
 use annulus_client::{Cache, Client};
+use annulus_load::Distribution;
 use annulus_runtime::{Env, Random};
 use anyhow::{Result, ensure};
 use bytes::Bytes;

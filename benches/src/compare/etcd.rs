@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use annulus_benches::{Failure, Found, Meter, Space, Target};
 use annulus_client::{KeyRange, MayHaveApplied};
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
+use annulus_load::{Failure, Found, Meter, Space, Target};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_benches::cost::{Count, Reading, spent};
-use annulus_benches::drive::MAX_IN_FLIGHT;
-use annulus_benches::{
-    Distribution, Failure, Found, Meter, Plan, Report, Space, Target, Workload, drive,
-};
 use annulus_client::{Client, MayHaveApplied};
 use annulus_harness::cluster::Cluster as Nodes;
+use annulus_load::cost::{Count, Reading, spent};
+use annulus_load::drive::MAX_IN_FLIGHT;
+use annulus_load::{
+    Distribution, Failure, Found, Meter, Plan, Report, Space, Target, Workload, drive,
+};
 use annulus_runtime::Env;
 use annulus_types::limits::{MAX_DEADLINE, MULTI_GET_KEYS};
 use anyhow::{Context as _, Result, ensure};

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use annulus_benches::{Cluster, Failure, Space, Target};
+use annulus_load::{Cluster, Failure, Space, Target};
 use annulus_runtime::{OnEnd, Tasks};
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -86,8 +86,8 @@ async fn write<T: Preload>(target: &T, space: &Space, numbers: Range<u64>) -> Re
 mod tests {
     use std::collections::HashMap;
 
-    use annulus_benches::{Found, Violation};
     use annulus_client::MayHaveApplied;
+    use annulus_load::{Found, Violation};
     use annulus_runtime::Random;
     use parking_lot::Mutex;
 

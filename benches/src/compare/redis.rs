@@ -7,9 +7,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use annulus_benches::{Failure, Found, Meter, Space, Target};
 use annulus_client::MayHaveApplied;
 use annulus_harness::process::{PortBlock, Process, WorkDir, wait_until};
+use annulus_load::{Failure, Found, Meter, Space, Target};
 use annulus_runtime::{Env, Network, OnEnd};
 use anyhow::{Result, ensure};
 use bytes::Bytes;

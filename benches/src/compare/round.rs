@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::{Distribution, Meter, Plan, Report, Space, Target, Workload, drive};
+use annulus_load::{Distribution, Meter, Plan, Report, Space, Target, Workload, drive};
 use annulus_runtime::Env;
 use anyhow::Result;
 use clap::ValueEnum;

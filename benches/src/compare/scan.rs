@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive};
 use annulus_client::KeyRange;
 use annulus_harness::process::WorkDir;
+use annulus_load::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive};
 use annulus_runtime::Env;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use annulus_benches::Space;
 use annulus_harness::process::{Process, WorkDir};
+use annulus_load::Space;
 use annulus_runtime::Env;
 use anyhow::Result;
 

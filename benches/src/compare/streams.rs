@@ -7,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_benches::{Failure, Found, Target};
 use annulus_client::{Error, ErrorKind};
+use annulus_load::{Failure, Found, Target};
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;

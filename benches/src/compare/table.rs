@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use annulus_benches::cost::Count;
-use annulus_benches::{Report, Workload};
+use annulus_load::cost::Count;
+use annulus_load::{Report, Workload};
 use indicatif::HumanCount;
 use tabled::builder::Builder;
 use tabled::settings::object::Columns;
@@ -210,7 +210,7 @@ pub fn markdown(rows: &[Vec<String>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use annulus_benches::{Distribution, Outcome, Plan};
+    use annulus_load::{Distribution, Outcome, Plan};
     use std::time::Duration;
 
     use super::*;
@@ -226,9 +226,9 @@ mod tests {
             length: Duration::from_secs(1),
             seed: 1,
         };
-        let mut ledger = annulus_benches::record::Ledger::default();
+        let mut ledger = annulus_load::record::Ledger::default();
         for _ in 0..operations {
-            ledger.done(annulus_benches::workload::Kind::Update, 2_000);
+            ledger.done(annulus_load::workload::Kind::Update, 2_000);
         }
         if failed > 0 {
             ledger.failed.insert("Overloaded", failed);

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive};
 use annulus_harness::cluster::{Cluster as Nodes, Layout};
 use annulus_harness::secure::{ADMIN, Certificates, Operator, authority};
+use annulus_load::{Cluster, Distribution, Meter, Plan, Report, Space, Workload, drive};
 use annulus_runtime::Env;
 use annulus_types::limits::MAX_DEADLINE;
 use anyhow::{Result, ensure};

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use annulus_benches::{Failure, Found, Target};
 use annulus_client::Error;
+use annulus_load::{Failure, Found, Target};
 use annulus_proto::convert::error_of;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::{GetRequest, PutRequest};

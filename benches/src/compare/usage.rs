@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use annulus_benches::Meter;
-use annulus_benches::cost::{Count, spent};
+use annulus_load::Meter;
+use annulus_load::cost::{Count, spent};
 use annulus_runtime::Env;
 use anyhow::{Context as _, Result};
 use serde::Serialize;

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::Target;
-use annulus_benches::record::latencies;
 use annulus_client::{KeyRange, WatchEvent};
 use annulus_harness::cluster::READY;
 use annulus_harness::process::{WorkDir, wait_until};
+use annulus_load::Target;
+use annulus_load::record::latencies;
 use annulus_runtime::{Clock, Env, OnEnd};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;

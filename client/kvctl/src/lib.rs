@@ -18,8 +18,6 @@ mod files;
 pub mod names;
 pub mod output;
 mod suggest;
-pub mod text;
-pub mod units;
 mod values;
 
 use std::ffi::OsString;
@@ -28,6 +26,8 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use clap::CommandFactory;
+
+pub use annulus_text::{decode as text, units};
 
 pub use crate::credentials::Credentials;
 pub use crate::suggest::nearest;

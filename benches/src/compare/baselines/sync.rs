@@ -4,8 +4,8 @@
 use std::io;
 use std::path::Path;
 
-use annulus_benches::{Failure, Found, Target};
 use annulus_client::MayHaveApplied;
+use annulus_load::{Failure, Found, Target};
 use annulus_runtime::{DiskFile, Env, OnEnd, Open};
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 const FILE_BYTES: usize = 16 << 20;
 const BLOCK_BYTES: usize = 4_096;
 /// The queue has room for every operation in flight, so that senders never wait.
-const MAX_QUEUED: usize = annulus_benches::drive::MAX_IN_FLIGHT;
+const MAX_QUEUED: usize = annulus_load::drive::MAX_IN_FLIGHT;
 
 struct Append {
     key: Bytes,

@@ -1,6 +1,6 @@
 //! Arguments of `bench`.
 
-use annulus_benches::{Distribution, Workload, drive, space};
+use annulus_load::{Distribution, Workload, drive, space};
 use clap::{Args, ValueEnum};
 
 /// The limit on `--keys`, because the benchmark keeps 24 bytes of state per key.

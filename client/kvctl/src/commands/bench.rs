@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_benches::{Cluster, Failure, Meter, Plan, Report, Second, Space, Workload};
 use annulus_client::{Client, Error, ErrorKind, RoutingTable};
+use annulus_load::{Cluster, Failure, Meter, Plan, Report, Second, Space, Workload};
 use annulus_runtime::Env;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -136,7 +136,7 @@ async fn measure(
     if workload.needs_keys() {
         progress.set_message(format!("writing {} keys", args.keys));
         tokio::select! {
-            written = annulus_benches::fill(cluster, space, SETUP_IN_FLIGHT) => {
+            written = annulus_load::fill(cluster, space, SETUP_IN_FLIGHT) => {
                 written.map_err(|failure| not_written(&failure))?;
             }
             () = interrupted() => return Ok(None),
@@ -155,10 +155,9 @@ async fn measure(
     };
     let meter = Meter { pages: metrics_addrs(&table), processes: Vec::new() };
     let target = cluster.clone();
-    let driven =
-        annulus_benches::drive(env, target, space, &plan, &meter, interrupted(), |second| {
-            progress.set_message(progress_text(second));
-        });
+    let driven = annulus_load::drive(env, target, space, &plan, &meter, interrupted(), |second| {
+        progress.set_message(progress_text(second));
+    });
     let outcome = driven.await.map_err(|error| internal(&error))?;
     let is_empty = outcome.seconds.is_empty();
     Ok((!is_empty).then(|| Report::new(&plan, &outcome)))
@@ -189,7 +188,7 @@ fn metrics_addrs(table: &RoutingTable) -> Vec<String> {
 async fn remove_keys(cluster: &Cluster, space: &Space, keys: Vec<u64>) -> (u64, Option<String>) {
     let all = keys.len() as u64;
     tokio::select! {
-        (left, why) = annulus_benches::remove(cluster, space, keys, SETUP_IN_FLIGHT) => {
+        (left, why) = annulus_load::remove(cluster, space, keys, SETUP_IN_FLIGHT) => {
             (left, why.map(|failure| failure.to_string()))
         }
         () = interrupted() => (all, Some("the removal was interrupted".to_owned())),

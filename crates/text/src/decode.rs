@@ -34,7 +34,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
 }
 
 /// Converts CRLF and CR line endings to LF.
-pub(crate) fn with_lf(text: &str) -> String {
+pub fn with_lf(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
