@@ -31,7 +31,6 @@ impl Config {
             ca: self.tls_ca.clone(),
             peer_ca: optional(&self.tls_peer_ca),
             node_names: self.tls_node_names.clone(),
-            admin_names: self.tls_admin_names.clone(),
             mode: self.tls_mode,
             hosts: self.advertised_hosts(),
         });

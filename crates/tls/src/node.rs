@@ -88,8 +88,6 @@ pub struct NodeTlsOptions {
     pub peer_ca: Option<PathBuf>,
     /// The common names or DNS names that mark a node certificate.
     pub node_names: Vec<String>,
-    /// The common names of client certificates that always have the admin role.
-    pub admin_names: Vec<String>,
     pub mode: TlsMode,
     /// The DNS names and IP addresses that the node advertises. A reload must not lose any of them.
     pub hosts: Vec<String>,

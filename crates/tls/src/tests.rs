@@ -115,7 +115,6 @@ impl Fixture {
             key: self.path("node.key"),
             ca: self.path("ca.pem"),
             node_names: vec![NODE_NAME.to_owned()],
-            admin_names: vec!["admin".to_owned()],
             ..NodeTlsOptions::default()
         }
     }
@@ -135,18 +134,18 @@ impl Fixture {
 }
 
 #[tokio::test]
-async fn certificates_identify_users_admins_and_nodes() {
+async fn certificates_identify_users_and_nodes() {
     let fixture = Fixture::new();
     let (node, ca) = (fixture.node(), &fixture.ca);
     for (client, expected) in [
-        (fixture.anonymous(), (None, false, false)),
-        (fixture.client(ca.client("ada", day())), (Some("ada"), false, false)),
-        (fixture.client(ca.client("admin", day())), (Some("admin"), true, false)),
-        (fixture.client(ca.client(NODE_NAME, day())), (Some(NODE_NAME), false, false)),
-        (fixture.client(ca.node(&HOSTS, day())), (Some(NODE_NAME), false, true)),
+        (fixture.anonymous(), (None, false)),
+        (fixture.client(ca.client("ada", day())), (Some("ada"), false)),
+        (fixture.client(ca.client("admin", day())), (Some("admin"), false)),
+        (fixture.client(ca.client(NODE_NAME, day())), (Some(NODE_NAME), false)),
+        (fixture.client(ca.node(&HOSTS, day())), (Some(NODE_NAME), true)),
     ] {
         let remote = visit(&client, &node, Port::Client).await.unwrap().remote;
-        assert_eq!((remote.user.as_deref(), remote.is_admin, remote.is_node), expected);
+        assert_eq!((remote.user.as_deref(), remote.is_node), expected);
         assert!(remote.is_tls);
     }
     for addr in [ADDR, "127.0.0.1:1", "[::1]:1"] {
@@ -207,7 +206,9 @@ async fn http_port_treats_an_invalid_certificate_as_none() {
             assert_refused(remote.ignored_certificate.take().map_or(Ok(()), Err), cause);
             assert_eq!(remote, Remote { is_tls: true, ..Remote::default() });
         } else {
-            assert!(remote.is_admin && remote.ignored_certificate.is_none());
+            assert!(
+                remote.user.as_deref() == Some("admin") && remote.ignored_certificate.is_none()
+            );
         }
     }
 }

@@ -32,8 +32,6 @@ pub struct Remote {
     /// The certificate's common name, if it has exactly one.
     pub user: Option<String>,
     pub is_node: bool,
-    /// Whether this is a client certificate with one of the admin names.
-    pub is_admin: bool,
     /// The certificate's expiry, in milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
     /// Why the HTTP port treats this client as one without a certificate.
@@ -49,7 +47,6 @@ pub(crate) struct Trust {
     /// The names of all CAs, from which a browser chooses its certificate.
     hints: Vec<DistinguishedName>,
     node_names: Vec<String>,
-    admin_names: Vec<String>,
 }
 
 impl Trust {
@@ -57,7 +54,6 @@ impl Trust {
         ca: &Pem,
         peer_ca: Option<&Pem>,
         node_names: &[String],
-        admin_names: &[String],
     ) -> Result<Self, TlsError> {
         let keys = |pem: &Pem| -> Result<Vec<_>, TlsError> {
             Ok(pem.certificates()?.iter().filter_map(public_key).collect())
@@ -82,14 +78,7 @@ impl Trust {
         if hints.iter().map(|name| name.as_ref().len()).sum::<usize>() > MAX_HINT_BYTES {
             hints.clear();
         }
-        Ok(Self {
-            users,
-            nodes,
-            hints,
-            excluded_keys,
-            node_names: node_names.to_vec(),
-            admin_names: admin_names.to_vec(),
-        })
+        Ok(Self { users, nodes, hints, excluded_keys, node_names: node_names.to_vec() })
     }
 
     /// Verifies a chain that starts with the remote's own certificate. An empty chain is anonymous.
@@ -106,17 +95,8 @@ impl Trust {
             self.users.verify_client_cert(leaf, intermediates, now)?;
         }
         let user = common_name(&parse(leaf).ok_or(CertificateError::BadEncoding)?);
-        let is_admin =
-            !is_node && user.as_ref().is_some_and(|user| self.admin_names.contains(user));
         let expires_at_ms = expires_at_ms(leaf);
-        Ok(Remote {
-            is_tls: true,
-            user,
-            is_node,
-            is_admin,
-            expires_at_ms,
-            ignored_certificate: None,
-        })
+        Ok(Remote { is_tls: true, user, is_node, expires_at_ms, ignored_certificate: None })
     }
 
     pub(crate) fn verify_node(

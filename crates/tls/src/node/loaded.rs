@@ -57,7 +57,7 @@ impl Loaded {
         clock: &Clock,
     ) -> Result<Self, TlsError> {
         let Files { cert, key, ca, peer_ca } = &files;
-        let trust = Trust::new(ca, peer_ca.as_ref(), &options.node_names, &options.admin_names)?;
+        let trust = Trust::new(ca, peer_ca.as_ref(), &options.node_names)?;
         let trust = Arc::new(trust);
         let identity = pem::identity(cert, key)?;
         let (leaf, intermediates) =
