@@ -219,7 +219,7 @@ impl Authority {
                 ca.origin
             ))
         };
-        let trust = Trust::new(&ca, None, &[NODE_NAME.to_owned()], &[])?;
+        let trust = Trust::new(&ca, None, &[NODE_NAME.to_owned()])?;
         let remote =
             trust.identify(&identity.cert, unix_time(now_ms)).map_err(|it| refused(&it))?;
 
