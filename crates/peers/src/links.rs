@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use crate::address_book::AddressBook;
 use crate::boot_history::{BootHistory, UnreadableHistory};
 use crate::connect;
-use crate::frames::{Lane, Sender};
+use crate::frames::Lane;
 use crate::link::{Link, LinkError, Route};
 use crate::options::Options;
 use crate::versions::Capabilities;
@@ -95,9 +95,10 @@ impl Links {
         self.options.ping(&self.wal)
     }
 
+    /// Returns this node's identity and the settings of its links.
     #[must_use]
-    pub fn sender(&self) -> Sender {
-        self.options.sender()
+    pub fn options(&self) -> &Options {
+        &self.options
     }
 
     /// Returns whether `node` may have failed. A node without a link has not been pinged and is not suspected.
@@ -141,16 +142,11 @@ impl Links {
         self.links.lock().get(&node).is_some_and(|link| link.is_short_of_disk())
     }
 
-    #[must_use]
-    pub fn own_capabilities(&self) -> Capabilities {
-        self.options.capabilities
-    }
-
     /// Returns the capabilities of `node`, which may be the local node, or `None` while its link is down.
     #[must_use]
     pub fn capabilities(&self, node: NodeId) -> Option<Capabilities> {
         if node == self.options.info.id {
-            return Some(self.own_capabilities());
+            return Some(self.options.capabilities);
         }
         self.links.lock().get(&node)?.capabilities()
     }

@@ -33,8 +33,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 pub use self::files::CutFiles;
 use crate::group::Group;
-use crate::host::Host;
-use crate::proposal::batcher::HoldGuard;
+use crate::proposal::batcher::hold::HoldGuard;
+use crate::registry::Registry;
 use crate::snapshot::SnapshotView;
 pub use crate::snapshot::files::FileCursor;
 use crate::snapshot::store::SnapshotStore;
@@ -43,13 +43,25 @@ use crate::storage::state_machine::StateMachine;
 use crate::types::entry_id;
 use crate::weaken::Weaken;
 
-impl Host {
+/// Starts this node's part of a cut.
+pub struct Cuts {
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) registry: Arc<Registry>,
+}
+
+impl Cuts {
+    /// Returns the complete cuts that an earlier process has left, and deletes the others. Call it once, before the
+    /// first cut.
+    pub async fn inherit(&self) -> Vec<CutFiles> {
+        CutFiles::inherit(&self.snapshots).await
+    }
+
     /// The storage groups that this node could hold now.
     ///
     /// # Errors
     /// `NotReady` if the node has no room for their views or files.
-    pub async fn prepare_cut(&self) -> Result<Vec<GroupId>, Error> {
-        let mut groups = self.groups();
+    pub async fn prepare(&self) -> Result<Vec<GroupId>, Error> {
+        let mut groups = self.registry.groups();
         groups.retain(|group| group.id() != GroupId::MANAGER && group.can_grant_reads());
         if !groups.is_empty() {
             drop(self.cut_permit()?);
@@ -67,7 +79,7 @@ impl Host {
     pub fn hold(&self, groups: &[GroupId], limit: Duration) -> Result<Hold, Error> {
         let permit = Arc::new(self.cut_permit()?);
         let hold = |&id: &GroupId| {
-            let group = self.group(id).ok_or_else(|| leader_changed(id))?;
+            let group = self.registry.group(id).ok_or_else(|| leader_changed(id))?;
             let vote = group.replica.lease.view().leading.ok_or_else(|| leader_changed(id))?;
             let busy = || Error::not_ready(format!("another backup is holding group {id}"));
             let guard = group.batcher.hold(limit).ok_or_else(busy)?;
@@ -80,12 +92,6 @@ impl Host {
     fn cut_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         let busy = || Error::not_ready("two other backups are being copied; try again later");
         self.snapshots.try_cut_permit().ok_or_else(busy)
-    }
-}
-
-impl Group {
-    fn can_grant_reads(&self) -> bool {
-        self.check_trusted().is_ok() && self.replica.lease.is_valid(self.env.clock.boot())
     }
 }
 

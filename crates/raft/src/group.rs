@@ -1,9 +1,11 @@
 //! The handle through which a node's services use one group: proposals, reads and status.
 
 pub(crate) mod members;
+pub(crate) mod reads;
 pub(crate) mod verify;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_peers::frames::Lane;
@@ -11,12 +13,14 @@ use annulus_peers::{Links, Route};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::Env;
-use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId, Role, ServedBy, ShardId};
-use annulus_wal::{GroupLog, Vote};
+use annulus_types::{Error, ErrorKind, GroupId, Limit, NodeId, ReplicaId, Role, ShardId};
+use annulus_wal::{EntryId, GroupLog, StreamId, Vote};
 use bytes::Bytes;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::errors::{ClientWriteError, RaftError};
 
+use crate::entry::{ControlEntry, Decoded};
 use crate::group::members::{MemberView, MembershipView};
 use crate::machine::Machine;
 use crate::proposal::batcher::Batcher;
@@ -24,9 +28,13 @@ use crate::proposal::{Proposal, Proposed, refuse};
 use crate::replica::ReplicaState;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::state_machine::StateMachine;
-use crate::types::TypeConfig;
-use crate::weaken::{Weaken, Weakened};
+use crate::types::{Command, Payload, TypeConfig, entry_from_log, entry_id};
+use crate::weaken::Weakened;
 
+/// The suggested retry delay while leadership moves to another replica.
+const TRANSFER_RETRY_MS: u32 = 200;
+/// How many entries at the end of the log are searched for a timestamp. Elections and membership changes have none.
+const MAX_ENTRIES_SEARCHED: u64 = 16;
 /// If a leadership transfer elects no new leader within this time, the other voters are asked to campaign (H3).
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -41,18 +49,6 @@ pub struct Group {
     pub(crate) machine: Arc<dyn Machine>,
     pub(crate) snapshots: Arc<SnapshotStore>,
     pub(crate) weaken: Weakened,
-}
-
-/// Permission to read local state, which includes every write acknowledged before the request arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadGrant {
-    /// How the replica established that its state is recent enough.
-    pub served_by: ServedBy,
-    /// This replica's role at the time of the grant.
-    pub role: Role,
-    pub term: u64,
-    /// The maximum age of the data in microseconds; `None` if unknown.
-    pub staleness_bound_us: Option<u64>,
 }
 
 /// A replica's view of its own state.
@@ -91,6 +87,10 @@ impl Group {
         self.replica.me
     }
 
+    pub(crate) fn stream(&self) -> StreamId {
+        StreamId { group: self.id(), replica: self.replica() }
+    }
+
     /// Proposes one operation on a shard and waits up to `limit` for the state machine's reply. Dropping the future
     /// does not cancel the operation.
     ///
@@ -112,6 +112,46 @@ impl Group {
         match self.check_alive() {
             Ok(()) => self.batcher.propose_all(proposals),
             Err(error) => refuse(proposals.into_iter().map(|next| next.answer), &error),
+        }
+    }
+
+    /// Checks that this replica may accept operations that add data. Always succeeds on a follower.
+    ///
+    /// # Errors
+    /// `DiskFull` if no quorum has space; `Overloaded` if only this replica lacks space and is about to transfer
+    /// leadership.
+    pub fn check_growth(&self) -> Result<(), Error> {
+        if self.replica.lease.view().leading.is_none() {
+            // The proposal itself fails with `NotLeader`, which names the leader.
+            return Ok(());
+        }
+        if self.replica.disk_limits.is_group_short.load(Ordering::Relaxed) {
+            return Err(Error::refused(ErrorKind::DiskFull));
+        }
+        if self.replica.disk_limits.rejects_entries() {
+            return Err(Error::overloaded(Limit::LeaderDisk, TRANSFER_RETRY_MS));
+        }
+        Ok(())
+    }
+
+    /// The header of a control entry. It repeats the last applied time, so the group's clock does not advance (W5).
+    pub(crate) fn control_header(&self, version: u16) -> ControlEntry {
+        ControlEntry {
+            version,
+            group_time_ms: self.group_time_ms(),
+            wall_ms: self.env.clock.wall_ms(),
+        }
+    }
+
+    /// Proposes a control entry, bypassing the batcher, and waits until it is applied. The caller holds the replica's
+    /// `control_entry_lock`. Fails with `NotLeader` or `OutcomeUnknown`.
+    pub(crate) async fn propose_control(&self, entry: Bytes) -> Result<EntryId, Error> {
+        match Box::pin(self.raft.client_write(Command(entry))).await {
+            Ok(written) => Ok(entry_id(&written.log_id)),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(self.not_leader())
+            }
+            Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
         }
     }
 
@@ -140,145 +180,6 @@ impl Group {
             Some(reason) => Err(Error::not_ready(reason)),
             None => Ok(()),
         }
-    }
-
-    /// Waits up to `limit` until a linearizable read may use local state (R1, R2). Cancel-safe.
-    ///
-    /// A `strict` read requires a heartbeat round that starts after the call. Followers serve only strict reads, and
-    /// ask the leader for that round. After a strict grant this replica has applied everything that the leader had
-    /// applied when asked, so a revision that is still missing is lost (R5).
-    ///
-    /// # Errors
-    /// `NotLeader` on a follower if the read is not strict or no leader responds; `NoQuorum` on timeout.
-    pub async fn read_grant(&self, strict: bool, limit: Duration) -> Result<ReadGrant, Error> {
-        self.check_trusted()?;
-        let Ok(granted) = tokio::time::timeout(limit, self.grant_unless_destroyed(strict)).await
-        else {
-            return Err(Error::refused(ErrorKind::NoQuorum));
-        };
-        // The replica may have been marked as corrupt during the wait.
-        self.check_trusted()?;
-        granted
-    }
-
-    /// The fast path of [`Group::read_grant`]: returns a grant only if no waiting is needed.
-    #[must_use]
-    pub fn read_grant_now(&self) -> Option<ReadGrant> {
-        self.check_trusted().ok()?;
-        let lease = &self.replica.lease;
-        let vote = lease.view().leading?;
-        // Check the lease before loading the commit index that was sent to followers (R2).
-        let is_valid = lease.is_valid(self.env.clock.boot());
-        let is_applied = lease.published() <= self.replica.progress.applied().id.index;
-        (is_valid && is_applied).then(|| self.granted(ServedBy::Lease, vote.term))
-    }
-
-    /// Like `grant`, but fails as soon as the replica is being destroyed.
-    async fn grant_unless_destroyed(&self, strict: bool) -> Result<ReadGrant, Error> {
-        tokio::select! {
-            // Poll the common case first.
-            biased;
-            granted = self.grant(strict) => granted,
-            () = self.replica.health.until_ended() => {
-                let reason = "the replica is being destroyed".to_owned();
-                Err(Error::not_ready(reason))
-            }
-        }
-    }
-
-    async fn grant(&self, strict: bool) -> Result<ReadGrant, Error> {
-        let lease = &self.replica.lease;
-        let view = lease.view();
-        let Some(vote) = view.leading else {
-            return if strict { self.grant_from_leader().await } else { Err(self.not_leader()) };
-        };
-        if !strict && lease.is_valid(self.env.clock.boot()) {
-            // R2: this index is loaded after the read arrived, so it covers every commit index sent to followers.
-            self.replica.progress.wait_applied(lease.published()).await;
-            return Ok(self.granted(ServedBy::Lease, vote.term));
-        }
-        self.strict_index(vote).await?;
-        Ok(self.granted(ServedBy::ReadIndex, vote.term))
-    }
-
-    /// Serves a strict read on a follower: fetches the leader's read index and waits until it is applied.
-    async fn grant_from_leader(&self) -> Result<ReadGrant, Error> {
-        let requested_at = self.env.clock.boot();
-        let Some(index) = self.fetch_read_index().await else { return Err(self.not_leader()) };
-        if !self.weaken.is(Weaken::ReadBeforeApplied) {
-            self.replica.progress.wait_applied(index).await;
-        }
-        let age = self.env.clock.boot().since(requested_at);
-        let (role, term) = self.role();
-        Ok(ReadGrant {
-            served_by: ServedBy::ReadIndex,
-            role,
-            term,
-            staleness_bound_us: Some(u64::try_from(age.as_micros()).unwrap_or(u64::MAX)),
-        })
-    }
-
-    /// Gets a read index from the leader, confirmed by a heartbeat round that starts after the call. Returns `None` if
-    /// no leader is known or the round fails. Cancel-safe.
-    pub(crate) async fn fetch_read_index(&self) -> Option<u64> {
-        if let Some(vote) = self.replica.lease.view().leading {
-            return self.strict_index(vote).await.ok();
-        }
-        let (leader, node) = self.replica.presumed_leader()?;
-        let route = Route { group: self.id(), from: self.replica(), to: leader };
-        let request = Body::ReadIndex(v1::ReadIndexRequest {});
-        match self.links.request(node, route, request).await {
-            Ok(Body::ReadIndexReply(v1::ReadIndexReply { index })) => index,
-            _ => None,
-        }
-    }
-
-    /// Returns a read index for a strict read (R1 d): loads the index, waits until a quorum confirms later heartbeats
-    /// in the term of `vote`, then waits until the index is applied.
-    pub(crate) async fn strict_index(&self, vote: Vote) -> Result<u64, Error> {
-        let lease = &self.replica.lease;
-        let mut watch = lease.watch();
-        // A new leader may not know the commit index until it has applied an entry of its own term.
-        loop {
-            let view = *watch.borrow_and_update();
-            if view.leading != Some(vote) || view.revoked {
-                return Err(self.not_leader());
-            }
-            if view.own_entry_applied {
-                break;
-            }
-            if watch.changed().await.is_err() {
-                return Err(self.not_leader());
-            }
-        }
-        let index = lease.published().max(self.replica.progress.applied().id.index);
-        let loaded = self.env.clock.boot();
-        if self.raft.trigger().heartbeat().await.is_err() {
-            return Err(self.not_leader());
-        }
-        loop {
-            let view = *watch.borrow_and_update();
-            if view.leading != Some(vote) || view.revoked {
-                return Err(self.not_leader());
-            }
-            // Strictly later: a heartbeat sent in the same microsecond may predate the read index.
-            if view.horizon.is_some_and(|horizon| horizon > loaded) {
-                break;
-            }
-            if watch.changed().await.is_err() {
-                return Err(self.not_leader());
-            }
-        }
-        self.replica.progress.wait_applied(index).await;
-        Ok(index)
-    }
-
-    fn granted(&self, served_by: ServedBy, term: u64) -> ReadGrant {
-        // A leader deposed during the wait has no confirmed heartbeat, so its staleness is unknown, not zero.
-        let horizon = self.replica.lease.view().horizon;
-        let now = self.env.clock.boot();
-        let staleness_bound_us = horizon.map(|horizon| now.0.saturating_sub(horizon.0));
-        ReadGrant { served_by, role: Role::Leader, term, staleness_bound_us }
     }
 
     /// Transfers leadership to the voter on node `to` (H3). Not cancel-safe.
@@ -364,9 +265,7 @@ impl Group {
     }
 
     pub(crate) fn not_leader(&self) -> Error {
-        let leader = self.replica.presumed_leader();
-        let other = leader.filter(|(id, _)| *id != self.replica.me).map(|(_, node)| node);
-        Error::refused(ErrorKind::NotLeader { leader: other })
+        self.replica.not_leader()
     }
 
     pub(crate) fn stopped(&self) -> Error {
@@ -386,16 +285,6 @@ impl Group {
         Ok(vote)
     }
 
-    /// Checks that the replica may serve reads of consistency `any`: it has caught up once and is not corrupt (E6).
-    pub fn check_caught_up(&self) -> Result<(), Error> {
-        self.check_trusted()?;
-        if self.replica.progress.is_caught_up() {
-            return Ok(());
-        }
-        let reason = "the replica has not caught up since it was created".to_owned();
-        Err(Error::not_ready(reason))
-    }
-
     /// The last applied index. To wait for a change without missing it, call this *before* reading the state, then pass
     /// the result to [`Group::wait_applied_beyond`].
     #[must_use]
@@ -406,6 +295,18 @@ impl Group {
     /// Waits, without a timeout, until an entry above `index` is applied and visible. Cancel-safe.
     pub async fn wait_applied_beyond(&self, index: u64) {
         self.replica.progress.wait_applied(index.saturating_add(1)).await;
+    }
+
+    /// The group's state machine version at the last applied entry.
+    #[must_use]
+    pub fn machine_version(&self) -> u16 {
+        self.replica.progress.applied().machine_version
+    }
+
+    /// The log index of the last split that this replica has applied, or 0.
+    #[must_use]
+    pub fn last_split(&self) -> u64 {
+        self.replica.splits.lock().last().map_or(0, |split| split.index)
     }
 
     /// The group's replicated clock at the last applied log entry.
@@ -428,6 +329,12 @@ impl Group {
     pub fn clock_ms(&self) -> Option<u64> {
         let view = self.replica.lease.view();
         view.leading.filter(|_| view.own_entry_applied).map(|vote| self.batcher.group_time(vote))
+    }
+
+    /// The wall time at which the newest entry in the log was proposed, if that is known. May read from disk.
+    #[must_use]
+    pub fn last_entry_wall_ms(&self) -> Option<u64> {
+        last_entry_wall_ms(&self.log)
     }
 
     /// Halts the replica if openraft has stopped with a fatal error.
@@ -489,4 +396,16 @@ impl Group {
             joint: membership.joint,
         }
     }
+}
+
+pub(crate) fn last_entry_wall_ms(log: &GroupLog) -> Option<u64> {
+    let last = log.state().last?.index;
+    (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
+        let entry = log.entries(index..index + 1, 1).ok()?.pop()?;
+        let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
+        match Decoded::read(command.0).ok()? {
+            Decoded::Operations(body) => Some(body.wall_ms),
+            _ => None,
+        }
+    })
 }

@@ -1,65 +1,85 @@
 //! The Raft host of a process: its groups, log, engine and peer links.
 //!
-//! The storage and manager roles share one host, because separate logs would double every sync. `start` creates the
-//! host, `open` opens replicas, `membership::retire` destroys them, and `recovery` rebuilds groups without a majority.
-//! `ticker`, `polls`, `log_purge` and `checkpointer` are its background tasks, and `heartbeats` runs per replica.
+//! The storage and manager roles share one host, because separate logs would double every sync.
+//!
+//! The host is the entry point to a set of services, which `start` connects. Each holds only the handles that it needs,
+//! and none refers to the host. `open` opens replicas, `membership::retire` destroys them, and `recovery` rebuilds
+//! groups without a majority. `ticker`, `polls`, `log_purge` and `checkpointer` are background tasks, and `heartbeats`
+//! runs per replica. The background tasks hold their services weakly, so they do not keep the engine open.
 
 mod checkpointer;
 mod disk_limits;
 mod heartbeats;
 pub(crate) mod leadership;
+mod load;
 mod log_purge;
 pub(crate) mod open;
 pub(crate) mod options;
-mod polls;
+pub(crate) mod polls;
 pub(crate) mod recovery;
-mod registry;
 mod replica_tasks;
 mod start;
 mod ticker;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU16;
+use std::time::Duration;
 
 use annulus_engine::Engine;
 use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
 use annulus_proto::v1;
 use annulus_runtime::Env;
-use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_types::{Error, GroupId, NodeId, ReplicaId};
 use annulus_wal::{Damage, StreamId, Wal};
+use futures_util::future::BoxFuture;
+use tonic::{Status, Streaming};
 
+use crate::cut::Cuts;
+use crate::error::HostError;
 use crate::group::Group;
+use crate::host::checkpointer::Checkpointer;
+use crate::host::disk_limits::DiskLimits;
+use crate::host::leadership::{LeaderChange, Leadership};
+use crate::host::log_purge::LogPurger;
+use crate::host::open::{GroupSpec, Opener};
 use crate::host::options::Options;
-use crate::host::registry::Registry;
+use crate::host::recovery::Recovery;
+use crate::host::ticker::Ticker;
+use crate::lease::LeaseState;
+use crate::machine::Machine;
+use crate::membership::retire::Retirement;
 use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::{Meter, MoveTraffic};
 use crate::metrics::work::WriteStats;
-use crate::proposal::batcher::QueueBudget;
-use crate::replica::disk_space::NodeDiskSpace;
-use crate::snapshot::store::SnapshotStore;
-use crate::storage::children::Children;
-use crate::storage::long_work::LongWork;
-use crate::weaken::Weakened;
+use crate::registry::Registry;
+use crate::replica::disk_space::DiskSpace;
+use crate::split::Split;
+use crate::storage::stores::Stores;
+use crate::transport::server::{FrameStream, PeerServer};
+use crate::transport::snapshot_receiver::SnapshotReceiver;
+use crate::upgrade::Upgrades;
 
 /// Runs all Raft groups of one process.
 pub struct Host {
+    opener: Opener,
+    retirement: Arc<Retirement>,
+    recovery: Recovery,
+    cuts: Cuts,
+    upgrades: Upgrades,
+    peer_server: Arc<PeerServer>,
+    snapshot_receiver: SnapshotReceiver,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) disk_limits: Arc<DiskLimits>,
+    pub(crate) checkpointer: Arc<Checkpointer>,
+    ticker: Arc<Ticker>,
+    log_purger: Arc<LogPurger>,
+
     pub(crate) env: Env,
-    pub(crate) options: Options,
-    pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) wal: Wal,
+    options: Arc<Options>,
+    pub(crate) stores: Stores,
     pub(crate) links: Arc<Links>,
-    pub(crate) snapshots: Arc<SnapshotStore>,
-    pub(crate) long_work: Option<Arc<LongWork>>,
-    pub(crate) meter: Arc<Meter>,
-    pub(crate) syncs: Arc<SyncMeter>,
-    pub(crate) registry: Registry,
-    pub(crate) children: Arc<Children>,
-    /// The state machine version in the manager's last heartbeat reply, or 0 before the first one.
-    pub(crate) announced_version: AtomicU16,
-    pub(crate) disk_space: NodeDiskSpace,
-    pub(crate) queue_budget: Arc<QueueBudget>,
-    pub(crate) leader_changes: leadership::LeaderChanges,
-    pub(crate) weaken: Weakened,
+    meter: Arc<Meter>,
+    syncs: Arc<SyncMeter>,
+    registry: Arc<Registry>,
 }
 
 impl Host {
@@ -74,17 +94,63 @@ impl Host {
         self.registry.groups()
     }
 
+    /// Opens a replica, or returns it if it is already open. A new replica is made durable before it joins in. Not
+    /// cancel-safe.
+    ///
+    /// # Errors
+    /// If the replica was destroyed, belongs to a previous manager, or conflicts with another replica of its group; if
+    /// its log is corrupt; or if the log, the engine or openraft fails.
+    pub fn open_group(
+        &self,
+        spec: GroupSpec,
+        machine: Arc<dyn Machine>,
+    ) -> BoxFuture<'_, Result<Arc<Group>, HostError>> {
+        // Boxed because an `async fn` would be compiled, with all of openraft, in each crate that awaits it.
+        Box::pin(self.opener.open(spec, machine))
+    }
+
+    /// Closes the group's halted or corrupt replica so that `new_replica` can replace it. The old replica is reported
+    /// as unavailable from then on. Does nothing if no other replica is open. Not cancel-safe.
+    ///
+    /// # Errors
+    /// `Occupied` if the open replica is healthy, or if it does not stop in time; retry in that case.
+    pub async fn close_failed_replica(
+        &self,
+        group: GroupId,
+        new_replica: ReplicaId,
+    ) -> Result<(), HostError> {
+        self.opener.close_failed_replica(group, new_replica).await
+    }
+
+    /// Destroys replicas (H4).
+    #[must_use]
+    pub fn retirement(&self) -> &Arc<Retirement> {
+        &self.retirement
+    }
+
+    /// Recovers groups that have lost their majority (H8).
+    #[must_use]
+    pub fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    /// Holds and captures groups for a backup (R6).
+    #[must_use]
+    pub fn cuts(&self) -> &Cuts {
+        &self.cuts
+    }
+
     /// The replicas in the data directory, which must be opened at startup.
     #[must_use]
     pub fn stored_replicas(&self) -> Vec<(GroupId, ReplicaId)> {
-        self.wal.streams().into_iter().map(|stream| (stream.group, stream.replica)).collect()
+        self.stores.wal.streams().into_iter().map(|stream| (stream.group, stream.replica)).collect()
     }
 
     /// The replicas in the data directory that cannot be opened, each with the reason.
     #[must_use]
     pub fn absent(&self) -> Vec<(GroupId, ReplicaId, String)> {
-        let streams = self.wal.streams().into_iter();
-        let reason = |stream: StreamId| match self.wal.damage(stream) {
+        let streams = self.stores.wal.streams().into_iter();
+        let reason = |stream: StreamId| match self.stores.wal.damage(stream) {
             Some(damage) => {
                 let Damage { file, offset, reason } = damage;
                 Some(format!("{file} is corrupt at byte {offset}: {reason}"))
@@ -104,7 +170,7 @@ impl Host {
     /// The shared log, for its counters.
     #[must_use]
     pub fn wal(&self) -> &Wal {
-        &self.wal
+        &self.stores.wal
     }
 
     /// The bytes sent and received to fill new replicas since the process started.
@@ -146,7 +212,7 @@ impl Host {
 
     #[must_use]
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.engine
+        &self.stores.engine
     }
 
     #[must_use]
@@ -224,16 +290,111 @@ impl Host {
         stored.map(|(_, replica)| replica).filter(|replica| !epoch.admits(*replica)).collect()
     }
 
+    /// Verifies a replica's checkpoint files, if the engine needs any. Bad or missing files are rewritten later.
+    pub async fn verify_checkpoint(&self, group: &Group) {
+        self.checkpointer.verify_checkpoint(group).await;
+    }
+
+    pub fn set_disk_space(&self, space: DiskSpace) {
+        self.disk_limits.set_disk_space(space);
+    }
+
+    /// Whether this node has only its reserve left, or less.
+    #[must_use]
+    pub fn is_short_of_disk(&self) -> bool {
+        self.disk_limits.is_short_of_disk()
+    }
+
+    /// The latest leaderships that this node has taken since it started, oldest first.
+    #[must_use]
+    pub fn leader_changes(&self) -> Vec<LeaderChange> {
+        self.opener.leader_changes.lock().iter().copied().collect()
+    }
+
+    /// Tries to transfer every leadership to a reachable voter, allowing `limit` per group.
+    pub async fn transfer_leaderships(&self, limit: Duration) {
+        self.leadership.transfer_all(limit).await;
+    }
+
+    /// The cluster's state machine version, which all groups have or are about to get. It comes from the manager or from
+    /// a local group that has been upgraded, and is `None` until there is either.
+    #[must_use]
+    pub fn cluster_version(&self) -> Option<u16> {
+        self.upgrades.cluster_version()
+    }
+
+    /// Starts upgrading the storage groups that this node leads to `version`, capped at the highest supported version.
+    /// Call this with the version in every heartbeat reply from the manager. The next call retries failures.
+    pub fn upgrade_groups(&self, version: u32) {
+        self.upgrades.upgrade_groups(version);
+    }
+
+    /// Whether this node's engine provides the checkpoints that splits need.
+    #[must_use]
+    pub fn can_split(&self) -> bool {
+        self.stores.engine.is_crash_safe()
+    }
+
+    /// Splits a group that this node leads. Dropping the future does not cancel the split.
+    ///
+    /// # Errors
+    /// `NotReady`, `NotLeader` or `NoQuorum` if nothing has changed. `OutcomeUnknown` if the group may have split.
+    pub async fn split(&self, group: Arc<Group>, command: v1::SplitGroup) -> Result<(), Error> {
+        if !self.can_split() {
+            return Err(Error::not_ready("the storage engine of this node cannot split groups"));
+        }
+        Split { group, command }.run().await
+    }
+
+    /// The replicas of new groups that this node has yet to open.
+    #[must_use]
+    pub fn pending_children(&self) -> Vec<(GroupId, ReplicaId)> {
+        let pending = self.stores.children.pending(false);
+        pending.iter().map(|child| (child.group, child.replica)).collect()
+    }
+
+    /// Like [`Self::pending_children`], but their state no longer changes, so the caller can load and open them.
+    #[must_use]
+    pub fn claim_children(&self) -> Vec<(GroupId, ReplicaId)> {
+        let pending = self.stores.children.pending(true);
+        pending.iter().map(|child| (child.group, child.replica)).collect()
+    }
+
+    /// Waits until there is a pending child. Only one task may wait. Cancel-safe.
+    pub async fn wait_for_children(&self) {
+        while self.stores.children.pending(false).is_empty() {
+            self.stores.children.added.notified().await;
+        }
+    }
+
+    /// Serves one link until the peer disconnects.
+    pub fn accept_link(&self, frames: Streaming<v1::Frame>) -> FrameStream {
+        self.peer_server.accept_link(frames)
+    }
+
+    /// Receives and installs a snapshot. Dropping the future discards the received files, unless the installation has
+    /// already started.
+    ///
+    /// # Errors
+    /// If the snapshot is rejected; nothing has changed then. `RESOURCE_EXHAUSTED` asks the sender to offer the same
+    /// files again.
+    pub async fn accept_snapshot(
+        &self,
+        parts: Streaming<v1::SnapshotPart>,
+    ) -> Result<v1::SnapshotReply, Status> {
+        self.snapshot_receiver.accept_snapshot(parts).await
+    }
+
     /// Stops every group. All leases are revoked first, so that no reads are served during shutdown.
     pub async fn shut_down(&self) {
         for group in self.groups() {
-            group.replica.lease.change(crate::lease::LeaseState::revoke);
+            group.replica.lease.change(LeaseState::revoke);
         }
         for group in self.groups() {
             // The Raft core is stopped even if this fails.
             let _ = group.raft.shutdown().await;
             group.replica.health.end();
         }
-        self.wal.close();
+        self.stores.wal.close();
     }
 }

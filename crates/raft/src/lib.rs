@@ -14,6 +14,7 @@
 //! - `copy_watch`: when a snapshot transfer or a digest comparison has stalled.
 //! - `replica`: the in-memory state that the components of one replica share.
 //! - [`group`]: reads, leadership transfer and replica comparison.
+//! - `registry`: the open replicas of a node, in which every service looks up its groups.
 //! - [`host`]: startup, opening replicas, and background tasks such as elections, polls and log purging.
 //! - [`membership`]: changing voters and destroying removed replicas.
 //! - [`cut`]: holding and capturing groups for a backup.
@@ -31,6 +32,7 @@ pub mod machine;
 pub mod membership;
 mod metrics;
 mod proposal;
+mod registry;
 mod replica;
 mod snapshot;
 mod split;
@@ -46,15 +48,17 @@ pub use copy_watch::COPY_STALL_TIMEOUT;
 pub use entry::Operation;
 pub use error::HostError;
 pub use group::members::{MemberView, MembershipView};
+pub use group::reads::ReadGrant;
 pub use group::verify::{ComparedReplica, Comparison, Verdict};
-pub use group::{Group, GroupStatus, ReadGrant};
+pub use group::{Group, GroupStatus};
 pub use host::Host;
 pub use host::leadership::{LeaderChange, Succession};
 pub use host::open::GroupSpec;
 pub use host::options::Options;
-pub use host::recovery::FrozenRecord;
+pub use host::recovery::{FrozenRecord, Recovery};
 pub use machine::{ApplyContext, FileSpec, Import, Machine};
 pub use membership::Change;
+pub use membership::retire::Retirement;
 pub use metrics::stages::{LATENCY_BUCKETS, WriteStages};
 pub use metrics::traffic::MoveTraffic;
 pub use metrics::work::WriteStats;

@@ -33,7 +33,7 @@
 //! After a timeout or an unknown outcome the caller must read the membership again: zero, one or both entries may be in
 //! the log.
 
-mod retire;
+pub(crate) mod retire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,6 +46,7 @@ use annulus_wal::Vote;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError};
 use openraft::{ChangeMembers, Precondition};
+use tokio::time::{sleep, timeout};
 
 use crate::group::Group;
 use crate::group::members::MembershipView;
@@ -54,6 +55,9 @@ use crate::weaken::Weaken;
 
 #[cfg(test)]
 mod tests;
+
+/// How long a membership change waits for the checkpoints of a majority. Replicas take them within a second.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A requested membership change. Parts that are already in effect are skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -147,7 +151,7 @@ impl Group {
         limit: Duration,
     ) -> Result<MembershipView, Error> {
         let changing = Box::pin(self.apply_change(expected_index, change));
-        match tokio::time::timeout(limit, changing).await {
+        match timeout(limit, changing).await {
             Ok(changed_to) => changed_to,
             Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
         }
@@ -207,6 +211,22 @@ impl Group {
         Ok(MembershipView::new(id.as_ref(), true, &members, &metrics))
     }
 
+    /// On a leader, waits until a majority of the voters has a checkpoint that includes the last split.
+    async fn wait_for_durable_split(&self) -> Result<(), Error> {
+        let durable = async {
+            loop {
+                self.replica.update_majority_checkpoint();
+                if self.replica.checkpoints.majority() >= self.last_split() {
+                    return;
+                }
+                // Followers report their checkpoints in polls.
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let reason = "a majority has not applied the last split durably yet";
+        timeout(CHECKPOINT_TIMEOUT, durable).await.map_err(|_| Error::not_ready(reason))
+    }
+
     /// Waits up to `timing.lease` until majorities of the current and the new voters reply to a heartbeat sent after
     /// this call. Steps that change no voters need only a valid lease.
     async fn check_voters_respond(
@@ -236,7 +256,7 @@ impl Group {
                 changed.await;
             }
         };
-        if let Ok(answered) = tokio::time::timeout(lease.promise_duration(), answers).await {
+        if let Ok(answered) = timeout(lease.promise_duration(), answers).await {
             return answered;
         }
         let named = unresponsive()?.into_iter().map(|id| match now.get_node(&id.0) {

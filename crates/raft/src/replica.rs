@@ -20,21 +20,22 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_runtime::Clock;
-use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId};
 use annulus_wal::{StreamId, Vote};
 
 use crate::lease::LeaderLease;
 use crate::metrics::traffic::{CatchUpBytes, Meter};
 use crate::replica::digest::Digests;
 use crate::replica::disk_space::ReplicaDiskLimits;
+use crate::replica::health::Health;
+use crate::replica::members::Members;
+use crate::replica::progress::Progress;
+use crate::replica::promises::Promises;
+use crate::replica::retries::SnapshotRetries;
+
 pub(crate) use checkpoints::Checkpoints;
-use health::Health;
-use members::Members;
 pub(crate) use progress::AppliedAt;
-use progress::Progress;
-use promises::Promises;
 pub(crate) use retries::FailedAt;
-use retries::SnapshotRetries;
 
 /// The largest step of the group's clock at a leader change. The stored limits of leases allow for it.
 pub(crate) const MAX_TIME_STEP_MS: u64 = 10_000;
@@ -131,6 +132,12 @@ impl ReplicaState {
             }
         };
         self.members.node_of(leader).map(|node| (leader, node))
+    }
+
+    pub(crate) fn not_leader(&self) -> Error {
+        let leader = self.presumed_leader();
+        let other = leader.filter(|(id, _)| *id != self.me).map(|(_, node)| node);
+        Error::refused(ErrorKind::NotLeader { leader: other })
     }
 
     /// Runs `work` while retaining the log after entry `last` for `receiver`, which is getting a snapshot up to that

@@ -5,3 +5,4 @@ pub(crate) mod log_store;
 pub(crate) mod long_work;
 pub(crate) mod ownership;
 pub(crate) mod state_machine;
+pub(crate) mod stores;

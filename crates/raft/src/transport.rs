@@ -1,7 +1,8 @@
 //! Communication between replicas: Raft messages over the peer links, and snapshot transfers.
 
 pub(crate) mod client;
+pub(crate) mod requests;
 mod seed;
 pub(crate) mod server;
-mod snapshot_receiver;
+pub(crate) mod snapshot_receiver;
 mod snapshot_sender;

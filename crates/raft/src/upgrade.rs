@@ -2,7 +2,7 @@
 //!
 //! A replica that does not support the version halts at that entry, so the entry is proposed only when every node
 //! supports it. The manager decides that and admits no older node afterwards. It upgrades its own group first, then
-//! lets the other groups follow through its heartbeat replies ([`Host::upgrade_groups`]).
+//! lets the other groups follow through its heartbeat replies ([`Upgrades`]).
 //!
 //! # Invariants
 //!
@@ -15,30 +15,21 @@
 //! An upgrade with an unknown outcome is safe to retry.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use annulus_peers::MIN_MACHINE_VERSION;
-use annulus_runtime::OnEnd;
+use annulus_runtime::{OnEnd, Tasks};
 use annulus_types::{Error, ErrorKind, GroupId};
-use openraft::errors::{ClientWriteError, RaftError};
 use tokio::sync::oneshot;
 
-use crate::entry::ControlEntry;
 use crate::group::Group;
-use crate::host::Host;
-use crate::types::Command;
+use crate::registry::Registry;
 
 /// The timeout for in-flight entries to be applied before the upgrade.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Group {
-    /// The group's state machine version at the last applied entry.
-    #[must_use]
-    pub fn machine_version(&self) -> u16 {
-        self.replica.progress.applied().machine_version
-    }
-
     /// Upgrades the group's state machine version, unless it is already at least `version`. `precondition` runs
     /// while proposals are paused and all earlier ones are applied. Dropping the future does not cancel the upgrade.
     ///
@@ -64,7 +55,7 @@ impl Group {
         version: u16,
         precondition: impl FnOnce() -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
-        let newest = self.links.own_capabilities().machine_version;
+        let newest = self.links.options().capabilities.machine_version;
         if version > newest {
             let message = format!("this release supports versions up to {newest}, got {version}");
             return Err(Error::bad_request("machine_version", message));
@@ -80,40 +71,37 @@ impl Group {
             return Err(Error::refused(ErrorKind::NoQuorum));
         }
         precondition()?;
-        let control = ControlEntry {
-            version,
-            // Reuse the last applied time: an upgrade does not advance the group's replicated clock (W5).
-            group_time_ms: self.group_time_ms(),
-            wall_ms: self.env.clock.wall_ms(),
-        };
-        match Box::pin(self.raft.client_write(Command(control.encode_upgrade()))).await {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(self.not_leader())
-            }
-            Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
-        }
+        self.propose_control(self.control_header(version).encode_upgrade()).await.map(drop)
     }
 }
 
-impl Host {
-    /// The cluster's state machine version, which all groups have or are about to get. It comes from the manager or from
-    /// a local group that has been upgraded, and is `None` until there is either.
-    #[must_use]
-    pub fn cluster_version(&self) -> Option<u16> {
+/// Brings this node's groups to the state machine version that the manager announces.
+pub(crate) struct Upgrades {
+    tasks: Tasks,
+    registry: Arc<Registry>,
+    /// The highest version that this node supports.
+    supported_version: u16,
+    /// The version in the manager's last heartbeat reply, or 0 before the first one.
+    announced_version: AtomicU16,
+}
+
+impl Upgrades {
+    pub(crate) fn new(tasks: Tasks, registry: Arc<Registry>, supported_version: u16) -> Self {
+        Self { tasks, registry, supported_version, announced_version: 0.into() }
+    }
+
+    pub(crate) fn cluster_version(&self) -> Option<u16> {
         let announced = self.announced_version.load(Ordering::Relaxed);
-        let local = self.groups().into_iter().map(|group| group.machine_version());
+        let local = self.registry.groups().into_iter().map(|group| group.machine_version());
         let upgraded = local.filter(|version| *version > MIN_MACHINE_VERSION);
         upgraded.chain((announced != 0).then_some(announced)).max()
     }
 
-    /// Starts upgrading the storage groups that this node leads to `version`, capped at the highest supported version.
-    /// Call this with the version in every heartbeat reply from the manager. The next call retries failures.
-    pub fn upgrade_groups(self: &Arc<Self>, version: u32) {
-        let known = self.options.own.capabilities.machine_version;
+    pub(crate) fn upgrade_groups(&self, version: u32) {
+        let known = self.supported_version;
         let version = u16::try_from(version).map_or(known, |version| version.min(known));
         self.announced_version.store(version.max(MIN_MACHINE_VERSION), Ordering::Relaxed);
-        for group in self.groups() {
+        for group in self.registry.groups() {
             let is_due = group.id() != GroupId::MANAGER
                 && group.machine_version() < version
                 && group.require_lease().is_ok()
@@ -121,7 +109,7 @@ impl Host {
             if !is_due {
                 continue;
             }
-            self.env.tasks.spawn("version upgrade", OnEnd::Ignore, async move {
+            self.tasks.spawn("version upgrade", OnEnd::Ignore, async move {
                 if let Err(error) = group.upgrade_version(version, || Ok(())).await {
                     tracing::info!(group = %group.id(), version, %error, "version upgrade failed and will be retried");
                 }

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 
 use super::hold_limit;
 use super::pages::{self, ShardReader};
-use crate::kv::Serving;
+use crate::serving::Serving;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_COPIES: usize = 16;
@@ -54,7 +54,7 @@ pub(super) fn lost(reason: impl Into<String>) -> Error {
 impl Copies {
     /// Takes over the copies that the node had before its restart. Each gets another minute to be claimed.
     pub async fn inherit(self: &Arc<Self>, tasks: &Tasks, host: &Arc<Host>) {
-        for files in host.inherit_cuts().await {
+        for files in host.cuts().inherit().await {
             tracing::info!(backup = files.id(), "kept the copy of a backup through a restart");
             self.spawn(tasks, host, files, None);
         }
@@ -69,7 +69,7 @@ impl Copies {
         match request.action() {
             BackupAction::Prepare => {
                 self.check_room()?;
-                reply.groups = serving.host.prepare_cut().await?.iter().map(|id| id.0).collect();
+                reply.groups = serving.host.cuts().prepare().await?.iter().map(|id| id.0).collect();
             }
             BackupAction::Hold => self.hold(serving, request)?,
             BackupAction::Cut => return self.cut(serving, id).await,
@@ -106,7 +106,7 @@ impl Copies {
         self.check_room()?;
         let (id, limit) = (request.backup_id, hold_limit(request.hold_ms)?);
         let groups: Vec<GroupId> = request.groups.iter().copied().map(GroupId).collect();
-        let hold = serving.host.hold(&groups, limit)?;
+        let hold = serving.host.cuts().hold(&groups, limit)?;
         self.holds.lock().insert(id, hold);
         // Writes resume without this task. It frees the hold's permit for views.
         let copies = Arc::clone(self);

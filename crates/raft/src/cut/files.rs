@@ -27,7 +27,6 @@ use annulus_runtime::{Disk, Open};
 use bytes::{Buf as _, BufMut as _};
 use tokio::sync::watch;
 
-use crate::host::Host;
 use crate::snapshot::files::{FileCursor, FileEntry, FileReader, invalid, verify_file};
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
 
@@ -54,27 +53,23 @@ struct Index {
     inherited: BTreeMap<u64, FileEntry>,
 }
 
-impl Host {
-    /// Returns the complete cuts that an earlier process has left, and deletes the others. Call it once, before the
-    /// first cut.
-    pub async fn inherit_cuts(&self) -> Vec<CutFiles> {
-        let store = Arc::clone(&self.snapshots);
-        let load = move || {
-            let load = |dir: SnapshotDir| {
-                let index = Index::load(store.disk().as_ref(), dir.path()).ok()?;
-                Some(CutFiles::with(dir, index, true))
-            };
-            Ok(store.cut_dirs()?.into_iter().filter_map(load).collect())
-        };
-        // The directory is missing on a new node. `SnapshotStore::open` has logged any other failure to list it.
-        self.snapshots.run(load).await.unwrap_or_default()
-    }
-}
-
 impl CutFiles {
     pub(super) fn new(store: &Arc<SnapshotStore>, id: u64, times_ms: BTreeMap<u64, u64>) -> Self {
         let index = Index { id, times_ms, inherited: BTreeMap::new() };
         Self::with(store.reserve_cut_dir(id), index, false)
+    }
+
+    pub(super) async fn inherit(snapshots: &Arc<SnapshotStore>) -> Vec<Self> {
+        let store = Arc::clone(snapshots);
+        let load = move || {
+            let load = |dir: SnapshotDir| {
+                let index = Index::load(store.disk().as_ref(), dir.path()).ok()?;
+                Some(Self::with(dir, index, true))
+            };
+            Ok(store.cut_dirs()?.into_iter().filter_map(load).collect())
+        };
+        // The directory is missing on a new node. `SnapshotStore::open` has logged any other failure to list it.
+        snapshots.run(load).await.unwrap_or_default()
     }
 
     fn with(dir: SnapshotDir, index: Index, is_complete: bool) -> Self {

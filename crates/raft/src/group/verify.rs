@@ -26,14 +26,12 @@ use annulus_proto::v1::envelope::Body;
 use annulus_types::{Error, ErrorKind, NodeId, ReplicaId};
 use annulus_wal::EntryId;
 use futures_util::future::join_all;
-use openraft::errors::{ClientWriteError, RaftError};
 
 use crate::copy_watch::{CopyAborted, CopyWatch};
-use crate::entry::ControlEntry;
 use crate::group::Group;
 use crate::group::members::MemberView;
 use crate::replica::digest::{Digest, Outcome};
-use crate::types::{Command, entry_id, log_id, log_id_from_wire, log_id_to_wire};
+use crate::types::{entry_id, log_id, log_id_from_wire, log_id_to_wire};
 
 /// The delay between requests for a pending digest.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -271,19 +269,11 @@ impl Group {
 
     async fn propose_digest(&self) -> Result<EntryId, Error> {
         let _control_entry_lock = self.replica.control_entry_lock.lock().await;
-        let control = ControlEntry {
-            version: self.replica.progress.applied().machine_version,
-            // Reuse the last applied time: a digest does not advance the group's replicated clock (W5).
-            group_time_ms: self.group_time_ms(),
-            wall_ms: self.env.clock.wall_ms(),
-        };
-        match Box::pin(self.raft.client_write(Command(control.encode_digest()))).await {
-            Ok(written) => Ok(entry_id(&written.log_id)),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                Err(self.not_leader())
-            }
-            Err(_) => Err(Error::not_ready("the digest's log entry was not applied")),
-        }
+        let entry = self.control_header(self.machine_version()).encode_digest();
+        self.propose_control(entry).await.map_err(|error| match error.kind {
+            ErrorKind::NotLeader { .. } => error,
+            _ => Error::not_ready("the digest's log entry was not applied"),
+        })
     }
 
     async fn own_digest(&self, at: EntryId) -> Result<Arc<Digest>, Error> {

@@ -23,14 +23,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_runtime::Tasks;
 use annulus_wal::StreamId;
 use tokio::time::{Instant, sleep};
 
 use crate::group::Group;
-use crate::host::Host;
+use crate::host::disk_limits::DiskLimits;
 use crate::machine::Machine;
+use crate::registry::Registry;
 use crate::snapshot::files::StoredSnapshot;
 use crate::snapshot::{SnapshotView, retained};
+use crate::storage::stores::Stores;
 use crate::types::group_state::GroupState;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,22 +43,6 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_AMPLIFICATION: u64 = 4;
 /// With few log writes, the pause between checkpoint rounds lasts this many times the last round's duration.
 const REST_FACTOR: u32 = 20;
-
-/// Spawns the checkpoint task if the host's engine needs checkpoint files.
-pub(crate) fn spawn(host: &Arc<Host>) {
-    if host.engine.is_crash_safe() || host.options.log_budget == u64::MAX {
-        return;
-    }
-    let weak = Arc::downgrade(host);
-    host.env.tasks.spawn_until_stop("checkpointer", async move {
-        let mut checkpointer = Checkpointer::default();
-        loop {
-            sleep(POLL_INTERVAL).await;
-            let Some(host) = weak.upgrade() else { return };
-            Box::pin(checkpointer.round(&host)).await;
-        }
-    });
-}
 
 /// The pause after a round of checkpoints. It ends at a deadline, or earlier once enough log has been written.
 struct Pause {
@@ -101,26 +88,54 @@ impl Schedule {
     }
 }
 
+/// The state that the task keeps between rounds.
 #[derive(Default)]
-struct Checkpointer {
+struct Pacing {
     /// One schedule per open replica whose files have been verified since startup.
     schedules: BTreeMap<StreamId, Schedule>,
     pause: Option<Pause>,
 }
 
+fn is_healthy(group: &Group) -> bool {
+    group.replica.health.halted().is_none() && group.replica.health.distrusted().is_none()
+}
+
+/// Writes and verifies the checkpoint files of all replicas.
+pub(crate) struct Checkpointer {
+    pub(super) stores: Stores,
+    pub(super) registry: Arc<Registry>,
+    pub(super) disk_limits: Arc<DiskLimits>,
+}
+
 impl Checkpointer {
-    async fn round(&mut self, host: &Host) {
-        let groups = host.groups();
-        self.schedules.retain(|stream, _| groups.iter().any(|group| group.stream() == *stream));
-        for group in groups.iter().filter(|group| !self.schedules.contains_key(&group.stream())) {
-            host.verify_checkpoint(group).await;
+    /// Spawns the checkpoint task if the host's engine needs checkpoint files.
+    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks) {
+        if self.stores.engine.is_crash_safe() || !self.disk_limits.purges_log() {
+            return;
         }
-        let (started, log_bytes) = (Instant::now(), host.wal.stats().bytes_written);
-        let is_paused = self.pause.as_ref().is_some_and(|pause| pause.is_active(log_bytes));
-        let segment = host.oldest_wanted_segment().filter(|_| !is_paused);
+        let weak = Arc::downgrade(self);
+        tasks.spawn_until_stop("checkpointer", async move {
+            let mut pacing = Pacing::default();
+            loop {
+                sleep(POLL_INTERVAL).await;
+                let Some(checkpointer) = weak.upgrade() else { return };
+                Box::pin(checkpointer.round(&mut pacing)).await;
+            }
+        });
+    }
+
+    async fn round(&self, pacing: &mut Pacing) {
+        let groups = self.registry.groups();
+        pacing.schedules.retain(|stream, _| groups.iter().any(|group| group.stream() == *stream));
+        for group in groups.iter().filter(|group| !pacing.schedules.contains_key(&group.stream())) {
+            self.verify_checkpoint(group).await;
+        }
+        let (started, log_bytes) = (Instant::now(), self.stores.wal.stats().bytes_written);
+        let is_paused = pacing.pause.as_ref().is_some_and(|pause| pause.is_active(log_bytes));
+        let segment = self.disk_limits.oldest_wanted_segment().filter(|_| !is_paused);
         let mut exported_bytes = 0;
         for group in groups {
-            let schedule = self.schedules.entry(group.stream()).or_default();
+            let schedule = pacing.schedules.entry(group.stream()).or_default();
             // A checkpoint that ends before the start of the log is replaced even during a pause.
             let purged = group.log.state().purged.map(|id| id.index);
             let needed = purged.max(segment.and_then(|segment| group.log.last_below(segment)));
@@ -129,7 +144,7 @@ impl Checkpointer {
             if !is_healthy(&group) || !schedule.is_due(needed.unwrap_or(0), checkpoint, applied) {
                 continue;
             }
-            match host.write_checkpoint(&group).await {
+            match self.write_checkpoint(&group).await {
                 Ok(bytes) => {
                     exported_bytes += bytes;
                     *schedule = Schedule::default();
@@ -141,24 +156,17 @@ impl Checkpointer {
             }
         }
         if exported_bytes > 0 && !is_paused {
-            self.pause = Some(Pause::after(started, log_bytes, exported_bytes));
+            pacing.pause = Some(Pause::after(started, log_bytes, exported_bytes));
         }
     }
-}
 
-fn is_healthy(group: &Group) -> bool {
-    group.replica.health.halted().is_none() && group.replica.health.distrusted().is_none()
-}
-
-impl Host {
-    /// Verifies a replica's checkpoint files, if the engine needs any. Bad or missing files are rewritten later.
-    pub async fn verify_checkpoint(&self, group: &Group) {
-        if self.engine.is_crash_safe() {
+    pub(super) async fn verify_checkpoint(&self, group: &Group) {
+        if self.stores.engine.is_crash_safe() {
             return;
         }
         let replica = &group.replica;
         let _files = replica.checkpoints.retained_index.lock().await;
-        match retained::verified_index(&self.snapshots, group.stream()).await {
+        match retained::verified_index(&self.stores.snapshots, group.stream()).await {
             Ok(index) if index >= replica.checkpoints.own() => {
                 replica.checkpoints.advance(index.min(replica.progress.applied().id.index));
             }
@@ -199,42 +207,42 @@ impl Host {
         retained::retain(stored, group.stream()).await?;
         group.replica.checkpoints.advance(index);
         tracing::info!(group = %group.id(), index, bytes = stored.manifest().bytes(), "checkpoint written");
-        if self.wal.tombstones().contains(&group.stream()) {
+        if self.stores.wal.tombstones().contains(&group.stream()) {
             // The replica was destroyed during the rename.
-            self.snapshots.remove_retained(group.stream()).await;
+            self.stores.snapshots.remove_retained(group.stream()).await;
         }
         Ok(())
     }
+}
 
-    /// Writes a checkpoint for a replica that is not open yet and is about to drop its log (L7).
-    pub(crate) async fn checkpoint_before_reset(
-        &self,
-        stream: StreamId,
-        state: &GroupState,
-        machine: &Arc<dyn Machine>,
-    ) -> io::Result<()> {
-        let view = loop {
-            let taken = SnapshotView::take(
-                &self.snapshots,
-                self.engine.as_ref(),
-                machine,
-                stream.group,
-                state,
-            );
-            match taken.map_err(io::Error::other)? {
-                Some(view) => break view,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
-        match view.export_durably().await {
-            Ok(stored) => retained::retain(&stored, stream).await,
-            // A node with a full disk must still start, so that data can be deleted (N4). The checkpointer retries.
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(group = %stream.group, %error, "checkpoint failed; the engine has the only copy");
-                Ok(())
-            }
-            Err(error) => Err(error),
+/// Writes a checkpoint for a replica that is not open yet and is about to drop its log (L7).
+pub(super) async fn checkpoint_before_reset(
+    stores: &Stores,
+    stream: StreamId,
+    state: &GroupState,
+    machine: &Arc<dyn Machine>,
+) -> io::Result<()> {
+    let view = loop {
+        let taken = SnapshotView::take(
+            &stores.snapshots,
+            stores.engine.as_ref(),
+            machine,
+            stream.group,
+            state,
+        );
+        match taken.map_err(io::Error::other)? {
+            Some(view) => break view,
+            None => sleep(POLL_INTERVAL).await,
         }
+    };
+    match view.export_durably().await {
+        Ok(stored) => retained::retain(&stored, stream).await,
+        // A node with a full disk must still start, so that data can be deleted (N4). The checkpointer retries.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+            tracing::warn!(group = %stream.group, %error, "checkpoint failed; the engine has the only copy");
+            Ok(())
+        }
+        Err(error) => Err(error),
     }
 }
 

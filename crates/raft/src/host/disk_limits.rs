@@ -1,6 +1,6 @@
 //! Limits on writes while disks are nearly full (N4).
 //!
-//! The host's owner monitors the disk and calls [`Host::set_disk_space`]. As space runs out:
+//! The host's owner monitors the disk and calls [`crate::Host::set_disk_space`]. As space runs out:
 //!
 //! 1. The log budget shrinks.
 //! 2. A leader rejects operations that add data while no quorum of its group has space. The rest of the disk is left
@@ -10,37 +10,54 @@
 //!
 //! Callers of the group decide which operations add data.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use annulus_types::{Error, ErrorKind, Limit, NodeId};
+use annulus_peers::Links;
+use annulus_types::NodeId;
+use annulus_wal::Wal;
 
 use crate::group::Group;
-use crate::host::Host;
-use crate::replica::disk_space::DiskSpace;
+use crate::host::options::Options;
+use crate::replica::disk_space::{DiskSpace, NodeDiskSpace};
 
-/// The suggested retry delay while leadership moves to another replica.
-const TRANSFER_RETRY_MS: u32 = 200;
+/// Derives the log budget and each replica's limits from the free disk space.
+pub(crate) struct DiskLimits {
+    pub(super) options: Arc<Options>,
+    pub(super) wal: Wal,
+    pub(super) links: Arc<Links>,
+    pub(super) disk_space: NodeDiskSpace,
+}
 
-impl Host {
-    pub fn set_disk_space(&self, space: DiskSpace) {
+impl DiskLimits {
+    pub(super) fn set_disk_space(&self, space: DiskSpace) {
         self.disk_space.set(space);
         self.options.own.set_short_of_disk(space <= DiskSpace::Reserve);
     }
 
-    /// Whether this node has only its reserve left, or less.
-    #[must_use]
-    pub fn is_short_of_disk(&self) -> bool {
+    pub(super) fn is_short_of_disk(&self) -> bool {
         self.disk_space.is_at_most(DiskSpace::Reserve)
     }
 
     /// The current size limit of the log, in bytes.
-    pub(crate) fn log_budget(&self) -> u64 {
+    pub(super) fn log_budget(&self) -> u64 {
         let budget = self.options.log_budget;
         if self.disk_space.is_at_most(DiskSpace::Little) { budget / 4 } else { budget }
     }
 
+    pub(super) fn purges_log(&self) -> bool {
+        self.options.log_budget != u64::MAX
+    }
+
+    /// The oldest log segment to keep, if older ones must be purged because of the size budget or corruption.
+    pub(super) fn oldest_wanted_segment(&self) -> Option<u64> {
+        self.wal
+            .oldest_segment_within(self.log_budget())
+            .max(self.wal.corrupt_segment().map(|number| number + 1))
+    }
+
     /// Updates a replica's limits from the free space on its group's nodes.
-    pub(crate) fn update_disk_limits(&self, group: &Group) {
+    pub(crate) fn update(&self, group: &Group) {
         let replica = &group.replica;
         let (own, members) = (self.options.own.info.id, replica.members.all());
         let is_short = |node: NodeId| self.links.is_short_of_disk(node);
@@ -55,26 +72,5 @@ impl Host {
         let rejects_entries = self.disk_space.is_at_most(DiskSpace::None) && !is_group_short;
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
-    }
-}
-
-impl Group {
-    /// Checks that this replica may accept operations that add data. Always succeeds on a follower.
-    ///
-    /// # Errors
-    /// `DiskFull` if no quorum has space; `Overloaded` if only this replica lacks space and is about to transfer
-    /// leadership.
-    pub fn check_growth(&self) -> Result<(), Error> {
-        if self.replica.lease.view().leading.is_none() {
-            // The proposal itself fails with `NotLeader`, which names the leader.
-            return Ok(());
-        }
-        if self.replica.disk_limits.is_group_short.load(Ordering::Relaxed) {
-            return Err(Error::refused(ErrorKind::DiskFull));
-        }
-        if self.replica.disk_limits.rejects_entries() {
-            return Err(Error::overloaded(Limit::LeaderDisk, TRANSFER_RETRY_MS));
-        }
-        Ok(())
     }
 }

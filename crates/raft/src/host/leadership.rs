@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_peers::Links;
 use annulus_runtime::BootTime;
 use annulus_types::{GroupId, NodeId};
 use parking_lot::Mutex;
 
 use crate::group::Group;
-use crate::host::Host;
+use crate::registry::Registry;
 
 const MAX_LEADER_CHANGES: usize = 1_000;
 
@@ -36,21 +37,21 @@ pub enum Succession {
     Election,
 }
 
-impl Host {
-    /// The latest leaderships that this node has taken since it started, oldest first.
-    #[must_use]
-    pub fn leader_changes(&self) -> Vec<LeaderChange> {
-        self.leader_changes.lock().iter().copied().collect()
-    }
+/// Hands this node's leaderships to other voters.
+pub(crate) struct Leadership {
+    pub(super) links: Arc<Links>,
+    pub(super) registry: Arc<Registry>,
+}
 
-    /// Tries to transfer every leadership to a reachable voter, allowing `limit` per group.
-    pub async fn transfer_leaderships(&self, limit: Duration) {
+impl Leadership {
+    pub(super) async fn transfer_all(&self, limit: Duration) {
         let transferred = self
+            .registry
             .groups()
             .into_iter()
-            .map(|group| async move { self.transfer_leadership(&group, limit).await });
+            .map(|group| async move { self.transfer(&group, limit).await });
         futures_util::future::join_all(transferred).await;
-        let over = self.groups().into_iter().map(|group| async move {
+        let over = self.registry.groups().into_iter().map(|group| async move {
             let mut view = group.replica.lease.watch();
             // Wait until this replica learns of a successor and steps down, or until the timeout.
             let led = view.wait_for(|view| view.leading.is_none() || !view.revoked);
@@ -60,12 +61,12 @@ impl Host {
     }
 
     /// Transfers the leadership of one group to the eligible voter with the longest log.
-    pub(crate) async fn transfer_leadership(&self, group: &Group, limit: Duration) {
+    pub(crate) async fn transfer(&self, group: &Group, limit: Duration) {
         if group.replica.lease.view().leading.is_none() {
             return;
         }
         let can_lead = |node| {
-            let is_other = node != self.options.own.info.id;
+            let is_other = node != self.links.options().info.id;
             is_other && self.links.is_up(node) && !self.links.is_short_of_disk(node)
         };
         let members = group.status().members.into_iter();

@@ -21,16 +21,24 @@
 //! budget.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_peers::Links;
+use annulus_runtime::{Clock, Tasks};
 use annulus_wal::StreamId;
 
 use crate::group::Group;
 use crate::group::members::MembershipView;
-use crate::host::Host;
+use crate::host::disk_limits::DiskLimits;
+use crate::registry::Registry;
 use crate::storage::children::BASE;
-use crate::weaken::Weaken;
+use crate::storage::ownership;
+use crate::storage::stores::Stores;
+use crate::types::entry_id;
+use crate::types::group_state::GroupState;
+use crate::weaken::{Weaken, Weakened};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A checkpoint is taken this many times per log budget written, because other nodes may need it to purge. With fewer
@@ -43,89 +51,89 @@ const MAX_RETENTION_BUDGETS: u64 = 8;
 /// The index up to which openraft was asked to purge each replica's log.
 type RequestedPurges = BTreeMap<StreamId, u64>;
 
-pub(crate) fn spawn(host: &Arc<Host>) {
-    let weak = Arc::downgrade(host);
-    let clock = host.env.clock.clone();
-    host.env.tasks.spawn_until_stop("log purger", async move {
-        let mut ticker = clock.interval(CHECK_INTERVAL);
-        let mut purger = Purger::default();
-        loop {
-            ticker.tick().await;
-            let Some(host) = weak.upgrade() else { return };
-            if let Err(error) = purger.check(&host).await {
-                tracing::warn!(%error, "engine sync failed; the log cannot be purged");
-            }
-        }
-    });
-}
-
+/// The state that the task keeps between checks.
 #[derive(Default)]
-struct Purger {
+struct PurgeState {
     /// The total bytes written to the log at the time of the last checkpoint.
     taken_at: u64,
     checks_since: u32,
     requested: RequestedPurges,
 }
 
-impl Purger {
-    async fn check(&mut self, host: &Host) -> std::io::Result<()> {
-        let groups = host.groups();
+/// Takes engine checkpoints and purges the node's log.
+pub(super) struct LogPurger {
+    pub(super) clock: Clock,
+    pub(super) stores: Stores,
+    pub(super) links: Arc<Links>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) disk_limits: Arc<DiskLimits>,
+    pub(super) weaken: Weakened,
+}
+
+impl LogPurger {
+    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks) {
+        let weak = Arc::downgrade(self);
+        let clock = self.clock.clone();
+        tasks.spawn_until_stop("log purger", async move {
+            let mut ticker = clock.interval(CHECK_INTERVAL);
+            let mut state = PurgeState::default();
+            loop {
+                ticker.tick().await;
+                let Some(purger) = weak.upgrade() else { return };
+                if let Err(error) = purger.check(&mut state).await {
+                    tracing::warn!(%error, "engine sync failed; the log cannot be purged");
+                }
+            }
+        });
+    }
+
+    async fn check(&self, state: &mut PurgeState) -> io::Result<()> {
+        let groups = self.registry.groups();
         let mut lacks_split = false;
         // Runs even if this node never purges, because followers need the majority's checkpoint to purge.
         for group in &groups {
             let last_split = group.last_split();
-            let uncommitted = host.first_split_with_child_below(group, BASE.index + 1)?;
+            let uncommitted = self.first_split_with_child_below(group, BASE.index + 1)?;
             let settled = uncommitted.map_or(last_split, |index| index - 1);
             group.replica.checkpoints.settle_splits(settled);
             group.replica.update_majority_checkpoint();
-            let wanted = host.before_skipped_split(group, last_split)?;
+            let wanted = self.before_skipped_split(group, last_split)?;
             lacks_split |= group.replica.checkpoints.counted() < wanted;
         }
-        if host.engine.is_crash_safe() && lacks_split {
+        if self.stores.engine.is_crash_safe() && lacks_split {
             // Membership changes wait for this checkpoint (S4).
-            host.take_checkpoints().await?;
+            self.take_checkpoints().await?;
         }
-        let budget = host.log_budget();
-        if groups.is_empty() || host.options.log_budget == u64::MAX {
+        let budget = self.disk_limits.log_budget();
+        if groups.is_empty() || !self.disk_limits.purges_log() {
             return Ok(());
         }
         let half_retention = budget.saturating_mul(MAX_RETENTION_BUDGETS / 2);
-        let is_log_long = host.wal.oldest_segment_within(half_retention).is_some();
-        host.snapshots.throttle.set_log_long(is_log_long);
-        let purge_below = host.oldest_wanted_segment();
-        let trusts_engine = host.engine.is_crash_safe();
+        let is_log_long = self.stores.wal.oldest_segment_within(half_retention).is_some();
+        self.stores.snapshots.throttle.set_log_long(is_log_long);
+        let purge_below = self.disk_limits.oldest_wanted_segment();
+        let trusts_engine = self.stores.engine.is_crash_safe();
         if trusts_engine {
-            self.sync_engine(host, purge_below.is_some()).await?;
-            host.remove_outdated_snapshots(&mut self.requested).await;
+            self.checkpoint_if_due(state, purge_below.is_some()).await?;
+            self.remove_outdated_snapshots(&mut state.requested).await;
         }
         if let Some(segment) = purge_below {
-            let retain_for_followers = host
-                .wal
-                .oldest_segment_within(budget.saturating_mul(MAX_RETENTION_BUDGETS))
-                .is_none();
+            let retention = budget.saturating_mul(MAX_RETENTION_BUDGETS);
+            let retain_for_followers = self.stores.wal.oldest_segment_within(retention).is_none();
             // The log of a frozen replica may be needed to rebuild an engine that loses data, so it goes last.
             if trusts_engine || !retain_for_followers {
-                host.purge_frozen(segment).await?;
+                self.purge_frozen(segment).await?;
             }
             for group in groups {
-                let (checkpoints, now) = (&group.replica.checkpoints, host.env.clock.boot());
-                if !trusts_engine {
-                    group
-                        .purge_below(
-                            segment,
-                            checkpoints.max_local_purge_index(now, retain_for_followers),
-                            retain_for_followers,
-                        )
-                        .await;
-                } else if let Some(upto) = group
-                    .purge_below(
-                        segment,
-                        checkpoints.max_purge_index(now, retain_for_followers),
-                        retain_for_followers,
-                    )
-                    .await
-                {
-                    self.requested.insert(group.stream(), upto);
+                let (checkpoints, now) = (&group.replica.checkpoints, self.clock.boot());
+                let max_index = if trusts_engine {
+                    checkpoints.max_purge_index(now, retain_for_followers)
+                } else {
+                    checkpoints.max_local_purge_index(now, retain_for_followers)
+                };
+                let upto = self.purge_below(&group, segment, max_index, retain_for_followers).await;
+                if trusts_engine && let Some(upto) = upto {
+                    state.requested.insert(group.stream(), upto);
                 }
             }
         }
@@ -133,42 +141,30 @@ impl Purger {
     }
 
     /// Syncs the engine if a checkpoint is due.
-    async fn sync_engine(&mut self, host: &Host, must_purge: bool) -> std::io::Result<()> {
-        let (budget, written) = (host.log_budget(), host.wal.stats().bytes_written);
-        let since = written - self.taken_at;
-        self.checks_since += 1;
+    async fn checkpoint_if_due(&self, state: &mut PurgeState, must_purge: bool) -> io::Result<()> {
+        let (budget, written) =
+            (self.disk_limits.log_budget(), self.stores.wal.stats().bytes_written);
+        let since = written - state.taken_at;
+        state.checks_since += 1;
         let is_due =
-            self.checks_since >= CHECKS_PER_CHECKPOINT || since >= budget / CHECKPOINTS_PER_BUDGET;
+            state.checks_since >= CHECKS_PER_CHECKPOINT || since >= budget / CHECKPOINTS_PER_BUDGET;
         if since > 0 && (is_due || must_purge) {
-            host.take_checkpoints().await?;
-            (self.taken_at, self.checks_since) = (written, 0);
+            self.take_checkpoints().await?;
+            (state.taken_at, state.checks_since) = (written, 0);
         }
         Ok(())
     }
-}
-
-impl Host {
-    /// The oldest log segment to keep, if older ones must be purged because of the size budget or corruption.
-    pub(crate) fn oldest_wanted_segment(&self) -> Option<u64> {
-        self.wal
-            .oldest_segment_within(self.log_budget())
-            .max(self.wal.corrupt_segment().map(|number| number + 1))
-    }
 
     /// The log index of the group's first split whose child has applied less than `index` on this node.
-    fn first_split_with_child_below(
-        &self,
-        group: &Group,
-        index: u64,
-    ) -> std::io::Result<Option<u64>> {
+    fn first_split_with_child_below(&self, group: &Group, index: u64) -> io::Result<Option<u64>> {
         if self.weaken.is(Weaken::SkippedSplitCounts) {
             return Ok(None);
         }
         let mut splits = group.replica.splits.lock().clone();
         splits.retain(|split| split.index > group.replica.checkpoints.settled_splits());
         for split in splits {
-            let applied = self.children.applied_index(&split, group.replica());
-            if applied.map_err(std::io::Error::other)?.is_some_and(|applied| applied < index) {
+            let applied = self.stores.children.applied_index(&split, group.replica());
+            if applied.map_err(io::Error::other)?.is_some_and(|applied| applied < index) {
                 return Ok(Some(split.index));
             }
         }
@@ -176,22 +172,22 @@ impl Host {
     }
 
     /// Limits `index` to the entry before the first skipped split whose child still lacks its shards (S4).
-    fn before_skipped_split(&self, group: &Group, index: u64) -> std::io::Result<u64> {
+    fn before_skipped_split(&self, group: &Group, index: u64) -> io::Result<u64> {
         let skipped = self.first_split_with_child_below(group, BASE.index)?;
         Ok(skipped.map_or(index, |split| index.min(split - 1)))
     }
 
     /// Syncs the engine and records the new checkpoint of each replica.
-    async fn take_checkpoints(&self) -> std::io::Result<()> {
+    async fn take_checkpoints(&self) -> io::Result<()> {
         let mut applied = Vec::new();
-        for group in self.groups() {
+        for group in self.registry.groups() {
             // Read first: a split is listed before its index is published as applied.
             let index = group.replica.progress.applied().id.index;
             let counted = self.before_skipped_split(&group, index)?;
             applied.push((group, index, counted));
         }
         if !self.weaken.is(Weaken::PurgeWithoutCheckpoint) {
-            self.sync_engine().await?;
+            self.stores.sync_engine().await?;
         }
         for (group, index, counted) in applied {
             group.replica.checkpoints.advance_counting(index, counted);
@@ -200,48 +196,31 @@ impl Host {
         Ok(())
     }
 
-    /// Removes a replica's retained snapshot once its log is purged, because that leaves a gap after the snapshot.
-    async fn remove_outdated_snapshots(&self, requested: &mut RequestedPurges) {
-        for group in self.groups() {
-            let stream = group.stream();
-            let purged = group.log.state().purged.map_or(0, |purged| purged.index);
-            if requested.get(&stream).is_some_and(|upto| purged >= *upto) {
-                requested.remove(&stream);
-                self.snapshots.remove_retained(stream).await;
-            }
-        }
-    }
-}
-
-impl Group {
-    pub(crate) fn stream(&self) -> StreamId {
-        StreamId { group: self.id(), replica: self.replica() }
-    }
-
     /// Purges entries in segments below `segment`, up to index `max_purge_index`. Returns the last index to be purged.
     async fn purge_below(
         &self,
+        group: &Group,
         segment: u64,
         max_purge_index: u64,
         retain_for_followers: bool,
     ) -> Option<u64> {
-        let membership = self.membership();
-        let is_member = membership.members.iter().any(|member| member.replica == self.replica());
+        let membership = group.membership();
+        let is_member = membership.members.iter().any(|member| member.replica == group.replica());
         if membership.joint || !is_member {
             // The log may be the only proof that this replica was ever a member (H4).
             return None;
         }
-        let purged = self.log.state().purged;
+        let purged = group.log.state().purged;
         if let Some(purged) = purged
             && purged.index <= max_purge_index
-            && self.log.keeps_dropped()
+            && group.log.keeps_dropped()
         {
             // The entries that a log reset dropped are now durable in the engines, so their records may go (L7).
-            self.log.purge(purged);
+            group.log.purge(purged);
         }
-        let last_in_segments = self.log.last_below(segment)?;
+        let last_in_segments = group.log.last_below(segment)?;
         let slowest = if retain_for_followers {
-            self.slowest(&membership, purged.map_or(0, |id| id.index))
+            self.slowest(group, &membership, purged.map_or(0, |id| id.index))
         } else {
             u64::MAX
         };
@@ -250,18 +229,53 @@ impl Group {
             return None;
         }
         // A stopped Raft core is reported elsewhere. The snapshot is ready by the next check at the latest.
-        let _ = self.raft.trigger().snapshot().await;
-        let _ = self.raft.trigger().purge_log(upto).await;
+        let _ = group.raft.trigger().snapshot().await;
+        let _ = group.raft.trigger().purge_log(upto).await;
         Some(upto)
     }
 
     /// The matched index of the slowest reachable member, or `u64::MAX` on a follower. openraft does not purge entries
     /// that are still being replicated. Members below `purged` are ignored, because they need a snapshot anyway.
-    fn slowest(&self, membership: &MembershipView, purged: u64) -> u64 {
-        let others = membership.members.iter().filter(|member| member.replica != self.replica());
+    fn slowest(&self, group: &Group, membership: &MembershipView, purged: u64) -> u64 {
+        let others = membership.members.iter().filter(|member| member.replica != group.replica());
         let reached =
             others.filter(|member| self.links.is_up(member.node) && member.matched >= purged);
-        let leads = self.replica.lease.view().leading.is_some();
+        let leads = group.replica.lease.view().leading.is_some();
         reached.map(|member| member.matched).min().filter(|_| leads).unwrap_or(u64::MAX)
+    }
+
+    /// Purges the applied entries of the frozen replicas that have entries in a log segment below `segment`.
+    async fn purge_frozen(&self, segment: u64) -> io::Result<()> {
+        // A freeze in progress reads the log. The next check tries again.
+        let Ok(_one_at_a_time) = self.registry.lifecycle.try_lock() else { return Ok(()) };
+        let (engine, wal) = (self.stores.engine.as_ref(), &self.stores.wal);
+        for stream in wal.streams().into_iter().filter(|it| self.registry.group(it.group).is_none())
+        {
+            let Ok(log) = wal.log(stream) else { continue };
+            let frozen = ownership::frozen(engine, stream.group).map_err(io::Error::other)?;
+            let pins_log = log.last_below(segment).is_some() || log.keeps_dropped();
+            if frozen != Some(stream.replica) || !pins_log {
+                continue;
+            }
+            let state = GroupState::load(engine, stream.group).map_err(io::Error::other)?;
+            let Some(applied) = state.applied.as_ref().map(entry_id) else { continue };
+            if log.id_at(applied.index) == Some(applied) {
+                self.stores.sync_engine().await?;
+                log.purge(applied);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a replica's retained snapshot once its log is purged, because that leaves a gap after the snapshot.
+    async fn remove_outdated_snapshots(&self, requested: &mut RequestedPurges) {
+        for group in self.registry.groups() {
+            let stream = group.stream();
+            let purged = group.log.state().purged.map_or(0, |purged| purged.index);
+            if requested.get(&stream).is_some_and(|upto| purged >= *upto) {
+                requested.remove(&stream);
+                self.stores.snapshots.remove_retained(stream).await;
+            }
+        }
     }
 }

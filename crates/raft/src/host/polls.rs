@@ -35,51 +35,103 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_peers::frames::Lane;
-use annulus_peers::{Link, LinkError, Route};
+use annulus_peers::{Link, LinkError, Links, Route};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
-use annulus_runtime::BootTime;
+use annulus_runtime::{Clock, Tasks};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::group::Group;
-use crate::host::Host;
+use crate::registry::Registry;
 use crate::replica::ReplicaState;
-use crate::weaken::Weaken;
+use crate::weaken::{Weaken, Weakened};
+
+/// The permits for in-flight polls to each node.
+type Windows = BTreeMap<NodeId, Arc<Semaphore>>;
 
 /// The maximum number of polls in flight to one node.
 const MAX_POLLS_IN_FLIGHT: usize = 4;
 /// The maximum number of groups that one poll may ask about; the rest are ignored.
 const MAX_POLL_ITEMS: usize = 4096;
 
-impl Group {
-    /// The local time before which every acknowledged write is applied here (R4); `None` if unknown.
-    ///
-    /// To bound the staleness of a read, call this, read the data, then pass the result to [`Group::age_us`]. The state
-    /// only gets newer in between, so the bound holds for the data read (R3). Costs two atomic loads, plus a clock read
-    /// on a leader.
-    #[must_use]
-    pub fn current_as_of(&self) -> Option<BootTime> {
-        // A sole voter's lease reports an infinite time, so cap it at the present.
-        let own = self.replica.lease.current_as_of().map(|since| since.min(self.env.clock.boot()));
-        own.max(self.replica.progress.freshness.reached())
-    }
-
-    /// The microseconds elapsed since a time returned by [`Group::current_as_of`].
-    #[must_use]
-    pub fn age_us(&self, as_of: BootTime) -> u64 {
-        self.env.clock.boot().0.saturating_sub(as_of.0)
-    }
-
-    /// The replica's staleness bound in microseconds; `None` if unknown (R4). For status reports; reads must follow the
-    /// steps in [`Group::current_as_of`].
-    #[must_use]
-    pub fn staleness_bound_us(&self) -> Option<u64> {
-        self.current_as_of().map(|since| self.age_us(since))
-    }
+/// Sends this node's polls and answers those of its peers.
+pub(crate) struct Poller {
+    pub(super) clock: Clock,
+    pub(super) links: Arc<Links>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) weaken: Weakened,
 }
 
-impl Host {
+impl Poller {
+    pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks) {
+        let weak = Arc::downgrade(self);
+        let every = self.links.options().timing.poll;
+        let clock = self.clock.clone();
+        tasks.spawn_until_stop("polls", async move {
+            let mut ticker = clock.interval(every);
+            let mut windows = Windows::default();
+            loop {
+                ticker.tick().await;
+                let Some(poller) = weak.upgrade() else { return };
+                poller.poll_leaders(&mut windows);
+            }
+        });
+    }
+
+    fn poll_leaders(&self, windows: &mut Windows) {
+        let mut polls: BTreeMap<NodeId, Vec<(Arc<ReplicaState>, ReplicaId)>> = BTreeMap::new();
+        for group in self.registry.groups() {
+            let replica = &group.replica;
+            if let Some((leader, node)) = replica.presumed_leader()
+                && leader != replica.me
+            {
+                polls.entry(node).or_default().push((Arc::clone(replica), leader));
+            }
+        }
+        for (node, asking) in polls {
+            let window = windows
+                .entry(node)
+                .or_insert_with(|| Arc::new(Semaphore::new(MAX_POLLS_IN_FLIGHT)));
+            let Ok(permit) = Arc::clone(window).try_acquire_owned() else { continue };
+            let Some(link) = self.links.find(node) else { continue };
+            self.send_poll(&link, asking, permit);
+        }
+    }
+
+    /// Asks one node for the read indexes of these replicas, each paired with its presumed leader.
+    fn send_poll(
+        &self,
+        link: &Link,
+        asking: Vec<(Arc<ReplicaState>, ReplicaId)>,
+        permit: OwnedSemaphorePermit,
+    ) {
+        let item = |(replica, leader): &(Arc<ReplicaState>, ReplicaId)| v1::PollItem {
+            group: replica.group.0,
+            from: replica.me.0,
+            to: leader.0,
+            checkpoint: replica.checkpoints.counted(),
+        };
+        let items: Vec<v1::PollItem> = asking.iter().map(item).collect();
+        let asking: BTreeMap<(u64, u64), Arc<ReplicaState>> = asking
+            .into_iter()
+            .map(|(replica, _)| ((replica.group.0, replica.me.0), replica))
+            .collect();
+        let nodes = Route { group: GroupId(0), from: ReplicaId(0), to: ReplicaId(0) };
+        let sent_at = self.clock.boot();
+        let on_reply = move |reply: Result<Body, LinkError>| {
+            // The poll is no longer in flight, whether it succeeded or failed.
+            drop(permit);
+            let Ok(Body::Polled(polled)) = reply else { return };
+            for item in polled.items {
+                if let Some(replica) = asking.get(&(item.group, item.to)) {
+                    replica.progress.record_read_index(item.index, sent_at);
+                    replica.checkpoints.set_majority(item.checkpoints);
+                }
+            }
+        };
+        link.call(nodes, Lane::Control, Body::Poll(v1::Poll { items }), Box::new(on_reply));
+    }
+
     /// Returns read indexes for the polled groups in which this node holds a valid lease.
     pub(crate) fn answer_poll(&self, requester: NodeId, poll: &v1::Poll) -> v1::Polled {
         let items = poll.items.iter().take(MAX_POLL_ITEMS);
@@ -89,7 +141,7 @@ impl Host {
     }
 
     fn answer_poll_item(&self, requester: NodeId, item: &v1::PollItem) -> Option<v1::PolledItem> {
-        let group = self.group(GroupId(item.group))?;
+        let group = self.registry.group(GroupId(item.group))?;
         let replica = &group.replica;
         if replica.me.0 != item.to {
             return None;
@@ -97,7 +149,7 @@ impl Host {
         let term = replica.lease.view().leading?.term;
         let index = if self.weaken.is(Weaken::PollWithoutLease) {
             replica.progress.applied().id.index
-        } else if replica.lease.is_valid(self.env.clock.boot()) {
+        } else if replica.lease.is_valid(self.clock.boot()) {
             // A valid lease implies that an entry of this term is applied.
             replica.lease.published().max(replica.progress.applied().id.index)
         } else {
@@ -111,73 +163,4 @@ impl Host {
             v1::PolledItem { group: item.group, to: item.from, index, term, checkpoints }
         })
     }
-}
-
-pub(crate) fn spawn(host: &Arc<Host>) {
-    let asking = Arc::downgrade(host);
-    let every = host.options.own.timing.poll;
-    let clock = host.env.clock.clone();
-    host.env.tasks.spawn_until_stop("polls", async move {
-        let mut ticker = clock.interval(every);
-        let mut windows = Windows::default();
-        loop {
-            ticker.tick().await;
-            let Some(host) = asking.upgrade() else { return };
-            poll_leaders(&host, &mut windows);
-        }
-    });
-}
-
-/// The permits for in-flight polls to each node.
-type Windows = BTreeMap<NodeId, Arc<Semaphore>>;
-
-fn poll_leaders(host: &Host, windows: &mut Windows) {
-    let mut polls: BTreeMap<NodeId, Vec<(Arc<ReplicaState>, ReplicaId)>> = BTreeMap::new();
-    for group in host.groups() {
-        let replica = &group.replica;
-        if let Some((leader, node)) = replica.presumed_leader()
-            && leader != replica.me
-        {
-            polls.entry(node).or_default().push((Arc::clone(replica), leader));
-        }
-    }
-    for (node, asking) in polls {
-        let window =
-            windows.entry(node).or_insert_with(|| Arc::new(Semaphore::new(MAX_POLLS_IN_FLIGHT)));
-        let Ok(permit) = Arc::clone(window).try_acquire_owned() else { continue };
-        let Some(link) = host.links.find(node) else { continue };
-        send_poll(host, &link, asking, permit);
-    }
-}
-
-/// Asks one node for the read indexes of these replicas, each paired with its presumed leader.
-fn send_poll(
-    host: &Host,
-    link: &Link,
-    asking: Vec<(Arc<ReplicaState>, ReplicaId)>,
-    permit: OwnedSemaphorePermit,
-) {
-    let item = |(replica, leader): &(Arc<ReplicaState>, ReplicaId)| v1::PollItem {
-        group: replica.group.0,
-        from: replica.me.0,
-        to: leader.0,
-        checkpoint: replica.checkpoints.counted(),
-    };
-    let items: Vec<v1::PollItem> = asking.iter().map(item).collect();
-    let asking: BTreeMap<(u64, u64), Arc<ReplicaState>> =
-        asking.into_iter().map(|(replica, _)| ((replica.group.0, replica.me.0), replica)).collect();
-    let nodes = Route { group: GroupId(0), from: ReplicaId(0), to: ReplicaId(0) };
-    let sent_at = host.env.clock.boot();
-    let on_reply = move |reply: Result<Body, LinkError>| {
-        // The poll is no longer in flight, whether it succeeded or failed.
-        drop(permit);
-        let Ok(Body::Polled(polled)) = reply else { return };
-        for item in polled.items {
-            if let Some(replica) = asking.get(&(item.group, item.to)) {
-                replica.progress.record_read_index(item.index, sent_at);
-                replica.checkpoints.set_majority(item.checkpoints);
-            }
-        }
-    };
-    link.call(nodes, Lane::Control, Body::Poll(v1::Poll { items }), Box::new(on_reply));
 }

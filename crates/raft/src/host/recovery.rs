@@ -19,26 +19,26 @@ use std::sync::Arc;
 
 use annulus_engine::{Batch, EngineError};
 use annulus_types::limits::{RECOVERY_EPOCH_GAP, RECOVERY_REVISION_JUMP};
-use annulus_types::{Error, GroupId, ReplicaId};
-use annulus_wal::{EntryId, GroupLog, StreamId};
+use annulus_types::{GroupId, NodeId, ReplicaId};
+use annulus_wal::{EntryId, StreamId};
 use bytes::Buf as _;
 use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 
-use crate::entry::{Decoded, SPLIT_VERSION};
+use crate::entry::SPLIT_VERSION;
 use crate::error::HostError;
-use crate::group::Group;
-use crate::host::Host;
+use crate::group::last_entry_wall_ms;
+use crate::host::load::Loader;
 use crate::machine::Machine;
+use crate::registry::Registry;
 use crate::storage::children::base_state;
 use crate::storage::ownership;
+use crate::storage::stores::Stores;
+use crate::types::entry_id;
 use crate::types::group_state::GroupState;
-use crate::types::{Payload, entry_from_log, entry_id};
 
 /// The reason why a frozen replica is absent.
 pub(super) const FROZEN: &str = "frozen by a recovery, and kept until its shards have new copies";
-/// How many entries at the end of the log are searched for a timestamp. Elections and membership changes have none.
-const MAX_ENTRIES_SEARCHED: u64 = 16;
 
 /// The facts that a later recovery needs about a frozen replica. They outlive its log and the manager.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,15 @@ pub struct FrozenRecord {
     pub highest_revision: u64,
 }
 
-impl Host {
+/// Freezes this node's replicas and builds new groups from them.
+pub struct Recovery {
+    pub(super) node: NodeId,
+    pub(super) stores: Stores,
+    pub(super) registry: Arc<Registry>,
+    pub(super) loader: Arc<Loader>,
+}
+
+impl Recovery {
     /// Permanently closes a replica and keeps its state. Returns `false` if it has no state here. Not cancel-safe.
     ///
     /// # Errors
@@ -59,16 +67,17 @@ impl Host {
     pub async fn freeze(&self, group: GroupId, replica: ReplicaId) -> Result<bool, HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let stream = StreamId { group, replica };
-        if ownership::owner(self.engine.as_ref(), group)? != Some(replica) {
+        if ownership::owner(self.stores.engine.as_ref(), group)? != Some(replica) {
             return Ok(false);
         }
         let mut batch = Batch::default();
         batch.put(ownership::frozen_key(group), replica.0.to_be_bytes().to_vec());
-        self.engine.apply(batch)?;
-        self.sync_engine().await?;
+        self.stores.engine.apply(batch)?;
+        self.stores.sync_engine().await?;
         self.registry.set_absent(stream, 0, FROZEN);
-        Box::pin(self.close(stream)).await.map_err(io::Error::other)?;
-        let last_write_ms = self.wal.log(stream).ok().and_then(|log| last_entry_wall_ms(&log));
+        Box::pin(self.registry.close(stream)).await.map_err(io::Error::other)?;
+        let last_write_ms =
+            self.stores.wal.log(stream).ok().and_then(|log| last_entry_wall_ms(&log));
         if let Some(last_write_ms) = last_write_ms {
             let record = self.frozen_record(group, replica)?.unwrap_or_default();
             self.store_frozen_record(group, FrozenRecord { last_write_ms, ..record })?;
@@ -92,10 +101,10 @@ impl Host {
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<Option<FrozenRecord>, HostError> {
-        if ownership::frozen(self.engine.as_ref(), group)? != Some(replica) {
+        if ownership::frozen(self.stores.engine.as_ref(), group)? != Some(replica) {
             return Ok(None);
         }
-        let found = self.engine.get(&[&ownership::frozen_record_key(group)])?;
+        let found = self.stores.engine.get(&[&ownership::frozen_record_key(group)])?;
         let mut row = found.into_iter().next().flatten().unwrap_or_default();
         let [last_write_ms, rebuild_epoch, highest_revision] =
             std::array::from_fn(|_| row.try_get_u64().unwrap_or(0));
@@ -106,7 +115,7 @@ impl Host {
         let fields = [record.last_write_ms, record.rebuild_epoch, record.highest_revision];
         let mut batch = Batch::default();
         batch.put(ownership::frozen_record_key(group), fields.map(u64::to_be_bytes).concat());
-        self.engine.apply(batch)
+        self.stores.engine.apply(batch)
     }
 
     /// Durably notes in a frozen replica that shards are about to be rebuilt with `epoch`, and with revisions above
@@ -135,30 +144,8 @@ impl Host {
         }
         record.highest_revision = record.highest_revision.max(highest_revision);
         self.store_frozen_record(group, record)?;
-        self.sync_engine().await?;
+        self.stores.sync_engine().await?;
         Ok(record)
-    }
-
-    /// Purges the applied entries of the frozen replicas that have entries in a log segment below `segment`.
-    pub(super) async fn purge_frozen(&self, segment: u64) -> io::Result<()> {
-        // A freeze in progress reads the log. The next check tries again.
-        let Ok(_one_at_a_time) = self.registry.lifecycle.try_lock() else { return Ok(()) };
-        let engine = self.engine.as_ref();
-        for stream in self.wal.streams().into_iter().filter(|it| self.group(it.group).is_none()) {
-            let Ok(log) = self.wal.log(stream) else { continue };
-            let frozen = ownership::frozen(engine, stream.group).map_err(io::Error::other)?;
-            let pins_log = log.last_below(segment).is_some() || log.keeps_dropped();
-            if frozen != Some(stream.replica) || !pins_log {
-                continue;
-            }
-            let state = GroupState::load(engine, stream.group).map_err(io::Error::other)?;
-            let Some(applied) = state.applied.as_ref().map(entry_id) else { continue };
-            if log.id_at(applied.index) == Some(applied) {
-                self.sync_engine().await?;
-                log.purge(applied);
-            }
-        }
-        Ok(())
     }
 
     /// Applies the rest of a frozen replica's log, and returns the last applied entry. If the log is corrupt or an
@@ -174,7 +161,7 @@ impl Host {
     ) -> Result<EntryId, HostError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
         let stream = StreamId { group, replica: self.frozen_replica(group)? };
-        let failure = match Box::pin(self.load(stream, machine, true, false)).await {
+        let failure = match Box::pin(self.loader.load(stream, machine, true, false)).await {
             Ok(mut state_machine) => {
                 let mut log = state_machine.log.clone();
                 let next = state_machine.state.applied.map_or(0, |id| id.index + 1);
@@ -182,10 +169,10 @@ impl Host {
                 Box::pin(state_machine.apply(Box::pin(entries))).await.err().map(HostError::from)
             }
             Err(error @ HostError::StateLost { .. }) => Some(error),
-            Err(error) => Some(self.check_log(stream).err().ok_or(error)?),
+            Err(error) => Some(self.stores.check_log(stream).err().ok_or(error)?),
         };
-        self.sync_engine().await?;
-        let applied = GroupState::load(self.engine.as_ref(), group)?.applied;
+        self.stores.sync_engine().await?;
+        let applied = GroupState::load(self.stores.engine.as_ref(), group)?.applied;
         let last = applied.as_ref().map(entry_id).unwrap_or_default();
         if let Some(error) = failure {
             tracing::error!(%group, %error, index = last.index, "the log entries after this index cannot be recovered");
@@ -194,8 +181,8 @@ impl Host {
     }
 
     /// Writes the first state of a group whose only voter is `replica`, unless the node already knows that group. The
-    /// replica is then a [pending child](Self::pending_children). `fill` adds the shards, and `source` is the frozen
-    /// group that they come from.
+    /// replica is then a [pending child](crate::Host::pending_children). `fill` adds the shards, and `source` is the
+    /// frozen group that they come from.
     ///
     /// # Errors
     /// If `source` is not frozen, or `fill` or the engine fails.
@@ -208,11 +195,11 @@ impl Host {
         let mut state = GroupState::default();
         if let Some(source) = source {
             self.frozen_replica(source)?;
-            state = GroupState::load(self.engine.as_ref(), source)?;
+            state = GroupState::load(self.stores.engine.as_ref(), source)?;
         }
         state.machine_version = state.machine_version.max(SPLIT_VERSION);
-        let base = base_state(&state, [(replica, self.options.own.info.id)]);
-        Ok(self.children.create(StreamId { group, replica }, &base, true, |is_new| {
+        let base = base_state(&state, [(replica, self.node)]);
+        Ok(self.stores.children.create(StreamId { group, replica }, &base, true, |is_new| {
             let mut batch = Batch::default();
             if is_new {
                 fill(&mut batch)?;
@@ -221,54 +208,8 @@ impl Host {
         })?)
     }
 
-    /// Destroys a replica unless it is open. The caller must then discard the state of its machine.
-    ///
-    /// # Errors
-    /// If the destruction has not finished; retry in that case.
-    pub async fn discard(
-        self: &Arc<Self>,
-        group: GroupId,
-        replica: ReplicaId,
-    ) -> Result<(), Error> {
-        if self.group(group).is_some_and(|open| open.replica() == replica) {
-            return Ok(());
-        }
-        self.destroy(StreamId { group, replica }, false).await
-    }
-
     fn frozen_replica(&self, group: GroupId) -> Result<ReplicaId, HostError> {
-        let frozen = ownership::frozen(self.engine.as_ref(), group)?;
+        let frozen = ownership::frozen(self.stores.engine.as_ref(), group)?;
         Ok(frozen.ok_or_else(|| io::Error::other(format!("group {group} is not frozen here")))?)
     }
-
-    pub(super) fn check_not_frozen(&self, stream: StreamId) -> Result<(), HostError> {
-        let Some(frozen) = ownership::frozen(self.engine.as_ref(), stream.group)? else {
-            return Ok(());
-        };
-        if !self.wal.streams().contains(&stream) {
-            return Err(HostError::Occupied(frozen));
-        }
-        self.registry.set_absent(stream, 0, FROZEN);
-        Err(HostError::StateLost { begins_after: 0, reason: FROZEN.to_owned() })
-    }
-}
-
-impl Group {
-    /// The wall time at which the newest entry in the log was proposed, if that is known. May read from disk.
-    #[must_use]
-    pub fn last_entry_wall_ms(&self) -> Option<u64> {
-        last_entry_wall_ms(&self.log)
-    }
-}
-
-fn last_entry_wall_ms(log: &GroupLog) -> Option<u64> {
-    let last = log.state().last?.index;
-    (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
-        let entry = log.entries(index..index + 1, 1).ok()?.pop()?;
-        let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
-        match Decoded::read(command.0).ok()? {
-            Decoded::Operations(body) => Some(body.wall_ms),
-            _ => None,
-        }
-    })
 }

@@ -4,27 +4,28 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use annulus_runtime::OnEnd;
-use annulus_wal::StreamId;
 use futures_util::FutureExt as _;
 
 use crate::group::Group;
+use crate::host::heartbeats;
 use crate::host::leadership::log_leadership_changes;
-use crate::host::{Host, heartbeats};
-use crate::proposal::batcher::ExpiryPacer;
+use crate::host::open::Opener;
+use crate::proposal::batcher::expiry::ExpiryPacer;
+use crate::proposal::batcher::proposer;
 use crate::replica::digest::DigestWorker;
 use crate::weaken::Weaken;
 
-impl Host {
+impl Opener {
     /// Spawns the replica's tasks. `existed` is set if the replica existed before this process opened it.
-    pub(crate) fn spawn_replica_tasks(&self, group: &Arc<Group>, existed: bool) {
+    pub(super) fn spawn_replica_tasks(&self, group: &Arc<Group>, existed: bool) {
         let (batcher, raft) = (Arc::clone(&group.batcher), group.raft.clone());
         let (replica, tasks) = (Arc::clone(&group.replica), self.env.tasks.clone());
         let pacer = ExpiryPacer {
-            engine: Arc::clone(&self.engine),
+            engine: Arc::clone(&self.stores.engine),
             max_backlog_bytes: self.options.backlog_bytes,
         };
         self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
-            let batching = AssertUnwindSafe(batcher.run(raft, pacer)).catch_unwind();
+            let batching = AssertUnwindSafe(proposer::run(batcher, raft, pacer)).catch_unwind();
             tokio::select! {
                 // The node cannot work without the batcher, whether it returned or panicked.
                 _ = batching => tasks.request_stop("the batcher task exited"),
@@ -54,10 +55,10 @@ impl Host {
 
         group.replica.digests.begin();
         let worker = DigestWorker {
-            stream: StreamId { group: group.id(), replica: group.replica() },
+            stream: group.stream(),
             digests: Arc::clone(&group.replica.digests),
-            store: Arc::clone(&self.snapshots),
-            engine: Arc::clone(&self.engine),
+            store: Arc::clone(&self.stores.snapshots),
+            engine: Arc::clone(&self.stores.engine),
             machine: Arc::clone(&group.machine),
             is_late: self.weaken.is(Weaken::LateDigest),
         };

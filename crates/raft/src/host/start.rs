@@ -1,4 +1,4 @@
-//! Host startup.
+//! Host startup: cleans up the data directory, connects the services and spawns their tasks.
 
 use std::sync::Arc;
 
@@ -7,18 +7,33 @@ use annulus_peers::{AddressBook, Links};
 use annulus_runtime::{Blocking, Env};
 use annulus_wal::Wal;
 
+use crate::cut::Cuts;
 use crate::error::HostError;
 use crate::host::Host;
+use crate::host::checkpointer::Checkpointer;
+use crate::host::disk_limits::DiskLimits;
+use crate::host::leadership::Leadership;
+use crate::host::load::Loader;
+use crate::host::log_purge::LogPurger;
+use crate::host::open::Opener;
 use crate::host::options::Options;
-use crate::host::registry::Registry;
-use crate::host::{checkpointer, log_purge, polls, ticker};
+use crate::host::polls::Poller;
+use crate::host::recovery::Recovery;
+use crate::host::ticker::Ticker;
+use crate::membership::retire::Retirement;
 use crate::metrics::syncs::SyncMeter;
-use crate::proposal::batcher::QueueBudget;
+use crate::metrics::traffic::Meter;
+use crate::proposal::batcher::queue::QueueBudget;
+use crate::registry::Registry;
 use crate::replica::disk_space::NodeDiskSpace;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::children::Children;
 use crate::storage::long_work::LongWork;
 use crate::storage::ownership;
+use crate::storage::stores::Stores;
+use crate::transport::server::PeerServer;
+use crate::transport::snapshot_receiver::SnapshotReceiver;
+use crate::upgrade::Upgrades;
 use crate::weaken::{Weaken, Weakened};
 
 impl Host {
@@ -62,30 +77,122 @@ impl Host {
         own.skips_boot_history |= weaken.is(Weaken::ForgetBootHistory);
         let links = Arc::new(Links::open(env.clone(), Arc::new(own), book, wal.clone())?);
         let children = Arc::new(Children::open(Arc::clone(&engine), wal.clone(), weaken)?);
-        let syncs = Arc::new(SyncMeter::new(env.clock.clone()));
-        wal.time_syncs(Arc::clone(&syncs) as _);
-        let host = Arc::new(Self {
+        let stores = Stores { engine, wal, snapshots, children };
+        let host = Arc::new(Self::new(env, Arc::new(options), stores, &links, weaken));
+        host.stores.wal.time_syncs(Arc::clone(&host.syncs) as _);
+        host.ticker.spawn();
+        host.peer_server.poller.spawn(&env.tasks);
+        host.log_purger.spawn(&env.tasks);
+        host.checkpointer.spawn(&env.tasks);
+        Ok(host)
+    }
+
+    /// Gives each service its handles.
+    fn new(
+        env: &Env,
+        options: Arc<Options>,
+        stores: Stores,
+        links: &Arc<Links>,
+        weaken: Weakened,
+    ) -> Self {
+        let (registry, meter) = (Arc::new(Registry::default()), Arc::new(Meter::default()));
+        let (links, registry) = (|| Arc::clone(links), || Arc::clone(&registry));
+        let loader = Arc::new(Loader {
             env: env.clone(),
-            disk_space: NodeDiskSpace::default(),
-            queue_budget: Arc::new(QueueBudget::new(options.queue_bytes)),
-            options,
-            engine,
-            wal,
-            links,
-            snapshots,
+            options: Arc::clone(&options),
+            stores: stores.clone(),
+            registry: registry(),
             long_work: (env.blocking == Blocking::Aside).then(|| Arc::new(LongWork::new())),
-            meter: Arc::default(),
-            syncs,
-            registry: Registry::default(),
-            children,
-            announced_version: 0.into(),
-            leader_changes: Arc::default(),
+            meter: Arc::clone(&meter),
             weaken,
         });
-        ticker::spawn(&host);
-        polls::spawn(&host);
-        log_purge::spawn(&host);
-        checkpointer::spawn(&host);
-        Ok(host)
+        let disk_limits = Arc::new(DiskLimits {
+            options: Arc::clone(&options),
+            wal: stores.wal.clone(),
+            links: links(),
+            disk_space: NodeDiskSpace::default(),
+        });
+        let leadership = Arc::new(Leadership { links: links(), registry: registry() });
+        let poller = Arc::new(Poller {
+            clock: env.clock.clone(),
+            links: links(),
+            registry: registry(),
+            weaken,
+        });
+        Self {
+            opener: Opener {
+                env: env.clone(),
+                options: Arc::clone(&options),
+                stores: stores.clone(),
+                links: links(),
+                registry: registry(),
+                loader: Arc::clone(&loader),
+                queue_budget: Arc::new(QueueBudget::new(options.queue_bytes)),
+                leader_changes: Arc::default(),
+                weaken,
+            },
+            retirement: Arc::new(Retirement {
+                env: env.clone(),
+                stores: stores.clone(),
+                links: links(),
+                registry: registry(),
+                weaken,
+            }),
+            recovery: Recovery {
+                node: options.own.info.id,
+                stores: stores.clone(),
+                registry: registry(),
+                loader,
+            },
+            cuts: Cuts { snapshots: Arc::clone(&stores.snapshots), registry: registry() },
+            upgrades: Upgrades::new(
+                env.tasks.clone(),
+                registry(),
+                options.own.capabilities.machine_version,
+            ),
+            peer_server: Arc::new(PeerServer {
+                env: env.clone(),
+                links: links(),
+                registry: registry(),
+                poller,
+                weaken,
+            }),
+            snapshot_receiver: SnapshotReceiver {
+                tasks: env.tasks.clone(),
+                links: links(),
+                snapshots: Arc::clone(&stores.snapshots),
+                registry: registry(),
+                weaken,
+            },
+            checkpointer: Arc::new(Checkpointer {
+                stores: stores.clone(),
+                registry: registry(),
+                disk_limits: Arc::clone(&disk_limits),
+            }),
+            ticker: Arc::new(Ticker {
+                env: env.clone(),
+                links: links(),
+                registry: registry(),
+                disk_limits: Arc::clone(&disk_limits),
+                leadership: Arc::clone(&leadership),
+            }),
+            log_purger: Arc::new(LogPurger {
+                clock: env.clock.clone(),
+                stores: stores.clone(),
+                links: links(),
+                registry: registry(),
+                disk_limits: Arc::clone(&disk_limits),
+                weaken,
+            }),
+            leadership,
+            disk_limits,
+            env: env.clone(),
+            options,
+            stores,
+            links: links(),
+            meter,
+            syncs: Arc::new(SyncMeter::new(env.clock.clone())),
+            registry: registry(),
+        }
     }
 }

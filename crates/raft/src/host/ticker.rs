@@ -19,11 +19,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_runtime::OnEnd;
+use annulus_peers::Links;
+use annulus_runtime::{Env, OnEnd};
 use annulus_types::NodeId;
 
 use crate::group::Group;
-use crate::host::Host;
+use crate::host::disk_limits::DiskLimits;
+use crate::host::leadership::Leadership;
+use crate::registry::Registry;
 
 /// The interval between checks of every group, and between campaign attempts.
 const TICK: Duration = Duration::from_millis(50);
@@ -32,104 +35,121 @@ const CAMPAIGN_STAGGER: Duration = Duration::from_millis(50);
 /// After saving a vote, a replica waits this long before it campaigns.
 const VOTE_PAUSE: Duration = Duration::from_millis(300);
 
-pub(crate) fn spawn(host: &Arc<Host>) {
-    let weak = Arc::downgrade(host);
-    let clock = host.env.clock.clone();
-    host.env.tasks.spawn_until_stop("ticker", async move {
-        let mut ticker = clock.interval(TICK);
-        let mut turn = 0u64;
-        let mut linked = BTreeSet::new();
-        loop {
-            ticker.tick().await;
-            let Some(host) = weak.upgrade() else { return };
-            turn += 1;
-            let up = host.links.up();
-            for node in up.difference(&linked) {
-                reset_backoff(&host, *node).await;
-            }
-            linked = up;
-            for group in host.groups() {
-                group.halt_on_fatal_error();
-                host.update_disk_limits(&group);
-                for node in group.replica.members.all().values() {
-                    // Creates the link if it does not exist.
-                    drop(host.links.find(*node));
+/// Checks every open replica once per tick.
+pub(super) struct Ticker {
+    pub(super) env: Env,
+    pub(super) links: Arc<Links>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) disk_limits: Arc<DiskLimits>,
+    pub(super) leadership: Arc<Leadership>,
+}
+
+impl Ticker {
+    pub(super) fn spawn(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        let clock = self.env.clock.clone();
+        self.env.tasks.spawn_until_stop("ticker", async move {
+            let mut interval = clock.interval(TICK);
+            let mut turn = 0u64;
+            let mut linked = BTreeSet::new();
+            loop {
+                interval.tick().await;
+                let Some(ticker) = weak.upgrade() else { return };
+                turn += 1;
+                let up = ticker.links.up();
+                for node in up.difference(&linked) {
+                    ticker.reset_backoff(*node).await;
                 }
-                let view = group.replica.lease.view();
-                let is_unfit = turn.is_multiple_of(20)
-                    && (group.replica.health.distrusted().is_some()
-                        || group.replica.disk_limits.rejects_entries());
-                if is_unfit && view.leading.is_some() && !view.revoked {
-                    let (host, group) = (Arc::clone(&host), Arc::clone(&group));
-                    let tasks = host.env.tasks.clone();
-                    tasks.spawn("leadership transfer", OnEnd::Ignore, async move {
-                        host.transfer_leadership(&group, host.options.own.timing.lease).await;
-                    });
-                }
-                if must_campaign(&host, &group) {
-                    // If the Raft core has stopped, the next tick detects it.
-                    let _ = group.raft.trigger().elect(true).await;
-                }
-                if turn.is_multiple_of(2) && !group.replica.progress.is_caught_up() {
-                    ask_read_index(&host, &group);
+                linked = up;
+                for group in ticker.registry.groups() {
+                    ticker.check(&group, turn).await;
                 }
             }
-        }
-    });
-}
-
-/// Resets openraft's backoff for the replicas on a node that is reachable again.
-async fn reset_backoff(host: &Host, node: NodeId) {
-    for group in host.groups() {
-        if group.replica.lease.view().leading.is_none() {
-            continue;
-        }
-        let there: Vec<u64> = group
-            .replica
-            .members
-            .all()
-            .iter()
-            .filter(|(_, at)| **at == node)
-            .map(|(id, _)| id.0)
-            .collect();
-        // If the Raft core has stopped, the next tick detects it.
-        let _ = group.raft.trigger().reset_backoff(there).await;
+        });
     }
-}
 
-fn must_campaign(host: &Host, group: &Group) -> bool {
-    let replica = &group.replica;
-    let now = host.env.clock.boot();
-    if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
-        return false;
-    }
-    let election = host.links.round_trip() * 2;
-    let voting =
-        replica.promises.vote_saved_at().is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
-    let Some(last_contact) = replica.promises.last_contact() else {
-        // Once the replica has led, it has applied an entry of a real term.
-        return replica.campaigns_first && replica.progress.applied().id.term == 0 && !voting;
-    };
-    let members = replica.members.all();
-    let Some(leader) = members.get(&last_contact.vote.leader) else { return false };
-    let has_resigned =
-        replica.promises.has_resigned(last_contact) && replica.lease.honors_resignation();
-    if !has_resigned && !host.links.is_suspected(*leader, now) {
-        return false;
-    }
-    let rivals = members.keys().filter(|id| **id != last_contact.vote.leader);
-    let rank = rivals.take_while(|id| **id != replica.me).count();
-    let campaign_delay = host.options.own.timing.lease
-        + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
-    now.since(last_contact.at) >= campaign_delay && !voting
-}
-
-fn ask_read_index(host: &Arc<Host>, group: &Arc<Group>) {
-    let group = Arc::clone(group);
-    let limit = host.options.own.timing.lease;
-    host.env.tasks.spawn("read index", OnEnd::Ignore, async move {
-        if let Ok(Some(index)) = tokio::time::timeout(limit, group.fetch_read_index()).await {
-            group.replica.progress.set_caught_up_at(index);
+    async fn check(&self, group: &Arc<Group>, turn: u64) {
+        group.halt_on_fatal_error();
+        self.disk_limits.update(group);
+        for node in group.replica.members.all().values() {
+            // Creates the link if it does not exist.
+            drop(self.links.find(*node));
         }
-    });
+        let view = group.replica.lease.view();
+        let is_unfit = turn.is_multiple_of(20)
+            && (group.replica.health.distrusted().is_some()
+                || group.replica.disk_limits.rejects_entries());
+        if is_unfit && view.leading.is_some() && !view.revoked {
+            let (leadership, group) = (Arc::clone(&self.leadership), Arc::clone(group));
+            let limit = self.links.options().timing.lease;
+            self.env.tasks.spawn("leadership transfer", OnEnd::Ignore, async move {
+                leadership.transfer(&group, limit).await;
+            });
+        }
+        if self.must_campaign(group) {
+            // If the Raft core has stopped, the next tick detects it.
+            let _ = group.raft.trigger().elect(true).await;
+        }
+        if turn.is_multiple_of(2) && !group.replica.progress.is_caught_up() {
+            self.ask_read_index(group);
+        }
+    }
+
+    /// Resets openraft's backoff for the replicas on a node that is reachable again.
+    async fn reset_backoff(&self, node: NodeId) {
+        for group in self.registry.groups() {
+            if group.replica.lease.view().leading.is_none() {
+                continue;
+            }
+            let there: Vec<u64> = group
+                .replica
+                .members
+                .all()
+                .iter()
+                .filter(|(_, at)| **at == node)
+                .map(|(id, _)| id.0)
+                .collect();
+            // If the Raft core has stopped, the next tick detects it.
+            let _ = group.raft.trigger().reset_backoff(there).await;
+        }
+    }
+
+    fn must_campaign(&self, group: &Group) -> bool {
+        let replica = &group.replica;
+        let now = self.env.clock.boot();
+        if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
+            return false;
+        }
+        let election = self.links.round_trip() * 2;
+        let voting = replica
+            .promises
+            .vote_saved_at()
+            .is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
+        let Some(last_contact) = replica.promises.last_contact() else {
+            // Once the replica has led, it has applied an entry of a real term.
+            return replica.campaigns_first && replica.progress.applied().id.term == 0 && !voting;
+        };
+        let members = replica.members.all();
+        let Some(leader) = members.get(&last_contact.vote.leader) else { return false };
+        let has_resigned =
+            replica.promises.has_resigned(last_contact) && replica.lease.honors_resignation();
+        if !has_resigned && !self.links.is_suspected(*leader, now) {
+            return false;
+        }
+        let rivals = members.keys().filter(|id| **id != last_contact.vote.leader);
+        let rank = rivals.take_while(|id| **id != replica.me).count();
+        let campaign_delay = self.links.options().timing.lease
+            + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
+        now.since(last_contact.at) >= campaign_delay && !voting
+    }
+
+    fn ask_read_index(&self, group: &Arc<Group>) {
+        let group = Arc::clone(group);
+        let limit = self.links.options().timing.lease;
+        self.env.tasks.spawn("read index", OnEnd::Ignore, async move {
+            if let Ok(Some(index)) = tokio::time::timeout(limit, group.fetch_read_index()).await {
+                group.replica.progress.set_caught_up_at(index);
+            }
+        });
+    }
 }

@@ -40,22 +40,22 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::Route;
+use annulus_peers::{Links, Route};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
-use annulus_runtime::{BootTime, OnEnd};
+use annulus_runtime::{BootTime, Env, OnEnd};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId};
 use annulus_wal::{StreamId, WalError};
 use tokio::sync::oneshot;
 
 use crate::group::Group;
-use crate::host::Host;
-use crate::lease::LeaseState;
-use crate::storage::log_store::membership_of;
+use crate::registry::{Registry, StillRunning};
+use crate::storage::log_store::{completion, membership_of};
 use crate::storage::ownership;
+use crate::storage::stores::Stores;
 use crate::types::Membership;
 use crate::types::group_state::GroupState;
-use crate::weaken::Weaken;
+use crate::weaken::{Weaken, Weakened};
 
 #[cfg(test)]
 mod tests;
@@ -64,8 +64,6 @@ mod tests;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of one membership request, excluding network time.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for openraft's tasks to exit.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a reported membership does not prove the removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -136,9 +134,9 @@ impl MembershipHistory {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum DestroyError {
-    #[error("openraft did not shut down in time")]
-    StillRunning,
+enum DestroyError {
+    #[error(transparent)]
+    StillRunning(#[from] StillRunning),
     #[error("the replica has become a member")]
     BecameMember,
     #[error("the write-ahead log failed: {0}")]
@@ -147,7 +145,16 @@ pub(crate) enum DestroyError {
     Engine(#[from] io::Error),
 }
 
-impl Host {
+/// Destroys this node's replicas.
+pub struct Retirement {
+    pub(crate) env: Env,
+    pub(crate) stores: Stores,
+    pub(crate) links: Arc<Links>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) weaken: Weakened,
+}
+
+impl Retirement {
     /// Destroys this node's replica once a member of its group proves that it was removed. Waits up to `limit`, and
     /// succeeds if the replica is already destroyed. Dropping the future stops the requests, but not a destruction in
     /// progress.
@@ -168,7 +175,8 @@ impl Host {
     ) -> Result<(), Error> {
         let stream = StreamId { group, replica };
         let deadline = self.env.clock.boot().plus(limit);
-        if !self.wal.tombstones().contains(&stream) && !self.weaken.is(Weaken::DestroyWithoutProof)
+        if !self.stores.wal.tombstones().contains(&stream)
+            && !self.weaken.is(Weaken::DestroyWithoutProof)
         {
             let own = self.membership_history(stream)?;
             let Some(member_at) = own.proof_threshold(floor) else {
@@ -179,12 +187,12 @@ impl Host {
                 };
                 return Err(Error::not_ready(reason));
             };
-            let me = self.options.own.info.id;
+            let me = self.links.options().info.id;
             let nodes: BTreeSet<NodeId> =
                 own.nodes.iter().chain(also).copied().filter(|node| *node != me).collect();
             self.prove(stream, member_at, &nodes, deadline).await?;
             // Only this replica's removal proof names its skipped children, so they must get their logs first (S5).
-            if !self.children.pending(false).is_empty() {
+            if !self.stores.children.pending(false).is_empty() {
                 return Err(Error::not_ready("the replica of a new group is being opened"));
             }
         }
@@ -204,7 +212,7 @@ impl Host {
     /// then the replica became a member meanwhile and stays closed until the node restarts.
     pub async fn cancel(self: &Arc<Self>, group: GroupId, replica: ReplicaId) -> Result<(), Error> {
         let stream = StreamId { group, replica };
-        if self.wal.streams().contains(&stream) {
+        if self.stores.wal.streams().contains(&stream) {
             let own = self.membership_history(stream)?;
             if own.member_at.is_some() {
                 let reason =
@@ -226,7 +234,7 @@ impl Host {
     /// `NotReady` without any change if the replica belongs to the current manager epoch. After any other error, retry;
     /// the replica accepts no peer messages meanwhile.
     pub async fn depose(self: &Arc<Self>, replica: ReplicaId) -> Result<(), Error> {
-        if self.manager_epoch().admits(replica) {
+        if self.links.options().manager_epoch().admits(replica) {
             return Err(Error::not_ready(format!(
                 "replica {replica} belongs to the current manager's group"
             )));
@@ -234,16 +242,32 @@ impl Host {
         self.destroy(StreamId { group: GroupId::MANAGER, replica }, false).await
     }
 
+    /// Destroys a replica unless it is open. The caller must then discard the state of its machine.
+    ///
+    /// # Errors
+    /// If the destruction has not finished; retry in that case.
+    pub async fn discard(
+        self: &Arc<Self>,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> Result<(), Error> {
+        let stream = StreamId { group, replica };
+        if self.registry.replica(stream).is_some() {
+            return Ok(());
+        }
+        self.destroy(stream, false).await
+    }
+
     /// Reads the membership history of a local replica, open or closed.
     fn membership_history(&self, stream: StreamId) -> Result<MembershipHistory, Error> {
-        if let Some(group) = self.group(stream.group).filter(|it| it.replica() == stream.replica) {
+        if let Some(group) = self.registry.replica(stream) {
             return Ok(MembershipHistory {
                 member_at: group.replica.members.own_index(),
                 nodes: group.replica.members.all().into_values().collect(),
                 is_partial: false,
             });
         }
-        if !self.wal.streams().contains(&stream) {
+        if !self.stores.wal.streams().contains(&stream) {
             return Err(Error::not_ready(format!(
                 "replica {} is not on this node",
                 stream.replica
@@ -254,7 +278,7 @@ impl Host {
 
     fn history_of_closed(&self, stream: StreamId) -> io::Result<MembershipHistory> {
         let mut own = MembershipHistory::default();
-        let engine = self.engine.as_ref();
+        let engine = self.stores.engine.as_ref();
         let holder = ownership::owner(engine, stream.group).map_err(io::Error::other)?;
         let mut state = GroupState::default();
         if holder == Some(stream.replica) {
@@ -263,7 +287,7 @@ impl Host {
         if let Some(id) = state.membership.log_id() {
             own.record(stream.replica, id.index, state.membership.membership());
         }
-        let Ok(log) = self.wal.log(stream) else {
+        let Ok(log) = self.stores.wal.log(stream) else {
             own.is_partial = true;
             return Ok(own);
         };
@@ -320,12 +344,13 @@ impl Host {
         let route = Route { group: stream.group, from: stream.replica, to: ReplicaId(0) };
         let request = Body::Membership(v1::MembershipRequest::default());
         let pending_reply = self.links.request(node, route, request);
-        match tokio::time::timeout(REPLY_TIMEOUT + self.round_trip() * 2, pending_reply).await {
+        match tokio::time::timeout(REPLY_TIMEOUT + self.links.round_trip() * 2, pending_reply).await
+        {
             Ok(Ok(Body::MembershipReply(reply))) => {
                 let checked = check_proof(&reply, node, stream.replica, member_at);
                 checked.map_err(|why| why.to_string())?;
                 // The replica will never apply the splits that it has missed (S5).
-                let added = self.children.add_skipped(&reply.splits, stream.replica);
+                let added = self.stores.children.add_skipped(&reply.splits, stream.replica);
                 added.map(|()| reply.index).map_err(|error| error.to_string())
             }
             Ok(Ok(_)) => Err("unexpected reply".to_owned()),
@@ -336,15 +361,11 @@ impl Host {
 
     /// Destroys a replica in a separate task and waits for it. With `unless_member`, a replica that became a member
     /// before it was closed is kept.
-    pub(crate) async fn destroy(
-        self: &Arc<Self>,
-        stream: StreamId,
-        unless_member: bool,
-    ) -> Result<(), Error> {
+    async fn destroy(self: &Arc<Self>, stream: StreamId, unless_member: bool) -> Result<(), Error> {
         let (done, destroyed) = oneshot::channel();
-        let host = Arc::clone(self);
+        let retirement = Arc::clone(self);
         self.env.tasks.spawn("destroy replica", OnEnd::Ignore, async move {
-            let outcome = Box::pin(host.take_down(stream, unless_member)).await;
+            let outcome = Box::pin(retirement.take_down(stream, unless_member)).await;
             let StreamId { group, replica } = stream;
             match &outcome {
                 Ok(()) => tracing::info!(%group, %replica, "replica destroyed"),
@@ -365,8 +386,8 @@ impl Host {
 
     async fn take_down(&self, stream: StreamId, unless_member: bool) -> Result<(), DestroyError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
-        self.children.remove(stream);
-        let mut closed = Box::pin(self.close(stream)).await;
+        self.stores.children.remove(stream);
+        let mut closed = Box::pin(self.registry.close(stream)).await.map_err(DestroyError::from);
         let is_member = |group: &Arc<Group>| group.replica.members.own_index().is_some();
         if unless_member && matches!(&closed, Ok(Some(group)) if is_member(group)) {
             closed = Err(DestroyError::BecameMember);
@@ -376,42 +397,24 @@ impl Host {
             self.registry.set_absent(stream, 0, "being destroyed");
         }
         let group = closed?;
-        let (done, durable) = oneshot::channel();
-        self.wal.destroy(stream, Box::new(move |result| drop(done.send(result))));
-        durable.await.map_err(|_| WalError::Closed)??;
+        let (done, durable) = completion();
+        self.stores.wal.destroy(stream, done);
+        durable.await?;
         self.registry.clear_absent(stream);
 
         let machine = group.map(|group| Arc::clone(&group.machine));
-        let engine = Arc::clone(&self.engine);
+        let engine = Arc::clone(&self.stores.engine);
         let remove = move || {
             let removed = ownership::remove(engine.as_ref(), stream, machine.as_deref());
             removed.map_err(io::Error::other)
         };
-        self.snapshots.run(remove).await?;
-        let store = Arc::clone(&self.snapshots);
+        self.stores.snapshots.run(remove).await?;
+        let store = Arc::clone(&self.stores.snapshots);
         let forget = move || {
             store.remove_orphans(|kept| kept != stream);
             Ok(())
         };
-        self.snapshots.run(forget).await?;
+        self.stores.snapshots.run(forget).await?;
         Ok(())
-    }
-
-    /// Closes a replica, if it is open, and waits for its tasks to exit. After a timeout the replica stays closed and
-    /// the next call waits again. The caller must hold the registry's lifecycle lock.
-    pub(crate) async fn close(&self, stream: StreamId) -> Result<Option<Arc<Group>>, DestroyError> {
-        let Some(group) = self.registry.end(stream) else { return Ok(None) };
-        group.replica.lease.change(LeaseState::revoke);
-        group.replica.health.end();
-        let outcome = async {
-            // The Raft core is stopped even if this fails.
-            let _ = group.raft.shutdown().await;
-            group.replica.health.until_machine_ended().await;
-        };
-        tokio::time::timeout(SHUTDOWN_TIMEOUT, outcome)
-            .await
-            .map_err(|_| DestroyError::StillRunning)?;
-        self.registry.ended(stream);
-        Ok(Some(group))
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use annulus_types::limits::FRAME_BYTES;
 use annulus_types::{NodeId, ReplicaId};
-use annulus_wal::{EntryId, GroupLog, WalError};
+use annulus_wal::{Completion, EntryId, GroupLog, WalError};
 use futures_util::{Stream, TryStreamExt as _, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
@@ -41,6 +41,14 @@ pub(crate) struct LogStore {
     memberships: Arc<Mutex<Memberships>>,
     /// The index of an older applied membership that includes this replica, if no newer one does (H4).
     member_at: Option<u64>,
+}
+
+/// A callback for a write to the log, and a future that resolves once that write is durable.
+pub(crate) fn completion() -> (Completion, impl Future<Output = Result<(), WalError>>) {
+    let (done, durable) = oneshot::channel();
+    // The caller may have stopped waiting.
+    let done = Box::new(move |result| drop(done.send(result)));
+    (done, async { durable.await.unwrap_or(Err(WalError::Closed)) })
 }
 
 fn failed(error: WalError) -> io::Error {
@@ -147,9 +155,9 @@ impl LogStore {
 
     /// Durably marks the node's log, so that releases limited to state machine version 1 refuse to open it.
     pub(crate) async fn upgrade_version(&self) -> io::Result<()> {
-        let (done, durable) = oneshot::channel();
-        self.log.upgrade_version(Box::new(move |result| drop(done.send(result))));
-        durable.await.map_err(|_| failed(WalError::Closed))?.map_err(failed)
+        let (done, durable) = completion();
+        self.log.upgrade_version(done);
+        durable.await.map_err(failed)
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -264,16 +272,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = wal_vote(vote);
         self.replica.vote_saved(vote);
-        let (done, durable) = oneshot::channel();
-        let completion = move |result| {
-            // The receiver is gone only if the group is shutting down.
-            let _ = done.send(result);
-        };
-        self.log.save_vote(vote, Box::new(completion));
-        match durable.await {
-            Ok(result) => result.map_err(failed),
-            Err(_) => Err(failed(WalError::Closed)),
-        }
+        let (done, durable) = completion();
+        self.log.save_vote(vote, done);
+        durable.await.map_err(failed)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

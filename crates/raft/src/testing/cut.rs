@@ -22,7 +22,7 @@ async fn cluster_with_a_write(seed: u64, weaken: Weakened) -> TestCluster {
 }
 
 fn hold(cluster: &TestCluster, limit: Duration) -> Hold {
-    cluster.host(1).hold(&[GROUP], limit).expect("node 1 leads")
+    cluster.host(1).cuts().hold(&[GROUP], limit).expect("node 1 leads")
 }
 
 async fn export(hold: Hold) -> Result<CutFiles, Error> {
@@ -40,7 +40,11 @@ async fn names(hold: Hold) -> Result<Vec<Bytes>, Error> {
 }
 
 fn snapshot_dirs(cluster: &TestCluster) -> usize {
-    cluster.disk(1).list(cluster.host(1).snapshots.dir()).expect("the directory exists").len()
+    cluster
+        .disk(1)
+        .list(cluster.host(1).stores.snapshots.dir())
+        .expect("the directory exists")
+        .len()
 }
 
 async fn write_is_requested_during_the_hold(weaken: Weakened) -> Vec<Bytes> {
@@ -135,9 +139,9 @@ async fn cut_fails_if_another_node_led_during_the_hold() {
 #[tokio::test(start_paused = true)]
 async fn holds_exclude_each_other_and_a_lapsed_one_does_not_end_the_next() {
     let cluster = cluster_with_a_write(306, Weakened::default()).await;
-    assert!(cluster.host(2).hold(&[GROUP], ms(250)).is_err(), "a follower cannot hold");
+    assert!(cluster.host(2).cuts().hold(&[GROUP], ms(250)).is_err(), "a follower cannot hold");
     let first = hold(&cluster, ms(250));
-    assert!(cluster.host(1).hold(&[GROUP], ms(250)).is_err());
+    assert!(cluster.host(1).cuts().hold(&[GROUP], ms(250)).is_err());
     pass(ms(400)).await;
     let second = hold(&cluster, TIMEOUT);
     drop(first);
@@ -152,22 +156,22 @@ async fn at_most_two_cuts_have_views_and_exported_cuts_have_none() {
     let cluster = cluster_with_a_write(307, Weakened::default()).await;
     let first = hold(&cluster, ms(250)).cut().await.unwrap();
     let _second = hold(&cluster, ms(250)).cut().await.unwrap();
-    assert!(cluster.host(1).prepare_cut().await.is_err());
-    assert!(cluster.host(1).hold(&[GROUP], ms(250)).is_err());
+    assert!(cluster.host(1).cuts().prepare().await.is_err());
+    assert!(cluster.host(1).cuts().hold(&[GROUP], ms(250)).is_err());
     let files = first.files(7, BTreeMap::new());
     first.export(&files).await.unwrap();
-    assert_eq!(cluster.host(1).prepare_cut().await, Ok(vec![GROUP]));
-    assert_eq!(cluster.host(2).prepare_cut().await, Ok(Vec::new()));
+    assert_eq!(cluster.host(1).cuts().prepare().await, Ok(vec![GROUP]));
+    assert_eq!(cluster.host(2).cuts().prepare().await, Ok(Vec::new()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_does_not_prepare_a_cut_that_would_use_its_disk_reserve() {
     let cluster = cluster_with_a_write(310, Weakened::default()).await;
     cluster.disk(1).set_space(200 << 20, 1 << 30);
-    let error = cluster.host(1).prepare_cut().await.unwrap_err();
+    let error = cluster.host(1).cuts().prepare().await.unwrap_err();
     assert!(error.to_string().contains("the backup needs"), "{error}");
     cluster.disk(1).set_space(300 << 20, 1 << 30);
-    assert_eq!(cluster.host(1).prepare_cut().await, Ok(vec![GROUP]));
+    assert_eq!(cluster.host(1).cuts().prepare().await, Ok(vec![GROUP]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,7 +182,7 @@ async fn restart_keeps_complete_files_until_they_are_dropped_and_detects_damage(
         cuts.push(export(hold(&cluster, ms(250))).await.unwrap());
     }
     let rows = cuts.pop().unwrap().rows(1, FileCursor::default()).unwrap();
-    let (disk, root) = (cluster.disk(1), cluster.host(1).snapshots.dir().to_owned());
+    let (disk, root) = (cluster.disk(1), cluster.host(1).stores.snapshots.dir().to_owned());
     let dirs: Vec<_> = disk.list(&root).unwrap().iter().map(|name| root.join(name)).collect();
     assert_eq!(dirs.len(), 3);
     disk.open(&dirs[0].join("1.rows"), Open::Write).unwrap().write_all_at(b"\xff", 8).unwrap();
@@ -187,7 +191,7 @@ async fn restart_keeps_complete_files_until_they_are_dropped_and_detects_damage(
     cluster.stop(1, Crash::Kill).await;
     cluster.restart(1, Rows::Kept).await.unwrap();
 
-    let [torn, intact] = cluster.host(1).inherit_cuts().await.try_into().ok().unwrap();
+    let [torn, intact] = cluster.host(1).cuts().inherit().await.try_into().ok().unwrap();
     assert_eq!(snapshot_dirs(&cluster), 2);
     assert_eq!(torn.await_file(1).now_or_never(), None);
     assert!(torn.verify().await.is_err() && torn.rows(1, FileCursor::default()).is_err());

@@ -353,7 +353,8 @@ async fn child_survives_a_skipped_split(is_removed: bool, weaken: Weakened) -> b
     if is_removed {
         family.remove_node_3().await.unwrap();
         family.restart(3, Rows::Kept).await;
-        let retired = family.0.host(3).retire(PARENT, replica(PARENT, 3), &[], 0, TIMEOUT).await;
+        let retired =
+            family.0.host(3).retirement().retire(PARENT, replica(PARENT, 3), &[], 0, TIMEOUT).await;
         assert_eq!(retired.is_ok(), family.0.host(3).pending_children().is_empty(), "{retired:?}");
     } else {
         purge_split(&parent).await;
@@ -392,26 +393,29 @@ async fn frozen_replica_applies_its_whole_log_and_seeds_a_new_group() {
     assert_eq!(family.values(2, PARENT), [(1, 1), (2, 1)]);
 
     let frozen = replica(PARENT, 2);
-    assert!(!family.0.host(2).freeze(PARENT, replica(PARENT, 9)).await.unwrap());
-    family.0.host(2).discard(PARENT, frozen).await.unwrap();
-    assert!(family.0.host(2).freeze(PARENT, frozen).await.unwrap(), "it was not discarded");
+    assert!(!family.0.host(2).recovery().freeze(PARENT, replica(PARENT, 9)).await.unwrap());
+    family.0.host(2).retirement().discard(PARENT, frozen).await.unwrap();
+    assert!(
+        family.0.host(2).recovery().freeze(PARENT, frozen).await.unwrap(),
+        "it was not discarded"
+    );
     family.0.stop(2, Crash::PowerCut).await;
     family.0.restart(2, Rows::SyncedOnly).await.unwrap();
     assert!(matches!(family.open(2, PARENT).await, Err(HostError::StateLost { .. })));
 
     let (host, cells) = (family.0.host(2), family.cells(2, PARENT));
-    let last = host.apply_frozen(PARENT, Arc::clone(&cells) as _).await.unwrap();
+    let last = host.recovery().apply_frozen(PARENT, Arc::clone(&cells) as _).await.unwrap();
     assert_eq!(last.index, parent.applied_index() + 1);
     for _ in 0..2 {
         let fill = |batch: &mut _| {
             cells.give(&[ShardId(1), ShardId(2)], Some(CHILD), batch);
             Ok(())
         };
-        host.rebuild((CHILD, replica(CHILD, 2)), Some(PARENT), fill).unwrap();
+        host.recovery().rebuild((CHILD, replica(CHILD, 2)), Some(PARENT), fill).unwrap();
     }
     family.open_children(&[2]).await;
     set(&*family.leader(CHILD, &[2]).await, 1, 8).await;
-    host.discard(PARENT, frozen).await.unwrap();
+    host.retirement().discard(PARENT, frozen).await.unwrap();
     assert_eq!(family.values(2, CHILD), [(1, 8), (2, 7)]);
     assert!(matches!(family.open(2, PARENT).await, Err(HostError::Tombstone(_))));
 }
@@ -424,11 +428,11 @@ async fn frozen_replica_frees_the_log_and_remembers_rebuilds_across_a_power_cut(
     family.0.set_log_budget(1, 1 << 20);
     family.restart(1, Rows::Kept).await;
     let (host, frozen) = (family.0.host(1), replica(PARENT, 1));
-    assert!(host.freeze(PARENT, frozen).await.unwrap());
-    let last = host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap();
-    let noted = host.note_rebuild(PARENT, EPOCH, 50).await.unwrap();
+    assert!(host.recovery().freeze(PARENT, frozen).await.unwrap());
+    let last = host.recovery().apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap();
+    let noted = host.recovery().note_rebuild(PARENT, EPOCH, 50).await.unwrap();
     assert!(noted.last_write_ms > 0);
-    assert_eq!(host.note_rebuild(PARENT, EPOCH, 40).await.unwrap(), noted);
+    assert_eq!(host.recovery().note_rebuild(PARENT, EPOCH, 40).await.unwrap(), noted);
 
     family.0.leader_among(&[1]).await;
     for number in 0..1_000 {
@@ -439,11 +443,11 @@ async fn frozen_replica_frees_the_log_and_remembers_rebuilds_across_a_power_cut(
     family.0.stop(1, Crash::PowerCut).await;
     family.0.restart(1, Rows::SyncedOnly).await.unwrap();
     let host = family.0.host(1);
-    assert!(host.freeze(PARENT, frozen).await.unwrap());
-    assert_eq!(host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(), last);
+    assert!(host.recovery().freeze(PARENT, frozen).await.unwrap());
+    assert_eq!(host.recovery().apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(), last);
     assert_eq!(family.values(1, PARENT), [(1, 1), (2, 1)]);
-    assert_eq!(host.frozen_record(PARENT, frozen).unwrap(), Some(noted));
-    let next = host.note_rebuild(PARENT, 2 * EPOCH, 0).await.unwrap();
+    assert_eq!(host.recovery().frozen_record(PARENT, frozen).unwrap(), Some(noted));
+    let next = host.recovery().note_rebuild(PARENT, 2 * EPOCH, 0).await.unwrap();
     assert_eq!((next.rebuild_epoch, next.highest_revision), (2 * EPOCH, 50 + (1 << 40)));
 }
 
@@ -452,10 +456,13 @@ async fn frozen_replica_with_a_corrupt_log_keeps_its_applied_state() {
     let family = Box::pin(Family::new(1, Weakened::default())).await;
     let (host, parent) = (family.0.host(1), family.group(1, PARENT));
     let applied = parent.replica.progress.applied().id;
-    assert!(host.freeze(PARENT, parent.replica()).await.unwrap());
+    assert!(host.recovery().freeze(PARENT, parent.replica()).await.unwrap());
     let id = EntryId { index: applied.index + 1, ..applied };
     let garbage = Entry { id, membership: false, payload: Bytes::from_static(b"garbage") };
     parent.log.append(vec![garbage], Box::new(drop));
-    assert_eq!(host.apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(), applied);
+    assert_eq!(
+        host.recovery().apply_frozen(PARENT, family.cells(1, PARENT)).await.unwrap(),
+        applied
+    );
     assert_eq!(family.values(1, PARENT), [(1, 1), (2, 1)]);
 }

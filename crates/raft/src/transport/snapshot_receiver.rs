@@ -21,9 +21,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::{BootCheckError, BootReport, Malformed, frames};
+use annulus_peers::{BootCheckError, BootReport, Links, Malformed, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::snapshot_part::Part;
+use annulus_runtime::Tasks;
 use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use bytes::BytesMut;
@@ -33,7 +34,7 @@ use openraft::storage::Snapshot;
 use tonic::{Status, Streaming};
 
 use crate::group::Group;
-use crate::host::Host;
+use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, Manifest, StoredSnapshot};
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
@@ -41,7 +42,7 @@ use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::{
     AppendRequest, LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote,
 };
-use crate::weaken::Weaken;
+use crate::weaken::{Weaken, Weakened};
 
 /// The transfer is aborted if no part arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,14 +82,17 @@ enum ReceiveError {
     Stopped,
 }
 
-impl Host {
-    /// Receives and installs a snapshot. Dropping the future discards the received files, unless the installation has
-    /// already started.
-    ///
-    /// # Errors
-    /// If the snapshot is rejected; nothing has changed then. `RESOURCE_EXHAUSTED` asks the sender to offer the same
-    /// files again.
-    pub async fn accept_snapshot(
+/// Receives the snapshots that leaders send to this node.
+pub(crate) struct SnapshotReceiver {
+    pub(crate) tasks: Tasks,
+    pub(crate) links: Arc<Links>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) weaken: Weakened,
+}
+
+impl SnapshotReceiver {
+    pub(crate) async fn accept_snapshot(
         &self,
         parts: Streaming<v1::SnapshotPart>,
     ) -> Result<v1::SnapshotReply, Status> {
@@ -108,7 +112,7 @@ impl Host {
         let Some(Part::Header(header)) = next_part(&mut parts).await? else {
             return Err(Malformed("the snapshot does not start with a header").into());
         };
-        frames::check_sender(&header.cluster_id, header.protocol, self.options.own.cluster)?;
+        frames::check_sender(&header.cluster_id, header.protocol, self.links.options().cluster)?;
         self.check_sender_boot(&header).await?;
         let is_probe = header.probe;
         let (group, vote, manifest) = self.addressee(header)?;
@@ -146,7 +150,9 @@ impl Host {
         let is_of = |info: &v1::NodeInfo| info.id == header.node;
         let about = about.filter(|about| about.info.as_ref().is_some_and(is_of));
         let about = about.ok_or(Malformed("the snapshot header does not identify its sender"))?;
-        if let Some(reason) = self.options.own.lease_mismatch(NodeId(header.node), about.lease_ms) {
+        if let Some(reason) =
+            self.links.options().lease_mismatch(NodeId(header.node), about.lease_ms)
+        {
             return Err(ReceiveError::LeaseMismatch(reason));
         }
         let boot = BootReport::from_ping(header.incarnation, about);
@@ -159,7 +165,8 @@ impl Host {
         &self,
         header: v1::SnapshotHeader,
     ) -> Result<(Arc<Group>, Vote, Manifest), ReceiveError> {
-        let group = self.group(GroupId(header.group)).ok_or(ReceiveError::NoSuchReplica)?;
+        let group =
+            self.registry.group(GroupId(header.group)).ok_or(ReceiveError::NoSuchReplica)?;
         if group.replica.me.0 != header.to {
             return Err(ReceiveError::NoSuchReplica);
         }
@@ -168,7 +175,7 @@ impl Host {
         if is_on_other_node && !self.weaken.is(Weaken::TrustEveryFrame) {
             return Err(ReceiveError::WrongNode);
         }
-        if self.env.tasks.is_stopping() || group.replica.health.halted().is_some() {
+        if self.tasks.is_stopping() || group.replica.health.halted().is_some() {
             return Err(ReceiveError::Stopped);
         }
         let vote = vote_from_wire(header.vote)?;

@@ -207,7 +207,7 @@ impl SnapshotSender {
     }
 
     fn header(&self, manifest: &Manifest) -> v1::SnapshotHeader {
-        let sender = self.links.sender();
+        let sender = self.links.options().sender();
         v1::SnapshotHeader {
             cluster_id: Bytes::copy_from_slice(&sender.cluster.0),
             protocol: annulus_proto::PROTOCOL,

@@ -8,31 +8,33 @@
 //! entries are at most 10 s apart, so a leader change delays an expiry by no more than the time without a leader.
 
 use annulus_wal::Vote;
+use parking_lot::Mutex;
 
-use super::Batcher;
-use crate::replica::MAX_TIME_STEP_MS;
-use crate::weaken::Weaken;
+use crate::replica::{MAX_TIME_STEP_MS, ReplicaState};
+use crate::weaken::{Weaken, Weakened};
 
 /// The clock of one leadership.
-pub(super) struct GroupClock {
+struct LeaderClock {
     vote: Vote,
     base_ms: u64,
     started_us: u64,
 }
 
-impl Batcher {
-    /// The current group time. An entry of this leadership must be applied, and with it all entries of earlier ones.
-    pub(crate) fn group_time(&self, vote: Vote) -> u64 {
-        let mut current = self.clock.lock();
+/// The clock of the replica's latest leadership, which starts when it is first read.
+#[derive(Default)]
+pub(super) struct GroupClock(Mutex<Option<LeaderClock>>);
+
+impl GroupClock {
+    pub(super) fn now_ms(&self, vote: Vote, replica: &ReplicaState, weaken: Weakened) -> u64 {
+        let mut current = self.0.lock();
         current.take_if(|clock| clock.vote != vote);
         let clock = current.get_or_insert_with(|| {
-            let applied_ms = self.replica.progress.applied().group_time_ms;
-            let stops = self.weaken.is(Weaken::ClockStopsBetweenLeaders);
-            let step_ms =
-                if stops { 0 } else { self.replica.group_time_age_ms().min(MAX_TIME_STEP_MS) };
-            let started_us = self.env.clock.monotonic_us();
-            GroupClock { vote, base_ms: applied_ms + step_ms, started_us }
+            let applied_ms = replica.progress.applied().group_time_ms;
+            let stops = weaken.is(Weaken::ClockStopsBetweenLeaders);
+            let step_ms = if stops { 0 } else { replica.group_time_age_ms().min(MAX_TIME_STEP_MS) };
+            let started_us = replica.clock.monotonic_us();
+            LeaderClock { vote, base_ms: applied_ms + step_ms, started_us }
         });
-        clock.base_ms + self.env.clock.monotonic_us().saturating_sub(clock.started_us) / 1000
+        clock.base_ms + replica.clock.monotonic_us().saturating_sub(clock.started_us) / 1000
     }
 }

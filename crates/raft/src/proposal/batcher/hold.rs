@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Batcher;
+use crate::proposal::batcher::Batcher;
 use crate::weaken::Weaken;
 
 /// Keeps operations in the queue until it lapses or is dropped.
@@ -21,7 +21,7 @@ impl Batcher {
     /// Dequeues nothing for at most `limit`. Returns `None` if the queue is already held.
     pub(crate) fn hold(self: &Arc<Self>, limit: Duration) -> Option<HoldGuard> {
         let mut queue = self.queue.lock();
-        let since_us = self.env.clock.monotonic_us();
+        let since_us = self.replica.clock.monotonic_us();
         if since_us < queue.held_until_us {
             return None;
         }
@@ -33,14 +33,16 @@ impl Batcher {
     }
 
     pub(crate) fn is_held(&self) -> bool {
-        self.env.clock.monotonic_us() < self.queue.lock().held_until_us
+        self.replica.clock.monotonic_us() < self.queue.lock().held_until_us
     }
 }
 
 impl HoldGuard {
     /// The time until the hold lapses. If it is not zero, nothing has been dequeued since the hold began.
     pub(crate) fn left(&self) -> Duration {
-        Duration::from_micros(self.until_us.saturating_sub(self.batcher.env.clock.monotonic_us()))
+        Duration::from_micros(
+            self.until_us.saturating_sub(self.batcher.replica.clock.monotonic_us()),
+        )
     }
 }
 

@@ -12,7 +12,7 @@ use annulus_wal::Vote;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::replica_of;
-use crate::transport::server::{answer_heartbeat, answer_vote};
+use crate::transport::requests::{answer_heartbeat, answer_vote};
 use crate::types::{log_id, log_id_to_wire, vote, vote_to_wire};
 use crate::weaken::{Weaken, Weakened};
 

@@ -84,7 +84,7 @@ async fn digest_covers_the_state_exactly_at_its_log_entry() {
 async fn verification_fails_as_not_ready_while_a_node_computes_two_other_digests() {
     let cluster = with_some_state(104, Weakened::default()).await;
     let group = cluster.group(1);
-    let store = &cluster.host(3).snapshots;
+    let store = &cluster.host(3).stores.snapshots;
     let taken = (store.try_digest_permit(), store.try_digest_permit());
     assert!(taken.0.is_some() && taken.1.is_some() && store.try_digest_permit().is_none());
     let refused = group

@@ -21,7 +21,7 @@ async fn with_slow_snapshots(seed: u64) -> TestCluster {
         cluster.propose(1, &name.repeat(500), 1, TIMEOUT).await.expect("the cluster works");
     }
     for node in [1, 4] {
-        cluster.host(node).snapshots.throttle.set_rate(300);
+        cluster.host(node).stores.snapshots.throttle.set_rate(300);
     }
     cluster
 }
@@ -30,7 +30,7 @@ async fn with_slow_snapshots(seed: u64) -> TestCluster {
 async fn hash_slowly(cluster: &TestCluster, node: u32, group: GroupId) {
     for _ in 0..2 * LIMIT.as_secs() {
         pass(ms(1_000)).await;
-        cluster.host(node).snapshots.activity.hashed(group);
+        cluster.host(node).stores.snapshots.activity.hashed(group);
     }
 }
 
@@ -66,7 +66,7 @@ async fn snapshot_times_out_if_its_installation_stalls() {
 #[tokio::test(start_paused = true)]
 async fn export_ends_early_if_its_receiver_is_gone() {
     let mut cluster = with_slow_snapshots(133).await;
-    cluster.host(1).snapshots.throttle.set_rate(1);
+    cluster.host(1).stores.snapshots.throttle.set_rate(1);
     let (group, started) = (cluster.group(1), Instant::now());
     let killing = async {
         until("the export is running", || !group.copies().is_empty()).await;
@@ -80,7 +80,8 @@ async fn export_ends_early_if_its_receiver_is_gone() {
 #[tokio::test(start_paused = true)]
 async fn snapshot_waits_for_a_permit_while_other_groups_make_progress() {
     let cluster = Box::pin(node_4_is_new(134, Weakened::default())).await;
-    let taken = Vec::from_iter(std::iter::from_fn(|| cluster.host(1).snapshots.try_view_permit()));
+    let taken =
+        Vec::from_iter(std::iter::from_fn(|| cluster.host(1).stores.snapshots.try_view_permit()));
     let others = async {
         hash_slowly(&cluster, 1, GroupId(99)).await;
         drop(taken);
@@ -108,7 +109,7 @@ async fn comparison_outlasts_the_limit_only_while_the_member_makes_progress() {
 #[tokio::test(start_paused = true)]
 async fn comparison_waits_for_a_permit_while_other_groups_make_progress() {
     let cluster = Box::pin(TestCluster::new(3, 136, Weakened::default())).await;
-    let store = &cluster.host(1).snapshots;
+    let store = &cluster.host(1).stores.snapshots;
     let taken = Vec::from_iter(std::iter::from_fn(|| store.try_digest_permit()));
     let others = async {
         hash_slowly(&cluster, 1, GroupId(99)).await;

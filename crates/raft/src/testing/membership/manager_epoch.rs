@@ -104,7 +104,7 @@ async fn manager_with_the_higher_id_wins_between_rivals_of_the_same_era() {
     host.enter_manager_epoch(CURRENT);
     cluster.host(1).enter_manager_epoch(CURRENT);
     assert_eq!((host.manager_epoch(), cluster.host(1).manager_epoch()), (rival, rival));
-    assert_eq!(host.depose(own).await, Ok(()));
+    assert_eq!(host.retirement().depose(own).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,13 +115,16 @@ async fn replica_of_a_previous_manager_is_destroyed_at_once_and_cannot_be_reopen
     open(&cluster, previous).await.expect("no later manager is known");
     host.enter_manager_epoch(FORMER);
     assert!(host.deposed().is_empty());
-    assert!(host.depose(previous).await.is_err(), "the replica belongs to the current manager");
+    assert!(
+        host.retirement().depose(previous).await.is_err(),
+        "the replica belongs to the current manager"
+    );
 
     host.enter_manager_epoch(CURRENT);
     assert_eq!(host.deposed(), [previous]);
     let other = open(&cluster, replica_in(FORMER, 3)).await;
     assert!(matches!(other, Err(HostError::Deposed(_))), "{other:?}");
-    assert_eq!(host.depose(previous).await, Ok(()));
+    assert_eq!(host.retirement().depose(previous).await, Ok(()));
     assert!(host.deposed().is_empty() && host.group(GroupId::MANAGER).is_none());
     let stream = StreamId { group: GroupId::MANAGER, replica: previous };
     assert!(host.wal().tombstones().contains(&stream));

@@ -98,7 +98,8 @@ async fn attempt(cluster: &TestCluster, step: Step) -> Result<(), String> {
         }
         Step::Retire => {
             let host = cluster.host(1);
-            host.retire(GROUP, replica_of(1), &[NodeId(4)], 0, ATTEMPT_TIMEOUT)
+            host.retirement()
+                .retire(GROUP, replica_of(1), &[NodeId(4)], 0, ATTEMPT_TIMEOUT)
                 .await
                 .map_err(describe)
         }
@@ -110,7 +111,7 @@ async fn move_leadership(cluster: &TestCluster) -> Result<(), String> {
     if leader(cluster).await != 1 {
         return Ok(());
     }
-    cluster.host(1).transfer_leadership(&cluster.group(1), ms(500)).await;
+    cluster.host(1).leadership.transfer(&cluster.group(1), ms(500)).await;
     Err("node 1 leads".to_owned())
 }
 

@@ -62,7 +62,7 @@ async fn retire_current_member(weaken: Weakened) -> (bool, bool) {
     let mut cluster = holding_x(3, 111, weaken).await;
     pass(ms(20)).await;
     cluster.stop(3, Crash::Kill).await;
-    let result = cluster.host(2).retire(GROUP, replica_of(2), &[], 0, ms(500)).await;
+    let result = cluster.host(2).retirement().retire(GROUP, replica_of(2), &[], 0, ms(500)).await;
     let survives = cluster.try_group(2).is_some() && cluster.register(2, "x") == Some(1);
     assert_eq!(is_not_ready(&result), survives, "{result:?}");
     let is_written = cluster.propose(1, "y", 2, ms(3000)).await.is_ok();
@@ -93,7 +93,7 @@ async fn a_removal_is_not_committed_yet() {
     let view = group.membership();
     assert_eq!((view.members.len(), view.committed, view.joint), (2, false, false));
 
-    let early = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, ms(200)).await;
+    let early = cluster.host(3).retirement().retire(GROUP, replica_of(3), &[], 0, ms(200)).await;
     assert!(is_not_ready(&early), "{early:?}");
     assert!(!is_destroyed(&cluster, 3).await);
     assert_eq!(cluster.register(3, "x"), Some(1));
@@ -101,11 +101,11 @@ async fn a_removal_is_not_committed_yet() {
     cluster.heal(1, 2);
     until("node 2 has the new membership", || cluster.group(2).membership().members.len() == 2)
         .await;
-    let retired = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
+    let retired = cluster.host(3).retirement().retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     assert!(is_destroyed(&cluster, 3).await);
     // Destroying a replica is idempotent.
-    let again = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
+    let again = cluster.host(3).retirement().retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(again, Ok(()));
     cluster.propose(1, "y", 1, TIMEOUT).await.expect("nodes 1 and 2 are the remaining voters");
 }
@@ -125,19 +125,19 @@ async fn a_replica_is_cancelled() {
     assert!(seeded.is_ok_and(|bytes| bytes > 0));
     assert_eq!(cluster.register(4, "x"), Some(19));
     // The replica knows a membership but is not part of it.
-    let retired = cluster.host(4).retire(GROUP, replica_of(4), &[], 0, ms(300)).await;
+    let retired = cluster.host(4).retirement().retire(GROUP, replica_of(4), &[], 0, ms(300)).await;
     assert!(is_not_ready(&retired), "{retired:?}");
-    assert_eq!(cluster.host(4).cancel(GROUP, replica_of(4)).await, Ok(()));
+    assert_eq!(cluster.host(4).retirement().cancel(GROUP, replica_of(4)).await, Ok(()));
     assert!(is_destroyed(&cluster, 4).await);
-    assert_eq!(cluster.host(4).cancel(GROUP, replica_of(4)).await, Ok(()));
+    assert_eq!(cluster.host(4).retirement().cancel(GROUP, replica_of(4)).await, Ok(()));
 
     // Cancelling a replica that does not exist prevents its creation.
     let never = ReplicaId(44);
-    assert_eq!(cluster.host(4).cancel(GROUP, never).await, Ok(()));
+    assert_eq!(cluster.host(4).retirement().cancel(GROUP, never).await, Ok(()));
     let created = cluster.open_replica(4, never).await;
     assert!(matches!(created, Err(HostError::Tombstone(id)) if id == never), "{created:?}");
 
-    let member = cluster.host(3).cancel(GROUP, replica_of(3)).await;
+    let member = cluster.host(3).retirement().cancel(GROUP, replica_of(3)).await;
     assert!(is_not_ready(&member), "{member:?}");
     assert!(cluster.try_group(3).is_some());
 }
@@ -155,11 +155,14 @@ async fn learner_is_destroyed_only_after_the_group_confirms_its_removal() {
     change(&cluster, 1, join).await;
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
     until("node 4 has caught up", || cluster.register(4, "x") == Some(1)).await;
-    let member = cluster.host(4).cancel(GROUP, replica_of(4)).await;
+    let member = cluster.host(4).retirement().cancel(GROUP, replica_of(4)).await;
     assert!(is_not_ready(&member), "{member:?}");
     let leave = Change { remove: Some(replica_of(4)), ..Change::default() };
     change(&cluster, 1, leave).await;
-    assert_eq!(cluster.host(4).retire(GROUP, replica_of(4), &[], 0, TIMEOUT).await, Ok(()));
+    assert_eq!(
+        cluster.host(4).retirement().retire(GROUP, replica_of(4), &[], 0, TIMEOUT).await,
+        Ok(())
+    );
     assert!(is_destroyed(&cluster, 4).await);
 }
 
@@ -233,7 +236,7 @@ async fn pending_read_fails_when_its_replica_is_destroyed() {
     let began = Instant::now();
     let destroying = async {
         pass(ms(50)).await;
-        cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await
+        cluster.host(3).retirement().retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await
     };
     let (read, destroyed) = tokio::join!(group.read_grant(true, TIMEOUT), destroying);
     assert_eq!(destroyed, Ok(()));
@@ -247,7 +250,7 @@ async fn pending_read_fails_when_its_replica_is_destroyed() {
 async fn destroyed_replica_stays_destroyed_after_restart() {
     let weaken = Weakened::by(Weaken::DestroyWithoutProof);
     let mut cluster = Box::pin(holding_x(3, 119, weaken)).await;
-    let retired = cluster.host(3).retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
+    let retired = cluster.host(3).retirement().retire(GROUP, replica_of(3), &[], 0, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     cluster.stop(3, Crash::PowerCut).await;
     let opened = cluster.restart(3, Rows::Kept).await;
@@ -280,11 +283,13 @@ async fn a_replica_that_failed_is_replaced_in_place() {
     log.reset(applied, Box::new(move |result| drop(done.send(result))));
     durable.await.expect("the log writer is running").expect("the disk works");
     for unproved in [0, floor + 100] {
-        let result = host.retire(GROUP, replica_of(3), &[NodeId(1)], unproved, ms(300)).await;
+        let result =
+            host.retirement().retire(GROUP, replica_of(3), &[NodeId(1)], unproved, ms(300)).await;
         assert!(is_not_ready(&result), "{result:?}");
         assert!(host.wal().tombstones().is_empty());
     }
-    let retired = host.retire(GROUP, replica_of(3), &[NodeId(1)], floor, TIMEOUT).await;
+    let retired =
+        host.retirement().retire(GROUP, replica_of(3), &[NodeId(1)], floor, TIMEOUT).await;
     assert_eq!(retired, Ok(()));
     assert_eq!(host.wal().tombstones(), [stream_of(3)]);
     assert_eq!(host.stored_replicas(), [(GROUP, new)]);

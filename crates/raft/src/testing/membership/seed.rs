@@ -161,7 +161,7 @@ async fn no_snapshot_is_written_for_a_new_replica_that_lacks_disk_space() {
     cluster.disk(4).set_space(1, 1 << 30);
     let refused = cluster.group(1).seed(member_of(4), TIMEOUT).await.unwrap_err();
     assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
-    assert_eq!(cluster.host(1).snapshots.started(), 0);
+    assert_eq!(cluster.host(1).stores.snapshots.started(), 0);
     cluster.disk(4).set_space(1 << 30, 1 << 30);
     assert!(cluster.group(1).seed(member_of(4), TIMEOUT).await.unwrap() > 0);
 }

@@ -93,6 +93,7 @@ async fn follower_that_waits_for_a_snapshot_does_not_block_log_purging() {
     cluster.stop(away, Crash::Kill).await;
     let _turn = cluster
         .host(leader)
+        .stores
         .snapshots
         .try_send_permit(NodeId(away))
         .expect("no snapshot is being sent");

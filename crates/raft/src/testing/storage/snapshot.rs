@@ -90,10 +90,10 @@ async fn follower_that_needs_purged_entries_catches_up_from_a_snapshot() {
 async fn a_bit_is_flipped_in_transit() {
     let (mut cluster, leader, begin) = Box::pin(node_3_is_left_behind(77)).await;
     // The flipped bit is at the end of a file, in a register's value.
-    cluster.host(leader).snapshots.corrupt_next_part();
+    cluster.host(leader).stores.snapshots.corrupt_next_part();
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
     until("a corrupt snapshot was sent", || {
-        !cluster.host(leader).snapshots.is_corruption_pending()
+        !cluster.host(leader).stores.snapshots.is_corruption_pending()
     })
     .await;
     until_node_3_catches_up(&cluster, leader).await;
@@ -113,10 +113,11 @@ fn snapshot_dirs(cluster: &TestCluster, node: u32) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn snapshot_is_written_once_a_permit_is_free_and_reused_while_the_receiver_is_busy() {
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(80)).await;
-    let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).expect("node 3 is down");
+    let turn =
+        cluster.host(leader).stores.snapshots.try_send_permit(NodeId(3)).expect("node 3 is down");
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
     let busy: Vec<_> =
-        std::iter::from_fn(|| cluster.host(3).snapshots.try_receive_permit()).collect();
+        std::iter::from_fn(|| cluster.host(3).stores.snapshots.try_receive_permit()).collect();
     pass(ms(3_000)).await;
     assert!(snapshot_dirs(&cluster, leader).is_empty(), "the send permit is taken");
 

@@ -96,8 +96,9 @@ async fn single_node_survives_a_crash_at_every_step_of_checkpointing_and_purging
         fill(&cluster, 1, 0..6).await;
         until("the log is purged", || cluster.log_state(1).purged.is_some()).await;
         let previous = checkpoint(&cluster, 1);
-        let views =
-            Vec::from_iter(std::iter::from_fn(|| cluster.host(1).snapshots.try_view_permit()));
+        let views = Vec::from_iter(std::iter::from_fn(|| {
+            cluster.host(1).stores.snapshots.try_view_permit()
+        }));
         fill(&cluster, 1, 6..12).await;
 
         let before = cluster.disk(1).counters().changes();
@@ -122,7 +123,7 @@ async fn restart_reuses_intact_checkpoint_files_and_rewrites_corrupt_ones() {
     for exports in [0, 1] {
         crash(&mut cluster, 1, Crash::Kill, Rows::Kept).await;
         until("there is a checkpoint", || checkpoint(&cluster, 1) > 0).await;
-        assert_eq!(cluster.host(1).snapshots.started(), exports);
+        assert_eq!(cluster.host(1).stores.snapshots.started(), exports);
         cluster.disk(1).flip_byte(&retained_dir(&cluster).join("2.rows"), 99).unwrap();
     }
 }
@@ -159,7 +160,7 @@ async fn log_is_not_purged_while_there_is_no_space_for_a_checkpoint() {
 #[tokio::test(start_paused = true)]
 async fn slow_checkpoint_does_not_replace_a_newer_installed_snapshot() {
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(134)).await;
-    let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
+    let turn = cluster.host(leader).stores.snapshots.try_send_permit(NodeId(3)).unwrap();
     cluster.distrust_engine(3);
     cluster.restart(3, Rows::Kept).await.unwrap();
     let group = cluster.group(3);
@@ -169,7 +170,12 @@ async fn slow_checkpoint_does_not_replace_a_newer_installed_snapshot() {
     let stored = view.export_durably().await.unwrap();
     drop(turn);
     until("a snapshot is installed", || cluster.log_state(3).purged.is_some()).await;
-    cluster.host(3).commit_checkpoint(&group, &stored, view.last_index()).await.unwrap();
+    cluster
+        .host(3)
+        .checkpointer
+        .commit_checkpoint(&group, &stored, view.last_index())
+        .await
+        .unwrap();
     pass(ms(20)).await;
     cluster.stop(3, Crash::PowerCut).await;
     cluster.restart(3, Rows::Lost).await.unwrap();

@@ -10,7 +10,7 @@ const DISK_BYTES: u64 = 1 << 30;
 /// Restarts node 3, which needs a snapshot. Returns the cluster and its leader.
 async fn node_3_returns(seed: u64) -> (TestCluster, u32) {
     let (mut cluster, leader, _) = Box::pin(node_3_is_left_behind(seed)).await;
-    let _turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
+    let _turn = cluster.host(leader).stores.snapshots.try_send_permit(NodeId(3)).unwrap();
     cluster.restart(3, Rows::Kept).await.unwrap();
     (cluster, leader)
 }
@@ -23,17 +23,17 @@ fn inflate(cluster: &TestCluster, leader: u32) {
 /// Waits ten seconds and returns how many snapshots the leader has started to write.
 async fn exports(cluster: &TestCluster, leader: u32) -> u64 {
     pass(ms(10_000)).await;
-    cluster.host(leader).snapshots.started()
+    cluster.host(leader).stores.snapshots.started()
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_snapshot_is_written_for_a_receiver_with_a_full_disk() {
     let (cluster, leader) = Box::pin(node_3_returns(120)).await;
     // The leader must learn that a snapshot is needed while node 3 still takes entries.
-    let turn = cluster.host(leader).snapshots.try_send_permit(NodeId(3)).unwrap();
+    let turn = cluster.host(leader).stores.snapshots.try_send_permit(NodeId(3)).unwrap();
     pass(ms(3_000)).await;
     cluster.host(3).set_disk_space(DiskSpace::None);
-    cluster.host(3).update_disk_limits(&cluster.group(3));
+    cluster.host(3).disk_limits.update(&cluster.group(3));
     drop(turn);
     assert_eq!(exports(&cluster, leader).await, 0);
     cluster.host(3).set_disk_space(DiskSpace::Ample);
@@ -72,7 +72,7 @@ async fn sender_that_runs_out_of_space_while_writing_a_snapshot_stops_and_backs_
 #[tokio::test(start_paused = true)]
 async fn failed_snapshot_transfers_are_retried_with_backoff() {
     let (cluster, leader) = Box::pin(node_3_returns(124)).await;
-    let store = &cluster.host(leader).snapshots;
+    let store = &cluster.host(leader).stores.snapshots;
     for _ in 0..200 {
         store.corrupt_next_part();
         pass(ms(50)).await;

@@ -4,12 +4,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 use parking_lot::{Mutex, RwLock};
 
+use crate::error::HostError;
 use crate::group::Group;
+use crate::lease::LeaseState;
+
+/// The timeout for openraft's tasks to exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, thiserror::Error)]
+#[error("openraft did not shut down in time")]
+pub(crate) struct StillRunning;
 
 #[derive(Default)]
 pub(crate) struct Registry {
@@ -28,6 +38,11 @@ impl Registry {
         self.open.read().get(&id).cloned()
     }
 
+    /// The open replica that writes to `stream`.
+    pub(crate) fn replica(&self, stream: StreamId) -> Option<Arc<Group>> {
+        self.group(stream.group).filter(|group| group.replica() == stream.replica)
+    }
+
     /// The open groups, sorted by id.
     pub(crate) fn groups(&self) -> Vec<Arc<Group>> {
         self.open.read().values().cloned().collect()
@@ -37,8 +52,24 @@ impl Registry {
         self.open.write().insert(group.id(), Arc::clone(group));
     }
 
+    /// Closes a replica, if it is open, and waits for its tasks to exit. After a timeout the replica stays closed and
+    /// the next call waits again. The caller must hold the lifecycle lock.
+    pub(crate) async fn close(&self, stream: StreamId) -> Result<Option<Arc<Group>>, StillRunning> {
+        let Some(group) = self.end(stream) else { return Ok(None) };
+        group.replica.lease.change(LeaseState::revoke);
+        group.replica.health.end();
+        let outcome = async {
+            // The Raft core is stopped even if this fails.
+            let _ = group.raft.shutdown().await;
+            group.replica.health.until_machine_ended().await;
+        };
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, outcome).await.map_err(|_| StillRunning)?;
+        self.closing.lock().remove(&stream);
+        Ok(Some(group))
+    }
+
     /// Moves an open replica to the closing set and returns it. Also returns a replica that is already closing.
-    pub(crate) fn end(&self, stream: StreamId) -> Option<Arc<Group>> {
+    fn end(&self, stream: StreamId) -> Option<Arc<Group>> {
         let mut closing = self.closing.lock();
         if let Some(group) = closing.get(&stream) {
             return Some(Arc::clone(group));
@@ -53,11 +84,6 @@ impl Registry {
         Some(group)
     }
 
-    /// Forgets a closing replica whose tasks have exited.
-    pub(crate) fn ended(&self, stream: StreamId) {
-        self.closing.lock().remove(&stream);
-    }
-
     pub(crate) fn closing_of(&self, group: GroupId) -> Vec<ReplicaId> {
         let closing = self.closing.lock();
         let streams = closing.keys().filter(|stream| stream.group == group);
@@ -70,6 +96,13 @@ impl Registry {
 
     pub(crate) fn set_absent(&self, stream: StreamId, begins_after: u64, reason: &str) {
         self.absent.lock().insert(stream, (begins_after, reason.to_owned()));
+    }
+
+    /// Records that an older replica can never be opened again, because `other` has replaced it.
+    pub(crate) fn mark_superseded(&self, stream: StreamId, other: ReplicaId) -> HostError {
+        let reason = format!("replaced by replica {other} of the same group");
+        self.set_absent(stream, 0, &reason);
+        HostError::StateLost { begins_after: 0, reason }
     }
 
     pub(crate) fn clear_absent(&self, stream: StreamId) {

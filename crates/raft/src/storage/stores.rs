@@ -1,0 +1,33 @@
+//! The storage that all replicas of a node share.
+
+use std::io;
+use std::sync::Arc;
+
+use annulus_engine::Engine;
+use annulus_wal::{Damage, StreamId, Wal};
+
+use crate::error::HostError;
+use crate::snapshot::store::SnapshotStore;
+use crate::storage::children::Children;
+
+/// Handles to a node's engine, log, snapshot files and pending children.
+#[derive(Clone)]
+pub(crate) struct Stores {
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) wal: Wal,
+    pub(crate) snapshots: Arc<SnapshotStore>,
+    pub(crate) children: Arc<Children>,
+}
+
+impl Stores {
+    /// Makes everything durable that the engine has applied.
+    pub(crate) async fn sync_engine(&self) -> io::Result<()> {
+        let engine = Arc::clone(&self.engine);
+        self.snapshots.run(move || engine.make_durable().map_err(io::Error::other)).await
+    }
+
+    pub(crate) fn check_log(&self, stream: StreamId) -> Result<(), HostError> {
+        let Some(Damage { file, offset, reason }) = self.wal.damage(stream) else { return Ok(()) };
+        Err(HostError::Corrupt { file, offset, reason })
+    }
+}

@@ -1,0 +1,299 @@
+//! Answers the requests of peers to one replica, after `server` has checked their sender and addressee.
+//!
+//! # Invariants
+//!
+//! - Appends of one replication stream reach openraft in the order in which they were sent.
+//! - An append never reaches openraft with the commit index of a later leadership than its own (L10).
+//! - For one lease after a restart no vote or pre-vote is granted, except for a leadership transfer (N3).
+//! - Leader contact is recorded, and a promise sent, only after openraft has accepted the frame. Unlike the reply, the
+//!   promise does not wait for the disk: it holds without a sync, and the vote quarantine covers a restart (N3).
+//! - Neither a promise nor a reply confirms a heartbeat while a transfer may end that promise (R1 e).
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::v1;
+use annulus_proto::v1::append_reply::Result as WireAppend;
+use annulus_proto::v1::envelope::Body;
+use futures_util::StreamExt;
+use futures_util::future::{Either, select};
+use openraft::raft::{AppendEntriesResponse, StreamAppendError, VoteRequest};
+use openraft::type_config::TypeConfigExt as _;
+use openraft::type_config::alias::InstantOf;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::group::Group;
+use crate::types::{
+    AppendRequest, Seeded, TypeConfig, append_from_wire, has_later_commit, log_id_from_wire,
+    log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
+};
+use crate::weaken::Weaken;
+
+pub(super) const STREAM_BUFFER: usize = 64;
+
+pub(super) type Replies = mpsc::Sender<v1::Envelope>;
+
+/// Feeds one replication stream to openraft and replies in request order.
+pub(super) async fn run_stream(
+    group: Arc<Group>,
+    mut requests: mpsc::Receiver<(AppendRequest, v1::Envelope)>,
+    replies: Replies,
+    seed: u64,
+) {
+    let (to_raft, from_us) = mpsc::channel(STREAM_BUFFER);
+    let requested = ReceiverStream::new(from_us);
+    let results = Seeded::scope(seed, async { group.raft.stream_append(requested) }).await;
+    let mut results = std::pin::pin!(results);
+    // The envelope, leader's term and id, and last log id of each request that awaits a result.
+    let mut waiting = std::collections::VecDeque::new();
+    loop {
+        tokio::select! {
+            biased;
+            result = results.next(), if !waiting.is_empty() => {
+                let Some((envelope, vote, last)) = waiting.pop_front() else { break };
+                let ends = !matches!(result, Some(Ok(Ok(_))));
+                let body = match result {
+                    Some(Ok(Ok(id))) => {
+                        group.replica.promises.record_leader_contact(vote);
+                        append_reply(if id == last {
+                            WireAppend::Ok(v1::Plain {})
+                        } else {
+                            match id {
+                                Some(id) => WireAppend::Partial(log_id_to_wire(&id)),
+                                None => WireAppend::Failed("no entries were accepted".into()),
+                            }
+                        })
+                    }
+                    Some(Ok(Err(StreamAppendError::Conflict(_)))) => {
+                        group.replica.promises.record_leader_contact(vote);
+                        append_reply(WireAppend::Conflict(v1::Plain {}))
+                    }
+                    Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => {
+                        append_reply(WireAppend::HigherVote(vote_to_wire(&vote)))
+                    }
+                    Some(Err(_)) | None => failed("the replica has stopped"),
+                };
+                reply(&replies, envelope, body).await;
+                if ends {
+                    break;
+                }
+            }
+            request = requests.recv() => {
+                let Some((request, envelope)) = request else { break };
+                let vote = wal_vote(&request.vote);
+                let last = request.entries.last().map(|e| e.log_id).or(request.prev_log_id);
+                waiting.push_back((envelope, vote, last));
+                if to_raft.send(request).await.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+    // Fail all remaining requests, so that each gets a reply.
+    requests.close();
+    for (envelope, _, _) in waiting {
+        reply(&replies, envelope, failed("the replication stream has ended")).await;
+    }
+    while let Some((_, envelope)) = requests.recv().await {
+        reply(&replies, envelope, failed("the replication stream has ended")).await;
+    }
+}
+
+pub(super) async fn reply(replies: &Replies, to: v1::Envelope, body: Body) {
+    let envelope =
+        v1::Envelope { group: to.group, from: to.to, to: to.from, call: to.call, body: Some(body) };
+    // A closed channel means that the link is gone, which the peer already knows.
+    let _ = replies.send(envelope).await;
+}
+
+/// Decodes an append, or returns the reason to reject it.
+pub(super) fn decode_append(
+    group: &Group,
+    wire: v1::AppendRequest,
+) -> Result<AppendRequest, &'static str> {
+    let request = append_from_wire(wire).map_err(|_| "malformed append")?;
+    // Leaders of 0.1.3 and older do not check this before they send.
+    if has_later_commit(&request) && !group.weaken.is(Weaken::AnyCommit) {
+        return Err("the commit index is from a later leader");
+    }
+    Ok(request)
+}
+
+fn append_reply(result: WireAppend) -> Body {
+    Body::AppendReply(v1::AppendReply { result: Some(result) })
+}
+
+pub(super) fn undeliverable(reason: &str) -> Body {
+    Body::Undeliverable(v1::Undeliverable { reason: reason.to_owned() })
+}
+
+pub(super) fn failed(why: &str) -> Body {
+    append_reply(WireAppend::Failed(why.to_owned()))
+}
+
+pub(super) async fn answer(group: &Arc<Group>, body: Body) -> Body {
+    match body {
+        Body::Append(request) => answer_append(group, request).await,
+        Body::Vote(request) => answer_vote(group, request).await,
+        Body::Transfer(request) => answer_transfer(group, request).await,
+        Body::Campaign(request) => {
+            if let Ok(vote) = vote_from_wire(request.from_leader) {
+                group.replica.promises.leader_resigned(wal_vote(&vote));
+            }
+            Body::CampaignReply(v1::Plain {})
+        }
+        Body::ReadIndex(v1::ReadIndexRequest {}) => {
+            let limit = Duration::from_secs(1);
+            let index = match group.replica.lease.view().leading {
+                Some(vote) => {
+                    let asked = tokio::time::timeout(limit, group.strict_index(vote)).await;
+                    asked
+                        .ok()
+                        .and_then(Result::ok)
+                        .inspect(|index| group.replica.progress.want_commit(*index))
+                }
+                None => None,
+            };
+            Body::ReadIndexReply(v1::ReadIndexReply { index })
+        }
+        Body::Membership(request) => {
+            if request.hurry {
+                group.snapshots.throttle.hurry();
+            }
+            group.membership_reply()
+        }
+        Body::Digest(request) => group.digest_reply(request),
+        _ => undeliverable("expected a request"),
+    }
+}
+
+async fn answer_append(group: &Arc<Group>, request: v1::AppendRequest) -> Body {
+    let request = match decode_append(group, request) {
+        Ok(request) => request,
+        Err(why) => return failed(why),
+    };
+    let vote = wal_vote(&request.vote);
+    let accepted = match group.raft.append_entries(request).await {
+        Ok(AppendEntriesResponse::Success) => WireAppend::Ok(v1::Plain {}),
+        Ok(AppendEntriesResponse::PartialSuccess(Some(id))) => {
+            WireAppend::Partial(log_id_to_wire(&id))
+        }
+        Ok(AppendEntriesResponse::Conflict) => WireAppend::Conflict(v1::Plain {}),
+        Ok(AppendEntriesResponse::HigherVote(vote)) => {
+            return append_reply(WireAppend::HigherVote(vote_to_wire(&vote)));
+        }
+        Ok(AppendEntriesResponse::PartialSuccess(None)) => {
+            return failed("no entries were accepted");
+        }
+        Err(error) => return failed(&error.to_string()),
+    };
+    group.replica.promises.record_leader_contact(vote);
+    if !may_confirm(group, vote) {
+        return failed("the replica has voted, or may vote, for a newer leader");
+    }
+    append_reply(accepted)
+}
+
+fn may_confirm(group: &Group, leader: annulus_wal::Vote) -> bool {
+    group.replica.promises.may_confirm(leader) || group.weaken.is(Weaken::ConfirmDuringTransfer)
+}
+
+/// Replies to a leader's heartbeat. If the reply has to wait for the disk, a vote promise is sent first.
+pub(crate) async fn answer_heartbeat(
+    group: &Arc<Group>,
+    request: v1::AppendRequest,
+    promise: impl Future<Output = ()>,
+) -> Body {
+    let renewed = is_renewed(group, request.vote, TypeConfig::now());
+    // `select` polls the append first, so openraft processes the frame before the promise is checked.
+    match select(pin!(answer_append(group, request)), pin!(renewed)).await {
+        Either::Left((body, _)) => body,
+        Either::Right((vote, answer)) => {
+            if let Some(vote) = vote {
+                group.replica.promises.record_leader_contact(vote);
+                promise.await;
+            }
+            answer.await
+        }
+    }
+}
+
+/// Returns the leader's term and id if openraft has renewed its vote promise at or after `since`, and no other leader's
+/// transfer can end the promise. The replica then votes for no other candidate for `timing.lease`.
+async fn is_renewed(
+    group: &Group,
+    vote: Option<v1::Vote>,
+    since: InstantOf<TypeConfig>,
+) -> Option<annulus_wal::Vote> {
+    let vote = vote_from_wire(vote).ok()?;
+    if group.weaken.is(Weaken::PromiseBeforeAccept) {
+        return Some(wal_vote(&vote));
+    }
+    let (sender, receiver) = oneshot::channel();
+    let asked = group.raft.external_request(move |state| {
+        let is_same_vote = *state.vote_ref() == vote;
+        let renewed = state.vote_last_modified().is_some_and(|at| at >= since);
+        // The receiver is gone if the full reply came first.
+        let _ = sender.send((is_same_vote && renewed).then(|| wal_vote(&vote)));
+    });
+    asked.await.ok()?;
+    let vote = receiver.await.ok().flatten()?;
+    may_confirm(group, vote).then_some(vote)
+}
+
+pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) -> Body {
+    let refused =
+        |why: &str| Body::VoteReply(v1::VoteReply { failed: why.to_owned(), ..Default::default() });
+    if group.replica.promises.is_quarantined() && !request.transfer {
+        return refused("the replica has just restarted and does not vote yet");
+    }
+    let Ok(vote) = vote_from_wire(request.vote) else { return refused("malformed vote") };
+    let _pending = if request.transfer && !request.pre {
+        let admit = |from| group.replica.promises.admit_transfer(wal_vote(&vote), wal_vote(&from));
+        let Some(pending) = vote_from_wire(request.transfer_from).ok().and_then(admit) else {
+            return refused("the transfer was not started by this replica's leader");
+        };
+        Some(pending)
+    } else {
+        None
+    };
+    let mut rpc = VoteRequest::new(vote, request.last.map(log_id_from_wire));
+    rpc.leadership_transfer = request.transfer;
+    let answered =
+        if request.pre { group.raft.pre_vote(rpc).await } else { group.raft.vote(rpc).await };
+    match answered {
+        Ok(response) => Body::VoteReply(v1::VoteReply {
+            vote: Some(vote_to_wire(&response.vote)),
+            last: response.last_log_id.as_ref().map(log_id_to_wire),
+            granted: response.vote_granted,
+            failed: String::new(),
+        }),
+        Err(error) => refused(&error.to_string()),
+    }
+}
+
+async fn answer_transfer(group: &Arc<Group>, request: v1::TransferRequest) -> Body {
+    let refused =
+        |reason: String| Body::TransferReply(v1::TransferReply { accepted: false, reason });
+    let Ok(vote) = vote_from_wire(request.from_leader) else {
+        return refused("malformed vote".to_owned());
+    };
+    if group.replica.disk_limits.rejects_entries() {
+        return refused("the disk is full".to_owned());
+    }
+    group.replica.promises.record_transfer(wal_vote(&vote));
+    let request = openraft::raft::TransferLeaderRequest::new(
+        vote,
+        request.to,
+        request.last.map(log_id_from_wire),
+    );
+    match group.raft.handle_transfer_leader(request).await {
+        Ok(Ok(())) => {
+            Body::TransferReply(v1::TransferReply { accepted: true, reason: String::new() })
+        }
+        Ok(Err(error)) => refused(error.to_string()),
+        Err(error) => refused(error.to_string()),
+    }
+}
