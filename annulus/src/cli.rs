@@ -126,7 +126,7 @@ fn suggestion(error: &clap::Error) -> Option<String> {
     let all = command();
     let parts = all.get_subcommands().flat_map(clap::Command::get_subcommands);
     let names = all.get_subcommands().chain(parts).map(clap::Command::get_name);
-    let near = annulus_kvctl::nearest(word, names)?;
+    let near = annulus_text::spelling::nearest(word, names)?;
     Some(format!("unknown command {word:?}; did you mean {near:?}?"))
 }
 

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use annulus_engine::key::{self, data};
 use annulus_engine::{Engine, EngineKind};
-use annulus_kvctl::output::{Table, numbers, or_dash, words};
 use annulus_node::Identity;
 use annulus_runtime::Env;
 use annulus_server::stored::{ShardHead, Value};
+use annulus_text::table::{Table, numbers, or_dash, words};
 use annulus_types::{GroupId, NamespaceId, ShardId, token_of};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;

@@ -9,12 +9,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use annulus_client::{Builder, Error};
+use annulus_text::decode::decode_text;
 use annulus_tls::ClientTls;
+use annulus_transfer::files::read_file;
 use clap::Args;
 use serde_json::Value;
-
-use crate::text::decode_text;
-use crate::values::read_file;
 
 const TOKEN_VARIABLE: &str = "ANNULUS_TOKEN";
 const TOKEN_OPTION: &str = "token-file";

@@ -8,31 +8,16 @@
 //! If the error has an operation id, every format includes it. The one-line message also gives the `op status` command
 //! that resolves it.
 
-mod storage;
-
 use annulus_client::Error;
+use annulus_text::json::json_line;
+use annulus_transfer::StorageFailure;
+pub use annulus_transfer::nothing_applied;
 use annulus_types::{ErrorKind, Limit, MayHaveApplied};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-pub use self::storage::StorageFailure;
-use crate::output::{Answer, Format, json_line};
-
-/// Process exit codes.
-pub mod exit {
-    /// Success.
-    pub const DONE: u8 = 0;
-    /// A negative result, such as a missing key or a failed condition.
-    pub const NO: u8 = 1;
-    /// The command line or request is invalid.
-    pub const USAGE: u8 = 2;
-    /// Unavailable, out of space or timed out; nothing was applied.
-    pub const UNAVAILABLE: u8 = 3;
-    /// The outcome is unknown.
-    pub const UNKNOWN: u8 = 4;
-    /// Permission denied, or a failed TLS handshake.
-    pub const DENIED: u8 = 5;
-}
+use crate::exit;
+use crate::output::{Answer, Format};
 
 #[must_use]
 pub fn exit_code(error: &Error) -> u8 {
@@ -40,7 +25,7 @@ pub fn exit_code(error: &Error) -> u8 {
         return exit::UNKNOWN;
     }
     if let Some((failure, _)) = StorageFailure::of(error) {
-        return failure.exit_code();
+        return if failure == StorageFailure::Denied { exit::DENIED } else { exit::UNAVAILABLE };
     }
     match error.kind {
         ErrorKind::BadRequest { ref field, .. } if field == "tls" => exit::DENIED,
@@ -70,20 +55,6 @@ pub fn exit_code(error: &Error) -> u8 {
         | ErrorKind::Cancelled
         | ErrorKind::Internal { .. } => exit::UNAVAILABLE,
     }
-}
-
-/// Marks `error` as not applied. For calls that cannot change data.
-#[must_use]
-pub fn nothing_applied(error: Error) -> Error {
-    let kind = match error.kind {
-        // A call that changes nothing cannot have an unknown outcome.
-        ErrorKind::OutcomeUnknown => {
-            let reason = "the connection was lost before the response arrived".to_owned();
-            ErrorKind::NotReady { reason }
-        }
-        kind => kind,
-    };
-    Error { kind, may_have_applied: MayHaveApplied::No, op: None, ..error }
 }
 
 /// Formats `error` for output. `check_hint` tells the user how to check the current state.

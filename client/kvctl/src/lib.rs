@@ -1,8 +1,10 @@
 //! `kvctl`, the Annulus command-line client, as a library. It backs both the `kvctl` binary and `annulus kvctl`.
 //!
-//! A command is parsed (`args`), run through the client library (`commands`) and printed in one piece (`output`). A
+//! A command is parsed (`cli`), run through the client library (`commands`) and printed in one piece (`output`). A
 //! failure becomes an exit code and one line or JSON document (`errors`). The client library handles routing and
 //! retries, and determines whether an operation may have been applied.
+//!
+//! Imports run one way: `dispatch`, `properties` and `cli` use the commands, which use the remaining modules.
 //!
 //! Invariants:
 //! - `--timeout` bounds the whole command, including closing the client, and starts once the input has been read. For
@@ -10,30 +12,42 @@
 //! - `main` exits the process, with the code that [`run`] returns. The one exception is `lock`, if the arguments are a
 //!   suffix of the process's own: it may then start the program again, replace it with the command, or die of SIGINT.
 
-mod args;
+mod cli;
 mod commands;
+mod consent;
+mod context;
 mod credentials;
+mod dispatch;
 mod errors;
-mod files;
-pub mod names;
+mod exit;
+mod input;
+mod options;
 pub mod output;
+mod progress;
+mod properties;
+mod receipt;
+mod session;
+mod signals;
 mod suggest;
+#[cfg(test)]
+mod testing;
+mod transfer;
 mod values;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::time::Duration;
 
-use annulus_client::Error;
 use clap::CommandFactory;
 
-pub use annulus_text::{decode as text, units};
+pub use annulus_text::spelling::nearest;
+pub use annulus_text::{decode as text, names, units};
 
 pub use crate::credentials::Credentials;
-pub use crate::suggest::nearest;
+pub use crate::progress::progress_bars;
 
-use crate::args::{Action, Cli};
-use crate::commands::{Context, consent, dispatch, input};
+use crate::cli::Cli;
+use crate::commands::version::version;
+use crate::dispatch::execute;
 use crate::output::{Answer, Format};
 
 /// The clap definition of the command line, for help texts and embedding.
@@ -57,13 +71,13 @@ pub async fn run_with_commit(args: Vec<OsString>, commit: &'static str) -> u8 {
 }
 
 async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answer {
-    let cli = match args::parse(args) {
+    let cli = match cli::parse(args) {
         Ok(cli) => cli,
         Err(error) if error.kind() == clap::error::ErrorKind::DisplayVersion => {
-            return commands::version(Format::Table, commit);
+            return version(Format::Table, commit);
         }
         Err(error) => {
-            let suggestion = suggest::suggestion(&error, args);
+            let suggestion = suggest::suggestion(&command(), &error, args);
             return errors::arguments(&error, suggestion, asks_for_json(args));
         }
     };
@@ -73,48 +87,6 @@ async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answ
     done.unwrap_or_else(|error| {
         errors::answer(&error, format, &cli.global.endpoints, cli.action.properties().check_hint)
     })
-}
-
-async fn execute(
-    cli: &Cli,
-    format: Format,
-    terminal: bool,
-    commit: &'static str,
-) -> Result<Answer, Error> {
-    if format == Format::Value && !cli.action.properties().has_value {
-        let why = "this command does not support -o value; use table, json or jsonl";
-        return Err(Error::bad_request("output", why));
-    }
-    // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
-    // any amount of time.
-    if !consent::granted(&cli.action, terminal).await? {
-        return Ok(consent::declined());
-    }
-    let input = input::read(&cli.action).await?;
-    let context = Context::new(&cli.global, format, input, commit)?;
-    let done = bounded(&context, &cli.action).await;
-    if let Err(error) = &done
-        && *error == Error::refused(annulus_client::ErrorKind::Forbidden)
-        && let Some(user) = Box::pin(context.user_without_role()).await
-    {
-        return Ok(errors::no_role(error, format, &user));
-    }
-    done
-}
-
-/// Runs a command within `--timeout`, then uses the remaining time to close the client.
-async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
-    let properties = action.properties();
-    // Boxed because this future contains those of all commands.
-    let work = Box::pin(dispatch(context, action));
-    let limit = if properties.is_bounded { context.limit } else { Duration::MAX };
-    let done = match tokio::time::timeout(limit, work).await {
-        Ok(done) => done,
-        Err(_) => Err(context.timeout_error()),
-    };
-    Box::pin(context.close(if properties.is_bounded { context.budget() } else { context.limit }))
-        .await;
-    if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
 }
 
 /// Whether an unparsable command line requested JSON, so that its error can be JSON too.

@@ -8,6 +8,7 @@ mod words;
 
 use std::ffi::OsString;
 
+use annulus_text::spelling::nearest;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use self::words::{COMMANDS, OPTIONS, PUT_WORDS};
@@ -18,9 +19,9 @@ const VALUE_MISSING: &str =
 const NOT_UTF8: &str = "keys and values on the command line must be UTF-8; use --hex or --base64 for other bytes, or \
     `kvctl put K -` to read a value verbatim from standard input";
 
-/// A message to print instead of clap's, or `None` if clap's is sufficient.
+/// A message to print instead of clap's, or `None` if clap's is sufficient. `all` defines the command line.
 #[must_use]
-pub fn suggestion(error: &clap::Error, line: &[OsString]) -> Option<String> {
+pub fn suggestion(all: &clap::Command, error: &clap::Error, line: &[OsString]) -> Option<String> {
     let line: Vec<_> = line.iter().skip(1).map(|word| word.to_string_lossy()).collect();
     let line: Vec<&str> = line.iter().map(|word| &**word).collect();
     let context = |kind| match error.get(kind) {
@@ -30,22 +31,21 @@ pub fn suggestion(error: &clap::Error, line: &[OsString]) -> Option<String> {
     match error.kind() {
         ErrorKind::DisplayHelp => address(&line),
         ErrorKind::InvalidSubcommand => {
-            Some(command(context(ContextKind::InvalidSubcommand)?, &line))
+            Some(command(all, context(ContextKind::InvalidSubcommand)?, &line))
         }
         ErrorKind::MissingRequiredArgument => {
             let missing = error.get(ContextKind::InvalidArg)?.to_string();
-            let is_value = missing == "<V>" && find_command(&line)?.get_name() == "put";
+            let is_value = missing == "<V>" && find_command(all, &line)?.get_name() == "put";
             is_value.then(|| VALUE_MISSING.to_owned())
         }
         ErrorKind::InvalidUtf8 => Some(NOT_UTF8.to_owned()),
-        ErrorKind::UnknownArgument => argument(context(ContextKind::InvalidArg)?, &line),
+        ErrorKind::UnknownArgument => argument(all, context(ContextKind::InvalidArg)?, &line),
         _ => None,
     }
 }
 
 /// The definition of the first top-level command that appears in `line`.
-fn find_command(line: &[&str]) -> Option<clap::Command> {
-    let all = crate::command();
+fn find_command(all: &clap::Command, line: &[&str]) -> Option<clap::Command> {
     line.iter().find_map(|word| all.find_subcommand(word)).cloned()
 }
 
@@ -60,8 +60,8 @@ fn address(line: &[&str]) -> Option<String> {
     Some(format!("-h prints help; to connect to a node, use `--endpoints {host}:{port}`"))
 }
 
-fn command(word: &str, line: &[&str]) -> String {
-    if let Some(top) = find_command(line).filter(clap::Command::has_subcommands) {
+fn command(all: &clap::Command, word: &str, line: &[&str]) -> String {
+    if let Some(top) = find_command(all, line).filter(clap::Command::has_subcommands) {
         // Subcommands nest at most twice, as in `auth user add`.
         let mut inner = line.iter().filter_map(|word| top.find_subcommand(word));
         let (parent, path) = match inner.find(|inner| inner.has_subcommands()) {
@@ -70,7 +70,6 @@ fn command(word: &str, line: &[&str]) -> String {
         };
         let names: Vec<&str> = parent.get_subcommands().map(clap::Command::get_name).collect();
         let plural = format!("{}s", parent.get_name());
-        let all = crate::command();
         let list = match all.find_subcommand(&plural) {
             Some(_) => format!("; to list {plural}, use `kvctl {plural}`"),
             None => String::new(),
@@ -81,7 +80,6 @@ fn command(word: &str, line: &[&str]) -> String {
         );
     }
     let lowercase = word.to_lowercase();
-    let all = crate::command();
     if all.find_subcommand(&lowercase).is_some() {
         return format!("commands are lowercase: `kvctl {lowercase}`");
     }
@@ -100,8 +98,8 @@ fn command(word: &str, line: &[&str]) -> String {
     }
 }
 
-fn argument(word: &str, line: &[&str]) -> Option<String> {
-    let command = find_command(line);
+fn argument(all: &clap::Command, word: &str, line: &[&str]) -> Option<String> {
+    let command = find_command(all, line);
     let name = command.as_ref().map_or("", clap::Command::get_name);
     if !word.starts_with('-') {
         let lower = word.to_lowercase();
@@ -122,7 +120,6 @@ fn argument(word: &str, line: &[&str]) -> Option<String> {
     if let Some((_, hint)) = OPTIONS.iter().find(|(words, _)| words.contains(&bare)) {
         return Some(format!("unknown option {bare}: {hint}"));
     }
-    let all = crate::command();
     let own = command.iter().flat_map(clap::Command::get_arguments);
     let names: Vec<&str> = own.chain(all.get_arguments()).filter_map(clap::Arg::get_long).collect();
     let near = nearest(bare.trim_start_matches('-'), names)?;
@@ -130,13 +127,6 @@ fn argument(word: &str, line: &[&str]) -> Option<String> {
         return Some(format!("{bare} must come after the command: `kvctl {name} … {bare}`"));
     }
     Some(format!("unknown option {bare}; did you mean --{near}?"))
-}
-
-/// The name closest to `word`, if the edit distance is at most a third of the word's length (rounded up) and at most 3.
-pub fn nearest<'a>(word: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let max_distance = word.chars().count().div_ceil(3).min(3);
-    let near = names.into_iter().map(|name| (strsim::osa_distance(word, name), name));
-    near.filter(|(distance, _)| *distance <= max_distance).min().map(|(_, name)| name)
 }
 
 #[cfg(test)]

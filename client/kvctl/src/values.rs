@@ -1,20 +1,13 @@
-//! Encodes and decodes keys and values (UTF-8, hexadecimal or base64), and reads input from standard input or files.
+//! Encodes and decodes keys and values (UTF-8, hexadecimal or base64).
 //!
 //! Decoding is strict. Invalid digits, missing digits and non-canonical trailing bits are rejected, because a guess
-//! could address the wrong key. Every failure is a [`BadRequest`](annulus_types::ErrorKind). Decoding and reading
-//! happen before anything is sent.
-
-use std::io::{self, BufRead, Read};
-use std::path::Path;
+//! could address the wrong key. Every failure is a [`BadRequest`](annulus_types::ErrorKind). Decoding
+//! happens before anything is sent.
 
 use annulus_client::Error;
-use annulus_runtime::{OnEnd, RealDisk, Tasks, disk};
 use annulus_types::limits;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-
-/// Maximum length of a reply to a prompt.
-const MAX_LINE_BYTES: u64 = 1024;
 
 /// Encoding of keys and values in arguments and tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,116 +116,6 @@ pub fn invisible_chars(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// The plain and `_base64` JSON fields for a byte string. The first is set for UTF-8, otherwise the second.
-#[must_use]
-pub fn json_forms(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(BASE64_STANDARD.encode(bytes))),
-    }
-}
-
-/// Reads all of standard input verbatim, and fails if it exceeds `max_bytes`. `field` names the argument in errors.
-pub async fn read_stdin(field: &str, max_bytes: u64) -> Result<Bytes, Error> {
-    let read = run_blocking(move || {
-        let mut bytes = Vec::new();
-        // Read one extra byte to detect oversized input.
-        std::io::stdin().lock().take(max_bytes + 1).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    });
-    let failed = |why: String| Error::bad_request(field, format!("standard input: {why}"));
-    match read.await {
-        Ok(bytes) if bytes.len() as u64 > max_bytes => {
-            Err(failed(format!("more than {max_bytes} bytes")))
-        }
-        Ok(bytes) => Ok(bytes),
-        Err(why) => Err(failed(why)),
-    }
-}
-
-/// Reads the reply to a prompt from standard input. Returns an empty string at end of input.
-pub async fn read_line() -> Result<String, Error> {
-    let read = run_blocking(|| {
-        let mut line = Vec::new();
-        std::io::stdin().lock().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
-        Ok(line)
-    });
-    let failed =
-        |why: String| Error::bad_request("yes", format!("could not read the confirmation: {why}"));
-    let line = read.await.map_err(failed)?;
-    String::from_utf8(line.to_vec()).map_err(|_| failed("invalid UTF-8".to_owned()))
-}
-
-/// Reads a whole file or pipe, and fails if it exceeds `max_bytes`. `field` names the argument in errors.
-pub async fn read_file(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
-    let owned = path.to_owned();
-    let failed = |why: String| Error::bad_request(field, format!("{}: {why}", path.display()));
-    match run_blocking(move || read_to_end(&owned, max_bytes)).await {
-        Ok(bytes) if bytes.len() as u64 > max_bytes => {
-            Err(failed(format!("more than {max_bytes} bytes")))
-        }
-        Ok(bytes) => Ok(bytes),
-        Err(why) => Err(failed(why)),
-    }
-}
-
-/// Reads up to one byte more than `max_bytes`, so that the caller can detect oversized input.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the path may be a pipe, as with <(…) in a shell, which has no known length"
-)]
-fn read_to_end(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Like [`read_file`] for a regular file, but returns no bytes if the file does not exist.
-pub async fn read_file_if_any(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
-    let owned = path.to_owned();
-    let read = run_blocking(move || match disk::read_file(&RealDisk, &owned, max_bytes) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read,
-    });
-    read.await.map_err(|why| Error::bad_request(field, format!("{}: {why}", path.display())))
-}
-
-/// Atomically replaces or creates a file. `field` names the argument in errors.
-pub async fn replace_file(field: &str, path: &Path, content: Bytes) -> Result<(), Error> {
-    let owned = path.to_owned();
-    let written = run_blocking(move || {
-        let Some(name) = owned.file_name().and_then(|name| name.to_str()) else {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid file name"));
-        };
-        // A bare file name refers to the current directory.
-        let dir = owned.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let dir = dir.unwrap_or_else(|| Path::new("."));
-        disk::replace_file(&RealDisk, dir, name, &content)?;
-        Ok(Vec::new())
-    });
-    let failed = |why: String| Error::bad_request(field, format!("{}: {why}", path.display()));
-    written.await.map(|_| ()).map_err(failed)
-}
-
-/// Runs blocking I/O on its own thread. The I/O cannot be cancelled, so a command that times out abandons the thread
-/// instead of waiting for it.
-async fn run_blocking(
-    read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
-) -> Result<Bytes, String> {
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    Tasks::new()
-        .spawn_thread("input", OnEnd::Ignore, move || {
-            // The receiver is gone if the command timed out.
-            let _ = sender.send(read());
-        })
-        .map_err(|error| error.to_string())?;
-    match receiver.await {
-        Ok(Ok(bytes)) => Ok(Bytes::from(bytes)),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("the I/O thread exited unexpectedly".to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use annulus_types::ErrorKind;
@@ -322,51 +205,5 @@ mod tests {
             (invisible_chars(b"5"), invisible_chars(b""), invisible_chars(b"a b")),
             (None, None, None)
         );
-    }
-
-    #[test]
-    fn json_uses_base64_only_for_non_utf8() {
-        assert_eq!(json_forms(b"a\x1b"), (Some("a\x1b".to_owned()), None));
-        assert_eq!(json_forms(&[0xc3]), (None, Some("ww==".to_owned())));
-    }
-
-    #[tokio::test]
-    async fn replaced_file_reads_back_and_a_missing_file_reads_as_empty() {
-        use annulus_runtime::Disk;
-
-        let dir = std::env::temp_dir().join(format!("annulus-values-{}", std::process::id()));
-        RealDisk.create_dir_all(&dir).unwrap();
-        let path = dir.join("kept");
-        let none = read_file_if_any("session", &path, 8).await;
-        for content in ["first", "second"] {
-            let written = replace_file("session", &path, Bytes::from(content)).await;
-            assert_eq!(written, Ok(()));
-            assert_eq!(read_file_if_any("session", &path, 8).await, Ok(Bytes::from(content)));
-        }
-        let names = RealDisk.list(&dir).unwrap();
-        let too_long = read_file_if_any("session", &path, 5).await;
-        let nowhere = replace_file("session", &path.join("below"), Bytes::new()).await;
-        RealDisk.remove_dir_all(&dir).unwrap();
-        assert_eq!(none, Ok(Bytes::new()));
-        assert_eq!(names, ["kept"]);
-        for error in [too_long.unwrap_err(), nowhere.unwrap_err()] {
-            let ErrorKind::BadRequest { field, message } = &error.kind else { panic!("{error:?}") };
-            assert_eq!(field, "session");
-            assert!(message.contains("kept"), "{message}");
-        }
-    }
-
-    #[tokio::test]
-    async fn file_is_read_whole_up_to_the_limit() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");
-        let text = include_bytes!("../Cargo.toml");
-        let read = read_file("file", &path, text.len() as u64).await;
-        assert_eq!(read.as_deref(), Ok(&text[..]));
-        for (path, limit) in [(path.clone(), text.len() as u64 - 1), (path.join("none"), 1_000)] {
-            let error = read_file("file", &path, limit).await.unwrap_err();
-            let ErrorKind::BadRequest { field, message } = &error.kind else { panic!("{error:?}") };
-            assert_eq!(field, "file");
-            assert!(message.contains("Cargo.toml"), "{message}");
-        }
     }
 }

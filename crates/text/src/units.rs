@@ -114,6 +114,15 @@ fn write_exact(f: &mut fmt::Formatter<'_>, amount: u64, units: &[(&str, u64)]) -
     write!(f, "{}{unit}", amount / factor)
 }
 
+/// Parses a duration that is greater than zero.
+///
+/// # Errors
+/// A message for the user if `text` is malformed or zero.
+pub fn parse_duration(text: &str) -> Result<std::time::Duration, String> {
+    let duration = text.parse::<Duration>()?.get();
+    if duration.is_zero() { Err("must be greater than zero".to_owned()) } else { Ok(duration) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,18 +1,18 @@
 //! `append`: stores a value under the next number of a sequence.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Error, MayHaveApplied};
+use annulus_text::json::BytesField;
+use annulus_text::units::parse_duration;
 use clap::Args;
 use serde::Serialize;
 
-use crate::args::{FenceOption, parse_duration};
-use crate::commands::Context;
-use crate::commands::data::ReceiptView;
-use crate::commands::session::CommandSession;
+use crate::context::Context;
+use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
-use crate::values::json_forms;
+use crate::receipt::ReceiptView;
+use crate::session::CommandSession;
 
 pub const HELP: &str = "\
 The new key is PREFIX followed by its number in 20 digits, so scans list the keys in the order of their numbers.
@@ -40,11 +40,7 @@ pub struct Append {
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
-    pub fence: FenceOption,
-    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
-    /// a time
-    #[arg(long, value_name = "FILE")]
-    pub session: Option<PathBuf>,
+    pub write: WriteOptions,
 }
 
 impl Append {
@@ -58,10 +54,8 @@ impl Append {
 /// JSON output of `append`.
 #[derive(Debug, Serialize)]
 struct AppendView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesField,
     number: u64,
     version: u64,
     receipt: ReceiptView,
@@ -70,8 +64,8 @@ struct AppendView {
 pub async fn append(context: &Context, args: &Append) -> Result<Answer, Error> {
     let prefix = context.encoding.decode("prefix", &args.prefix)?;
     let value = context.value(&args.value)?;
-    let fence = args.fence.decode(context.encoding)?;
-    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let fence = args.write.fence.decode(context.encoding)?;
+    let stored = CommandSession::open(context, args.write.session.as_deref()).await?;
     let mut call = stored.session.append(prefix, value).deadline(context.mutation_budget());
     if let Some(ttl) = args.ttl {
         call = call.ttl(ttl);
@@ -81,10 +75,9 @@ pub async fn append(context: &Context, args: &Append) -> Result<Answer, Error> {
     }
     let appended = call.await?;
     stored.save(MayHaveApplied::Yes).await?;
-    let (key, key_base64) = json_forms(&appended.key);
+    let key = BytesField::new("key", &appended.key);
     let view = AppendView {
         key,
-        key_base64,
         number: appended.number,
         version: appended.version.0,
         receipt: (&appended.receipt).into(),

@@ -5,6 +5,7 @@
 //!
 //! A token is generated here, and only its hash is sent. It is printed once, and never after a dry run or an error.
 
+mod args;
 mod privileged;
 mod views;
 
@@ -14,15 +15,16 @@ use annulus_client::{Admin, Error};
 use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Clock;
+use annulus_text::table::commas;
 
+pub use self::args::{Auth, HELP};
+use self::args::{AuthCommand, KeyAccess, RoleCommand, Scope, TokenCommand, UserCommand};
 use self::views::{ChangeView, NewToken};
-use crate::args::Consent;
-use crate::args::auth::{
-    Auth, AuthCommand, KeyAccess, RoleCommand, Scope, TokenCommand, UserCommand,
-};
-use crate::commands::{Context, consent};
-use crate::errors::{exit, exit_code, nothing_applied};
-use crate::output::{Answer, commas};
+use crate::consent::{self, Consent};
+use crate::context::Context;
+use crate::errors::{exit_code, nothing_applied};
+use crate::exit;
+use crate::output::Answer;
 use crate::values::Encoding;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

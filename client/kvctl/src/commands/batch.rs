@@ -4,17 +4,52 @@
 
 mod file;
 
+use std::path::PathBuf;
+
 use annulus_client::{Batch as Call, BatchWritten, Error, ErrorKind, MayHaveApplied, Session};
+use annulus_text::json::BytesField;
+use annulus_text::table::{Table, numbers, words};
 use bytes::Bytes;
+use clap::Args;
 use serde::Serialize;
 
 use self::file::{Step, parse};
-use crate::args::Batch;
-use crate::commands::Context;
-use crate::commands::data::ReceiptView;
-use crate::commands::session::CommandSession;
-use crate::output::{Answer, Format, Table, numbers, words};
-use crate::values::{Encoding, json_forms};
+use crate::context::Context;
+use crate::options::WriteOptions;
+use crate::output::{Answer, Format};
+use crate::receipt::ReceiptView;
+use crate::session::CommandSession;
+use crate::values::Encoding;
+
+pub const HELP: &str = "\
+FILE holds one JSON object per line, or a JSON array of objects. \"op\" (case-insensitive) is one of:
+  put             set \"key\" to \"value\"; add \"ttl\": \"30s\" to make the key expire
+  delete          delete \"key\"
+  expect_absent   apply the batch only if \"key\" does not exist
+  expect_present  apply the batch only if \"key\" exists
+  expect_version  apply the batch only if \"key\" is at \"version\"
+
+All keys must have the same routing key: the text inside their first pair of braces.
+Limits: 1,000 changes, 1,000 conditions, 8 MiB of keys and values, and 1 MiB per value.
+--hex and --base64 also apply to the keys and values in FILE.
+
+Example: transfer money between two accounts, unless either has changed since you read it:
+  {\"op\": \"expect_version\", \"key\": \"{bank}:ada\", \"version\": 12}
+  {\"op\": \"expect_version\", \"key\": \"{bank}:bob\", \"version\": 7}
+  {\"op\": \"put\", \"key\": \"{bank}:ada\", \"value\": \"90\"}
+  {\"op\": \"put\", \"key\": \"{bank}:bob\", \"value\": \"60\"}
+
+  kvctl batch -f move.jsonl
+  make-changes | kvctl batch -f -";
+
+#[derive(Debug, Args)]
+pub struct Batch {
+    /// File with the changes and conditions; - reads standard input
+    #[arg(short, long, value_name = "FILE")]
+    pub file: PathBuf,
+    #[command(flatten)]
+    pub write: WriteOptions,
+}
 
 /// JSON output of `batch`.
 #[derive(Debug, Serialize)]
@@ -26,10 +61,8 @@ struct BatchView {
 /// A key that was changed.
 #[derive(Debug, Serialize)]
 struct KeyView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesField,
     /// The key's new version, or 0 if the key was deleted.
     version: u64,
 }
@@ -37,8 +70,8 @@ struct KeyView {
 pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
     let steps: Vec<Step> = lines.iter().map(|(_, step)| step.clone()).collect();
-    let fence = args.fence.decode(context.encoding)?;
-    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let fence = args.write.fence.decode(context.encoding)?;
+    let stored = CommandSession::open(context, args.write.session.as_deref()).await?;
     let mut call = call(&stored.session, &steps).deadline(context.mutation_budget());
     if let Some(fence) = fence {
         call = call.fence(fence);
@@ -99,8 +132,8 @@ fn batch_answer(
     let view = BatchView {
         keys: versions()
             .map(|(key, version)| {
-                let (key, key_base64) = json_forms(key);
-                KeyView { key, key_base64, version: version.0 }
+                let key = BytesField::new("key", key);
+                KeyView { key, version: version.0 }
             })
             .collect(),
         receipt: (&written.receipt).into(),
@@ -126,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::data::tests::{document, receipt_json, text, write_receipt};
+    use crate::testing::{document, receipt_json, text, write_receipt};
 
     const FILE: &str = r#"
         {"op": "expect_absent", "key": "{a}:1"}

@@ -4,6 +4,8 @@
 //! on standard error if that is a terminal. The first Ctrl-C stops the measurement, and the results so far are printed.
 //! A second one stops the cleanup, and the remaining keys are reported.
 
+mod args;
+
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +13,14 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind, RoutingTable};
 use annulus_load::{Cluster, Failure, Meter, Plan, Report, Second, Space, Workload};
 use annulus_runtime::Env;
+use annulus_text::json::json_line;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
-use crate::args::Bench;
-use crate::commands::Context;
-use crate::errors::exit;
-use crate::output::{Answer, Format, json_line, progress_line};
+pub use self::args::{Bench, HELP};
+use crate::context::Context;
+use crate::exit;
+use crate::output::{Answer, Format, progress_line};
 
 /// Key prefix shared by all runs.
 const PREFIX: &str = "kvctl-bench:";
@@ -250,67 +253,4 @@ fn answer(
 }
 
 #[cfg(test)]
-mod tests {
-    use annulus_client::NodeId;
-    use annulus_types::NodeInfo;
-    use serde_json::Value;
-
-    use super::*;
-    use crate::args::{Action, Cli};
-    use clap::Parser as _;
-
-    fn args(line: &str) -> Bench {
-        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Action::Bench(args) = cli.action else { panic!("expected a bench command") };
-        args
-    }
-
-    fn cleanup(left: u64) -> Cleanup {
-        let prefix = "kvctl-bench:00c0ffee:".to_owned();
-        Cleanup { prefix, written: 9, left, problem: None }
-    }
-
-    #[test]
-    fn message_about_leftover_keys_includes_the_command_to_remove_them() {
-        let text = cleanup(9).text("00c0ffee", 9);
-        let command = text.split('`').nth(1).unwrap();
-        let again = args(command);
-        assert_eq!((again.remove.as_deref(), again.keys), (Some("00c0ffee"), 9));
-        assert!(cleanup(0).text("00c0ffee", 9).starts_with("removed all 9 keys"));
-    }
-
-    #[test]
-    fn run_without_a_measurement_succeeds_only_if_it_removed_all_keys_as_asked() {
-        for (line, left, code) in [
-            ("kvctl bench", 0, 3),
-            ("kvctl bench --remove 00c0ffee", 0, 0),
-            ("kvctl bench --remove 00c0ffee", 2, 3),
-        ] {
-            let args = args(line);
-            let answer = answer(Format::Json, &args, None, cleanup(left), "");
-            assert_eq!(answer.code, code, "{line} {left}");
-            let document: Value = serde_json::from_slice(&answer.out).unwrap();
-            assert_eq!(document["keys"]["left"], left);
-            assert!(document.get("throughput").is_none());
-        }
-    }
-
-    #[test]
-    fn loopback_metrics_address_of_a_remote_node_is_not_used() {
-        let node = |addr: &str, http: &str| NodeInfo {
-            id: NodeId(1),
-            addr: addr.to_owned(),
-            http_addr: http.to_owned(),
-            ..NodeInfo::default()
-        };
-        for (nodes, used) in [
-            (vec![node("127.0.0.1:1", "127.0.0.1:3")], 1),
-            (vec![node("10.0.0.1:1", "10.0.0.1:3"), node("10.0.0.2:1", "10.0.0.2:3")], 2),
-            (vec![node("10.0.0.1:1", "10.0.0.1:3"), node("10.0.0.2:1", "127.0.0.1:3")], 0),
-            (vec![node("10.0.0.1:1", "")], 0),
-        ] {
-            let table = RoutingTable { nodes, ..RoutingTable::default() };
-            assert_eq!(metrics_addrs(&table).len(), used, "{:?}", table.nodes);
-        }
-    }
-}
+mod tests;

@@ -6,13 +6,24 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error};
 use annulus_health::Blocker;
+use clap::Args;
 use serde::Serialize;
 
-use crate::args::NodeCanStop;
-use crate::commands::Context;
 use crate::commands::observe::{Depth, Observer};
-use crate::errors::{exit, exit_code};
+use crate::context::Context;
+use crate::errors::exit_code;
+use crate::exit;
 use crate::output::{Answer, Format};
+
+#[derive(Debug, Args)]
+pub struct NodeCanStop {
+    /// Node id
+    #[arg(value_name = "ID")]
+    pub id: u32,
+    /// Wait until the node can be stopped; --timeout then applies to each request
+    #[arg(long)]
+    pub wait: bool,
+}
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use annulus_client::Error;
 use annulus_health::{Advice, Evidence, Finding, Report, Verdict, diagnose};
 
-use crate::commands::Context;
 use crate::commands::observe::{Depth, Observer};
-use crate::errors::exit;
+use crate::context::Context;
+use crate::exit;
 use crate::output::Answer;
 
 pub const HELP: &str = "\

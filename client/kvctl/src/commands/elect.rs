@@ -4,15 +4,16 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use annulus_client::{Error, LeaseLoss, Revision};
+use annulus_text::json::BytesField;
 use clap::Args;
 use serde::Serialize;
 
-use crate::commands::Context;
 use crate::commands::lease::{failure, parse_ttl};
-use crate::commands::lock::{Signals, code_of_signal, explain};
-use crate::errors::exit;
+use crate::commands::lock::explain;
+use crate::context::Context;
+use crate::exit;
 use crate::output::{Answer, Format};
-use crate::values::json_forms;
+use crate::signals::{Signals, code_of_signal};
 
 pub const HELP: &str = "With V, the command waits until it is the leader, prints one line, and leads until it is stopped.
 To run a program as the leader, use `kvctl lock`.
@@ -47,10 +48,8 @@ pub struct Elect {
 struct LeaderView {
     /// The fencing token; null if there is no leader.
     token: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[serde(flatten)]
+    value: Option<BytesField>,
 }
 
 pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
@@ -95,8 +94,8 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
 }
 
 fn leader_answer(context: &Context, leader: Option<(&[u8], Revision)>) -> Answer {
-    let (value, value_base64) = leader.map(|(value, _)| json_forms(value)).unwrap_or_default();
-    let view = LeaderView { token: leader.map(|(_, token)| token.0), value, value_base64 };
+    let value = leader.map(|(value, _)| BytesField::new("value", value));
+    let view = LeaderView { token: leader.map(|(_, token)| token.0), value };
     let shown = leader.map(|(value, token)| (context.encoding.show(value).0, token));
     let answer = Answer::one(context.format, &view, |_| match (shown, context.format) {
         (Some((value, _)), Format::Value) => format!("{value}\n"),

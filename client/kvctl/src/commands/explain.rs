@@ -1,196 +1,116 @@
-//! `explain key`: shows where a key is stored and which placement rules apply.
-//!
-//! Everything is computed locally from the routing table: the token and slice from the key, the preferred leader (home)
-//! from the hash ring, and the other members from zones and replica quotas. The rules describe placement only; `status`
-//! shows whether the nodes are up.
+//! `explain`: shows the manager's decisions about a shard, group, node or move. [`key`] explains a key's placement.
 
-use std::collections::BTreeSet;
+mod key;
 
 use annulus_client::Error;
-use annulus_types::{
-    ErrorKind, GroupRoute, NodeId, RoutingTable, ShardRoute, Token, routing_key, token_of,
-};
+use annulus_proto::v1;
+use annulus_proto::v1::explain_request::About;
+use annulus_text::names::GroupNames;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::args::ExplainKey;
-use crate::commands::Context;
-use crate::output::{Answer, commas, or_dash, pairs};
-use crate::values::{Encoding, json_forms};
+use self::key::ExplainKey;
+use crate::commands::admin::{admin_of, names};
+use crate::commands::growth;
+use crate::commands::plan::{DecisionView, MoveView, decisions_lines, moves_table};
+use crate::context::Context;
+use crate::options::{GroupName, group_id};
+use crate::output::Answer;
+
+pub const HELP: &str = "Examples:\n  kvctl explain key user:1\n  kvctl explain node 2";
+
+#[derive(Debug, Args)]
+pub struct Explain {
+    #[command(subcommand)]
+    pub command: ExplainCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ExplainCommand {
+    /// Show where a key is stored and which placement rules apply; the key need not exist
+    #[command(after_help = "\
+Examples:
+  kvctl explain key user:1
+  kvctl explain key '{user:1}:cart' -o json")]
+    Key(ExplainKey),
+    /// Show the manager's decisions about a shard's group
+    Shard(ExplainId),
+    /// Show the manager's decisions about a group; group 0 is the manager itself
+    Group(ExplainGroup),
+    /// Show the manager's decisions about a node
+    Node(ExplainNode),
+    /// Show the manager's decisions about a move or split
+    Move(ExplainId),
+}
+
+#[derive(Debug, Args)]
+pub struct ExplainId {
+    /// Id of the shard, move or split
+    #[arg(value_name = "ID")]
+    pub id: u64,
+}
+
+#[derive(Debug, Args)]
+pub struct ExplainGroup {
+    /// Group id, or its short name from `kvctl groups`, such as 2/0
+    #[arg(value_name = "GROUP")]
+    pub group: GroupName,
+}
+
+#[derive(Debug, Args)]
+pub struct ExplainNode {
+    /// Node id
+    #[arg(value_name = "ID")]
+    pub id: u32,
+}
 
 #[derive(Debug, Serialize)]
-struct KeyView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    routing_key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    routing_key_base64: Option<String>,
-    token: u32,
-    slice: u32,
-    shard: u64,
-    group: u64,
-    /// The group's number among those with the same preferred leader. Shown only in tables.
-    #[serde(skip)]
-    lane: u32,
-    home: u32,
-    leader: Option<u32>,
-    /// Node ids, with the preferred leader first.
-    replicas: Vec<u32>,
-    /// The nodes in hash ring order from the slice's first token. This order determines the preferred leader.
-    ring_walk: Vec<u32>,
-    rules: Vec<String>,
+struct ExplainView {
+    about: &'static str,
+    id: u64,
+    decisions: Vec<DecisionView>,
+    moves: Vec<MoveView>,
 }
 
-pub async fn key(context: &Context, args: &ExplainKey) -> Result<Answer, Error> {
-    let key = context.encoding.decode_key(&args.key)?;
-    let table = context.connect().await?.routes().await?;
-    let view = key_view(&key, &table, |token| annulus_client::ring_walk(&table, token))?;
-    let encoding = context.encoding;
-    Ok(Answer::one(context.format, &view, |view| key_table(view, &key, encoding)))
-}
-
-fn key_view(
-    key: &[u8],
-    table: &RoutingTable,
-    walk: impl Fn(Token) -> Vec<NodeId>,
-) -> Result<KeyView, Error> {
-    let token = token_of(key);
-    let found = table.shard_of(token).and_then(|shard| Some((shard, table.group(shard.group)?)));
-    let Some((shard, group)) = found else {
-        return Err(Error::refused(ErrorKind::NotReady {
-            reason: "the routing table has no shard or group for this key".to_owned(),
-        }));
+/// Runs `kvctl explain`. Fails with `BadRequest` if the subject does not exist.
+pub async fn explain(context: &Context, args: &Explain) -> Result<Answer, Error> {
+    if let ExplainCommand::Key(args) = &args.command {
+        return key::key(context, args).await;
+    }
+    let client = context.connect().await?;
+    let (about, id, asked) = match &args.command {
+        ExplainCommand::Shard(args) => ("shard", args.id, About::Shard(args.id)),
+        ExplainCommand::Group(args) => {
+            let id = group_id(&client, args.group).await?;
+            ("group", id, About::Group(id))
+        }
+        ExplainCommand::Node(args) => ("node", u64::from(args.id), About::Node(args.id)),
+        ExplainCommand::Move(args) => ("move", args.id, About::MoveId(args.id)),
+        ExplainCommand::Key(_) => unreachable!("`explain key` does not ask the manager"),
     };
-    let walk = walk(table.bounds(shard).0);
-    let (key_text, key_base64) = json_forms(key);
-    let (routing_key, routing_key_base64) = json_forms(routing_key(key));
-    Ok(KeyView {
-        key: key_text,
-        key_base64,
-        routing_key,
-        routing_key_base64,
-        token: token.0,
-        slice: shard.slice,
-        shard: shard.id.0,
-        group: group.id.0,
-        lane: group.lane,
-        home: group.home.0,
-        leader: group.leader.map(|node| node.0),
-        replicas: group.members.iter().map(|member| member.node.0).collect(),
-        rules: vec![
-            slice_rule(key, token, table, shard),
-            home_rule(table, shard, group, &walk),
-            lane_rule(shard, group),
-            replicas_rule(group),
-            zones_rule(table, group),
-            leader_rule(group),
-        ],
-        ring_walk: walk.iter().map(|node| node.0).collect(),
-    })
+    let admin = admin_of(context, &client);
+    let reply = admin.explain(Some(asked)).await?;
+    let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
+    let is_explained =
+        |split: &&v1::Split| reply.decisions.iter().any(|decision| decision.move_id == split.id);
+    let view = ExplainView {
+        about,
+        id,
+        decisions: reply.decisions.iter().map(DecisionView::from).collect(),
+        moves: MoveView::list(&reply.moves, growth.splits.iter().filter(is_explained)),
+    };
+    let names = names(context, &client).await;
+    Ok(Answer::one(context.format, &view, |view| explain_table(view, &names)))
 }
 
-fn slice_rule(key: &[u8], token: Token, table: &RoutingTable, shard: &ShardRoute) -> String {
-    let (start, end) = table.bounds(shard);
-    let hashed = if routing_key(key) == key { "the key" } else { "the part between the braces" };
-    format!(
-        "token: {hashed} hashes to {token}, which lies in slice {} of {} (tokens {start} to {end})",
-        shard.slice,
-        table.shards.len()
-    )
-}
-
-fn home_rule(
-    table: &RoutingTable,
-    shard: &ShardRoute,
-    group: &GroupRoute,
-    walk: &[NodeId],
-) -> String {
-    let (start, _) = table.bounds(shard);
-    let from = format!("the ring walk from token {start}, the start of slice {}", shard.slice);
-    match walk.iter().position(|node| *node == group.home) {
-        Some(0) => format!("home: node {} is the first on {from}", group.home),
-        Some(_) if shard.epoch.0 > 1 => format!(
-            "home: node {} is the home of the shard's group, which the planner placed as a whole",
-            group.home
-        ),
-        Some(position) => {
-            let (before, had) = match &walk[..position] {
-                [one] => (format!("node {one}"), "had reached its"),
-                several => (format!("nodes {}", commas(several)), "had reached their"),
-            };
-            format!(
-                "home: node {} is the first with room on {from}; {before} {had} quota of homes",
-                group.home
-            )
-        }
-        None => format!("home: node {} is the home, though it is not on {from}", group.home),
+fn explain_table(view: &ExplainView, names: &GroupNames) -> String {
+    let decisions = if view.decisions.is_empty() {
+        names.shorten(&format!("no decisions are recorded for {} {}\n", view.about, view.id))
+    } else {
+        decisions_lines(&view.decisions, names)
+    };
+    if view.moves.is_empty() {
+        return decisions;
     }
+    format!("{decisions}\n{}", moves_table(&view.moves, names))
 }
-
-fn lane_rule(shard: &ShardRoute, group: &GroupRoute) -> String {
-    format!(
-        "group: shard {} is in group {}/{} and moves with it; a split can give the shard to a new group",
-        shard.id, group.home, group.lane
-    )
-}
-
-fn replicas_rule(group: &GroupRoute) -> String {
-    if group.members.len() == 1 {
-        return "replicas: one, on the home node".to_owned();
-    }
-    let nodes: BTreeSet<NodeId> = group.members.iter().map(|member| member.node).collect();
-    format!(
-        "replicas: {} on {} different nodes, home first; each further replica goes to the node with \
-             the largest share of its quota free, among the zones that the group uses least",
-        group.members.len(),
-        nodes.len()
-    )
-}
-
-fn zones_rule(table: &RoutingTable, group: &GroupRoute) -> String {
-    let all: BTreeSet<&str> = table.nodes.iter().map(|node| node.zone.as_str()).collect();
-    if all.iter().all(|zone| zone.is_empty()) {
-        return "zones: no node has a zone, so zones do not affect placement".to_owned();
-    }
-    let members = group.members.iter().filter_map(|member| table.node(member.node));
-    let used: BTreeSet<&str> = members.map(|node| node.zone.as_str()).collect();
-    let names = used.iter().copied().map(|zone| if zone.is_empty() { "(unset)" } else { zone });
-    format!("zones: the replicas use {} of {}: {}", used.len(), all.len(), commas(names))
-}
-
-fn leader_rule(group: &GroupRoute) -> String {
-    match group.leader {
-        Some(leader) if leader == group.home => {
-            format!("leader: node {leader}, because the home is the preferred leader")
-        }
-        Some(leader) => {
-            format!(
-                "leader: node {leader} for now; the home, node {}, is the preferred leader",
-                group.home
-            )
-        }
-        None => format!("leader: unknown; the home, node {}, is the preferred leader", group.home),
-    }
-}
-
-fn key_table(view: &KeyView, key: &[u8], encoding: Encoding) -> String {
-    let head = pairs(&[
-        ("key", encoding.show(key).0),
-        ("routing key", encoding.show(routing_key(key)).0),
-        ("token", view.token.to_string()),
-        ("slice", view.slice.to_string()),
-        ("shard", view.shard.to_string()),
-        ("group", format!("{}/{} (id {})", view.home, view.lane, view.group)),
-        ("home", view.home.to_string()),
-        ("leader", or_dash(view.leader)),
-        ("replicas", commas(&view.replicas)),
-        ("ring walk", commas(&view.ring_walk)),
-    ]);
-    let rules: String = view.rules.iter().map(|rule| format!("  {rule}\n")).collect();
-    format!("{head}\nrules\n{rules}")
-}
-
-#[cfg(test)]
-pub mod tests;

@@ -2,12 +2,14 @@
 
 use annulus_client::Error;
 use annulus_proto::v1;
+use annulus_text::json::BytesField;
+use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_types::{RoutingTable, ShardId};
 use serde::Serialize;
 
-use crate::commands::Context;
-use crate::output::{Answer, Table, commas, numbers, or_dash, words};
-use crate::values::{Encoding, json_forms};
+use crate::context::Context;
+use crate::output::Answer;
+use crate::values::Encoding;
 
 pub const HELP: &str = "\
 Rates are estimated from samples of the last few seconds. Scans are not counted. With access control, the
@@ -38,10 +40,8 @@ struct HotView {
 /// Neither form of the key is present if the caller may not read it.
 #[derive(Debug, Serialize)]
 struct HotKeyView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    #[serde(flatten)]
+    key: Option<BytesField>,
     /// The key as the table shows it.
     #[serde(skip)]
     label: String,
@@ -75,7 +75,7 @@ fn view(reply: &v1::HotReply, table: &RoutingTable, encoding: Encoding) -> HotVi
         LoadView { shard, leader, reads_per_second, writes_per_second, share: share.min(1.0) }
     };
     let key = |hot: &v1::HotKey| {
-        let (key, key_base64) = hot.key.as_deref().map(json_forms).unwrap_or_default();
+        let key = hot.key.as_deref().map(|key| BytesField::new("key", key));
         let label = match hot.key.as_deref().map(|key| encoding.show(key)) {
             None => "(hidden)".to_owned(),
             Some((text, true)) => format!("{text} (base64)"),
@@ -84,7 +84,7 @@ fn view(reply: &v1::HotReply, table: &RoutingTable, encoding: Encoding) -> HotVi
             }
         };
         let load = load(hot.shard, hot.reads_per_second, hot.writes_per_second);
-        HotKeyView { key, key_base64, label, load }
+        HotKeyView { key, label, load }
     };
     let shard = |hot: &v1::HotShard| load(hot.shard, hot.reads_per_second, hot.writes_per_second);
     let mut missing_nodes = [&reply.silent[..], &reply.outdated].concat();

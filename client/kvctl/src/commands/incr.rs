@@ -3,21 +3,31 @@
 //! An out-of-bounds sum or a non-numeric value is a result, not an error. The exit code is 1, with `result` in JSON or
 //! a message on standard error in other formats.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Consistency, Counted, Error, IncrResult, MayHaveApplied};
+use annulus_text::json::BytesField;
+use annulus_text::units::parse_duration;
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 
-use crate::args::{FenceOption, parse_duration};
-use crate::commands::Context;
-use crate::commands::data::ReceiptView;
-use crate::commands::session::CommandSession;
-use crate::errors::exit;
+use crate::context::Context;
+use crate::exit;
+use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
-use crate::values::{invisible_chars, json_forms};
+use crate::receipt::ReceiptView;
+use crate::session::CommandSession;
+use crate::values::invisible_chars;
+
+pub const HELP: &str = "\
+The value must be a signed 64-bit integer in decimal. A missing key counts as 0.
+
+Examples:
+  kvctl incr visits
+  kvctl incr stock -3 --min 0
+  kvctl incr calls:ada --max 100 --ttl 1m
+  kvctl incr visits 0 -o json";
 
 /// How much of a non-numeric value the message quotes.
 const MAX_QUOTED_CHARS: usize = 40;
@@ -40,20 +50,14 @@ pub struct Incr {
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
     #[command(flatten)]
-    pub fence: FenceOption,
-    /// Keep a session in this file, so that later reads in the session see this write. Use the file for one command at
-    /// a time
-    #[arg(long, value_name = "FILE")]
-    pub session: Option<PathBuf>,
+    pub write: WriteOptions,
 }
 
 /// JSON output of `incr`.
 #[derive(Debug, Serialize)]
 struct IncrView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesField,
     result: &'static str,
     /// The current value; omitted if it is not a number.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -69,8 +73,8 @@ struct IncrView {
 
 pub async fn incr(context: &Context, args: &Incr) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(&args.key)?;
-    let fence = args.fence.decode(context.encoding)?;
-    let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    let fence = args.write.fence.decode(context.encoding)?;
+    let stored = CommandSession::open(context, args.write.session.as_deref()).await?;
     let mut call = stored.session.incr(key.clone(), args.delta).deadline(context.mutation_budget());
     if let Some(min) = args.min {
         call = call.min(min);
@@ -133,10 +137,9 @@ fn incr_answer(format: Format, key: &Bytes, counted: &Counted, reason: Option<St
         }
     };
     let is_done = problem.is_none();
-    let (key, key_base64) = json_forms(key);
+    let key = BytesField::new("key", key);
     let view = IncrView {
         key,
-        key_base64,
         result,
         value,
         version: is_done.then_some(counted.version.0),
@@ -160,7 +163,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::commands::data::tests::{document, receipt_json, text, write_receipt};
+    use crate::testing::{document, receipt_json, text, write_receipt};
 
     fn counted(result: IncrResult, value: i64) -> Counted {
         let version = annulus_client::Revision(if result == IncrResult::Done { 40 } else { 0 });

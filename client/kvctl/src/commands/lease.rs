@@ -5,16 +5,18 @@
 use std::time::Duration;
 
 use annulus_client::{Client, Error, LeaseId, LeaseStatus, ListedLease};
+use annulus_text::json::BytesField;
+use annulus_text::table::{Table, numbers, or_dash, pairs, words};
+use annulus_text::units::parse_duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use futures_util::TryStreamExt as _;
 use serde::Serialize;
 
-use crate::args::parse_duration;
-use crate::commands::Context;
-use crate::errors::exit;
-use crate::output::{Answer, Format, Table, numbers, or_dash, pairs, words};
-use crate::values::{Encoding, json_forms};
+use crate::context::Context;
+use crate::exit;
+use crate::output::{Answer, Format};
+use crate::values::Encoding;
 
 pub const HELP: &str = r#"Examples:
   LEASE=$(kvctl lease grant --ttl 10s -o value)
@@ -93,7 +95,7 @@ struct LeaseView {
     ttl_ms: u128,
     remaining_ms: u128,
     #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<Vec<KeyView>>,
+    keys: Option<Vec<BytesField>>,
 }
 
 /// JSON output of `lease list`.
@@ -103,22 +105,6 @@ struct ListedView {
     ttl_ms: u128,
     remaining_ms: u128,
     owner: Option<String>,
-}
-
-/// A key in JSON output.
-#[derive(Debug, Serialize)]
-pub struct KeyView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-}
-
-impl KeyView {
-    pub fn new(key: &Bytes) -> Self {
-        let (key, key_base64) = json_forms(key);
-        Self { key, key_base64 }
-    }
 }
 
 pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
@@ -201,7 +187,7 @@ fn status_answer(context: &Context, status: &LeaseStatus, keys: Option<&[Bytes]>
         alive: status.alive,
         ttl_ms: status.ttl.as_millis(),
         remaining_ms: status.remaining.as_millis(),
-        keys: keys.map(|keys| keys.iter().map(KeyView::new).collect()),
+        keys: keys.map(|keys| keys.iter().map(|key| BytesField::new("key", key)).collect()),
     };
     let shown = keys.into_iter().flatten().map(|key| context.encoding.cell(key).0);
     Answer::one(context.format, &view, |view| match (context.format, view.alive) {

@@ -5,7 +5,6 @@
 //! code is 4.
 
 mod process;
-mod signals;
 mod supervisor;
 
 use std::ffi::OsString;
@@ -15,19 +14,19 @@ use std::process::Command;
 use std::time::Duration;
 
 use annulus_client::{Acquire, Client, Error, LeaseId, LeaseLoss, Revision};
+use annulus_text::units::parse_duration;
 use bytes::Bytes;
 use clap::Args;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
 use self::process::{Running, cannot_run, code_of_status};
-pub use self::signals::{Signals, code_of_signal};
 use self::supervisor::{Event, PIPE_VARIABLE, Parent};
-use crate::args::parse_duration;
-use crate::commands::Context;
 use crate::commands::lease::{failure, parse_ttl};
-use crate::errors::exit;
+use crate::context::Context;
+use crate::exit;
 use crate::output::Answer;
+use crate::signals::code_of_signal;
 
 pub const HELP: &str = r#"The lock is held until the command and every process that it started have exited. Daemons,
 which start a new session and close their inherited file descriptors, do not count.

@@ -1,14 +1,15 @@
 //! `lock --status`: shows the holder and the queue of a lock or election.
 
 use annulus_client::{Error, ErrorKind, LockHolder, LockWaiter};
+use annulus_text::json::BytesField;
+use annulus_text::table::{Table, numbers, or_dash, pairs, words};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::commands::Context;
-use crate::commands::lease::{KeyView, show_time};
-use crate::errors::exit;
-use crate::output::{Answer, Format, Table, numbers, or_dash, pairs, words};
-use crate::values::json_forms;
+use crate::commands::lease::show_time;
+use crate::context::Context;
+use crate::exit;
+use crate::output::{Answer, Format};
 
 /// JSON output of `lock --status`.
 #[derive(Debug, Serialize)]
@@ -20,10 +21,8 @@ struct StatusView {
 #[derive(Debug, Serialize)]
 struct HolderView {
     token: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[serde(flatten)]
+    value: BytesField,
     lease: String,
     /// Null if the caller may not inspect the lease.
     remaining_ms: Option<u128>,
@@ -33,7 +32,7 @@ struct HolderView {
 struct WaiterView {
     lease: Option<String>,
     #[serde(flatten)]
-    ticket: KeyView,
+    ticket: BytesField,
     version: u64,
 }
 
@@ -49,13 +48,13 @@ pub async fn status(context: &Context, key: Bytes) -> Result<Answer, Error> {
         None => None,
     };
     let holder = status.holder.as_ref().map(|LockHolder { value, token, lease, .. }| {
-        let (value, value_base64) = json_forms(value);
+        let value = BytesField::new("value", value);
         let remaining_ms = remaining.map(|span| span.as_millis());
-        HolderView { token: token.0, value, value_base64, lease: lease.to_string(), remaining_ms }
+        HolderView { token: token.0, value, lease: lease.to_string(), remaining_ms }
     });
     let queue = status.queue.iter().map(|LockWaiter { ticket, version, lease, .. }| WaiterView {
         lease: lease.map(|lease| lease.to_string()),
-        ticket: KeyView::new(ticket),
+        ticket: BytesField::new("key", ticket),
         version: version.0,
     });
     let cell = |bytes: &Bytes| context.encoding.cell(bytes).0;

@@ -4,13 +4,45 @@
 //! longer known.
 
 use annulus_client::{Error, OpIdText, OpReport, OpState};
+use annulus_text::table::pairs;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::args::OpStatus;
-use crate::commands::Context;
-use crate::commands::data::ReceiptView;
-use crate::errors::exit;
-use crate::output::{Answer, Format, pairs};
+use crate::context::Context;
+use crate::exit;
+use crate::output::{Answer, Format};
+use crate::receipt::ReceiptView;
+
+pub const HELP: &str = "Example:\n  kvctl op status ID";
+
+#[derive(Debug, Args)]
+pub struct Op {
+    #[command(subcommand)]
+    pub command: OpCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum OpCommand {
+    /// Check whether an operation with an unknown outcome was applied
+    #[command(after_help = "\
+The result is final: if the operation has not been applied, the cluster rejects it from now on. Results are
+kept for ten minutes after the last use of the client session that sent the operation. A shard with more than
+8,192 sessions may drop them after one minute.
+
+Exit codes:
+  0  applied
+  1  not applied, and never will be
+  4  the outcome is no longer known
+See `kvctl --help` for the other codes.")]
+    Status(OpStatus),
+}
+
+#[derive(Debug, Args)]
+pub struct OpStatus {
+    /// Operation id from the error message (op1-…)
+    #[arg(value_name = "ID")]
+    pub id: OpIdText,
+}
 
 /// JSON output of `op status`. Only an applied operation has a version, revision or value.
 #[derive(Debug, Serialize)]
@@ -27,7 +59,8 @@ struct OpView {
     receipt: ReceiptView,
 }
 
-pub async fn status(context: &Context, args: &OpStatus) -> Result<Answer, Error> {
+pub async fn op(context: &Context, args: &Op) -> Result<Answer, Error> {
+    let OpCommand::Status(args) = &args.command;
     let client = context.connect().await?;
     let report = client.op_status(args.id).deadline(context.budget()).await?;
     Ok(status_answer(context.format, &args.id, &report))
@@ -79,7 +112,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::data::tests::{document, receipt_json, text, write_receipt};
+    use crate::testing::{document, receipt_json, text, write_receipt};
 
     fn id() -> OpIdText {
         OpIdText {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
+use annulus_text::names::GroupNames;
+use annulus_text::table::{Table, numbers, or_dash, words};
+use annulus_text::units::human_bytes;
 use serde::Serialize;
 
 use crate::commands::growth::blocked_note;
-use crate::names::GroupNames;
-use crate::output::{Table, numbers, or_dash, words};
-use crate::units::human_bytes;
 
 /// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
 const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;

@@ -9,12 +9,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::Cluster;
 use annulus_proto::v1;
+use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use serde::Serialize;
 
-use crate::args::Consent;
-use crate::commands::{Context, consent};
-use crate::errors::{exit, exit_code, nothing_applied};
-use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
+use crate::consent::{self, Consent};
+use crate::context::Context;
+use crate::errors::{exit_code, nothing_applied};
+use crate::exit;
+use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
 Use this only if the data directories of the listed nodes are gone for good. Each group that has no majority

@@ -2,12 +2,29 @@
 //! while nodes are down.
 
 use annulus_client::Error;
+use annulus_text::names::GroupNames;
+use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_types::{NodeId, RoutingTable, Token};
+use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::commands::Context;
-use crate::names::GroupNames;
-use crate::output::{Answer, Table, commas, numbers, or_dash, words};
+use crate::context::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "Example:\n  kvctl ring show";
+
+#[derive(Debug, Args)]
+pub struct Ring {
+    #[command(subcommand)]
+    pub command: RingCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum RingCommand {
+    /// List every slice of the token space with its home (preferred leader) and replicas
+    #[command(after_help = "Example:\n  kvctl ring show -o json")]
+    Show,
+}
 
 #[derive(Debug, Serialize)]
 struct RingView {
@@ -44,7 +61,8 @@ struct SliceView {
     replicas: Vec<u32>,
 }
 
-pub async fn show(context: &Context) -> Result<Answer, Error> {
+pub async fn ring(context: &Context, args: &Ring) -> Result<Answer, Error> {
+    let RingCommand::Show = args.command;
     let table = context.connect().await?.routes().await?;
     let view = ring_view(&table, |token| annulus_client::ring_walk(&table, token));
     Ok(Answer::one(context.format, &view, ring_table))
@@ -123,7 +141,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::commands::explain::tests::table;
+    use crate::testing::table;
 
     fn walk(token: Token) -> Vec<NodeId> {
         let mut nodes = vec![NodeId(1), NodeId(2), NodeId(3)];

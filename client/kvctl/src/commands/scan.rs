@@ -9,19 +9,21 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 
 use annulus_client::{Consistency, Error, KeyRange, MayHaveApplied, Receipt, ScanEntry};
+use annulus_text::json::{BytesField, json_line};
+use annulus_text::table::{Table, numbers, or_dash, words};
+use annulus_transfer::files::io_error;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
 use futures_util::TryStreamExt as _;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::args::parse_consistency;
-use crate::commands::Context;
-use crate::commands::data::ReceiptView;
-use crate::commands::session::CommandSession;
-use crate::files::io_error;
-use crate::output::{Answer, Format, Table, json_line, numbers, or_dash, words};
-use crate::values::{Encoding, json_forms};
+use crate::context::Context;
+use crate::options::parse_consistency;
+use crate::output::{Answer, Format};
+use crate::receipt::ReceiptView;
+use crate::session::CommandSession;
+use crate::values::Encoding;
 
 pub const SCAN_HELP: &str = "\
 A key that exists throughout the scan is listed exactly once; a scan is not a snapshot. A prefix with a
@@ -96,14 +98,10 @@ pub struct Scan {
 /// JSON output of one entry.
 #[derive(Debug, Serialize)]
 struct EntryView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[serde(flatten)]
+    key: BytesField,
+    #[serde(flatten)]
+    value: Option<BytesField>,
     /// 0 for a common prefix.
     version: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -285,11 +283,11 @@ impl Printer {
 }
 
 fn entry_view(entry: &ScanEntry, has_value: bool) -> EntryView {
-    let (key, key_base64) = json_forms(&entry.key);
-    let (value, value_base64) = if has_value { json_forms(&entry.value) } else { (None, None) };
+    let key = BytesField::new("key", &entry.key);
+    let value = has_value.then(|| BytesField::new("value", &entry.value));
     let (version, is_prefix, lease) = (entry.version.0, entry.is_prefix, entry.has_lease);
     let expires_in_ms = entry.expires_in.map(|left| left.as_millis());
-    EntryView { key, key_base64, value, value_base64, version, expires_in_ms, is_prefix, lease }
+    EntryView { key, value, version, expires_in_ms, is_prefix, lease }
 }
 
 fn receipt_views(receipts: &[Receipt]) -> serde_json::Value {

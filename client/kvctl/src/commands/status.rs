@@ -6,13 +6,33 @@ use annulus_health::{
     StatusView, Verdict, diagnose,
 };
 use annulus_proto::v1::StatusReply;
+use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
+use annulus_text::units::human_bytes;
+use clap::Args;
 use serde::Serialize;
 
-use crate::args::Shards;
 use crate::commands::observe::{Depth, Observer};
-use crate::commands::{Context, recover};
-use crate::output::{Answer, Table, commas, numbers, or_dash, pairs, words};
-use crate::units::human_bytes;
+use crate::commands::recover;
+use crate::context::Context;
+use crate::output::Answer;
+
+pub const STATUS_HELP: &str = "\
+Examples:
+  kvctl status
+  kvctl status -o json --endpoints 10.0.0.1:7400,10.0.0.2:7400";
+pub const NODES_HELP: &str = "Example:\n  kvctl nodes";
+pub const GROUPS_HELP: &str = "Example:\n  kvctl groups -o jsonl";
+pub const SHARDS_HELP: &str = "\
+Examples:
+  kvctl shards
+  kvctl shards --node 2";
+
+#[derive(Debug, Args)]
+pub struct Shards {
+    /// List only shards with a replica on this node
+    #[arg(long, value_name = "N")]
+    pub node: Option<u32>,
+}
 
 /// The output of `status`: the cluster's state, and the way out if a majority is gone.
 #[derive(Debug, Serialize)]

@@ -5,15 +5,16 @@
 use std::time::Duration;
 
 use annulus_client::{Error, LeaseId, LockStatus};
+use annulus_text::json::BytesField;
 use annulus_types::token_of;
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 
-use crate::args::Consent;
-use crate::commands::lease::{KeyView, failure, sorted_keys};
-use crate::commands::{Context, consent};
-use crate::errors::exit;
+use crate::commands::lease::{failure, sorted_keys};
+use crate::consent::{self, Consent};
+use crate::context::Context;
+use crate::exit;
 use crate::output::{Answer, Format};
 use crate::values::Encoding;
 
@@ -55,7 +56,7 @@ struct UnlockView {
     token: Option<u64>,
     lease: String,
     /// The keys that go with the lease, besides the lock and its ticket. Null if they are unknown.
-    other_keys: Option<Vec<KeyView>>,
+    other_keys: Option<Vec<BytesField>>,
     /// Why they are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     other_keys_unknown: Option<String>,
@@ -105,7 +106,10 @@ pub async fn unlock(context: &Context, args: &Unlock) -> Result<Answer, Error> {
     let view = UnlockView {
         token,
         lease: lease.to_string(),
-        other_keys: others.as_ref().ok().map(|keys| keys.iter().map(KeyView::new).collect()),
+        other_keys: others
+            .as_ref()
+            .ok()
+            .map(|keys| keys.iter().map(|key| BytesField::new("key", key)).collect()),
         other_keys_unknown: others.err(),
         dry_run,
     };

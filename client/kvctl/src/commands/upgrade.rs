@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_proto::v1;
+use annulus_text::table::{Table, numbers, or_dash, words};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use crate::args::Consent;
-use crate::commands::{Context, consent};
-use crate::errors::{exit, exit_code, nothing_applied};
-use crate::output::{Answer, Format, Table, numbers, or_dash, words};
+use crate::consent::{self, Consent};
+use crate::context::Context;
+use crate::errors::{exit_code, nothing_applied};
+use crate::exit;
+use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
 After all nodes have been restarted with a new release, the cluster keeps its state machine version, so you can

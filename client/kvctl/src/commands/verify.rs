@@ -12,20 +12,44 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use annulus_proto::v1;
+use annulus_text::names::GroupNames;
+use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_types::RoutingTable;
 use bytes::Bytes;
+use clap::Args;
 use serde::Serialize;
 
-use crate::args::Verify;
-use crate::commands::Context;
-use crate::errors::{exit, exit_code};
-use crate::names::GroupNames;
-use crate::output::{Answer, Format, Table, commas, numbers, or_dash, words};
+use crate::context::Context;
+use crate::errors::exit_code;
+use crate::exit;
+use crate::output::{Answer, Format};
+
+pub const HELP: &str = "\
+Every voter of a group computes a digest of its stored data at the same log index, and the leader compares
+the digests. Groups are checked one at a time. Each check reads all rows of the group and can take up to a
+minute, so set --timeout to suit the amount of data. Nothing is changed or repaired.
+
+Examples:
+  kvctl verify --timeout 10m
+  kvctl verify --shard 17 -o json
+
+Exit codes:
+  0  all replicas are equal
+  1  some replicas differ
+  3  some replicas could not be checked, and the rest are equal
+See `kvctl --help` for the other codes.";
 
 /// The id of the manager's group, which is not in the routing table.
 const MANAGER: u64 = 0;
 /// A group is skipped if less time than this remains.
 const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Args)]
+pub struct Verify {
+    /// Compare only this shard's data
+    #[arg(long, value_name = "N")]
+    pub shard: Option<u64>,
+}
 
 /// The result for a replica or group, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -11,14 +11,16 @@ use std::time::Duration;
 use annulus_client::{Admin, Client, Error};
 use annulus_health::Cluster;
 use annulus_proto::v1;
+use annulus_text::names::GroupNames;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use self::progress::{Screen, Tally};
+use crate::commands::growth;
 use crate::commands::plan::MoveView;
-use crate::commands::{Context, growth};
-use crate::errors::{exit, exit_code, nothing_applied};
-use crate::names::GroupNames;
+use crate::context::Context;
+use crate::errors::{exit_code, nothing_applied};
+use crate::exit;
 use crate::output::Answer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

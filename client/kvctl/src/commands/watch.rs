@@ -9,13 +9,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use annulus_client::{Change, ChangeKind, Error, Position, WatchEvent, Watcher};
+use annulus_text::json::{BytesField, json_line};
 use clap::Args;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::commands::Context;
-use crate::output::{Answer, Format, json_line};
-use crate::values::{json_forms, read_file_if_any, replace_file};
+use crate::context::Context;
+use crate::input::{read_file_if_any, replace_file};
+use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
 Runs until Ctrl-C, and follows leader changes and restarts without losing or repeating a change. Changes
@@ -62,14 +63,10 @@ pub struct Watch {
 struct LineView {
     #[serde(rename = "type")]
     kind: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[serde(flatten)]
+    key: Option<BytesField>,
+    #[serde(flatten)]
+    value: Option<BytesField>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -209,15 +206,12 @@ impl Output<'_> {
         let is_put = change.kind == ChangeKind::Put;
         match self.context.format {
             Format::Json | Format::Jsonl => {
-                let (key, key_base64) = json_forms(&change.key);
-                let (value, value_base64) =
-                    if is_put { json_forms(&change.value) } else { (None, None) };
+                let key = Some(BytesField::new("key", &change.key));
+                let value = is_put.then(|| BytesField::new("value", &change.value));
                 let view = LineView {
                     kind: change.kind.as_str(),
                     key,
-                    key_base64,
                     value,
-                    value_base64,
                     version: Some(change.version.0),
                     expires_in_ms: change.expires_in.map(|left| left.as_millis()),
                     initial: change.is_initial,
@@ -243,9 +237,7 @@ impl Output<'_> {
 
     /// Keeps a key or value on one line, so that it cannot pass for another change.
     fn cell(&self, bytes: &[u8]) -> String {
-        let (text, is_base64) = self.context.encoding.show(bytes);
-        let marker = if is_base64 { "base64:" } else { "" };
-        format!("{marker}{}", text.replace('\n', "\\n").replace('\r', "\\r"))
+        self.context.encoding.cell(bytes).0
     }
 }
 

@@ -2,13 +2,14 @@
 
 use annulus_client::Error;
 use annulus_proto::v1;
+use annulus_text::names::GroupNames;
+use annulus_text::table::{Table, commas, numbers, pairs, words};
+use annulus_text::units::human_bytes;
 use clap::value_parser;
 use serde::Serialize;
 
-use crate::commands::Context;
-use crate::names::GroupNames;
-use crate::output::{Answer, Table, commas, numbers, pairs, words};
-use crate::units::human_bytes;
+use crate::context::Context;
+use crate::output::Answer;
 
 pub const HELP: &str = "\
 The manager runs its split policy and its planner on a copy of the cluster's state. Nothing is changed.

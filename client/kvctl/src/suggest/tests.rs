@@ -3,7 +3,7 @@
 use clap::Parser;
 
 use super::*;
-use crate::args::{Cli, parse};
+use crate::cli::{Cli, parse};
 
 fn words(line: &str) -> Vec<OsString> {
     line.split_whitespace().map(OsString::from).collect()
@@ -12,7 +12,7 @@ fn words(line: &str) -> Vec<OsString> {
 fn answer(line: &str) -> String {
     let line = words(line);
     let error = parse(&line).unwrap_err();
-    suggestion(&error, &line).unwrap_or_default()
+    suggestion(&crate::command(), &error, &line).unwrap_or_default()
 }
 
 #[test]
@@ -82,6 +82,6 @@ fn redis_and_etcd_commands_get_their_kvctl_equivalent_as_a_suggestion() {
     use std::os::unix::ffi::OsStringExt as _;
     let latin = OsString::from_vec(b"Zo\xeb".to_vec());
     let line = [words("kvctl put name"), vec![latin]].concat();
-    let text = suggestion(&parse(&line).unwrap_err(), &line).unwrap();
+    let text = suggestion(&crate::command(), &parse(&line).unwrap_err(), &line).unwrap();
     assert!(text.contains("UTF-8") && text.contains("--hex"), "{text}");
 }

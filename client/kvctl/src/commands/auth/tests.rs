@@ -4,9 +4,9 @@ use clap::Parser as _;
 use serde_json::json;
 
 use super::*;
-use crate::args::{Action, Cli};
-use crate::commands::data::tests::{document, text};
+use crate::cli::{Action, Cli};
 use crate::output::Format;
+use crate::testing::{document, text};
 
 const NOW_S: u64 = 1_800_000_000;
 

@@ -4,11 +4,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_auth::{ADMIN, MONITOR, OPERATOR};
 use annulus_proto::v1;
+use annulus_text::json::BytesField;
+use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
 use serde::Serialize;
 
 use super::privileged;
-use crate::output::{Answer, Format, Table, commas, numbers, or_dash, pairs, words};
-use crate::values::{Encoding, json_forms};
+use crate::output::{Answer, Format};
+use crate::values::Encoding;
 
 /// The end of the year 9999, which is the last time that RFC 3339 can express.
 const MAX_PRINTED_S: u64 = 253_402_300_799;
@@ -100,18 +102,16 @@ impl ChangeView {
 
 #[derive(Serialize)]
 struct GrantView {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
+    #[serde(flatten)]
+    prefix: BytesField,
     read: bool,
     write: bool,
 }
 
 fn grant_views(grants: &[v1::PrefixGrant]) -> Vec<GrantView> {
     let view = |grant: &v1::PrefixGrant| {
-        let (prefix, prefix_base64) = json_forms(&grant.prefix);
-        GrantView { prefix, prefix_base64, read: grant.read, write: grant.write }
+        let prefix = BytesField::new("prefix", &grant.prefix);
+        GrantView { prefix, read: grant.read, write: grant.write }
     };
     grants.iter().map(view).collect()
 }

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use annulus_client::{Error, Revision};
+use annulus_text::decode::{decode_text, with_lf};
+use annulus_text::units::parse_duration;
 use bytes::Bytes;
 use serde::de::IntoDeserializer as _;
 use serde::{Deserialize, Deserializer};
 
-use crate::args::parse_duration;
-use crate::text::{decode_text, with_lf};
 use crate::values::Encoding;
 
 const FORMAT_HINT: &str = r#"; write one JSON object per line, such as {"op": "delete", "key": "k"}, or an array of them"#;

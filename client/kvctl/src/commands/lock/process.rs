@@ -30,11 +30,11 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::signals::code_of_signal;
 use super::supervisor::{PIPE_VARIABLE, has_terminal};
 use crate::commands::lease::failure;
-use crate::errors::exit;
+use crate::exit;
 use crate::output::Answer;
+use crate::signals::code_of_signal;
 
 /// The exit codes that shells use for these cases.
 const CANNOT_START: u8 = 126;

@@ -28,10 +28,10 @@ use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep};
 
-use super::signals::{Signals, code_of_signal, is_ignored, setup_failed};
 use crate::commands::lease::failure;
-use crate::errors::exit;
+use crate::exit;
 use crate::output::Answer;
+use crate::signals::{Signals, code_of_signal, is_ignored, setup_failed};
 
 /// Marks a process as a supervisor, and names the descriptor of its pipe.
 pub const PIPE_VARIABLE: &str = "ANNULUS_LOCK_SUPERVISOR";

@@ -3,7 +3,7 @@
 use serde_json::{json, to_value};
 
 use super::*;
-use crate::commands::explain::tests::table;
+use crate::testing::table;
 
 fn names() -> GroupNames {
     GroupNames::of(&table())

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
 
+use annulus_text::names::GroupNames;
 use indicatif::{MultiProgress, ProgressBar};
 
 use crate::commands::plan::{MoveView, SPLIT};
-use crate::names::GroupNames;
 use crate::output::progress_line;
 
 const TEMPLATE: &str = "{bar:24} {wide_msg}";
@@ -132,7 +132,7 @@ mod tests {
     use annulus_proto::v1::MoveState::{Cancelled, CatchUp, Done, Planned, Seed};
 
     use super::*;
-    use crate::commands::explain::tests::table;
+    use crate::testing::table;
 
     fn step(id: u64, state: v1::MoveState) -> MoveView {
         MoveView::from(&v1::Move {

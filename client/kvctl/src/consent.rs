@@ -7,12 +7,21 @@
 use std::io::{IsTerminal, Write};
 
 use annulus_client::Error;
+use clap::Args;
 
-use crate::args::{Action, Consent};
-use crate::commands::change::change;
-use crate::errors::exit;
+use crate::exit;
+use crate::input::read_line;
 use crate::output::Answer;
-use crate::values::read_line;
+
+#[derive(Debug, Args)]
+pub struct Consent {
+    /// Show what would happen without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
@@ -31,24 +40,17 @@ fn decide(consent: &Consent, can_prompt: bool) -> Verdict {
     }
 }
 
-/// Returns whether the command may proceed, prompting if necessary. `terminal` is true if standard output is a
-/// terminal. Prompting also requires standard input and standard error to be terminals.
-///
-/// # Errors
-/// `BadRequest` if confirmation is needed but prompting is impossible, or if the change is invalid.
-pub async fn granted(action: &Action, terminal: bool) -> Result<bool, Error> {
-    let (Some(consent), Some(change)) = (action.properties().consent, change(action)?) else {
-        return Ok(true);
-    };
-    ask(consent, terminal, &change.to_string()).await
-}
-
-/// Like [`granted`], for a command that queries the cluster before it can describe its `change`.
+/// Like [`ask`], for a command that queries the cluster before it can describe its `change`.
 pub async fn confirm(consent: &Consent, change: &str) -> Result<bool, Error> {
     ask(consent, std::io::stdout().is_terminal(), change).await
 }
 
-async fn ask(consent: &Consent, terminal: bool, change: &str) -> Result<bool, Error> {
+/// Returns whether the command may proceed, prompting if necessary. `terminal` is true if standard output is a
+/// terminal. Prompting also requires standard input and standard error to be terminals.
+///
+/// # Errors
+/// `BadRequest` if confirmation is needed but prompting is impossible.
+pub async fn ask(consent: &Consent, terminal: bool, change: &str) -> Result<bool, Error> {
     let can_prompt = terminal && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match decide(consent, can_prompt) {
         Verdict::Proceed => Ok(true),

@@ -1,4 +1,4 @@
-//! Receives the signals that would otherwise end `kvctl` without releasing its lock.
+//! Receives the signals that would otherwise end `kvctl` before it has cleaned up, for example by releasing its lock.
 //!
 //! Invariant: a signal that was ignored at the start gets no handler, which would undo `nohup` for the command too.
 
@@ -7,11 +7,10 @@ use std::path::Path;
 use std::task::Poll;
 
 use annulus_client::Error;
+use annulus_transfer::files::read_file;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
-
-use crate::values::read_file;
 
 /// The signals that end a wait, and are passed on to a command.
 const PASSED_ON: [Signal; 6] =

@@ -12,8 +12,8 @@ use std::path::Path;
 use annulus_client::{Error, MayHaveApplied, Session};
 use annulus_types::limits::SESSION_TOKEN_BYTES;
 
-use crate::commands::Context;
-use crate::values::{read_file_if_any, replace_file};
+use crate::context::Context;
+use crate::input::{read_file_if_any, replace_file};
 
 /// The option name used in errors.
 const FIELD: &str = "session";

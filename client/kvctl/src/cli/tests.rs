@@ -1,10 +1,19 @@
 //! Tests of command-line parsing.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use annulus_client::OpIdText;
+use annulus_text::units::parse_duration;
+use annulus_types::Consistency;
 use clap::CommandFactory;
 
 use super::*;
+use crate::commands::get::Get;
+use crate::commands::incr::Incr;
+use crate::commands::op::OpCommand;
+use crate::options::parse_consistency;
+use crate::output::Format;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
@@ -128,11 +137,11 @@ fn data_commands_accept_a_session() {
         "kvctl batch -f changes --session f",
     ] {
         let session = match parse(line).unwrap().action {
-            Action::Put(args) => args.session,
+            Action::Put(args) => args.write.session,
             Action::Get(args) => args.session,
             Action::Delete(args) => args.session,
-            Action::Incr(args) => args.session,
-            Action::Batch(args) => args.session,
+            Action::Incr(args) => args.write.session,
+            Action::Batch(args) => args.write.session,
             other => panic!("{other:?}"),
         };
         assert_eq!(session, Some(PathBuf::from("f")), "{line}");
@@ -241,5 +250,75 @@ fn write_commands_are_classified_as_mutating() {
         ("kvctl version", false),
     ] {
         assert_eq!(parse(line).unwrap().action.properties().mutates, mutates, "{line}");
+    }
+}
+
+#[test]
+fn only_mutating_commands_need_confirmation() {
+    let action = |line: &str| Cli::try_parse_from(line.split_whitespace()).unwrap().action;
+    for change in [
+        "moves cancel 3",
+        "rebalance apply 7",
+        "rebalance pause",
+        "rebalance resume",
+        "node drain 2",
+        "node undrain 2",
+        "node remove 2",
+        "node weight 2 1.5",
+        "node zone 2 east",
+        "leader move 10 2",
+        "leader balance",
+        "settings set paused true",
+        "settings set growth on",
+    ] {
+        assert!(action(&format!("kvctl {change}")).properties().mutates, "{change}");
+        let dry = action(&format!("kvctl {change} --dry-run -o json"));
+        assert!(dry.properties().consent.is_some_and(|consent| consent.dry_run), "{change}");
+        assert!(!dry.properties().mutates, "{change}");
+    }
+    for read_only in [
+        "moves",
+        "moves --all",
+        "moves --wait",
+        "rebalance plan",
+        "settings get",
+        "manager export f",
+    ] {
+        let action = action(&format!("kvctl {read_only}"));
+        assert!(
+            action.properties().consent.is_none() && !action.properties().mutates,
+            "{read_only}"
+        );
+    }
+}
+
+#[test]
+fn every_change_has_a_description() {
+    for (line, words) in [
+        ("moves cancel 3", "cancel move 3"),
+        ("rebalance apply 7", "apply plan 7"),
+        ("rebalance pause", "pause all moves"),
+        ("rebalance resume", "resume moves"),
+        ("node drain 2", "drain node 2"),
+        ("node undrain 2", "stop draining node 2"),
+        ("node remove 2", "permanently remove node 2"),
+        ("node weight 2 1.5", "set the weight of node 2 to 1.5"),
+        ("node zone 2 east", "set the zone of node 2 to \"east\""),
+        ("leader move 10 2", "make node 2 the leader of group 10"),
+        ("leader move 3/0 2", "make node 2 the leader of group 3/0"),
+        ("leader balance", "return every leadership to its home node"),
+        ("settings set down_after_ms 60000", "set down_after_ms to 60000"),
+        ("settings set rebalance manual", "set rebalance to manual"),
+        ("settings set paused true", "set paused to true"),
+        ("settings set growth on", "set growth to on"),
+        ("settings set growth false", "set growth to off"),
+        ("settings set max_group_bytes 8GiB", "set max_group_bytes to 8GiB"),
+        ("settings set max_group_bytes 1048576", "set max_group_bytes to 1MiB"),
+    ] {
+        let line = format!("kvctl {line}");
+        let action = Cli::try_parse_from(line.split_whitespace()).unwrap().action;
+        let change = action.change().unwrap().unwrap();
+        assert_eq!(change.to_string(), words, "{line}");
+        assert!(action.properties().consent.is_some(), "{line}");
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use annulus_types::{GroupId, RoutingTable};
 
 /// The name of the manager's group, which has no home.
-pub(crate) const MANAGER: &str = "manager";
+pub const MANAGER: &str = "manager";
 
 /// The names of the known groups. Other groups are shown by id.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +28,9 @@ impl GroupNames {
         }
     }
 
-    pub(crate) fn get(&self, id: u64) -> Option<String> {
+    /// The name of a known group.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<String> {
         if id == GroupId::MANAGER.0 { Some(MANAGER.to_owned()) } else { self.0.get(&id).cloned() }
     }
 
@@ -53,8 +55,22 @@ impl GroupNames {
 
 #[cfg(test)]
 mod tests {
+    use annulus_types::{GroupRoute, NodeId};
+
     use super::*;
-    use crate::commands::explain::tests::table;
+
+    fn table() -> RoutingTable {
+        let group = |id, lane| GroupRoute {
+            id: GroupId(id),
+            home: NodeId(1),
+            lane,
+            members: Vec::new(),
+            leader: None,
+            term: 1,
+            membership_index: 1,
+        };
+        RoutingTable { groups: vec![group(10, 0), group(11, 1)], ..RoutingTable::default() }
+    }
 
     #[test]
     fn unknown_group_is_shown_by_id() {

@@ -3,6 +3,25 @@
 use annulus_load::{Distribution, Workload, drive, space};
 use clap::{Args, ValueEnum};
 
+pub const HELP: &str = "\
+The benchmark writes keys named kvctl-bench:RUN:NUMBER, where RUN is a random id of eight hexadecimal digits.
+It deletes them at the end unless you pass --keep. Ctrl-C stops early and prints the results so far.
+
+All operations go through one client, and --timeout applies to each operation. Resource costs come from the
+nodes' HTTP metrics, so they include the load of other clients.
+
+Examples:
+  kvctl bench
+  kvctl bench --workload put --in-flight 256 --seconds 30
+  kvctl bench --workload a --rate 2000 -o json
+  kvctl bench --remove 00c0ffee --keys 10000
+
+Exit codes:
+  0  success
+  1  a read returned a wrong value, or one older than an acknowledged write
+  3  nothing could be measured
+See `kvctl --help` for the other codes.";
+
 /// The limit on `--keys`, because the benchmark keeps 24 bytes of state per key.
 pub const MAX_KEYS: u64 = 10_000_000;
 /// The limit on `--seconds`. Longer runs yield no further information.

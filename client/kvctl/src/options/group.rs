@@ -3,10 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
-use annulus_client::Error;
+use annulus_client::{Client, Error};
+use annulus_text::names::MANAGER;
 use annulus_types::{GroupId, RoutingTable};
 
-use crate::names::MANAGER;
+use crate::errors::nothing_applied;
 
 /// A group as the user names it. `home/lane` is unique at any time, but a rebalance can change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +56,14 @@ impl fmt::Display for GroupName {
             Self::Id(id) => id.fmt(f),
             Self::Lane { home, lane } => write!(f, "{home}/{lane}"),
         }
+    }
+}
+
+/// Resolves a group name to its id. Fetches the routing table only for a short name such as `2/0`.
+pub async fn group_id(client: &Client, group: GroupName) -> Result<u64, Error> {
+    match group {
+        GroupName::Id(id) => Ok(id),
+        GroupName::Lane { .. } => group.id_in(&*client.routes().await.map_err(nothing_applied)?),
     }
 }
 

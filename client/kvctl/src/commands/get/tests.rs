@@ -1,55 +1,10 @@
-//! Tests of the output of `put`, `get` and `delete`, using fixed responses.
+//! Tests of the output of `get`, using fixed responses.
 
-use annulus_types::{Epoch, Mode, NodeId, ReplicaId, Role, ServedBy, ShardId, TableVersion};
-use serde_json::{Value, json};
+use annulus_types::{Mode, ServedBy};
+use serde_json::json;
 
 use super::*;
-
-fn receipt(mode: Mode, served_by: ServedBy) -> Receipt {
-    Receipt {
-        mode,
-        shard: ShardId(5),
-        epoch: Epoch(1),
-        node: NodeId(2),
-        replica: ReplicaId(77),
-        role: Role::Leader,
-        served_by,
-        term: 3,
-        revision: Revision(40),
-        staleness_bound_us: Some(0),
-        shard_time_ms: 9,
-        table_version: TableVersion(4),
-    }
-}
-
-pub fn write_receipt() -> Receipt {
-    receipt(Mode::Write, ServedBy::Log)
-}
-
-/// [`receipt`] as JSON.
-pub fn receipt_json(mode: &str, served_by: &str) -> Value {
-    json!({
-        "mode": mode,
-        "shard": 5,
-        "epoch": 1,
-        "node": 2,
-        "replica": 77,
-        "role": "leader",
-        "served_by": served_by,
-        "term": 3,
-        "revision": 40,
-        "staleness_bound_us": 0,
-        "table_version": 4,
-    })
-}
-
-pub fn document(answer: &Answer) -> Value {
-    serde_json::from_slice(&answer.out).unwrap()
-}
-
-pub fn text(answer: &Answer) -> &str {
-    std::str::from_utf8(&answer.out).unwrap()
-}
+use crate::testing::{document, receipt, receipt_json, text, write_receipt};
 
 /// The output of a linearizable read, with or without `--receipt`.
 fn answer(
@@ -187,18 +142,46 @@ fn raw_flag_prints_the_value_to_stdout_and_the_receipt_to_stderr() {
     assert_eq!((absent.out.len(), absent.code), (0, 1));
 }
 
-#[test]
-fn output_of_put_and_delete_is_stable() {
-    let receipt = receipt(Mode::Write, ServedBy::Log);
-    let key = Bytes::from_static(b"k");
-    let put = put_answer(Format::Json, &key, Revision(40), &receipt);
-    let expected = json!({"key": "k", "version": 40, "receipt": receipt_json("write", "log")});
-    assert_eq!((document(&put), put.code), (expected, 0));
-    let put = put_answer(Format::Table, &key, Revision(40), &receipt);
-    assert_eq!(text(&put), "version 40\n");
+fn shown(format: Format, values: [Option<&str>; 3]) -> Answer {
+    let receipt = write_receipt();
+    let keys = ["a", "b\r", "long"].map(|key| Bytes::from_static(key.as_bytes()));
+    let values = values.map(|value| value.map(|text| Bytes::from(text.to_owned())));
+    let reads: Vec<Read<'_>> = keys
+        .iter()
+        .zip(&values)
+        .map(|(key, value)| Read {
+            key,
+            value: value.as_ref(),
+            version: Revision(3),
+            expires_in: None,
+            receipt: &receipt,
+        })
+        .collect();
+    multi_answer(format, Encoding::Text, &reads)
+}
 
-    let delete = delete_answer(Format::Jsonl, &key, Revision(0), &receipt);
-    assert_eq!(document(&delete)["version"], json!(0));
-    let delete = delete_answer(Format::Table, &key, Revision(0), &receipt);
-    assert_eq!(text(&delete), "deleted (revision 40 of shard 5)\n");
+#[test]
+fn get_reports_every_key_and_exits_with_1_if_one_is_missing() {
+    let some = [Some("one"), None, Some("three")];
+    let json = shown(Format::Json, some);
+    let found: Vec<_> = document(&json).as_array().unwrap().clone();
+    assert_eq!(
+        (found.len(), &found[1]["found"], &found[2]["value"]),
+        (3, &json!(false), &json!("three"))
+    );
+    assert_eq!((json.err.as_str(), json.code), ("", 1));
+
+    let table = shown(Format::Table, some);
+    assert_eq!(text(&table), "key   value\na     one\nlong  three\n");
+    assert!(table.err.contains("carriage return"), "{}", table.err);
+    let value = shown(Format::Value, some);
+    assert_eq!((text(&value), value.code), ("one\n\nthree\n", 1));
+    assert_eq!(shown(Format::Jsonl, [Some("1"), Some("2"), Some("3")]).code, 0);
+}
+
+#[test]
+fn table_prints_large_and_multi_line_values_unchanged() {
+    let large = "x".repeat(70_000);
+    let table = shown(Format::Table, [Some("1\n2"), None, Some(&large)]);
+    assert_eq!(text(&table), format!("key   value\na     1\n2\nlong  {large}\n"));
 }

@@ -1,54 +1,10 @@
 //! Tests of `explain key` with a fixed routing table.
 
-use annulus_types::routes::MemberRole;
-use annulus_types::{
-    ClusterId, Epoch, GroupId, MemberRoute, NodeInfo, ReplicaId, ShardId, TableVersion,
-};
+use annulus_types::Epoch;
 use serde_json::json;
 
 use super::*;
-
-/// Two shards in groups 10 and 11, both with node 1 as preferred leader. Nodes 1 to 3 are in zones a, b and b.
-pub fn table() -> RoutingTable {
-    let group = |id: u64, lane: u32, nodes: [u32; 3]| GroupRoute {
-        id: GroupId(id),
-        home: NodeId(nodes[0]),
-        lane,
-        members: nodes
-            .into_iter()
-            .map(|node| MemberRoute {
-                node: NodeId(node),
-                replica: ReplicaId(id * 10 + u64::from(node)),
-                role: MemberRole::Voter,
-            })
-            .collect(),
-        leader: Some(NodeId(nodes[0])),
-        term: 1,
-        membership_index: 1,
-    };
-    let shard = |slice: u32, group: u64| ShardRoute {
-        id: ShardId(u64::from(slice)),
-        slice,
-        parent: None,
-        epoch: Epoch(1),
-        group: GroupId(group),
-    };
-    let node = |id: u32, zone: &str| NodeInfo {
-        id: NodeId(id),
-        zone: zone.to_owned(),
-        weight: 100,
-        storage: true,
-        manager: true,
-        ..NodeInfo::default()
-    };
-    RoutingTable {
-        cluster: ClusterId([1; 16]),
-        version: TableVersion(6),
-        shards: vec![shard(0, 10), shard(1, 11)],
-        groups: vec![group(10, 0, [1, 2, 3]), group(11, 1, [1, 3, 2])],
-        nodes: vec![node(1, "a"), node(2, "b"), node(3, "b")],
-    }
-}
+use crate::testing::table;
 
 fn nodes(ids: &[u32]) -> Vec<NodeId> {
     ids.iter().copied().map(NodeId).collect()

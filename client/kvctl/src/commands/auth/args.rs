@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use annulus_text::units::parse_duration;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Consent, parse_duration};
+use crate::consent::Consent;
 
 pub const HELP: &str = "\
 A user is the common name of a client certificate, the user of an API token, or jwt: and the subject of a JWT.

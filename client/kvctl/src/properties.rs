@@ -1,8 +1,12 @@
 //! The classification of commands: whether they change something, read input, or ask for confirmation.
 
-use std::path::Path;
+use annulus_client::Error;
 
-use super::{Action, Consent};
+use crate::cli::Action;
+use crate::commands::change::AdminChange;
+use crate::commands::settings::{Settings, SettingsCommand};
+use crate::consent::Consent;
+use crate::input::Input;
 
 /// The properties of a command that the shared dispatch, timeout and error handling depend on.
 #[derive(Clone, Copy, Debug)]
@@ -21,16 +25,22 @@ pub struct Properties<'a> {
     pub input: Option<Input<'a>>,
 }
 
-/// The source of a command's input.
-#[derive(Clone, Copy, Debug)]
-pub enum Input<'a> {
-    /// A value on standard input.
-    Value,
-    /// A batch file; `-` means standard input.
-    File(&'a Path),
-}
-
 impl Action {
+    /// The admin change to confirm before the command runs. Fails with `BadRequest` for an invalid setting value.
+    pub fn change(&self) -> Result<Option<AdminChange>, Error> {
+        let requested = match self {
+            Self::Moves(args) => args.change(),
+            Self::Rebalance(args) => args.change(),
+            Self::Node(args) => args.change(),
+            Self::Leader(args) => Some(args.change()),
+            Self::Settings(Settings { command: SettingsCommand::Set(set) }) => {
+                Some((set.change()?, &set.consent))
+            }
+            _ => None,
+        };
+        Ok(requested.map(|(change, _)| change))
+    }
+
     /// Classifies the command. The match has no wildcard, so an unclassified command does not compile.
     #[must_use]
     #[expect(clippy::too_many_lines, reason = "one arm per command")]
@@ -108,14 +118,16 @@ impl Action {
             },
             Self::Moves(args) => Properties {
                 is_bounded: !args.wait,
-                ..admin(args.consent(), "check `kvctl moves --all`")
+                ..admin(args.change().map(|(_, consent)| consent), "check `kvctl moves --all`")
             },
-            Self::Rebalance(args) => admin(args.consent(), "check `kvctl moves --all`"),
+            Self::Rebalance(args) => {
+                admin(args.change().map(|(_, consent)| consent), "check `kvctl moves --all`")
+            }
             Self::Node(args) => Properties {
                 is_bounded: !args.waits(),
-                ..admin(args.consent(), "check `kvctl nodes`")
+                ..admin(args.change().map(|(_, consent)| consent), "check `kvctl nodes`")
             },
-            Self::Leader(args) => admin(Some(args.consent()), "check `kvctl groups`"),
+            Self::Leader(args) => admin(Some(args.change().1), "check `kvctl groups`"),
             Self::Settings(args) => admin(args.consent(), "check `kvctl settings get`"),
             Self::Bench(_) => Properties { mutates: true, is_bounded: false, ..read_only },
             Self::Version => Properties { has_value: true, ..read_only },

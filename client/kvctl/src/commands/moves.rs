@@ -1,0 +1,83 @@
+//! `moves`: lists moves and splits, waits for them, or cancels a move.
+
+use annulus_client::Error;
+use clap::{Args, Subcommand};
+
+use crate::commands::admin::{admin_of, names, submit_change};
+use crate::commands::change::AdminChange;
+use crate::commands::plan::{MoveView, moves_table};
+use crate::commands::{growth, wait};
+use crate::consent::Consent;
+use crate::context::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "\
+--wait exits with 1 if the remaining work does not start by itself, for example while moves are paused.
+
+Examples:
+  kvctl moves
+  kvctl moves --all
+  kvctl moves --wait
+  kvctl moves cancel 12";
+
+#[derive(Debug, Args)]
+pub struct Moves {
+    #[command(subcommand)]
+    pub command: Option<MovesCommand>,
+    /// Include finished moves and splits that are still in the history
+    #[arg(long)]
+    pub all: bool,
+    /// Show progress until the cluster is balanced; --timeout then applies to each request
+    #[arg(long, conflicts_with = "all")]
+    pub wait: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum MovesCommand {
+    /// Cancel a move that has not started to change the group's membership
+    Cancel(MovesCancel),
+}
+
+#[derive(Debug, Args)]
+pub struct MovesCancel {
+    /// Move id, from `kvctl moves`
+    #[arg(value_name = "ID")]
+    pub id: u64,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+impl Moves {
+    /// The change that the command requests, if any, and the flags that confirm it.
+    pub fn change(&self) -> Option<(AdminChange, &Consent)> {
+        let MovesCommand::Cancel(args) = self.command.as_ref()?;
+        Some((AdminChange::Cancel(args.id), &args.consent))
+    }
+}
+
+pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
+    match (args.change(), args.wait) {
+        (Some(_), true) => {
+            return Err(Error::bad_request("wait", "cannot be combined with `moves cancel`"));
+        }
+        (Some((change, consent)), false) => {
+            return submit_change(context, &change, consent).await;
+        }
+        (None, true) => return wait::until_balanced(context).await,
+        (None, false) => {}
+    }
+    let client = context.connect().await?;
+    let admin = admin_of(context, &client);
+    let moves = admin.moves(args.all).await?;
+    let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
+    let mut views = MoveView::list(&moves, &growth.splits);
+    views.retain(|view| args.all || !view.has_finished());
+    let planned = match growth.planned.len() {
+        count if growth.enabled && count > 0 => {
+            format!("planned splits: {count} (see `kvctl rebalance plan`)\n")
+        }
+        _ => String::new(),
+    };
+    let names = names(context, &client).await;
+    Ok(Answer::list(context.format, &views, |views| moves_table(views, &names) + &planned))
+}

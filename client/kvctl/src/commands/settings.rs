@@ -1,0 +1,203 @@
+//! `settings`: shows or changes cluster settings.
+
+use annulus_client::Error;
+use annulus_proto::v1;
+use annulus_text::table::pairs;
+use annulus_text::units::ByteSize;
+use clap::{Args, Subcommand, ValueEnum};
+use serde::Serialize;
+
+use crate::commands::admin::{admin, submit_change};
+use crate::commands::change::{AdminChange, mode, on_or_off};
+use crate::commands::growth;
+use crate::consent::Consent;
+use crate::context::Context;
+use crate::output::Answer;
+
+pub const HELP: &str = "\
+Examples:
+  kvctl settings get
+  kvctl settings set rebalance manual
+  kvctl settings set down_after_ms 60000
+  kvctl settings set growth on
+  kvctl settings set max_group_bytes 8GiB";
+
+#[derive(Debug, Args)]
+pub struct Settings {
+    #[command(subcommand)]
+    pub command: SettingsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum SettingsCommand {
+    /// Show one setting, or all
+    Get(SettingsGet),
+    /// Change a setting
+    Set(SettingsSet),
+}
+
+#[derive(Debug, Args)]
+pub struct SettingsGet {
+    /// Show only this setting
+    #[arg(value_name = "NAME")]
+    pub name: Option<SettingName>,
+}
+
+#[derive(Debug, Args)]
+pub struct SettingsSet {
+    /// Setting to change
+    #[arg(value_name = "NAME")]
+    pub name: SettingName,
+    /// New value
+    #[arg(value_name = "VALUE")]
+    pub value: String,
+    #[command(flatten)]
+    pub consent: Consent,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum SettingName {
+    /// Milliseconds before the replicas of a down node are replaced; at least 1000
+    #[value(name = "down_after_ms")]
+    DownAfterMs,
+    /// auto: rebalances start automatically; manual: they wait for `rebalance apply`
+    #[value(name = "rebalance")]
+    Rebalance,
+    /// Whether moves are paused: true or false
+    #[value(name = "paused")]
+    Paused,
+    /// Whether groups are split as nodes join and as they get large: on or off
+    #[value(name = "growth")]
+    Growth,
+    /// Size above which a group is split, such as 4GiB; at least 1MiB
+    #[value(name = "max_group_bytes")]
+    MaxGroupBytes,
+}
+
+impl Settings {
+    pub fn consent(&self) -> Option<&Consent> {
+        match &self.command {
+            SettingsCommand::Get(_) => None,
+            SettingsCommand::Set(args) => Some(&args.consent),
+        }
+    }
+}
+
+impl SettingsSet {
+    /// The change that `settings set` requests. Fails with `BadRequest` for an invalid value.
+    pub fn change(&self) -> Result<AdminChange, Error> {
+        let value = self.value.as_str();
+        let wrong = |expected: &str| {
+            Err(Error::bad_request("value", format!("expected {expected}, got {value:?}")))
+        };
+        let growth = |enabled, max_group_bytes| {
+            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes }))
+        };
+        let mut settings = v1::SettingsChange::default();
+        match (self.name, value) {
+            (SettingName::DownAfterMs, _) => match value.parse() {
+                Ok(ms) => settings.down_after_ms = Some(ms),
+                Err(_) => return wrong("a whole number of milliseconds"),
+            },
+            (SettingName::Rebalance, "auto") => settings.rebalance_manual = Some(false),
+            (SettingName::Rebalance, "manual") => settings.rebalance_manual = Some(true),
+            (SettingName::Rebalance, _) => return wrong("auto or manual"),
+            (SettingName::Paused, "true") => settings.paused = Some(true),
+            (SettingName::Paused, "false") => settings.paused = Some(false),
+            (SettingName::Paused, _) => return wrong("true or false"),
+            (SettingName::Growth, "on" | "true") => return growth(Some(true), None),
+            (SettingName::Growth, "off" | "false") => return growth(Some(false), None),
+            (SettingName::Growth, _) => return wrong("on or off"),
+            (SettingName::MaxGroupBytes, _) => {
+                return match value.parse().map(ByteSize).or_else(|_| value.parse::<ByteSize>()) {
+                    Ok(ByteSize(bytes)) => growth(None, Some(bytes)),
+                    Err(why) => Err(Error::bad_request("value", why)),
+                };
+            }
+        }
+        Ok(AdminChange::Settings(settings))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct SettingsView {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    down_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rebalance: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    paused: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    growth: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_group_bytes: Option<u64>,
+}
+
+pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Error> {
+    let name = match &args.command {
+        SettingsCommand::Set(set) => {
+            return submit_change(context, &set.change()?, &set.consent).await;
+        }
+        SettingsCommand::Get(args) => args.name,
+    };
+    let admin = admin(context).await?;
+    let settings = admin.settings().await?;
+    let growth = match name {
+        None => growth::fetch_or_warn(&admin, context.budget()).await,
+        Some(SettingName::Growth | SettingName::MaxGroupBytes) => Some(admin.growth().await?),
+        Some(_) => None,
+    };
+    let view = settings_view(&settings, growth.as_ref(), name);
+    Ok(Answer::one(context.format, &view, settings_table))
+}
+
+fn settings_view(
+    settings: &v1::ClusterSettings,
+    growth: Option<&v1::GrowthStatus>,
+    name: Option<SettingName>,
+) -> SettingsView {
+    let wanted = |one| name.is_none_or(|name| name == one);
+    let growth_if = |one| growth.filter(|_| wanted(one));
+    SettingsView {
+        down_after_ms: wanted(SettingName::DownAfterMs).then_some(settings.down_after_ms),
+        rebalance: wanted(SettingName::Rebalance).then(|| mode(settings.rebalance_manual)),
+        paused: wanted(SettingName::Paused).then_some(settings.paused),
+        growth: growth_if(SettingName::Growth).map(|growth| on_or_off(growth.enabled)),
+        max_group_bytes: growth_if(SettingName::MaxGroupBytes).map(|growth| growth.max_group_bytes),
+    }
+}
+
+fn settings_table(view: &SettingsView) -> String {
+    let mut lines = Vec::new();
+    lines.extend(view.down_after_ms.map(|ms| ("down_after_ms", ms.to_string())));
+    lines.extend(view.rebalance.map(|mode| ("rebalance", mode.to_owned())));
+    lines.extend(view.paused.map(|paused| ("paused", paused.to_string())));
+    lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
+    lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
+    pairs(&lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn settings_get_shows_all_settings_or_only_the_named_one() {
+        let settings =
+            v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
+        let growth =
+            v1::GrowthStatus { enabled: true, max_group_bytes: 4 << 30, ..Default::default() };
+        let all = |growth| serde_json::to_value(settings_view(&settings, growth, None)).unwrap();
+        let mut expected =
+            json!({"down_after_ms": 300_000, "rebalance": "manual", "paused": false});
+        assert_eq!(all(None), expected, "a manager of an older release has no growth settings");
+        expected["growth"] = json!("on");
+        expected["max_group_bytes"] = json!(4u64 << 30);
+        assert_eq!(all(Some(&growth)), expected);
+        let one = |name| settings_table(&settings_view(&settings, Some(&growth), Some(name)));
+        assert_eq!(one(SettingName::Paused), "paused  false\n");
+        assert_eq!(one(SettingName::MaxGroupBytes), "max_group_bytes  4GiB\n");
+    }
+}

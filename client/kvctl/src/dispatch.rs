@@ -1,0 +1,106 @@
+//! Runs a parsed command: asks for confirmation, reads its input, and calls it within `--timeout`.
+
+use std::time::Duration;
+
+use annulus_client::Error;
+use clap::CommandFactory as _;
+
+use crate::cli::{Action, Cli};
+use crate::commands::{
+    append, auth, backup, batch, bench, completions, delete, doctor, elect, explain, export, get,
+    hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance, recover,
+    restore, ring, scan, settings, status, unlock, upgrade, verify, version, watch, what_if,
+};
+use crate::context::Context;
+use crate::output::{Answer, Format};
+use crate::{consent, errors, input};
+
+pub async fn execute(
+    cli: &Cli,
+    format: Format,
+    terminal: bool,
+    commit: &'static str,
+) -> Result<Answer, Error> {
+    let properties = cli.action.properties();
+    if format == Format::Value && !properties.has_value {
+        let why = "this command does not support -o value; use table, json or jsonl";
+        return Err(Error::bad_request("output", why));
+    }
+    // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
+    // any amount of time.
+    if let (Some(flags), Some(change)) = (properties.consent, cli.action.change()?)
+        && !consent::ask(flags, terminal, &change.to_string()).await?
+    {
+        return Ok(consent::declined());
+    }
+    let input = input::read(properties.input).await?;
+    let context = Context::new(&cli.global, format, input, commit)?;
+    let done = bounded(&context, &cli.action).await;
+    if let Err(error) = &done
+        && *error == Error::refused(annulus_client::ErrorKind::Forbidden)
+        && let Some(user) = Box::pin(context.user_without_role()).await
+    {
+        return Ok(errors::no_role(error, format, &user));
+    }
+    done
+}
+
+/// Runs a command within `--timeout`, then uses the remaining time to close the client.
+async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
+    let properties = action.properties();
+    // Boxed because this future contains those of all commands.
+    let work = Box::pin(dispatch(context, action));
+    let limit = if properties.is_bounded { context.limit } else { Duration::MAX };
+    let done = match tokio::time::timeout(limit, work).await {
+        Ok(done) => done,
+        Err(_) => Err(context.timeout_error()),
+    };
+    Box::pin(context.close(if properties.is_bounded { context.budget() } else { context.limit }))
+        .await;
+    if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
+}
+
+async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
+    match action {
+        Action::Put(args) => put::put(context, args).await,
+        Action::Scan(args) => scan::scan(context, args).await,
+        Action::Count(args) => scan::count(context, args).await,
+        Action::Get(args) => get::get(context, args).await,
+        Action::Delete(args) => delete::delete(context, args).await,
+        Action::Incr(args) => incr::incr(context, args).await,
+        Action::Append(args) => append::append(context, args).await,
+        Action::Watch(args) => Box::pin(watch::watch(context, args)).await,
+        Action::Lease(args) => Box::pin(lease::lease(context, args)).await,
+        Action::Lock(args) => Box::pin(lock::lock(context, args)).await,
+        Action::Unlock(args) => Box::pin(unlock::unlock(context, args)).await,
+        Action::Elect(args) => Box::pin(elect::elect(context, args)).await,
+        Action::Auth(args) => auth::auth(context, args).await,
+        Action::Batch(args) => batch::batch(context, args).await,
+        Action::Import(args) => import::import(context, args).await,
+        Action::Export(args) => export::export(context, args).await,
+        Action::Backup(args) => backup::backup(context, args).await,
+        Action::Restore(args) => restore::restore(context, args).await,
+        Action::Upgrade(args) => upgrade::upgrade(context, args).await,
+        Action::Recover(args) => recover::run(context, args).await,
+        Action::WhatIf(args) => what_if::run(context, args).await,
+        Action::Op(args) => op::op(context, args).await,
+        Action::Status => status::status(context).await,
+        Action::Doctor => Box::pin(doctor::run(context)).await,
+        Action::Hot(args) => hot::run(context, args).await,
+        Action::Nodes => status::nodes(context).await,
+        Action::Groups => status::groups(context).await,
+        Action::Shards(args) => status::shards(context, args).await,
+        Action::Ring(args) => ring::ring(context, args).await,
+        Action::Explain(args) => explain::explain(context, args).await,
+        Action::Moves(args) => moves::moves(context, args).await,
+        Action::Rebalance(args) => rebalance::rebalance(context, args).await,
+        Action::Node(args) => node::node(context, args).await,
+        Action::Leader(args) => leader::leader(context, args).await,
+        Action::Settings(args) => settings::settings(context, args).await,
+        Action::Manager(args) => manager::manager(context, args).await,
+        Action::Verify(args) => verify::verify(context, args).await,
+        Action::Bench(args) => bench::bench(context, args).await,
+        Action::Completions(args) => Ok(completions::script(args.shell, Cli::command())),
+        Action::Version => Ok(version::version(context.format, context.commit)),
+    }
+}
