@@ -11,9 +11,10 @@ use std::ops::RangeInclusive;
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_tls::TlsMode;
 
-use super::security::is_set;
+use super::options::is_set;
+use super::problem::{ConfigErrors, Problem};
+use super::schema::{Config, Timing, Wal};
 use super::units::{ByteSize, Duration, Weight};
-use super::{Config, Problem, Timing, Wal};
 
 const MAX_ZONE_BYTES: usize = 64;
 /// The maximum length of a DNS name.
@@ -40,7 +41,7 @@ const MIN_SNAPSHOT_RATE: ByteSize = ByteSize(8 << 20);
 /// With fewer segments, the log would be purged while followers still need it to catch up.
 const MIN_SEGMENTS_PER_BUDGET: u64 = 4;
 
-pub(super) fn problems(config: &Config) -> Vec<Problem> {
+fn problems(config: &Config) -> Vec<Problem> {
     let mut checks = Checks(Vec::new());
     config.check_node(&mut checks);
     config.check_addresses(&mut checks);
@@ -71,6 +72,12 @@ impl Checks {
 }
 
 impl Config {
+    /// Checks all limits and returns every violation.
+    pub fn validate(&self) -> Result<(), ConfigErrors> {
+        let problems = problems(self);
+        if problems.is_empty() { Ok(()) } else { Err(ConfigErrors { problems }) }
+    }
+
     fn check_node(&self, checks: &mut Checks) {
         let required = || format!("is required, from 1 to {}", u32::MAX);
         checks.require(self.node_id > 0, "node-id", required);

@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use annulus_proto::v1::FileProblem;
 use annulus_runtime::Env;
 use annulus_runtime::disk::read_file;
+use rustix::fs::{Access, access};
 
+use super::flags::Flags;
+use super::problem::{ConfigErrors, Problem};
+use super::schema::Config;
 use super::sources::MAX_FILE_BYTES;
-use super::{Config, ConfigErrors, Flags};
 
 fn blocks_start(problem: &impl ToString) -> FileProblem {
     FileProblem { problem: problem.to_string(), blocks_start: true, action: String::new() }
@@ -39,6 +42,22 @@ impl Config {
         problems.extend(self.tls_problem(env).iter().map(blocks_start));
         problems.extend(options.auth.check_files(&*env.disk).iter().map(blocks_start));
         problems
+    }
+
+    /// Returns why a node could not currently use or create its data directory.
+    #[must_use]
+    pub fn data_dir_problem(&self) -> Option<Problem> {
+        let existing = self.data_dir.ancestors().find(|dir| dir.exists() || dir.is_symlink());
+        let dir = existing.filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let reason = if !dir.is_dir() {
+            "is not a directory"
+        } else if access(dir, Access::WRITE_OK | Access::EXEC_OK).is_err() {
+            "is not writable"
+        } else {
+            return None;
+        };
+        let (setting, reason) = ("data-dir".to_owned(), format!("{} {reason}", dir.display()));
+        Some(Problem { setting, reason })
     }
 
     /// Returns a warning if the machine has too little memory for the budget.
@@ -161,5 +180,19 @@ mod tests {
         assert_eq!(after(""), []);
         RealDisk.remove_file(&dir.path().join("toml")).unwrap();
         assert_one(&check.run(&env), "cannot be read", true);
+    }
+
+    #[test]
+    fn data_dir_is_rejected_if_its_path_contains_a_regular_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = tempfile::NamedTempFile::new_in(&dir).unwrap();
+        let problem = |data_dir: &Path| {
+            Config { data_dir: data_dir.to_owned(), ..Config::default() }.data_dir_problem()
+        };
+        assert_eq!(problem(&dir.path().join("not/there/yet")), None);
+        std::os::unix::fs::symlink("unmounted", dir.path().join("link")).unwrap();
+        assert!(problem(&dir.path().join("link")).is_some());
+        let message = problem(&file.path().join("below")).unwrap().to_string();
+        assert_eq!(message, format!("data-dir: {} is not a directory", file.path().display()));
     }
 }

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use annulus_engine::EngineKind;
 use annulus_tls::TlsMode;
 
-use super::{ByteSize, Config, ConsoleKeys, Duration, ListenAddr, LogFormat, Role, Weight};
+use super::listen::ListenAddr;
+use super::schema::{Config, ConsoleKeys, LogFormat, Role};
+use super::units::{ByteSize, Duration, Weight};
 
 // No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Clone, Debug, Default, clap::Args)]

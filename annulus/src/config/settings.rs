@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use toml::{Table, Value};
 
-use super::{Config, Flags, Timing, Wal};
+use super::flags::Flags;
+use super::schema::{Config, Timing, Wal};
 
 /// A setting, or a table of settings.
 pub(super) struct Setting {

@@ -1,9 +1,8 @@
-//! Reads settings from the file and the environment.
+//! Loads the configuration from the file, the environment and the flags.
 //!
-//! Each value is parsed separately, so one invalid value does not hide others. The parent module handles flags,
-//! precedence and limits.
+//! Each value is parsed separately, so one invalid value does not hide others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use annulus_runtime::RealDisk;
@@ -11,16 +10,73 @@ use annulus_runtime::disk::read_file;
 use annulus_text::decode::decode_text;
 use toml::{Table, Value};
 
+use super::flags::Flags;
+use super::problem::{ConfigErrors, Problem};
+use super::schema::Config;
 use super::settings::{defaults, settings};
-use super::{Config, Problem};
 
 /// The size limit of the configuration file. A file with every setting takes less than 2 KiB.
 pub(super) const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
+impl Config {
+    /// Loads and validates the configuration. The file is `file`, else `--config`, else `ANNULUS_CONFIG`. It is
+    /// optional, but must exist if it is named.
+    ///
+    /// # Errors
+    /// Returns all unparsable values, each with its source, and all violated limits. Limits are not checked if the file
+    /// could not be read.
+    pub fn load(
+        file: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        flags: Flags,
+    ) -> Result<Self, ConfigErrors> {
+        let env: BTreeMap<String, String> = env.collect();
+        let named = env.get("ANNULUS_CONFIG").map(Path::new);
+        let mut problems = Vec::new();
+        let mut given = Vec::new();
+        if let Some(path) = file.or(flags.config.as_deref()).or(named) {
+            match from_file(path) {
+                Ok(all) => given = all,
+                Err(problem) => problems.push(problem),
+            }
+        }
+        let file_was_read = problems.is_empty();
+        given.extend(from_env(&env));
+
+        // Parse each value separately, so that all invalid ones are reported.
+        let mut merged = Table::new();
+        for one in given {
+            match one.check() {
+                Ok(()) => put(&mut merged, &one.path, one.value),
+                Err(problem) => problems.push(problem),
+            }
+        }
+        let parsed: Result<Self, toml::de::Error> = merged.try_into();
+        let mut config = match parsed {
+            Ok(config) => config,
+            Err(error) => {
+                let reason = error.message().to_owned();
+                problems.push(Problem { setting: "configuration".to_owned(), reason });
+                return Err(ConfigErrors { problems });
+            }
+        };
+        flags.apply(&mut config);
+
+        if file_was_read && let Err(broken) = config.validate() {
+            // Unparsable settings fell back to their defaults, so limit errors about them would mislead.
+            let named: BTreeSet<String> =
+                problems.iter().map(|problem| problem.setting.clone()).collect();
+            let others = broken.problems.into_iter();
+            problems.extend(others.filter(|problem| !named.contains(&problem.setting)));
+        }
+        if problems.is_empty() { Ok(config) } else { Err(ConfigErrors { problems }) }
+    }
+}
+
 /// A setting's value from the configuration file or an environment variable.
 pub(super) struct SourcedValue {
     /// The keys of the enclosing tables, followed by the setting's own key.
-    pub(super) path: Vec<String>,
+    path: Vec<String>,
     pub(super) value: Value,
     /// The file's path or the variable's name.
     origin: String,
@@ -28,7 +84,7 @@ pub(super) struct SourcedValue {
 
 impl SourcedValue {
     /// Checks the name, type and format of this value in isolation.
-    pub(super) fn check(&self) -> Result<(), Problem> {
+    fn check(&self) -> Result<(), Problem> {
         let mut alone = Table::new();
         put(&mut alone, &self.path, self.value.clone());
         let read: Result<Config, toml::de::Error> = alone.try_into();
@@ -40,7 +96,7 @@ impl SourcedValue {
 }
 
 /// Inserts a value at `path`, and creates missing tables on the way.
-pub(super) fn put(table: &mut Table, path: &[String], value: Value) {
+fn put(table: &mut Table, path: &[String], value: Value) {
     let Some((key, rest)) = path.split_first() else { return };
     if rest.is_empty() {
         table.insert(key.clone(), value);
@@ -85,7 +141,7 @@ pub(super) fn from_file(path: &Path) -> Result<Vec<SourcedValue>, Problem> {
 }
 
 /// Collects the settings in `env`, and ignores other variables.
-pub(super) fn from_env(env: &BTreeMap<String, String>) -> Vec<SourcedValue> {
+fn from_env(env: &BTreeMap<String, String>) -> Vec<SourcedValue> {
     let defaults = defaults();
     let mut given = Vec::new();
     for setting in settings() {

@@ -1,10 +1,15 @@
 //! Tests of the configuration file, variables, flags and error messages.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use annulus_engine::EngineKind;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::replace_file;
+use annulus_tls::TlsMode;
 use clap::Parser;
 use tempfile::TempDir;
-use toml::Value;
+use toml::{Table, Value};
 
 use super::*;
 
