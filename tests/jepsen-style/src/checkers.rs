@@ -1,8 +1,7 @@
 //! Checkers for recorded histories. They are pure functions that use no cluster, clock or files.
 //!
 //! - [`linearizable`]: concurrent reads and writes of one register per key are linearizable.
-//! - [`acknowledged`]: acknowledged writes survive the faults, and nothing else appears. Each key or element is written
-//!   once.
+//! - [`acknowledged`]: acknowledged writes survive the faults, and nothing else appears. Each key is written once.
 //! - [`set`]: elements that several clients add to separate keys or shared lists are neither lost nor duplicated.
 //! - [`counter`]: every counter value lies between the acknowledged and the invoked increments.
 //! - [`bank`]: transfers between accounts in one shard conserve the total balance.

@@ -8,10 +8,9 @@
 //! Dropping the cluster kills every process and removes the working directory. The directory is kept if the thread is
 //! panicking or [`Cluster::keep`] was called.
 
+mod clients;
 mod gauges;
-mod homes;
 mod proxied;
-mod warm;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,9 +19,9 @@ use std::time::Duration;
 
 use annulus_client::{Client, ClientTls};
 use annulus_runtime::{Disk as _, RealDisk};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
-pub(crate) use self::homes::homes_lead;
+use crate::faults::status;
 use crate::owners::Owners;
 use crate::process::{PortBlock, Process, WorkDir, wait_until};
 use crate::proxy::Proxy;
@@ -225,22 +224,6 @@ impl Cluster {
         self.layout.client_tls = Some(tls);
     }
 
-    /// Connects a client that has the addresses of all nodes. Retries for up to [`READY`].
-    pub async fn client(&self) -> Result<Client> {
-        let mut builder = Client::builder().endpoints(self.endpoints());
-        if let Some(tls) = &self.layout.client_tls {
-            builder = builder.tls(tls.clone());
-        }
-        // Some nodes may be down. The client needs only one that responds.
-        let deadline = tokio::time::Instant::now() + READY;
-        let mut last = builder.clone().connect().await;
-        while let Err(error) = &last {
-            ensure!(tokio::time::Instant::now() < deadline, "no node responds: {error}");
-            last = builder.clone().connect().await;
-        }
-        last.context("connecting")
-    }
-
     fn slot(&mut self, node: u16) -> Result<&mut Option<Process>> {
         self.running
             .get_mut(usize::from(node).wrapping_sub(1))
@@ -405,7 +388,15 @@ impl Cluster {
     pub async fn wait_ready(&self) -> Result<()> {
         let client = self.client().await?;
         wait_until("every group has a leader and every shard exists", READY, || async {
-            client.status(false).await.is_ok_and(|status| is_ready(&status))
+            client.status(false).await.is_ok_and(|status| status::is_ready(&status))
+        })
+        .await
+    }
+
+    /// Waits up to [`READY`] until every group is led by its home (preferred leader).
+    pub async fn wait_homes(&self, watcher: &Client) -> Result<()> {
+        wait_until("every group is led by its home node", READY, || async {
+            watcher.status(false).await.is_ok_and(|status| status::homes_lead(&status))
         })
         .await
     }
@@ -415,20 +406,4 @@ impl Cluster {
         let found = client.get(key.to_owned()).deadline(READY).await?;
         Ok(u16::try_from(found.receipt.node.0)?)
     }
-}
-
-fn is_ready(status: &annulus_client::StatusReply) -> bool {
-    let Some(table) = &status.table else { return false };
-    let leads = |group: u64| {
-        status
-            .nodes
-            .iter()
-            .filter(|node| {
-                node.replicas.iter().any(|replica| replica.group == group && replica.gate_open)
-            })
-            .collect::<Vec<_>>()
-    };
-    table.shards.iter().all(|shard| {
-        leads(shard.group).iter().any(|node| node.shards.iter().any(|held| held.shard == shard.id))
-    })
 }

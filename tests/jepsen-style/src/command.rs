@@ -1,10 +1,8 @@
 //! The harness's command line.
 //!
 //! `run` and `campaign` check workloads and write a report (`command/workloads.rs`). All other commands are scenarios,
-//! which test one situation and print measurements (`command/scenarios.rs`).
+//! which test one situation and print measurements (`scenarios.rs`).
 
-mod program;
-mod scenarios;
 #[cfg(test)]
 mod tests;
 mod workloads;
@@ -14,9 +12,9 @@ use std::path::Path;
 use anyhow::{Result, bail, ensure};
 use clap::{Parser, Subcommand};
 
-use self::scenarios::Scenario;
 use self::workloads::{Preset, RunArgs};
 use crate::run::{Interrupts, Options};
+use crate::scenarios::Scenario;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -70,7 +68,7 @@ pub fn run_options(arguments: &[String], reports: &Path) -> Result<Options> {
 pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     if let Command::Scenario(scenario) = parse(arguments)? {
-        return runtime.block_on(scenario.start(reports));
+        return runtime.block_on(scenario.run(reports));
     }
     let options = run_options(arguments, reports)?;
     runtime.block_on(Box::pin(async {

@@ -6,6 +6,9 @@
 //! over that record ([`checkers`]), and are themselves tested against histories with known verdicts. A [`run`] ties
 //! these parts together and ends with a [`report`]. `docs/harness.md` is the user's manual.
 //!
+//! A *scenario* tests one situation and prints measurements (`scenarios`). Scenarios share one load engine, which
+//! verifies every reply (`load`). They and the nemeses share one fault kit (`faults`).
+//!
 //! # Rules that make a verdict trustworthy
 //! - An operation counts as *failed* only if it definitely was not and will not be applied (W4). After any other error
 //!   the outcome is *unknown*: the operation may take effect at any later time, or never. A client that guesses here
@@ -23,20 +26,21 @@ pub mod checkers;
 mod client_tasks;
 pub mod cluster;
 pub mod command;
+mod faults;
 pub mod history;
 pub mod journal;
-pub mod kills;
-pub mod load;
+mod load;
+mod metrics;
 pub mod nemesis;
-pub mod owners;
+pub mod network;
+mod owners;
 pub mod process;
+mod program;
 pub mod proxy;
 pub mod python;
 pub mod report;
 pub mod run;
-pub mod scenarios;
+mod scenarios;
 pub mod secure;
-pub mod tapped;
-pub mod unsynced;
+mod unsynced;
 pub mod workloads;
-mod write_outcomes;

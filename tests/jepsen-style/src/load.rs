@@ -1,233 +1,241 @@
-//! Runs a closed-loop load on a new local cluster and prints throughput, latency and resource usage.
+//! The load engine of all scenarios.
 //!
-//! All operations go through one shared, warmed-up client, as they would in a service ([`Cluster::warm_client`]).
+//! A [`Spec`] describes the keys, the operation mix and the pacing. A [`Load`] runs it with one *caller* per client.
+//! Every reply goes through the [`model`], which knows the values that each key may hold, and into the [`Stats`]. At
+//! the end, every key is read back and checked against the same model.
 //!
-//! Counters come from each node's `/metrics` and from `/proc`, and times from the monotonic clock. The cluster and the
-//! clients share the machine, so compare the results only within one run, and do not quote them.
+//! Wrong replies are collected, so that the first does not hide the others, and always fail the run. The scenario
+//! decides whether an operation may return an error ([`OnFailure`]).
 
-use std::path::PathBuf;
+mod caller;
+mod handovers;
+mod model;
+mod spec;
+mod stats;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_client::Client;
-use annulus_runtime::{Env, Random};
-use anyhow::{Context, Result, ensure};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use annulus_runtime::{Random, Tasks};
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::MutexGuard;
 
+use self::caller::{Caller, Shared};
+use self::model::{Anomalies, Key};
+pub use self::spec::{Counters, Keys, OnFailure, Op, Order, Pace, Spec, tags_by_group};
+pub use self::stats::{Count, Phase, Samples, Span, Stats};
 use crate::client_tasks::ClientTasks;
-use crate::cluster::Cluster;
+use crate::cluster::READY;
+use crate::process::wait_until;
 
-#[derive(Clone, Debug)]
-pub struct Options {
-    pub program: PathBuf,
-    pub nodes: u16,
-    /// Number of concurrent callers of the shared client, each running a closed loop.
-    pub clients: u64,
-    /// Percentage of operations that are linearizable gets. The rest are puts.
-    pub reads_percent: u64,
-    pub value_bytes: usize,
-    pub length: Duration,
-}
+/// Limits of one call of the read-back.
+const READ_BATCH_KEYS: usize = 1_000;
+const READ_BATCH_BYTES: usize = 256 << 10;
+/// Concurrent calls of the read-back, and of each caller during the preload.
+const CONCURRENCY: usize = 8;
 
-#[derive(Default)]
-struct Totals {
-    stop: AtomicBool,
-    puts: AtomicU64,
-    gets: AtomicU64,
-    errors: AtomicU64,
-}
-
-/// A sample of one node's counters.
-#[derive(Clone, Copy, Debug, Default)]
-struct Cost {
-    cpu_us: u64,
-    syncs: u64,
-    wal_bytes: u64,
-    resident_bytes: u64,
-    terms: u64,
-}
-
-const KEYS: u64 = 100_000;
-
-pub async fn run(options: &Options) -> Result<()> {
-    let env = Env::real()?;
-    let cluster = Cluster::start(&options.program, options.nodes, "load").await?;
-    println!(
-        "{} nodes, {} callers of one client, {} % gets, values of {} bytes",
-        options.nodes, options.clients, options.reads_percent, options.value_bytes
-    );
-    idle(&cluster).await?;
-    let client = cluster.warm_client().await?;
-    let totals = Arc::new(Totals::default());
-    let mut client_tasks = ClientTasks::new(&env.tasks);
-    let mut latencies = Vec::new();
-    for number in 0..options.clients {
-        let samples = Arc::new(parking_lot::Mutex::new(Vec::new()));
-        latencies.push(Arc::clone(&samples));
-        client_tasks.add(client_loop(
-            client.clone(),
-            Random::seeded(number + 1),
-            options.clone(),
-            Arc::clone(&totals),
-            env.clone(),
-            samples,
-        ));
-    }
-    let before = costs(&cluster).await?;
-    let started = env.clock.monotonic_us();
-    tokio::time::sleep(options.length).await;
-    totals.stop.store(true, Ordering::Relaxed);
-    client_tasks.join().await?;
-    let seconds = (env.clock.monotonic_us() - started) as f64 / 1e6;
-    let after = costs(&cluster).await?;
-    let mut samples: Vec<u64> =
-        latencies.iter().flat_map(|samples| std::mem::take(&mut *samples.lock())).collect();
-    print_figures(&totals, seconds, &before, &after, &mut samples);
-    ensure!(totals.errors.load(Ordering::Relaxed) == 0, "some operations failed");
-    Ok(())
-}
-
-async fn client_loop(
-    client: Client,
+/// A load that can be stopped and resumed. Dropping it stops the callers.
+pub struct Load {
+    shared: Arc<Shared>,
+    clients: Vec<Client>,
     random: Random,
-    options: Options,
-    totals: Arc<Totals>,
-    env: Env,
-    samples: Arc<parking_lot::Mutex<Vec<u64>>>,
-) {
-    let value = vec![b'v'; options.value_bytes];
-    while !totals.stop.load(Ordering::Relaxed) {
-        let key = format!("key-{:06}", random.below(KEYS));
-        let began = env.clock.monotonic_us();
-        let (done, counter) = if random.below(100) < options.reads_percent {
-            (client.get(key).await.map(drop), &totals.gets)
-        } else {
-            (client.put(key, value.clone()).await.map(drop), &totals.puts)
-        };
-        match done {
-            Ok(()) => drop(counter.fetch_add(1, Ordering::Relaxed)),
-            Err(error) => {
-                totals.errors.fetch_add(1, Ordering::Relaxed);
-                eprintln!("an operation failed: {error}");
-            }
+    running: Option<ClientTasks>,
+}
+
+impl Load {
+    /// Creates a stopped load. Callers share a client if `clients` has clones of it.
+    pub fn new(spec: Spec, clients: Vec<Client>) -> Self {
+        let random = Random::seeded(spec.seed);
+        let shared = Arc::new(Shared::new(spec, clients.len() as u64));
+        Self { shared, clients, random, running: None }
+    }
+
+    pub fn start(spec: Spec, clients: Vec<Client>) -> Self {
+        let mut load = Self::new(spec, clients);
+        load.resume();
+        load
+    }
+
+    /// Replaces the clients of a stopped load.
+    pub fn set_clients(&mut self, clients: Vec<Client>) {
+        assert_eq!(clients.len(), self.clients.len(), "every key keeps its caller");
+        self.clients = clients;
+    }
+
+    fn callers(&self) -> impl Iterator<Item = Caller> {
+        (0..).zip(&self.clients).map(|(index, client)| {
+            let random = Random::seeded(self.random.u64());
+            Caller::new(index, client.clone(), random, Arc::clone(&self.shared))
+        })
+    }
+
+    /// Writes every owned key and counter once. These writes do not count in the statistics.
+    pub async fn preload(&self) -> Result<()> {
+        join_all(self.callers().map(|caller| caller.preload(CONCURRENCY))).await;
+        self.ensure_no_failures().context("cannot preload the keys")?;
+        self.stats().reset_counts();
+        Ok(())
+    }
+
+    /// Runs the callers until [`Load::stop`].
+    pub fn resume(&mut self) {
+        self.resume_for(u64::MAX);
+    }
+
+    /// Runs the callers until they have together sent `operations`.
+    pub fn resume_for(&mut self, operations: u64) {
+        assert!(self.running.is_none(), "the load is already running");
+        self.shared.stop.store(false, Ordering::Relaxed);
+        self.stats().handovers.resume();
+        self.begin_span();
+        let mut tasks = ClientTasks::new(&Tasks::new());
+        for caller in self.callers() {
+            tasks.add(caller.run(operations));
         }
-        samples.lock().push(env.clock.monotonic_us() - began);
+        self.running = Some(tasks);
     }
-}
 
-fn print_figures(
-    totals: &Totals,
-    seconds: f64,
-    before: &[Cost],
-    after: &[Cost],
-    samples: &mut [u64],
-) {
-    let (puts, gets) = (totals.puts.load(Ordering::Relaxed), totals.gets.load(Ordering::Relaxed));
-    let operations = (puts + gets).max(1) as f64;
-    let spent = |of: fn(&Cost) -> u64| {
-        let sum = |costs: &[Cost]| costs.iter().map(of).sum::<u64>();
-        sum(after).saturating_sub(sum(before)) as f64
-    };
-    samples.sort_unstable();
-    let at = |per_mille: usize| {
-        let index = samples.len() * per_mille / 1000;
-        samples.get(index.min(samples.len().saturating_sub(1))).copied().unwrap_or(0)
-    };
-    println!(
-        "{seconds:.1} s: {:.0} puts/s, {:.0} gets/s",
-        puts as f64 / seconds,
-        gets as f64 / seconds
-    );
-    println!("latency us: p50 {}, p99 {}, p999 {}, max {}", at(500), at(990), at(999), at(1000));
-    println!("node CPU us per operation: {:.1}", spent(|cost| cost.cpu_us) / operations);
-    println!("fdatasyncs per put: {:.3}", spent(|cost| cost.syncs) / (puts.max(1) as f64));
-    println!("WAL bytes per put: {:.0}", spent(|cost| cost.wal_bytes) / (puts.max(1) as f64));
-    println!("elections during the load (sum of term changes): {:.0}", spent(|cost| cost.terms));
-    println!("errors: {}", totals.errors.load(Ordering::Relaxed));
-}
-
-/// Prints the CPU and memory usage of the idle cluster, measured over five seconds.
-async fn idle(cluster: &Cluster) -> Result<()> {
-    const SPAN: Duration = Duration::from_secs(5);
-    let before = costs(cluster).await?;
-    tokio::time::sleep(SPAN).await;
-    let after = costs(cluster).await?;
-    for (node, (before, after)) in cluster.nodes().zip(before.iter().zip(&after)) {
-        let cpu = (after.cpu_us - before.cpu_us) as f64 / SPAN.as_micros() as f64 * 100.0;
-        let mib = after.resident_bytes as f64 / f64::from(1 << 20);
-        println!("idle node {node}: {cpu:.1} % of a core, {mib:.0} MiB resident");
+    /// Waits for the callers to end. Fails if one did not run to completion, or after a fatal failure.
+    pub async fn join(&mut self) -> Result<()> {
+        if let Some(tasks) = self.running.take() {
+            tasks.join().await?;
+        }
+        self.ensure_not_aborted()
     }
-    Ok(())
-}
 
-async fn costs(cluster: &Cluster) -> Result<Vec<Cost>> {
-    let mut costs = Vec::new();
-    for node in cluster.nodes() {
-        let id = cluster.process_id(node).with_context(|| format!("node {node} is not running"))?;
-        let metrics = metrics(&cluster.http(node)).await?;
-        let (cpu_us, resident_bytes) = process_usage(id)?;
-        costs.push(Cost {
-            cpu_us,
-            resident_bytes,
-            syncs: sum(&metrics, "annulus_wal_syncs_total"),
-            wal_bytes: sum(&metrics, "annulus_wal_written_bytes_total"),
-            terms: sum(&metrics, "annulus_group_term"),
+    /// Stops the callers after their current operations.
+    pub async fn stop(&mut self) -> Result<()> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        self.join().await
+    }
+
+    /// Locks the statistics, which blocks the callers.
+    pub fn stats(&self) -> MutexGuard<'_, Stats> {
+        self.shared.stats.lock()
+    }
+
+    pub fn total(&self) -> Count {
+        self.stats().count(|_, _| true)
+    }
+
+    pub fn anomalies(&self) -> Anomalies {
+        self.shared.model.lock().anomalies.clone()
+    }
+
+    /// The number of keys and counters to which a write was sent.
+    pub fn written_keys(&self) -> usize {
+        self.shared.model.lock().keys().count()
+    }
+
+    pub fn register_name(&self, id: u64) -> String {
+        self.shared.name(Key::Register(id))
+    }
+
+    pub fn counter_name(&self, id: u64) -> String {
+        self.shared.name(Key::Counter(id))
+    }
+
+    /// Starts a new measurement interval and returns the previous one.
+    pub fn begin_span(&self) -> Span {
+        self.stats().begin_span(self.shared.clock.monotonic_us())
+    }
+
+    /// Waits until the statistics meet a condition. A fatal failure ends the wait at once.
+    pub async fn wait(
+        &self,
+        what: &str,
+        limit: Duration,
+        holds: impl Fn(&Stats) -> bool,
+    ) -> Result<()> {
+        let is_over = || self.ensure_not_aborted().is_err() || holds(&self.stats());
+        wait_until(what, limit, || async { is_over() }).await?;
+        self.ensure_not_aborted()
+    }
+
+    /// Waits up to [`READY`] for `more` successful operations.
+    pub async fn wait_for_ops(&self, more: u64) -> Result<()> {
+        let wanted = self.total().succeeded + more;
+        let is_reached = |stats: &Stats| stats.count(|_, _| true).succeeded >= wanted;
+        self.wait("more operations succeed", READY, is_reached).await
+    }
+
+    /// Waits until `total` operations have succeeded, for as long as the load makes progress.
+    pub async fn wait_for_total(&self, total: u64) -> Result<()> {
+        loop {
+            let before = self.total().succeeded;
+            if before >= total {
+                return self.ensure_not_aborted();
+            }
+            let has_grown = |stats: &Stats| stats.count(|_, _| true).succeeded > before;
+            self.wait("another operation succeeds", READY, has_grown).await?;
+        }
+    }
+
+    /// Waits until each of `shards` has served an operation that began in the current span, and then until all
+    /// operations that are in flight at that point have completed.
+    pub async fn wait_served(&self, shards: &[u64]) -> Result<()> {
+        let serve = |stats: &Stats| shards.iter().all(|shard| stats.span.served.contains(shard));
+        self.wait("every shard of the node is serving again", READY, serve).await?;
+        let now_us = self.shared.clock.monotonic_us();
+        let are_done = |stats: &Stats| stats.has_completed_all_before(now_us);
+        self.wait("all earlier operations have completed", READY, are_done).await
+    }
+
+    /// Fails if any operation has returned an error or a wrong result.
+    pub fn ensure_no_failures(&self) -> Result<()> {
+        self.anomalies().ensure_none()?;
+        let failed = self.total().failed();
+        ensure!(failed == 0, "{failed} operations failed: {}", self.stats().failures.join("; "));
+        Ok(())
+    }
+
+    fn ensure_not_aborted(&self) -> Result<()> {
+        match self.shared.spec.on_failure {
+            OnFailure::Abort => self.ensure_no_failures(),
+            OnFailure::Continue => Ok(()),
+        }
+    }
+
+    /// Reads every key of a stopped load, and returns how many exist. Wrong values go to [`Load::anomalies`].
+    pub async fn read_back(&self, client: &Client) -> Result<usize> {
+        let keys: Vec<Key> = self.shared.model.lock().keys().collect();
+        let fitting = READ_BATCH_BYTES / self.shared.spec.value_bytes.max(1);
+        let batches = stream::iter(keys.chunks(fitting.clamp(1, READ_BATCH_KEYS)));
+        let reads = batches.map(|keys| async move {
+            let names: Vec<String> = keys.iter().map(|key| self.shared.name(*key)).collect();
+            let found = client.multi_get(names.clone()).deadline(READY).await?;
+            ensure!(found.len() == keys.len(), "{} results for {} keys", found.len(), keys.len());
+            let mut model = self.shared.model.lock();
+            for ((key, name), found) in keys.iter().zip(names).zip(&found) {
+                let verdict = model.read(*key, found.value.as_deref());
+                model.anomalies.note(verdict, || format!("{name} during the read-back"));
+            }
+            Ok(found.iter().filter(|found| found.value.is_some()).count())
         });
+        let counts: Vec<usize> = reads.buffer_unordered(CONCURRENCY).try_collect().await?;
+        Ok(counts.into_iter().sum())
     }
-    Ok(costs)
+
+    /// Stops the load, reads back every key and prints a summary. Fails if any reply of the whole run was wrong.
+    pub async fn finish(&mut self, client: &Client) -> Result<()> {
+        self.stop().await?;
+        let (found, keys) = (self.read_back(client).await?, self.written_keys());
+        let writes = self.stats().count(|_, op| op.is_write());
+        println!("operations: {}; writes among them: {writes}", self.total());
+        self.anomalies().ensure_none()?;
+        println!(
+            "{keys} keys read back, {found} found: no write was lost, duplicated or unexpected"
+        );
+        Ok(())
+    }
 }
 
-/// Reads a process's CPU time in microseconds and its resident memory in bytes from `/proc`.
-fn process_usage(id: u32) -> Result<(u64, u64)> {
-    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).context("reading /proc")?;
-    // The process name may contain spaces, so count fields from its closing parenthesis.
-    let fields: Vec<&str> =
-        stat.rsplit_once(')').context("/proc/stat")?.1.split_whitespace().collect();
-    let number = |index: usize| -> Result<u64> {
-        Ok(fields.get(index).context("/proc/stat has too few fields")?.parse()?)
-    };
-    // A tick is 10 ms on every Linux that Rust supports. Assumes 4 KiB pages.
-    Ok(((number(11)? + number(12)?) * 10_000, number(21)? * 4096))
-}
-
-/// Sends an HTTP GET and returns the raw response.
-#[expect(clippy::disallowed_methods, reason = "the harness observes nodes over real sockets")]
-pub(crate) async fn http_get(addr: &str, path: &str) -> Result<String> {
-    let mut stream = tokio::net::TcpStream::connect(addr).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await?;
-    Ok(response)
-}
-
-pub(crate) async fn metrics(addr: &str) -> Result<String> {
-    http_get(addr, "/metrics").await
-}
-
-/// Returns the values of a metric across all label sets.
-pub(crate) fn values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = u64> + 'a {
-    metrics
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.rsplit_once(' '))
-        .filter(move |(series, _)| series.split('{').next() == Some(name))
-        .filter_map(|(_, value)| value.trim().parse().ok())
-}
-
-/// Sums a metric across all label sets.
-pub(crate) fn sum(metrics: &str, name: &str) -> u64 {
-    values(metrics, name).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn metric_is_summed_over_its_labels_and_other_metrics_are_ignored() {
-        let text = "# HELP a x\na{g=\"1\"} 3\na{g=\"2\"} 4\na_b 9\na 1\n";
-        assert_eq!((sum(text, "a"), sum(text, "a_b"), sum(text, "c")), (8, 9, 0));
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.shared.stop.store(true, Ordering::Relaxed);
     }
 }

@@ -21,9 +21,13 @@ mod partition;
 use std::time::Duration;
 
 use annulus_runtime::Random;
-use anyhow::{Context, Result};
+use anyhow::{Context as _, Result};
+use futures_util::FutureExt as _;
+use tokio::time::sleep;
 
 use crate::cluster::Cluster;
+use crate::faults::nodes;
+use crate::faults::nodes::Outage;
 use crate::process::wait_until;
 use crate::workloads::Run;
 
@@ -120,19 +124,21 @@ pub struct StepContext<'a> {
     pub progress_timeout: Duration,
 }
 
-impl StepContext<'_> {
+impl<'a> StepContext<'a> {
     /// Waits until `more` additional operations have succeeded, which proves that the cluster is serving.
-    pub(crate) async fn wait_for_ops(&self, more: u64) -> Result<()> {
-        let wanted = self.run.counts().succeeded + more;
-        wait_until("client operations succeed", self.progress_timeout, || async {
-            self.run.counts().succeeded >= wanted
-        })
-        .await
+    /// Counting starts when the future is first polled.
+    pub(crate) fn wait_for_ops(&self, more: u64) -> impl Future<Output = Result<()>> + use<'a> {
+        let (run, limit) = (self.run, self.progress_timeout);
+        async move {
+            let wanted = run.counts().succeeded + more;
+            let is_reached = || async { run.counts().succeeded >= wanted };
+            wait_until("client operations succeed", limit, is_reached).await
+        }
     }
 
     /// Waits until a few hundred more operations have succeeded.
-    pub(crate) async fn wait_for_progress(&self) -> Result<()> {
-        self.wait_for_ops(200 + self.random.below(300)).await
+    pub(crate) fn wait_for_progress(&self) -> impl Future<Output = Result<()>> + use<'a> {
+        self.wait_for_ops(200 + self.random.below(300))
     }
 
     pub(crate) async fn wait_for_recovery(&self, nemesis: Nemesis) -> Result<()> {
@@ -142,11 +148,6 @@ impl StepContext<'_> {
 
     fn random_duration(&self) -> Duration {
         Duration::from_millis(500 + self.random.below(2500))
-    }
-
-    fn victim(&self) -> Result<u16> {
-        let nodes = u64::from(*self.cluster.nodes().end());
-        u16::try_from(self.random.below(nodes) + 1).context("node id out of range")
     }
 }
 
@@ -167,20 +168,24 @@ pub(crate) async fn inject(
 ) -> Result<Step> {
     Ok(match nemesis {
         Nemesis::None => Step::Installed("nothing".to_owned()),
-        Nemesis::Kill | Nemesis::Stop => restart_one(nemesis, context, downtime).await?,
+        Nemesis::Kill | Nemesis::Stop => {
+            let outage = if nemesis == Nemesis::Kill { Outage::Kill } else { Outage::Stop };
+            let victim = nodes::pick(context.cluster, context.random);
+            let progress = context.wait_for_progress();
+            let meanwhile = async { tokio::join!(progress, sleep(downtime)).0 };
+            outage.during(context.cluster, victim, meanwhile).await?;
+            Step::Installed(format!("node {victim}"))
+        }
         Nemesis::KillAll => {
             context.cluster.kill_all()?;
             // Keep the ports, because clients only know the addresses that they were created with.
-            for node in context.cluster.nodes() {
-                context.cluster.start_node(node)?;
-            }
+            nodes::start_all(context.cluster)?;
             Step::Installed("all nodes".to_owned())
         }
         Nemesis::Pause => {
-            let (victim, duration) = (context.victim()?, context.random_duration());
-            context.cluster.pause(victim)?;
-            tokio::time::sleep(duration).await;
-            context.cluster.resume(victim)?;
+            let victim = nodes::pick(context.cluster, context.random);
+            let duration = context.random_duration();
+            Outage::Pause.during(context.cluster, victim, sleep(duration).map(Ok)).await?;
             Step::Installed(format!("node {victim} for {duration:?}"))
         }
         Nemesis::Halves | Nemesis::Isolate | Nemesis::OneWay | Nemesis::Delay => {
@@ -190,24 +195,6 @@ pub(crate) async fn inject(
         Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
     })
-}
-
-async fn restart_one(
-    nemesis: Nemesis,
-    context: &mut StepContext<'_>,
-    downtime: Duration,
-) -> Result<Step> {
-    let victim = context.victim()?;
-    if nemesis == Nemesis::Kill {
-        context.cluster.kill(victim)?;
-    } else {
-        context.cluster.stop(victim).await?;
-    }
-    let timer = tokio::time::sleep(downtime);
-    context.wait_for_progress().await?;
-    timer.await;
-    context.cluster.start_node(victim)?;
-    Ok(Step::Installed(format!("node {victim}")))
 }
 
 #[cfg(test)]

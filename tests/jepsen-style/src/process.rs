@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tokio::time::Instant;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// How often [`wait_until`] checks its condition. Much shorter than a startup or an election.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -247,6 +247,36 @@ where
         }
         tokio::time::sleep_until(deadline.min(now + POLL_INTERVAL)).await;
     }
+}
+
+/// Like [`wait_until`], but repeats `attempt` until it succeeds. A timeout includes the last attempt's error.
+pub(crate) async fn wait_for<T, L>(
+    what: &str,
+    limit: Duration,
+    mut attempt: impl FnMut() -> L,
+) -> Result<T>
+where
+    L: Future<Output = Result<T>>,
+{
+    let mut reason = anyhow!("no attempt completed");
+    let attempts = Box::pin(async {
+        loop {
+            match attempt().await {
+                Ok(found) => return found,
+                Err(error) => reason = error,
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    let result = tokio::time::timeout(limit, attempts).await;
+    result.map_err(|_| reason.context(format!("timed out after {limit:?} waiting until {what}")))
+}
+
+/// An interval that does not catch up on missed ticks.
+pub(crate) fn ticker(period: Duration) -> Interval {
+    let mut ticker = tokio::time::interval(period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker
 }
 
 /// Ports per node, as in a development cluster: client, peer, HTTP and proxy. The rest are unused.

@@ -12,47 +12,22 @@
 mod external;
 mod interrupts;
 mod local;
+mod options;
 mod probes;
 mod session;
 mod via;
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use annulus_runtime::{Clock, Random};
-use anyhow::{Context, Result};
+use anyhow::{Context as _, Result};
 
-pub use self::external::External;
 pub use self::interrupts::Interrupts;
-pub use self::local::Local;
+pub use self::options::{External, Local, Options, Target};
+pub(crate) use self::session::history_file;
 pub use self::via::{Credentials, Via};
 use crate::report::Report;
-use crate::workloads::{Kind, Shape};
-
-#[derive(Clone, Debug)]
-pub struct Options {
-    pub target: Target,
-    pub via: Via,
-    pub workloads: Vec<Kind>,
-    pub shape: Shape,
-    /// The longest pause between two operations of the workloads that [`Shape::max_pause`] does not cover.
-    pub think: Duration,
-    /// Minimum duration of the workload.
-    pub length: Duration,
-    /// Time allowed for the cluster to accept writes at the end.
-    pub recovery: Duration,
-    /// Random seed for keys, operations and fault targets. Timing is not reproducible.
-    pub seed: u64,
-    /// The parent of the run's directory.
-    pub out: PathBuf,
-}
-
-#[derive(Clone, Debug)]
-pub enum Target {
-    Local(Local),
-    External(Box<External>),
-}
+use crate::workloads::Shape;
 
 /// Runs the workloads, checks them and writes the report. Fails only if the report cannot be written; any other failure
 /// is in the report.
@@ -85,10 +60,4 @@ pub async fn run(options: &Options, interrupts: &mut Interrupts) -> Result<Repor
     let written = std::fs::write(report.path(), report.to_html());
     written.with_context(|| format!("{report}\ncannot write the report"))?;
     Ok(report)
-}
-
-#[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
-pub(crate) fn history_file(dir: &Path) -> Result<File> {
-    std::fs::create_dir_all(dir).context("cannot create the report directory")?;
-    File::create(dir.join("history.jsonl")).context("cannot create the history file")
 }

@@ -4,6 +4,7 @@
 //! [`USER`]. Nodes and clients read these files, so replacing them rotates the certificates.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use annulus_client::{Client, ClientTls};
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
@@ -117,6 +118,12 @@ impl Operator {
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "kvctl {command} failed: {}", errors.trim());
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    }
+
+    /// Like [`Operator::run`], with a timeout for each request, and parses the JSON output.
+    pub(crate) async fn json(&self, timeout: Duration, command: &str) -> Result<serde_json::Value> {
+        let command = format!("-o json --timeout {}ms {command}", timeout.as_millis());
+        Ok(serde_json::from_str(&self.run(&command).await?)?)
     }
 
     /// Creates both users, without enforcing the policy. Returns a token of [`USER`], who gets access to `prefix`.

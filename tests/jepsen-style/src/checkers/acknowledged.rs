@@ -1,13 +1,9 @@
 //! Durability checker: every acknowledged write survives the faults, and nothing else appears.
 //!
-//! The workload must make each write unique. Either every key is written once ([`check`]), or every key is a sequence
-//! to which one client appends distinct elements, one at a time ([`check_sequences`]). The final state can then be
-//! compared with the writes directly, without a search.
+//! Every key is written once, so the final state can be compared with the writes directly, without a search.
 //!
-//! - An acknowledged write must be present with its value. In a sequence it must appear once, before every element that
-//!   was sent after the acknowledgement.
-//! - A write with an unknown outcome (W4) may be present or absent. It may have been applied late, so it only has to
-//!   follow the elements that were acknowledged before it was sent.
+//! - An acknowledged write must be present with its value.
+//! - A write with an unknown outcome (W4) may be present or absent.
 //! - A rejected write (definitely not applied) must be absent, and so must any value that was never sent.
 //!
 //! The checker reports all findings, because the pattern of losses helps to locate the bug. A workload that sends the
@@ -20,7 +16,7 @@ const MAX_SHOWN: usize = 20;
 
 /// The outcome of a write, as the client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteOutcome {
+enum WriteOutcome {
     Acknowledged,
     /// The write may or may not have been applied.
     Unknown,
@@ -28,14 +24,7 @@ pub enum WriteOutcome {
     Rejected,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Append {
-    /// Unique within its sequence.
-    pub element: String,
-    pub outcome: WriteOutcome,
-}
-
-/// A difference between the writes and the final state. For a sequence, `value` is an element.
+/// A difference between the writes and the final state. For a list, `value` is an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
     /// An acknowledged write is missing.
@@ -148,70 +137,9 @@ pub fn check(
     Findings::verdict(findings)
 }
 
-/// Compares the sequences in `found` with the elements that were appended.
-///
-/// `sent` lists each key's appends in the order in which its single client sent them, one at a time. A missing key
-/// counts as an empty sequence.
-pub fn check_sequences(
-    sent: &BTreeMap<String, Vec<Append>>,
-    found: &BTreeMap<String, Vec<String>>,
-) -> Result<(), Findings> {
-    let mut findings = Vec::new();
-    for (key, appends) in sent {
-        let elements = found.get(key).map(Vec::as_slice).unwrap_or_default();
-        check_sequence(key, appends, elements, &mut findings);
-    }
-    for (key, elements) in found {
-        if !sent.contains_key(key) {
-            check_sequence(key, &[], elements, &mut findings);
-        }
-    }
-    Findings::verdict(findings)
-}
-
-fn check_sequence(key: &str, sent: &[Append], found: &[String], findings: &mut Vec<Finding>) {
-    let key = || key.to_owned();
-    let mut positions: BTreeMap<&str, usize> = BTreeMap::new();
-    for (send_index, append) in sent.iter().enumerate() {
-        if positions.insert(append.element.as_str(), send_index).is_some() {
-            findings.push(Finding::Ambiguous { key: key(), value: append.element.clone() });
-        }
-    }
-    let mut is_present = vec![false; sent.len()];
-    // Position in `sent` of the most recently sent element seen so far.
-    let mut newest: Option<usize> = None;
-    for element in found {
-        let value = element.clone();
-        let Some(&send_index) = positions.get(element.as_str()) else {
-            findings.push(Finding::NeverSent { key: key(), value });
-            continue;
-        };
-        if std::mem::replace(&mut is_present[send_index], true) {
-            findings.push(Finding::Repeated { key: key(), value });
-            continue;
-        }
-        match (sent[send_index].outcome, newest) {
-            (WriteOutcome::Rejected, _) => {
-                findings.push(Finding::Resurrected { key: key(), value })
-            }
-            (WriteOutcome::Acknowledged, Some(before)) if before > send_index => {
-                let by = sent[before].element.clone();
-                findings.push(Finding::Overtaken { key: key(), value, by });
-            }
-            (WriteOutcome::Acknowledged | WriteOutcome::Unknown, _) => {}
-        }
-        newest = newest.max(Some(send_index));
-    }
-    for (append, is_present) in sent.iter().zip(is_present) {
-        if append.outcome == WriteOutcome::Acknowledged && !is_present {
-            findings.push(Finding::Lost { key: key(), value: append.element.clone() });
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::WriteOutcome::{Acknowledged, Rejected, Unknown};
+
     use super::*;
 
     const NO_FINDINGS: [Finding; 0] = [];
@@ -263,54 +191,6 @@ mod tests {
         let verdict = check(&one, &one, &BTreeMap::new(), &one);
         let ambiguous = Finding::Ambiguous { key: "a".to_owned(), value: "1".to_owned() };
         assert_eq!(verdict, Err(Findings(vec![ambiguous])));
-    }
-
-    /// Returns the findings for one sequence, formatted without the key.
-    fn sequence(sent: &[(&str, WriteOutcome)], found: &[&str]) -> Vec<String> {
-        let appends: Vec<Append> = sent
-            .iter()
-            .map(|&(element, outcome)| Append { element: element.to_owned(), outcome })
-            .collect();
-        let elements: Vec<String> = found.iter().map(|&element| element.to_owned()).collect();
-        let sent = BTreeMap::from([("s".to_owned(), appends)]);
-        match check_sequences(&sent, &BTreeMap::from([("s".to_owned(), elements)])) {
-            Ok(()) => Vec::new(),
-            Err(Findings(findings)) => findings
-                .iter()
-                .map(|finding| finding.to_string().replacen("\"s\": ", "", 1))
-                .collect(),
-        }
-    }
-
-    #[test]
-    fn sequence_must_hold_each_acknowledged_element_once_and_in_order() {
-        let sent = [("1", Acknowledged), ("2", Unknown), ("3", Acknowledged), ("4", Rejected)];
-        for good in [vec!["1", "3"], vec!["1", "2", "3"], vec!["1", "3", "2"]] {
-            assert_eq!(sequence(&sent, &good), [""; 0], "{good:?}");
-        }
-        for (bad, expected) in [
-            (vec!["1"], "acknowledged \"3\" is lost"),
-            (vec!["1", "3", "3"], "\"3\" appears twice"),
-            (vec!["1", "2", "3", "2"], "\"2\" appears twice"),
-            (vec!["3", "1"], "\"1\" appears after \"3\", which was sent later"),
-            (vec!["2", "1", "3"], "\"1\" appears after \"2\", which was sent later"),
-            (vec!["1", "3", "4"], "\"4\" is present but was reported as not applied"),
-            (vec!["1", "3", "5"], "\"5\" is present but was never sent"),
-        ] {
-            assert_eq!(sequence(&sent, &bad), [expected], "{bad:?}");
-        }
-        let twice = sequence(&[("1", Acknowledged), ("1", Unknown)], &["1"]);
-        assert!(twice[0].contains("the workload sent \"1\" twice"), "{twice:?}");
-    }
-
-    #[test]
-    fn missing_and_unexpected_sequences_are_reported() {
-        let append = Append { element: "1".to_owned(), outcome: Acknowledged };
-        let sent = BTreeMap::from([("s".to_owned(), vec![append])]);
-        let found = BTreeMap::from([("t".to_owned(), vec!["2".to_owned()])]);
-        let lost = Finding::Lost { key: "s".to_owned(), value: "1".to_owned() };
-        let never_sent = Finding::NeverSent { key: "t".to_owned(), value: "2".to_owned() };
-        assert_eq!(check_sequences(&sent, &found), Err(Findings(vec![lost, never_sent])));
     }
 
     #[test]

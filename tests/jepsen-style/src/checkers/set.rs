@@ -1,9 +1,8 @@
 //! Set checker: several clients add unique elements, and the final contents must match.
 //!
 //! A *collection* is either a shared list that clients append to by compare-and-swap, or all the keys that hold one
-//! element each. Unlike the sequences of [`acknowledged`](super::acknowledged), whose findings this module reuses, a
-//! list has many writers. Its order is therefore checked against real time: an element must precede every element that
-//! was sent after its acknowledgement.
+//! element each. A list has many writers, so its order is checked against real time: an element must precede every
+//! element that was sent after its acknowledgement.
 //!
 //! - An acknowledged element must appear exactly once.
 //! - An element with an unknown outcome (W4) may appear at most once. It may have been applied late, so it only has to

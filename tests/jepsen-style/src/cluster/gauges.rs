@@ -6,10 +6,11 @@ use annulus_runtime::{Disk as _, RealDisk};
 use anyhow::{Context as _, Result};
 
 use super::Cluster;
-use crate::load;
+use crate::metrics;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gauges {
+    pub(crate) cpu_us: u64,
     pub(crate) resident_mib: u64,
     /// Peak resident memory since the process started.
     pub(crate) peak_mib: u64,
@@ -28,7 +29,13 @@ impl Cluster {
             let number = line.and_then(|line| line.split_whitespace().next());
             Ok(number.with_context(|| format!("node {node} has exited"))?.parse()?)
         };
+        let stat = std::fs::read_to_string(dir.join("stat")).context("reading /proc")?;
+        // The process name may contain spaces, so count fields from its closing parenthesis.
+        let fields = stat.rsplit_once(')').context("/proc/stat")?.1.split_whitespace();
+        let ticks: Result<u64, _> = fields.skip(11).take(2).map(str::parse::<u64>).sum();
         Ok(Gauges {
+            // A tick is 10 ms on every Linux that Rust supports.
+            cpu_us: ticks? * 10_000,
             resident_mib: number("status", "VmRSS:")? >> 10,
             peak_mib: number("status", "VmHWM:")? >> 10,
             written_mib: number("io", "wchar:")? >> 20,
@@ -43,17 +50,17 @@ impl Cluster {
 
     /// Returns whether the node's `/readyz` responds with 200.
     pub async fn is_ready(&self, node: u16) -> bool {
-        let response = load::http_get(&self.http(node), "/readyz").await;
+        let response = metrics::http_get(&self.http(node), "/readyz").await;
         response.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     }
 
     /// Returns the whole response of the node's `/readyz`, or an empty string if there is none.
     pub async fn readiness(&self, node: u16) -> String {
-        load::http_get(&self.http(node), "/readyz").await.unwrap_or_default()
+        metrics::http_get(&self.http(node), "/readyz").await.unwrap_or_default()
     }
 
     /// Returns a node's metric, summed over all labels.
     pub async fn metric(&self, node: u16, name: &str) -> Result<u64> {
-        Ok(load::sum(&load::metrics(&self.http(node)).await?, name))
+        Ok(metrics::sum(&metrics::fetch(&self.http(node)).await?, name))
     }
 }

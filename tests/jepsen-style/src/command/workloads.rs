@@ -11,8 +11,8 @@ use clap::error::ErrorKind;
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::{Map, json};
 
-use super::program::Program;
 use crate::nemesis::Nemesis;
+use crate::program::Program;
 use crate::python::{Interpreter, instance};
 use crate::run::{Credentials, External, Local, Options, Target, Via};
 use crate::workloads::{Kind, Shape};

@@ -17,10 +17,10 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, interval_at, sleep, timeout};
 
-use super::Options;
 use super::interrupts::Interrupts;
+use super::options::{External, Options};
 use super::session::Session;
-use super::via::{Callers, Credentials};
+use super::via::Callers;
 use crate::report::{Fault, Report};
 
 /// The pause between two contacts with an endpoint, and the time that it gets to answer.
@@ -29,15 +29,6 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Deadline of the requests that visit every shard, which takes a while on a busy cluster.
 const RANGE_DEADLINE: Duration = Duration::from_secs(20);
 const STATUS_INTERVAL: Duration = Duration::from_secs(10);
-
-#[derive(Clone, Debug)]
-pub struct External {
-    pub credentials: Credentials,
-    pub endpoints: Vec<String>,
-    /// The run's own prefix is this one, followed by the name of the run.
-    pub prefix: String,
-    pub keeps_keys: bool,
-}
 
 impl External {
     pub(super) async fn run(

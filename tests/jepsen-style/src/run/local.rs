@@ -4,14 +4,13 @@
 //! terminal also stops the nodes.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{Instant, sleep};
 
-use super::Options;
 use super::interrupts::{Interrupted, Interrupts};
+use super::options::{Local, Options};
 use super::session::Session;
 use super::via::{Callers, Credentials};
 use crate::cluster::{Cluster, Layout};
@@ -22,15 +21,6 @@ use crate::report::{Fault, Report};
 const PROGRESS_MARGIN: Duration = Duration::from_secs(30);
 /// A short run waits this long anyway, because a slow machine needs as long for each step.
 const MIN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
-
-#[derive(Clone, Debug)]
-pub struct Local {
-    pub program: PathBuf,
-    /// The faults to inject in rotation, each at least once.
-    pub nemeses: Vec<Nemesis>,
-    /// The least time between two faults, and that a stopped node stays down.
-    pub interval: Duration,
-}
 
 impl Local {
     pub(super) async fn run(

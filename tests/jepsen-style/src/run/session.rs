@@ -3,6 +3,7 @@
 //! Any step may be dropped halfway. Operations that were in flight then count as unknown, so the histories stay valid.
 //! A checker that compares with the final state runs only if that state was read.
 
+use std::fs::File;
 use std::io::BufWriter;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,9 +14,9 @@ use anyhow::{Context as _, Result, anyhow};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
+use super::options::Options;
 use super::probes::Probes;
 use super::via::Callers;
-use super::{Options, history_file};
 use crate::client_tasks::ClientTasks;
 use crate::journal::Completion;
 use crate::report::{Check, Report, Verdict};
@@ -127,4 +128,10 @@ impl<'a> Session<'a> {
             report.checks.push(Check { workload: *kind, verdict: Verdict::from(checked), timings });
         }
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the report is outside the system under test")]
+pub(crate) fn history_file(dir: &Path) -> Result<File> {
+    std::fs::create_dir_all(dir).context("cannot create the report directory")?;
+    File::create(dir.join("history.jsonl")).context("cannot create the history file")
 }

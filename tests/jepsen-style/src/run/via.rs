@@ -13,7 +13,7 @@ use futures_util::future::{join_all, try_join_all};
 use serde_json::{Map, Value, json};
 use tokio::sync::{Mutex, mpsc};
 
-use super::Options;
+use super::options::Options;
 use crate::python::{Interpreter, Object};
 
 /// Ends the wait for a Python process that has failed. The others close within 3 s.

@@ -22,42 +22,44 @@ use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_runtime::{Env, Listener, Network, Stream};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
 use futures_util::future::BoxFuture;
 use tokio::process::Command;
+use tokio::time::Instant;
 
-use super::moves::placement;
-use super::steady::{Shape, Steady};
+use super::setup::Seed;
 use crate::cluster::READY;
+use crate::faults::{admin, waits};
+use crate::load::{Load, Spec};
 use crate::process::{WorkDir, wait_until};
+use crate::program::binary;
 
 const PROJECT: &str = "annulus";
 const OLD_IMAGE: &str = "localhost/annulus:old";
 const NEW_IMAGE: &str = "localhost/annulus:new";
 /// The node that is disconnected until the manager marks it as down.
-const CUT: u32 = 2;
-const LOAD: Shape = Shape {
-    clients: 8,
-    keys: 64,
-    deadline: Duration::from_secs(5),
-    pace: Some(Duration::from_millis(10)),
-    seed: 0,
-};
+const CUT: u16 = 2;
+const CLIENTS: u64 = 8;
+const DEADLINE: Duration = Duration::from_secs(5);
 /// Number of increments to send through nodes that must forward them to the leader.
 const FORWARDED_INCREMENTS: i64 = 1_000;
 /// Number of successful operations to wait for between two steps.
 const OPS_PER_STEP: u64 = 500;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    /// The image build context that `cargo xtask dist` produced.
-    pub context: PathBuf,
-    /// The old binary, which may be linked statically or dynamically.
-    pub old: PathBuf,
-    /// The directory with the Containerfile and the compose files.
-    pub deploy: PathBuf,
-    /// Random seed for keys and operations.
-    pub seed: u64,
+    /// The older annulus binary
+    #[arg(long, value_name = "PATH", value_parser = binary)]
+    from: PathBuf,
+    /// Build context of the image
+    #[arg(long, value_name = "DIR", default_value = "target/image")]
+    context: PathBuf,
+    /// Directory of the deployment files
+    #[arg(long, value_name = "DIR", default_value = "deploy")]
+    deploy: PathBuf,
+    #[command(flatten)]
+    seed: Seed,
 }
 
 /// A network that maps the nodes' container addresses to their published ports on the host.
@@ -133,10 +135,10 @@ async fn build(options: &Options) -> Result<()> {
     podman(&["build", "-t", NEW_IMAGE, "-f", &file, &context]).await?;
 
     let dir = WorkDir::new("old-image")?;
-    let ldd = Command::new("ldd").arg(&options.old).output().await.context("ldd")?;
+    let ldd = Command::new("ldd").arg(&options.from).output().await.context("ldd")?;
     let ldd = String::from_utf8_lossy(&ldd.stdout).into_owned();
     let libraries = ldd.split_whitespace().filter(|word| word.starts_with('/'));
-    let file = prepare_image_context(dir.path(), &options.old, libraries, &containerfile)?;
+    let file = prepare_image_context(dir.path(), &options.from, libraries, &containerfile)?;
     let (file, context) = (file.display().to_string(), dir.path().display().to_string());
     podman(&["build", "-t", OLD_IMAGE, "-f", &file, &context]).await
 }
@@ -177,16 +179,12 @@ async fn connect(env: &Env) -> Result<Client> {
 }
 
 /// Prints the duration of each step.
-struct Stopwatch {
-    env: Env,
-    since_us: u64,
-}
+struct Stopwatch(Instant);
 
 impl Stopwatch {
     fn step(&mut self, what: &str) {
-        let now_us = self.env.clock.monotonic_us();
-        println!("{what}: {:.1} s", (now_us - self.since_us) as f64 / 1e6);
-        self.since_us = now_us;
+        println!("{what}: {:.1} s", self.0.elapsed().as_secs_f64());
+        self.0 = Instant::now();
     }
 }
 
@@ -195,7 +193,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let env = Env::real()?;
     let compose = Compose::new(&options.deploy);
     compose.run(OLD_IMAGE, true, &["down", "-v"]).await?;
-    let mut watch = Stopwatch { since_us: env.clock.monotonic_us(), env: env.clone() };
+    let mut watch = Stopwatch(Instant::now());
     build(options).await?;
     watch.step("images built");
 
@@ -208,22 +206,16 @@ pub async fn run(options: &Options) -> Result<()> {
     watch.step("three nodes up, first write");
 
     let mut clients = Vec::new();
-    for _ in 0..LOAD.clients {
+    for _ in 0..CLIENTS {
         clients.push(connect(&env).await?);
     }
-    let shape = Shape { seed: options.seed, ..LOAD };
-    let mut load = Steady::with_clients(&env, clients, shape);
+    let spec = Spec::steady(CLIENTS * 64, options.seed.get()).every_ms(10).must_succeed();
+    let mut load = Load::start(spec, clients);
     load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("load started");
     drive(&compose, &client, &load, &mut watch).await?;
 
-    load.stop().await?;
-    load.ensure_no_failures()?;
-    let keys = load.check(&client).await?;
-    println!(
-        "puts and gets: {}, 0 failed; {keys} keys read back, no acknowledged write lost",
-        load.succeeded()
-    );
+    load.finish(&client).await?;
     compose.run(NEW_IMAGE, true, &["down", "-v"]).await
 }
 
@@ -231,47 +223,47 @@ pub async fn run(options: &Options) -> Result<()> {
 async fn drive(
     compose: &Compose,
     client: &Client,
-    load: &Steady,
+    load: &Load,
     watch: &mut Stopwatch,
 ) -> Result<()> {
     compose.run(OLD_IMAGE, true, &["up", "-d"]).await?;
-    placement::wait_even(client, &[1, 2, 3, 4, 5]).await?;
-    wait_for_progress(load).await?;
+    waits::even(client, &[1, 2, 3, 4, 5]).await?;
+    load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("two nodes added, groups moved");
 
     let (network, cut) = (format!("{PROJECT}_default"), container(CUT));
     podman(&["network", "disconnect", &network, &cut]).await?;
-    placement::wait_down(client, CUT).await?;
-    wait_for_progress(load).await?;
+    waits::down(client, CUT).await?;
+    load.wait_for_ops(OPS_PER_STEP).await?;
     let alias = format!("node{CUT}");
     podman(&["network", "connect", "--alias", &alias, &network, &cut]).await?;
-    placement::wait_back(client, CUT).await?;
-    placement::wait_even(client, &[1, 2, 3, 4, 5]).await?;
-    wait_for_progress(load).await?;
+    waits::back(client, CUT).await?;
+    waits::even(client, &[1, 2, 3, 4, 5]).await?;
+    load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("one node disconnected until marked down, then reconnected");
 
     for node in 1..=5 {
         podman(&["stop", "-t", "30", &container(node)]).await?;
         podman(&["rm", &container(node)]).await?;
         compose.run(NEW_IMAGE, true, &["up", "-d", &format!("node{node}")]).await?;
-        placement::wait_back(client, node).await?;
-        wait_for_progress(load).await?;
+        waits::back(client, node).await?;
+        load.wait_for_ops(OPS_PER_STEP).await?;
     }
     watch.step("five nodes upgraded one by one");
 
     let drained = async {
         for node in [4, 5] {
-            placement::drain(client, node, true).await?;
+            admin::drain(client, node, true).await?;
         }
-        placement::wait_even(client, &[1, 2, 3]).await
+        waits::even(client, &[1, 2, 3]).await
     };
     let (drained, counted) = tokio::join!(drained, increment_via_forwarding());
     drained.and(counted)?;
     for node in [4, 5] {
-        placement::remove(client, node).await?;
+        admin::remove(client, node).await?;
         podman(&["stop", "-t", "30", &container(node)]).await?;
     }
-    wait_for_progress(load).await?;
+    load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("two nodes drained and removed");
     Ok(())
 }
@@ -280,20 +272,15 @@ async fn drive(
 async fn increment_via_forwarding() -> Result<()> {
     let client = Client::connect(["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"]).await?;
     for sum in 1..=FORWARDED_INCREMENTS {
-        let counted = client.incr("from outside", 1).deadline(LOAD.deadline).await?;
+        let counted = client.incr("from outside", 1).deadline(DEADLINE).await?;
         ensure!(counted.value == sum, "increment returned {}, expected {sum}", counted.value);
     }
     println!("{FORWARDED_INCREMENTS} forwarded increments were each applied exactly once");
     Ok(())
 }
 
-fn container(node: u32) -> String {
+fn container(node: u16) -> String {
     format!("{PROJECT}_node{node}_1")
-}
-
-async fn wait_for_progress(load: &Steady) -> Result<()> {
-    load.wait_for_ops(OPS_PER_STEP).await?;
-    load.ensure_no_failures()
 }
 
 #[cfg(test)]

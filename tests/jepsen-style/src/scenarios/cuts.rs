@@ -1,104 +1,66 @@
 //! Checks that increments apply exactly once although connections are cut mid-message.
 //!
 //! All increments go through one client, whose calls to a node share a stream. Each of its connections is cut after a
-//! random number of bytes in one direction ([`super::cutting`]). This leaves the node with a partial request or the
+//! random number of bytes in one direction ([`crate::network`]). This leaves the node with a partial request or the
 //! client with a partial response. The client cannot tell which increments were applied, and retries them
 //! automatically.
 //!
 //! # Pass criteria
 //!
-//! - No increment fails or has an unknown outcome within its 30 s deadline, and every counter is exact (`counters.rs`).
+//! - No increment fails or has an unknown outcome within its 30 s deadline, and every counter is exact.
 //! - In each direction, at least one cut per 1,000 increments falls inside a message of a shared stream. Otherwise the
 //!   run proves nothing.
 
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-use annulus_client::Client;
-use annulus_runtime::{Env, Random};
 use anyhow::{Result, ensure};
+use clap::Args;
+use tokio::time::Instant;
 
-use super::counters::{COUNTERS, Counters};
-use super::cutting::{Cuts, CuttingNetwork, Direction};
-use crate::client_tasks::ClientTasks;
-use crate::cluster::Cluster;
+use super::setup::{Seed, on_cluster};
+use crate::cluster::Layout;
+use crate::load::{Count, Load, Spec};
+use crate::network::{Counts, Direction, FaultyNetwork};
+use crate::program::Program;
 
-const CONCURRENCY: u64 = 64;
+const COUNTERS: u64 = 32;
+const CALLERS: usize = 64;
 /// A connection is cut after at most this many bytes, roughly a hundred increments.
 const MAX_CONNECTION_BYTES: u64 = 8 * 1024;
 /// Each direction needs at least one mid-message cut per this many increments.
 const MAX_INCREMENTS_PER_CUT: u64 = 1_000;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    pub increments: u64,
-    /// Random seed for the counters to increment and the points at which connections break. Timing is not reproducible.
-    pub seed: u64,
-}
-
-struct Work {
+    #[command(flatten)]
+    program: Program,
+    /// Number of increments
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
     increments: u64,
-    claimed: AtomicU64,
-    counters: Counters,
-}
-
-async fn count(client: Client, work: Arc<Work>, random: Random) {
-    while work.claimed.fetch_add(1, Ordering::Relaxed) < work.increments
-        && !work.counters.has_failed()
-    {
-        work.counters.add(&client, &random).await;
-    }
+    #[command(flatten)]
+    seed: Seed,
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let mut cluster = Cluster::start(&options.program, 3, "cuts").await?;
-    let outcome = drive(&cluster, options).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
-}
-
-async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
-    let env = Env::real()?;
-    let random = Random::seeded(options.seed);
-    let verifier = cluster.client().await?;
-    let work = Arc::new(Work {
-        increments: options.increments,
-        claimed: AtomicU64::new(0),
-        counters: Counters::new(&*verifier.routes().await?)?,
-    });
-    let cuts = Arc::new(Cuts::default());
-    let network_random = Random::seeded(random.u64());
-    let network = Arc::clone(&env.network);
-    let network =
-        CuttingNetwork::new(network, network_random, MAX_CONNECTION_BYTES, Arc::clone(&cuts));
-    let building = Client::builder().endpoints(cluster.endpoints()).network(Arc::new(network));
-    let client = building.connect().await?;
-    let began_us = env.clock.monotonic_us();
-    let mut client_tasks = ClientTasks::new(&env.tasks);
-    for _ in 0..CONCURRENCY {
-        client_tasks.add(count(client.clone(), Arc::clone(&work), Random::seeded(random.u64())));
-    }
-    client_tasks.join().await?;
-    let took_ms = (env.clock.monotonic_us() - began_us) / 1_000;
-    let counters = &work.counters;
-    counters.ensure_no_failures()?;
-    let done = counters.done();
-    println!("increments: {done} on {COUNTERS} counters in {took_ms} ms, 0 failed or unknown");
-    println!("attempts: {}", counters.attempts());
-    counters.verify(&verifier).await?;
-    println!(
-        "every counter equals its number of increments, and all increments returned distinct values"
-    );
-    let (to_node, to_client) = (cuts.inside(Direction::ToNode), cuts.inside(Direction::ToClient));
-    println!(
-        "connections cut: {}; {to_node} inside a request, {to_client} inside a response",
-        cuts.all()
-    );
-    ensure_enough_cuts(done, to_node, to_client)
+    on_cluster(&options.program, "cuts", Layout::default(), async |cluster| {
+        let network = FaultyNetwork::new();
+        network.cut_connections(options.seed.random(), MAX_CONNECTION_BYTES);
+        let clients = vec![cluster.client_over(&network).await?; CALLERS];
+        let mut load = Load::new(Spec::increments(COUNTERS, options.seed.get()), clients);
+        let began = Instant::now();
+        load.resume_for(options.increments);
+        load.join().await?;
+        let (Count { succeeded, attempts, .. }, ms) = (load.total(), began.elapsed().as_millis());
+        println!("increments: {succeeded} on {COUNTERS} counters in {ms} ms, 0 failed or unknown");
+        println!("attempts: {attempts}");
+        load.finish(&cluster.client().await?).await?;
+        let Counts { cuts, cuts_inside, .. } = network.counts();
+        let to_node = cuts_inside[Direction::ToNode as usize];
+        let to_client = cuts_inside[Direction::ToClient as usize];
+        println!(
+            "connections cut: {cuts}; {to_node} inside a request, {to_client} inside a response"
+        );
+        ensure_enough_cuts(succeeded, to_node, to_client)
+    })
+    .await
 }
 
 /// Fails if too few connections broke mid-message for the run to be meaningful.

@@ -13,20 +13,21 @@
 //! Every round uses a new key, so its shard, group and leader are effectively random, and leadership moves each time.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, Found, NodeId};
-use annulus_runtime::{Env, Random};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
-use super::wire::{Wire, Written};
-use crate::cluster::{Cluster, READY};
+use super::setup::{Seed, on_cluster};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::network::FaultyNetwork;
 use crate::process::wait_until;
+use crate::program::Program;
 
-const NODES: u16 = 3;
 /// Reads per round. Every third one is a strict read.
 const READS: usize = 6;
 /// Attempts to set up a round. A retry is needed only if leadership moves between the write and the read.
@@ -66,57 +67,60 @@ fn is_expected_rejection(kind: &ErrorKind) -> bool {
 struct Clients {
     /// A client that can reach every node.
     any: Client,
-    /// Sends reads to specific nodes. `written` records the bytes that it sends.
+    /// Sends reads to specific nodes. `network` records the bytes that it sends.
     reader: Client,
-    written: Written,
+    network: Arc<FaultyNetwork>,
     /// For each node, a client that has never been able to reach that node.
     without: Vec<Client>,
 }
 
 impl Clients {
     async fn connect(cluster: &Cluster) -> Result<Self> {
-        let wire = Wire::default();
-        let written = wire.written();
-        let reader = connect(cluster, wire).await?;
+        let network = FaultyNetwork::new();
+        let reader = cluster.client_over(&network).await?;
         let mut without = Vec::new();
         for node in cluster.nodes() {
-            without.push(connect(cluster, Wire::without(vec![cluster.endpoint(node)])).await?);
+            let partial = FaultyNetwork::new();
+            partial.block(vec![cluster.endpoint(node)]);
+            without.push(cluster.client_over(&partial).await?);
         }
-        Ok(Self { any: cluster.client().await?, reader, written, without })
+        Ok(Self { any: cluster.client().await?, reader, network, without })
     }
 }
 
-async fn connect(cluster: &Cluster, wire: Wire) -> Result<Client> {
-    let builder = Client::builder().endpoints(cluster.endpoints()).network(Arc::new(wire));
-    builder.connect().await.context("connecting")
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    program: Program,
+    /// Leaders to depose
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    times: u64,
+    #[command(flatten)]
+    seed: Seed,
 }
 
-/// Runs `times` rounds. Fails on a stale read or an unexpected error.
-pub async fn run(program: &Path, times: u64, seed: u64) -> Result<()> {
-    let env = Env::real()?;
-    let mut cluster = Cluster::start(program, NODES, "deposed").await?;
-    let outcome = rounds(&env, &mut cluster, times, seed).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+pub async fn run(options: &Options) -> Result<()> {
+    on_cluster(&options.program, "deposed", Layout::default(), async |cluster| {
+        rounds(cluster, options.times, options.seed).await
+    })
+    .await
 }
 
-async fn rounds(env: &Env, cluster: &mut Cluster, times: u64, seed: u64) -> Result<()> {
+async fn rounds(cluster: &mut Cluster, times: u64, seed: Seed) -> Result<()> {
     let clients = Clients::connect(cluster).await?;
-    let first = Random::seeded(seed).u64();
+    let first = seed.random().u64();
     let mut tally = Tally::default();
     let mut deposed: BTreeMap<u16, u64> = BTreeMap::new();
     let mut longest_ms = 0;
     for round in 0..times {
-        let began_us = env.clock.monotonic_us();
+        let began = Instant::now();
         let key = format!("deposed-{first:016x}-{round:05}");
         let leader = one_round(cluster, &clients, &key, &mut tally)
             .await
             .with_context(|| format!("round {} of {times}", round + 1))?;
         *deposed.entry(leader).or_default() += 1;
         cluster.wait_ready().await?;
-        longest_ms = longest_ms.max((env.clock.monotonic_us() - began_us) / 1000);
+        longest_ms = longest_ms.max(began.elapsed().as_millis());
     }
     println!(
         "{times} leaders deposed, by node: {deposed:?}; the longest round took {longest_ms} ms"
@@ -144,19 +148,16 @@ async fn one_round(
     let node = u16::try_from(leader.0)?;
     let elsewhere = clients.without.get(usize::from(node) - 1).context("no such node")?;
     cluster.pause(node)?;
-    let succeeded = write_via_new_leader(elsewhere, key, leader).await;
-    if succeeded.is_err() {
-        cluster.resume(node)?;
-    }
-    succeeded?;
-    clients.written.clear();
+    let written = elsewhere.put(key.to_owned(), NEW).deadline(ELECTION_TIMEOUT).await?;
+    ensure!(written.receipt.node != leader, "the paused node acknowledged a write");
+    clients.network.record();
     let reads = (0..READS).map(|index| {
         let read = clients.reader.get(key.to_owned()).strict(index % 3 == 2).from_node(leader);
         read.deadline(DEADLINE).into_future()
     });
     let (responses, resumed) = tokio::join!(join_all(reads), async {
         let sent = wait_until("the reads are sent", DEADLINE, || async {
-            clients.written.count(key.as_bytes()) >= READS
+            clients.network.written(key.as_bytes()) >= READS
         });
         let sent = sent.await;
         cluster.resume(node)?;
@@ -191,13 +192,6 @@ async fn prepare(clients: &Clients, key: &str) -> Result<NodeId> {
         return Ok(leader);
     }
     bail!("the leader of {key} failed to serve a read in {MAX_SETUP_ATTEMPTS} attempts")
-}
-
-/// Writes the new value and checks that a node other than the paused leader acknowledged it.
-async fn write_via_new_leader(elsewhere: &Client, key: &str, deposed: NodeId) -> Result<()> {
-    let written = elsewhere.put(key.to_owned(), NEW).deadline(ELECTION_TIMEOUT).await?;
-    ensure!(written.receipt.node != deposed, "the paused node acknowledged a write");
-    Ok(())
 }
 
 #[cfg(test)]

@@ -6,19 +6,21 @@
 //! Pass criteria: no operation fails, p99 stays below 250 ms, and within a minute the table files of each node shrink
 //! to a quarter of the size of the expired values, or to 8 MiB.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::Client;
-use annulus_runtime::{Disk as _, Env, Random, RealDisk};
+use annulus_runtime::{Disk as _, Random, RealDisk};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::open_loop::OpenLoop;
-use crate::cluster::{Cluster, READY};
+use super::setup::{on_cluster, positive};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::load::{Load, Spec};
 use crate::process::wait_until;
+use crate::program::Program;
 
 const MAX_P99: Duration = Duration::from_millis(250);
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,33 +33,39 @@ const VALUE_BYTES: u64 = 104;
 const BATCH_KEYS: u64 = 250;
 const BATCHES_IN_FLIGHT: usize = 16;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    /// Number of keys that expire.
-    pub keys: u64,
-    /// Time from the first write until all keys expire.
-    pub ttl: Duration,
-    /// Rate of the background reads and writes, per second.
-    pub rate: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Number of keys
+    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = positive())]
+    keys: u64,
+    /// Time until the keys expire
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = positive())]
+    seconds: u64,
+    /// Other requests per second
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = positive())]
+    rate: u64,
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let mut cluster = Cluster::start(&options.program, 3, "expiry").await?;
-    Box::pin(drive(&cluster, options)).await.inspect_err(|_| cluster.keep())
+    on_cluster(&options.program, "expiry", Layout::default(), async |cluster| {
+        drive(cluster, options).await
+    })
+    .await
 }
 
 async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
-    let (env, client) = (Env::real()?, cluster.warm_client().await?);
+    let client = cluster.warm_client().await?;
     let began = Instant::now();
-    let deadline = began + options.ttl;
+    let deadline = began + Duration::from_secs(options.seconds);
     fill(&client, options.keys, deadline).await?;
     println!("{} keys written in {:.1?}", options.keys, began.elapsed());
     sleep_until(deadline - BASELINE).await;
     let full_bytes = table_bytes(cluster);
-    let load = OpenLoop::start(&env, client.clone(), options.rate, Random::seeded(1));
+    let mut load = Load::start(Spec::open_loop(options.rate, 1), vec![client.clone()]);
     sleep_until(deadline).await;
-    println!("baseline: p99 {:.1?}", load.begin_span().p99);
+    println!("baseline: p99 {:.1?}", load.begin_span().p99());
 
     wait_until("every replica has expired the keys", EXPIRY_TIMEOUT, || async {
         sleep(STATUS_INTERVAL).await;
@@ -66,10 +74,11 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
     .await?;
     let took = deadline.elapsed();
     // Include the operations that are still in flight.
-    load.served(&[]).await?;
+    load.wait_served(&[]).await?;
     let wait = load.begin_span();
-    println!("keys expired in {took:.1?}; latency meanwhile: p99 {:.1?}, max {wait}", wait.p99);
-    load.finish().await?;
+    println!("keys expired in {took:.1?}; latency meanwhile: p99 {:.1?}, max {wait}", wait.p99());
+    load.finish(&client).await?;
+    load.ensure_no_failures()?;
 
     let (idle, max_bytes) = (Instant::now(), MIN_TABLE_BYTES.max(options.keys * VALUE_BYTES / 4));
     let reclaimed = wait_until("the space is reclaimed", RECLAIM_TIMEOUT, || async {
@@ -82,7 +91,7 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         table_bytes(cluster) >> 20,
         idle.elapsed()
     );
-    ensure!(wait.p99 < MAX_P99, "p99 latency was {:.1?}, limit {MAX_P99:?}", wait.p99);
+    ensure!(wait.p99() < MAX_P99, "p99 latency was {:.1?}, limit {MAX_P99:?}", wait.p99());
     reclaimed
 }
 

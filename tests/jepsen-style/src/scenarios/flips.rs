@@ -10,12 +10,16 @@ use std::time::Duration;
 
 use annulus_client::{Client, Consistency, ErrorKind, NodeId};
 use annulus_runtime::disk::{Disk as _, read_file};
-use annulus_runtime::{Env, Open, Random, RealDisk};
+use annulus_runtime::{Open, Random, RealDisk};
 use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
 use futures_util::StreamExt as _;
+use tokio::time::{Instant, sleep};
 
-use super::sleep_for;
+use super::setup::{Seed, on_cluster};
 use crate::cluster::{Cluster, Layout};
+use crate::faults::status;
+use crate::program::Program;
 
 const KEYS: u64 = 400;
 /// Large enough that the keys together fill several engine tables.
@@ -56,10 +60,21 @@ struct Tally {
     /// Restarts after the node exited on its own.
     restarts: u64,
     rejections: u64,
-    slowest_ms: u64,
+    slowest_ms: u128,
 }
 
-pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    program: Program,
+    /// Bits to flip, 20 per restart
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
+    flips: u64,
+    #[command(flatten)]
+    seed: Seed,
+}
+
+pub async fn run(options: &Options) -> Result<()> {
     let variable = |name: &str, value: &str| (format!("ANNULUS_{name}"), value.to_owned());
     let variables = vec![
         variable("MEMORY", "64MiB"),
@@ -68,12 +83,8 @@ pub async fn run(program: &Path, flips: u64, seed: u64) -> Result<()> {
         variable("VERIFY_EVERY", "5s"),
     ];
     let layout = Layout { variables, ..Layout::default() };
-    let mut cluster = Cluster::start_with_layout(program, "flips", &layout).await?;
-    let outcome = Box::pin(corrupt_all(&mut cluster, flips, seed)).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+    on_cluster(&options.program, "flips", layout, async |cluster| drive(cluster, options).await)
+        .await
 }
 
 fn key(index: u64) -> String {
@@ -86,8 +97,8 @@ fn value(index: u64) -> Vec<u8> {
     (0..VALUE_BYTES / 8).flat_map(|_| random.u64().to_le_bytes()).collect()
 }
 
-async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()> {
-    let (env, random) = (Env::real()?, Random::seeded(seed));
+async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
+    let (flips, random) = (options.flips, options.seed.random());
     let client = cluster.client().await?;
     for index in 0..KEYS {
         client.put(key(index), value(index)).deadline(REPAIR_TIMEOUT).await?;
@@ -106,12 +117,11 @@ async fn corrupt_all(cluster: &mut Cluster, flips: u64, seed: u64) -> Result<()>
         tally.flips += flip(&cluster.data_dir(node), class, &random)?;
         cluster.start_node(node)?;
         tally.starts += 1;
-        let began_us = env.clock.monotonic_us();
-        let healed = Box::pin(heal(&env, cluster, &client, node, tally)).await;
+        let began = Instant::now();
+        let healed = Box::pin(heal(cluster, &client, node, tally)).await;
         healed
             .with_context(|| format!("round {start}: node {node}: {} not repaired", class.name))?;
-        let took_ms = (env.clock.monotonic_us() - began_us) / 1_000;
-        tally.slowest_ms = tally.slowest_ms.max(took_ms);
+        tally.slowest_ms = tally.slowest_ms.max(began.elapsed().as_millis());
     }
     if flips >= FLIPS_PER_START * CLASSES.len() as u64 {
         let untouched = tallies.iter().find(|(_, tally)| tally.flips == 0);
@@ -193,14 +203,8 @@ fn flip(dir: &Path, class: &Class, random: &Random) -> Result<u64> {
 }
 
 /// Reads all keys from the node until it serves them all, restarting it whenever it exits.
-async fn heal(
-    env: &Env,
-    cluster: &mut Cluster,
-    client: &Client,
-    node: u16,
-    tally: &mut Tally,
-) -> Result<()> {
-    let limit = tokio::time::Instant::now() + REPAIR_TIMEOUT;
+async fn heal(cluster: &mut Cluster, client: &Client, node: u16, tally: &mut Tally) -> Result<()> {
+    let limit = Instant::now() + REPAIR_TIMEOUT;
     loop {
         if cluster.exit_status(node)?.is_some() {
             tally.restarts += 1;
@@ -211,11 +215,8 @@ async fn heal(
             return Ok(());
         }
         tally.rejections += rejected_reads;
-        ensure!(
-            tokio::time::Instant::now() < limit,
-            "reads of {rejected_reads} keys are still rejected"
-        );
-        sleep_for(env, PAUSE).await?;
+        ensure!(Instant::now() < limit, "reads of {rejected_reads} keys are still rejected");
+        sleep(PAUSE).await;
     }
 }
 
@@ -242,11 +243,5 @@ async fn rejected_reads(client: &Client, node: NodeId) -> Result<u64> {
 /// Returns whether every group has three healthy members and no move is running, so the next node can be corrupted.
 async fn is_healthy(client: &Client) -> bool {
     let Ok(status) = client.status(false).await else { return false };
-    let replicas = || status.nodes.iter().flat_map(|node| &node.replicas);
-    let works = |replica: u64| replicas().any(|it| it.replica == replica && it.halted.is_empty());
-    let Some(table) = &status.table else { return false };
-    let mut groups = table.groups.iter().map(|group| &group.members).chain([&status.manager]);
-    let are_healthy = groups
-        .all(|members| members.len() == 3 && members.iter().all(|member| works(member.replica)));
-    are_healthy && status.overview.is_some_and(|overview| overview.moves.is_empty())
+    status::ensure_replicated(&status, &[1, 2, 3]).and(status::ensure_no_moves(&status)).is_ok()
 }

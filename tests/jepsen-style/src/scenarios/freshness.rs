@@ -1,11 +1,7 @@
 //! Checks that session and bounded reads stay fresh, and are rarely rejected, during kills and moves.
 //!
-//! Each client is a session that writes its own keys and reads all keys. The guarantees are:
-//! - `session`: a session sees everything that it has written or read, from any replica and in any mode (R5), and never
-//!   gets `HistoryLost`.
-//! - `bounded(1s)`: the read reflects every write acknowledged more than a second before it was sent, and its receipt
-//!   confirms that bound (R4).
-//! - Neither mode returns a value that was not written.
+//! Each client is a session that writes its own keys and reads all keys. The load's model checks every read
+//! against the guarantee of its mode, `session` or `bounded(1s)`.
 //!
 //! For the first 20 s there are no faults, and `any` reads sample the followers' staleness bounds. Then faults
 //! alternate with calm periods. A fault either kills and restarts a node, or moves replicas by adding, draining or
@@ -21,46 +17,33 @@
 //! - Between faults, followers serve at least a third of the reads of each mode. Otherwise the run proves nothing.
 //!   Clients rotate through a group's members, so followers normally serve two thirds.
 //!
-//! All required read counts refer to successful reads. `tracking` records writes and read results, and `nemesis`
-//! injects the faults.
+//! All required read counts refer to successful reads. Kills and moves never overlap, so each rejected read can be
+//! attributed to one of them. The `moves` scenario covers the combination.
 
-mod nemesis;
-mod tracking;
-
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_client::{
-    Client, Consistency, Error, ErrorKind, Found, MayHaveApplied, NodeId, Role, Session,
-};
-use annulus_runtime::{Clock, Env, Random};
+use annulus_client::{Consistency, NodeId, Receipt, Role};
+use annulus_runtime::Random;
 use anyhow::{Result, ensure};
-use parking_lot::Mutex;
+use clap::Args;
+use tokio::time::{Instant, sleep};
 
-use self::nemesis::Nemesis;
-use self::tracking::{Count, Key, Kind, Phase, Tally};
-use crate::client_tasks::ClientTasks;
-use crate::cluster::Cluster;
-use crate::process::wait_until;
-use crate::workloads::number_of;
+use super::setup::{Seed, on_cluster, positive};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::faults::nodes::Outage;
+use crate::faults::{admin, nodes, waits};
+use crate::load::{Count, Load, Op, Pace, Phase, Samples, Spec, Stats};
+use crate::process::{ticker, wait_until};
+use crate::program::Program;
 
-const NODES: u16 = 3;
 /// Raft groups per node. Few, so that a rebalance takes one minute instead of five.
 const LANES: u32 = 2;
 /// Number of keys that each client writes.
-const KEYS_EACH: usize = 4;
+const KEYS_EACH: u64 = 4;
 /// Interval between a client's operations. Unpaced clients would saturate the machine and measure their own load.
 const PACE: Duration = Duration::from_millis(5);
-/// On average, one in this many operations is a write.
-const WRITES_ONE_IN: u64 = 10;
-const WRITE_DEADLINE: Duration = Duration::from_secs(5);
 /// Deadline of one read. It is shorter than any fault, so reads fail during an election.
 const READ_DEADLINE: Duration = Duration::from_secs(1);
-const BOUND: Duration = Duration::from_secs(1);
-const BOUND_US: u64 = 1_000_000;
 const HEALTHY: Duration = Duration::from_secs(20);
 /// Interval between two samples of the followers' staleness bounds.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -70,380 +53,236 @@ const HEALTHY_BOUND_US: u64 = 250_000;
 const FOLLOWERS_ONE_IN: u64 = 3;
 /// Time allowed for the clients to complete a required number of reads.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
+/// Reads still count towards a fault for this long after the cluster is ready again.
+const COOLDOWN: Duration = Duration::from_secs(2);
+/// Number of successful reads to wait for while a killed node is down.
+const READS_WHILE_DOWN: u64 = 2_000;
+/// Each pause between faults lasts until the clients have made 1/N of the run's required reads.
+const CALM_ONE_IN: u64 = 20;
+/// Time allowed for one rebalance.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
+/// Minimum number of rounds through all faults, so that a node is added, drained and undrained.
+const MIN_ROUNDS: usize = 3;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// Kills a node with SIGKILL and restarts it.
-    Kill,
-    /// Moves replicas by adding, draining or undraining a node.
-    Moves,
-}
+const MODES: [(&str, Op); 2] = [("session", Op::SessionGet), ("bounded", Op::BoundedGet)];
+const PHASES: [(&str, Phase); 4] = [
+    ("before all faults", Phase::Healthy),
+    ("between faults", Phase::Calm),
+    ("kills", Phase::Kill),
+    ("moves", Phase::Moves),
+];
 
-impl Fault {
-    /// Parses a comma-separated list of fault names, or `none`. Returns `None` for an unknown name.
-    #[must_use]
-    pub fn list(names: &str) -> Option<Vec<Self>> {
-        if names == "none" {
-            return Some(Vec::new());
-        }
-        let known = |name: &str| match name {
-            "kill" => Some(Self::Kill),
-            "moves" => Some(Self::Moves),
-            _ => None,
-        };
-        names.split(',').map(known).collect()
-    }
-}
-
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    /// Minimum number of successful reads, half in each mode.
-    pub reads: u64,
-    /// Number of clients. Each is a session that runs a closed loop.
-    pub clients: u64,
-    /// The faults to inject in rotation.
-    pub faults: Vec<Fault>,
-    /// Random seed for keys and fault targets. Timing is not reproducible.
-    pub seed: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Reads to check
+    #[arg(long, value_name = "N", default_value_t = 200_000)]
+    reads: u64,
+    /// Concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = positive())]
+    clients: u64,
+    /// A list of kill and moves, or none
+    #[arg(long, value_name = "NAME,...", default_value = "kill,moves", value_parser = faults)]
+    faults: Box<[Phase]>,
+    #[command(flatten)]
+    seed: Seed,
 }
 
-struct Shared {
-    clock: Clock,
-    stop: AtomicBool,
-    phase: Mutex<Phase>,
-    /// The keys in use. Each client writes `KEYS_EACH` consecutive ones.
-    keys: Vec<Mutex<Arc<Key>>>,
-    writes: AtomicU64,
-    /// Number of writes with an unknown outcome. The key of such a write is never used again.
-    unknown_writes: AtomicU64,
-    tally: Mutex<Tally>,
-}
-
-/// A client: its session, and the highest value that it has seen for each key.
-struct Reader {
-    shared: Arc<Shared>,
-    session: Session,
-    seen: BTreeMap<String, u64>,
+fn faults(list: &str) -> Result<Box<[Phase]>, &'static str> {
+    let known = |name| match name {
+        "kill" => Ok(Phase::Kill),
+        "moves" => Ok(Phase::Moves),
+        _ => Err("expected a list of kill and moves, or none"),
+    };
+    if list == "none" { Ok(Box::default()) } else { list.split(',').map(known).collect() }
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    ensure!(options.clients > 0, "--clients must be at least 1");
-    let env = Env::real()?;
-    let mut cluster =
-        Cluster::start_with_lanes(&options.program, NODES, "freshness", LANES).await?;
-    let outcome = drive(&env, &mut cluster, options).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+    let layout = Layout { lanes: LANES, ..Layout::default() };
+    on_cluster(&options.program, "freshness", layout, async |cluster| {
+        let (keys, random) = (options.clients * KEYS_EACH, options.seed.random());
+        let spec = Spec {
+            mix: vec![(Op::Put, 2), (Op::SessionGet, 9), (Op::BoundedGet, 9)],
+            pace: Pace::Every(PACE),
+            read_deadline: Some(READ_DEADLINE),
+            ..Spec::steady(keys, options.seed.get())
+        };
+        let mut load = Load::start(spec, cluster.clients(options.clients).await?);
+        let any_key = || load.register_name(random.below(keys));
+        let p99_us = sample_followers(cluster, any_key, &random).await?.report()?;
+        inject_faults(cluster, options, &load, &random).await?;
+        load.stop().await?;
+        let available = check_availability(&load.stats());
+        load.finish(&cluster.client().await?).await.and(available)?;
+        ensure!(
+            p99_us <= HEALTHY_BOUND_US,
+            "staleness bounds of healthy followers: p99 {p99_us} us, limit {HEALTHY_BOUND_US} us"
+        );
+        println!("no read was staler than guaranteed");
+        Ok(())
+    })
+    .await
 }
 
-async fn drive(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let random = Random::seeded(options.seed);
-    let shared = Arc::new(Shared::new(env.clock.clone(), options.clients)?);
-    let mut client_tasks = ClientTasks::new(&env.tasks);
-    for index in 0..options.clients {
-        let reader = Reader {
-            shared: Arc::clone(&shared),
-            session: cluster.client().await?.session(),
-            seen: BTreeMap::new(),
+/// Runs until each mode has half of the required reads and each fault has occurred [`MIN_ROUNDS`] times.
+async fn inject_faults(
+    cluster: &mut Cluster,
+    options: &Options,
+    load: &Load,
+    random: &Random,
+) -> Result<()> {
+    let Options { faults, reads, .. } = options;
+    let is_short = |(_, op)| load.stats().count(|_, of| of == op).succeeded < reads.div_ceil(2);
+    let (mut turns, mut has_added, mut drained) = (0, false, None);
+    let mut rotation = faults.iter().cycle();
+    load.stats().phase = Phase::Calm;
+    while turns < faults.len() * MIN_ROUNDS || MODES.into_iter().any(is_short) {
+        wait_for_reads(load, Phase::Calm, reads / CALM_ONE_IN + 1).await?;
+        let Some(&fault) = rotation.next() else { continue };
+        let (client, began) = (cluster.client().await?, Instant::now());
+        load.stats().phase = fault;
+        let what = if fault == Phase::Kill {
+            let node = nodes::pick(cluster, random);
+            Outage::Kill
+                .during(cluster, node, wait_for_reads(load, fault, READS_WHILE_DOWN))
+                .await?;
+            wait_until("every node responds", READY, || async {
+                client.status(false).await.is_ok_and(|it| it.nodes.len() == cluster.nodes().len())
+            })
+            .await?;
+            format!("node {node} killed and restarted")
+        } else if !has_added {
+            has_added = true;
+            format!("node {} added", cluster.add_node()?)
+        } else if let Some(node) = drained.take() {
+            admin::drain(&client, node, false).await?;
+            format!("node {node} undrained")
+        } else {
+            let node = *drained.insert(nodes::pick(cluster, random));
+            admin::drain(&client, node, true).await?;
+            format!("node {node} drained")
         };
-        client_tasks.add(reader.run(index, Random::seeded(options.seed.wrapping_add(index + 1))));
+        if fault == Phase::Moves {
+            waits::balanced(cluster, MOVES_TIMEOUT).await?;
+        }
+        cluster.wait_ready().await?;
+        sleep(COOLDOWN).await;
+        load.stats().phase = Phase::Calm;
+        println!("fault: {what}, {} ms in total", began.elapsed().as_millis());
+        turns += 1;
     }
-    let bounds = shared.watch_followers(&cluster.client().await?, &random).await;
-    shared.begin(Phase::Calm);
-    let bound_us = bounds.report()?;
-    Nemesis::new(&shared, random).run(cluster, options).await?;
-    shared.stop.store(true, Ordering::Relaxed);
-    client_tasks.join().await?;
-    shared.verdict(options.reads)?;
-    ensure!(
-        bound_us <= HEALTHY_BOUND_US,
-        "staleness bounds of healthy followers: p99 {bound_us} us, limit {HEALTHY_BOUND_US} us"
-    );
-    println!("no read was staler than guaranteed");
     Ok(())
 }
 
-impl Shared {
-    fn new(clock: Clock, clients: u64) -> Result<Self> {
-        let keys = usize::try_from(clients)? * KEYS_EACH;
-        let key = |index: usize| Mutex::new(Arc::new(Key::new(format!("fresh-{index}-0"))));
-        Ok(Self {
-            clock,
-            stop: AtomicBool::new(false),
-            phase: Mutex::default(),
-            keys: (0..keys).map(key).collect(),
-            writes: AtomicU64::new(0),
-            unknown_writes: AtomicU64::new(0),
-            tally: Mutex::default(),
-        })
-    }
+fn reads_in(stats: &Stats, phase: Phase) -> Count {
+    stats.count(|at, op| at == phase && !op.is_write())
+}
 
-    fn key(&self, index: usize) -> Arc<Key> {
-        Arc::clone(&self.keys[index].lock())
-    }
+async fn wait_for_reads(load: &Load, phase: Phase, more: u64) -> Result<()> {
+    let wanted = reads_in(&load.stats(), phase).succeeded + more;
+    let is_reached = |stats: &Stats| reads_in(stats, phase).succeeded >= wanted;
+    load.wait("the clients complete more reads", PROGRESS_TIMEOUT, is_reached).await
+}
 
-    fn some_place(&self, random: &Random) -> usize {
-        random.below(self.keys.len() as u64) as usize
+/// Prints the reads of each phase, and checks how many were rejected and how many followers served.
+fn check_availability(stats: &Stats) -> Result<()> {
+    let count = |phase, op| stats.count(|at, of| (at, of) == (phase, op));
+    for (name, phase) in PHASES {
+        let modes = MODES.map(|(mode, op)| {
+            let reads = count(phase, op);
+            let (served, rejected) = (reads.succeeded, reads.failed());
+            let percent = reads.by_followers * 100 / served.max(1);
+            format!("{served} {mode} reads served, {percent}% by followers, {rejected} rejected")
+        });
+        let errors = reads_in(stats, phase).errors.into_iter();
+        let errors: Vec<String> = errors.map(|(kind, times)| format!("{kind} {times}")).collect();
+        println!("{name}: {} [{}]", modes.join("; "), errors.join(", "));
     }
-
-    /// Replaces the key at `index` with a new one, after a write with an unknown outcome.
-    fn renew(&self, index: usize) {
-        let suffix = self.unknown_writes.fetch_add(1, Ordering::Relaxed) + 1;
-        *self.keys[index].lock() = Arc::new(Key::new(format!("fresh-{index}-{suffix}")));
-    }
-
-    fn begin(&self, phase: Phase) {
-        *self.phase.lock() = phase;
-    }
-
-    fn now(&self) -> Phase {
-        *self.phase.lock()
-    }
-
-    fn reads(&self, of: impl Fn(Phase, Kind) -> bool) -> Count {
-        self.tally.lock().count(of)
-    }
-
-    /// Waits for `more` additional successful reads in the phases that `of` selects.
-    async fn wait_for_reads(&self, more: u64, of: impl Fn(Phase) -> bool) -> Result<()> {
-        let reads = || self.reads(|phase, _| of(phase)).succeeded;
-        let until = reads() + more;
-        wait_until("the clients complete more reads", PROGRESS_TIMEOUT, || async {
-            reads() >= until
-        })
-        .await
-    }
-
-    /// Samples the staleness bounds that followers report.
-    async fn watch_followers(&self, client: &Client, random: &Random) -> Bounds {
-        let mut bounds = Bounds::default();
-        let mut ticker = tokio::time::interval(POLL_INTERVAL);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let end_us = self.clock.monotonic_us() + HEALTHY.as_micros() as u64;
-        while self.clock.monotonic_us() < end_us {
-            ticker.tick().await;
-            let name = self.key(self.some_place(random)).name.clone();
-            let node = NodeId(random.below(u64::from(NODES)) as u32 + 1);
-            let any = client.get(name).consistency(Consistency::Any).from_node(node);
-            match any.deadline(READ_DEADLINE).await {
-                Ok(found) if found.receipt.role == Role::Follower => {
-                    match found.receipt.staleness_bound_us {
-                        Some(bound_us) => bounds.known_us.push(bound_us),
-                        None => bounds.unknown += 1,
-                    }
-                }
-                Ok(_) => {}
-                Err(_) => bounds.failed += 1,
-            }
-        }
-        bounds
-    }
-
-    fn verdict(&self, min_reads: u64) -> Result<()> {
-        let tally = self.tally.lock();
-        for (name, phase) in Phase::ALL {
-            let count = |kind: Kind| tally.count(|at, of| at == phase && of == kind);
-            let (session, bounded) = (count(Kind::Session), count(Kind::Bounded));
-            let errors: Vec<String> = tally
-                .rejections
-                .iter()
-                .filter(|((at, _), _)| *at == phase)
-                .map(|((_, error), times)| format!("{error} {times}"))
-                .collect();
-            println!(
-                "{name}: {} session reads served, {}% by followers, {} rejected; {} bounded reads served, {}% by \
-                    followers, {} rejected [{}]",
-                session.succeeded,
-                session.followers_percent(),
-                session.rejected,
-                bounded.succeeded,
-                bounded.followers_percent(),
-                bounded.rejected,
-                errors.join(", ")
-            );
-        }
-        println!(
-            "{} writes, {} with an unknown outcome",
-            self.writes.load(Ordering::Relaxed),
-            self.unknown_writes.load(Ordering::Relaxed)
+    for (mode, op) in MODES {
+        let Count { succeeded, by_followers, .. } = count(Phase::Calm, op);
+        ensure!(
+            succeeded > 0 && by_followers * FOLLOWERS_ONE_IN >= succeeded,
+            "followers served {by_followers} of {succeeded} {mode} reads between faults, need one in {FOLLOWERS_ONE_IN}"
         );
-        for violation in &tally.shown {
-            println!("violation: {violation}");
-        }
-        ensure!(tally.violations == 0, "{} reads violated their guarantee", tally.violations);
-        for kind in [Kind::Session, Kind::Bounded] {
-            let succeeded = tally.count(|_, of| of == kind).succeeded;
-            let wanted = min_reads.div_ceil(2);
-            ensure!(
-                succeeded >= wanted,
-                "only {succeeded} {kind:?} reads succeeded, need {wanted}"
-            );
-            let calm = tally.count(|phase, of| (phase, of) == (Phase::Calm, kind));
-            ensure!(
-                calm.succeeded > 0 && calm.by_followers * FOLLOWERS_ONE_IN >= calm.succeeded,
-                "followers served {} of {} {kind:?} reads between faults, need one in {FOLLOWERS_ONE_IN}",
-                calm.by_followers,
-                calm.succeeded
-            );
-        }
-        for (name, phase) in Phase::ALL.into_iter().filter(|(_, phase)| *phase != Phase::Kill) {
-            let count = tally.count(|at, _| at == phase);
-            ensure!(
-                count.rejected * 100 <= count.all(),
-                "{name}: {} of {} reads were rejected, limit 1%",
-                count.rejected,
-                count.all()
-            );
-        }
-        Ok(())
     }
+    for (name, phase) in PHASES.into_iter().filter(|(_, phase)| *phase != Phase::Kill) {
+        let reads = reads_in(stats, phase);
+        let (rejected, all) = (reads.failed(), reads.failed() + reads.succeeded);
+        ensure!(rejected * 100 <= all, "{name}: {rejected} of {all} reads were rejected, limit 1%");
+    }
+    Ok(())
 }
 
 /// Samples of the staleness bounds of healthy followers.
 #[derive(Debug, Default)]
 struct Bounds {
     known_us: Vec<u64>,
-    unknown: u64,
-    failed: u64,
+    unknown: usize,
+    failed: usize,
+}
+
+async fn sample_followers(
+    cluster: &Cluster,
+    any_key: impl Fn() -> String,
+    random: &Random,
+) -> Result<Bounds> {
+    let (client, mut bounds) = (cluster.client().await?, Bounds::default());
+    let (mut ticks, end) = (ticker(POLL_INTERVAL), Instant::now() + HEALTHY);
+    while ticks.tick().await < end {
+        let node = NodeId(nodes::pick(cluster, random).into());
+        let any = client.get(any_key()).consistency(Consistency::Any).from_node(node);
+        match any.deadline(READ_DEADLINE).await.map(|found| found.receipt) {
+            Ok(receipt) if receipt.role != Role::Follower => {}
+            Ok(Receipt { staleness_bound_us: Some(us), .. }) => bounds.known_us.push(us),
+            Ok(_) => bounds.unknown += 1,
+            Err(_) => bounds.failed += 1,
+        }
+    }
+    Ok(bounds)
 }
 
 impl Bounds {
-    /// Returns a percentile of all samples in microseconds, or `u64::MAX` if that sample has no bound.
-    fn percentile_us(&self, percent: u64) -> u64 {
-        let samples = self.samples();
-        let mut all_us = self.known_us.clone();
-        all_us.resize(usize::try_from(samples).unwrap_or(usize::MAX), u64::MAX);
-        all_us.sort_unstable();
-        let index = (samples * percent / 100).min(samples.saturating_sub(1));
-        all_us.get(usize::try_from(index).unwrap_or(usize::MAX)).copied().unwrap_or(u64::MAX)
-    }
-
-    /// Total number of samples, including failed reads and replies without a staleness bound.
-    fn samples(&self) -> u64 {
-        self.known_us.len() as u64 + self.unknown + self.failed
-    }
-
-    /// Prints the distribution and returns its p99 in microseconds.
-    fn report(&self) -> Result<u64> {
-        ensure!(!self.known_us.is_empty(), "no follower reported a staleness bound");
-        let shown = |percent: u64| match self.percentile_us(percent) {
+    /// Prints the distribution and returns its p99 in microseconds. A sample without a bound counts as `u64::MAX`.
+    fn report(self) -> Result<u64> {
+        let Self { known_us, unknown, failed } = self;
+        ensure!(!known_us.is_empty(), "no follower reported a staleness bound");
+        let all = Samples([known_us, vec![u64::MAX; unknown + failed]].concat());
+        let (reads, quantiles_us) = (all.0.len(), all.quantiles_us([500, 990, 1_000]));
+        let [p50, p99, max] = quantiles_us.map(|us| match us {
             u64::MAX => "unknown".to_owned(),
-            bound_us => format!("{} ms", bound_us / 1000),
-        };
+            _ => format!("{} ms", us / 1_000),
+        });
         println!(
-            "healthy: staleness bounds of {} `any` reads at followers: p50 {}, p99 {}, max {}; {} unknown, {} reads \
-                failed",
-            self.samples(),
-            shown(50),
-            shown(99),
-            shown(100),
-            self.unknown,
-            self.failed
+            "healthy: staleness bounds of {reads} `any` reads at followers: p50 {p50}, p99 {p99}, max {max}; \
+             {unknown} unknown, {failed} reads failed"
         );
-        Ok(self.percentile_us(99))
+        Ok(quantiles_us[1])
     }
-}
-
-impl Reader {
-    async fn run(mut self, client: u64, random: Random) {
-        let own = client as usize * KEYS_EACH;
-        let mut ticker = tokio::time::interval(PACE);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut turn = client;
-        while !self.shared.stop.load(Ordering::Relaxed) {
-            ticker.tick().await;
-            if random.below(WRITES_ONE_IN) == 0 {
-                self.write(own + random.below(KEYS_EACH as u64) as usize).await;
-            } else {
-                let kind = if turn.is_multiple_of(2) { Kind::Session } else { Kind::Bounded };
-                turn += 1;
-                self.read(self.shared.some_place(&random), kind).await;
-            }
-        }
-    }
-
-    async fn write(&mut self, index: usize) {
-        let key = self.shared.key(index);
-        let written = key.next();
-        let put = self.session.put(key.name.clone(), written.to_string());
-        match put.deadline(WRITE_DEADLINE).await {
-            Ok(_) => {
-                key.acknowledge(written, self.shared.clock.monotonic_us());
-                self.shared.writes.fetch_add(1, Ordering::Relaxed);
-                self.seen.insert(key.name.clone(), written);
-            }
-            Err(error) if error.may_have_applied == MayHaveApplied::No => {}
-            Err(_) => self.shared.renew(index),
-        }
-    }
-
-    async fn read(&mut self, index: usize, kind: Kind) {
-        let (key, begin) = (self.shared.key(index), self.shared.now());
-        let sent_us = self.shared.clock.monotonic_us();
-        let seen = self.seen.get(&key.name).copied().unwrap_or(0);
-        let (lower_bound, consistency) = match kind {
-            Kind::Session => (seen, Consistency::Session),
-            Kind::Bounded => {
-                (key.lower_bound(sent_us.saturating_sub(BOUND_US)), Consistency::Bounded(BOUND))
-            }
-        };
-        let get = self.session.get(key.name.clone()).consistency(consistency);
-        let response = get.deadline(READ_DEADLINE).await;
-        let phase = begin.until(self.shared.now());
-        let checked = check_read(&key, kind, lower_bound, &response);
-        if let Ok(Some(found)) = checked {
-            self.seen.insert(key.name.clone(), found.max(seen));
-        }
-        let mut tally = self.shared.tally.lock();
-        match &response {
-            Ok(found) => tally.record_response(phase, kind, found.receipt.role),
-            Err(error) => tally.rejected(phase, kind, error.kind.name()),
-        }
-        if let Err(problem) = checked {
-            let name = &key.name;
-            tally.violated(format!("{kind:?} read of {name} sent at {sent_us} us: {problem}"));
-        }
-    }
-}
-
-/// Validates one read. Returns the value read, `None` if the read was rejected, or a description of the violation.
-fn check_read(
-    key: &Key,
-    kind: Kind,
-    lower_bound: u64,
-    response: &Result<Found, Error>,
-) -> Result<Option<u64>, String> {
-    let found = match response {
-        Ok(found) => found,
-        Err(Error { kind: ErrorKind::HistoryLost, .. }) => {
-            return Err("the session got HistoryLost".to_owned());
-        }
-        Err(_) => return Ok(None),
-    };
-    let receipt = &found.receipt;
-    let value_read = match &found.value {
-        None => 0,
-        Some(text) => number_of(found).ok_or_else(|| format!("{text:?} was never written"))?,
-    };
-    if value_read < lower_bound {
-        return Err(format!("found {value_read}, expected {lower_bound} or later; {receipt:?}"));
-    }
-    if value_read > key.sent() {
-        return Err(format!(
-            "found {value_read}, but the last value sent is {}; {receipt:?}",
-            key.sent()
-        ));
-    }
-    let is_bound_confirmed =
-        receipt.staleness_bound_us.is_some_and(|bound_us| bound_us <= BOUND_US);
-    if kind == Kind::Bounded && !is_bound_confirmed {
-        return Err(format!("the receipt does not confirm the staleness bound: {receipt:?}"));
-    }
-    Ok(Some(value_read))
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sample_without_a_staleness_bound_counts_as_infinitely_stale() {
+        let bounds = |known: u64, unknown, failed| Bounds {
+            known_us: (0..known).map(|at| at * 1_000).collect(),
+            unknown,
+            failed,
+        };
+        assert_eq!(bounds(200, 0, 0).report().unwrap(), 198_000);
+        assert_eq!(bounds(199, 1, 0).report().unwrap(), 198_000);
+        for (unknown, failed) in [(2, 0), (0, 2), (1, 1)] {
+            assert_eq!(bounds(198, unknown, failed).report().unwrap(), u64::MAX);
+        }
+        assert!(bounds(0, 1, 0).report().is_err());
+    }
+
+    #[test]
+    fn fault_list_is_parsed_from_comma_separated_names() {
+        assert_eq!(*faults("kill,moves").unwrap(), [Phase::Kill, Phase::Moves]);
+        assert!(faults("none").unwrap().is_empty() && faults("kill,flood").is_err());
+    }
+}

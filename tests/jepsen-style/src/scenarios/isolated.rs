@@ -10,18 +10,19 @@
 //! The reading client can reach only node 1. Each sample is timestamped by this process, halfway between request and
 //! response.
 
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Consistency, ErrorKind, NodeId, Role};
-use annulus_runtime::Env;
-use anyhow::{Context, Result, ensure};
+use annulus_runtime::Clock;
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
 use futures_util::future::{join_all, try_join_all};
 
-use super::wire::Wire;
-use crate::cluster::{Cluster, READY};
+use super::setup::on_cluster;
+use crate::cluster::{Cluster, Layout, READY};
+use crate::network::FaultyNetwork;
 use crate::process::wait_until;
+use crate::program::Program;
 
 /// Enough keys that node 1 is the leader for some and a follower for others.
 const KEYS: u64 = 16;
@@ -55,42 +56,43 @@ struct Sample {
     led: bool,
 }
 
-/// Pauses two of three nodes for ten seconds and checks the pass criteria.
-pub async fn run(program: &Path) -> Result<()> {
-    let env = Env::real()?;
-    let mut cluster = Cluster::start(program, 3, "isolated").await?;
-    let outcome = isolate_and_heal(&env, &mut cluster).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    program: Program,
+}
+
+pub async fn run(options: &Options) -> Result<()> {
+    on_cluster(&options.program, "isolated", Layout::default(), async |cluster| {
+        isolate_and_heal(&Clock::real(), cluster).await
+    })
+    .await
 }
 
 fn key(index: u64) -> String {
     format!("isolated-{index}")
 }
 
-async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
+async fn isolate_and_heal(clock: &Clock, cluster: &mut Cluster) -> Result<()> {
     let client = cluster.client().await?;
     for index in 0..KEYS {
         client.put(key(index), "before").deadline(READY).await?;
     }
     // Node 1 is the home of a single group, and must lead it.
     cluster.wait_homes(&client).await?;
-    let cut = vec![cluster.endpoint(2), cluster.endpoint(3)];
-    let connecting = Client::builder()
-        .endpoints([cluster.endpoint(1)])
-        .network(Arc::new(Wire::without(cut)))
-        .connect();
+    let network = FaultyNetwork::new();
+    network.block(vec![cluster.endpoint(2), cluster.endpoint(3)]);
+    let connecting = Client::builder().endpoints([cluster.endpoint(1)]).network(network).connect();
     let inside = connecting.await.context("cannot connect to node 1")?;
     wait_until("node 1 holds every key", READY, || async {
-        sample_all(env, &inside).await.is_ok()
+        sample_all(clock, &inside).await.is_ok()
     })
     .await?;
     cluster.pause(2)?;
     cluster.pause(3)?;
-    let paused_us = env.clock.monotonic_us();
-    let (samples, rejections) = tokio::join!(watch(env, &inside), expect_rejections(env, &inside));
+    let paused_us = clock.monotonic_us();
+    let (samples, rejections) =
+        tokio::join!(watch(clock, &inside), expect_rejections(clock, &inside));
     cluster.resume(2)?;
     cluster.resume(3)?;
     let (samples, longest_us) = (samples?, rejections?);
@@ -101,15 +103,15 @@ async fn isolate_and_heal(env: &Env, cluster: &mut Cluster) -> Result<()> {
         longest_us / 1000,
         DEADLINE.as_millis()
     );
-    healed(env, cluster, &client, &inside).await
+    healed(clock, cluster, &client, &inside).await
 }
 
 /// Samples one key at node 1.
-async fn sample(env: &Env, inside: &Client, index: u64) -> Result<Sample> {
-    let sent_us = env.clock.monotonic_us();
+async fn sample(clock: &Clock, inside: &Client, index: u64) -> Result<Sample> {
+    let sent_us = clock.monotonic_us();
     let read = inside.get(key(index)).consistency(Consistency::Any).from_node(ISOLATED_NODE);
     let found = read.deadline(DEADLINE).await;
-    let answered_us = env.clock.monotonic_us();
+    let answered_us = clock.monotonic_us();
     let found = found.with_context(|| format!("the `any` read of {} failed", key(index)))?;
     ensure!(
         found.value.as_deref() == Some(b"before".as_slice()),
@@ -126,17 +128,17 @@ async fn sample(env: &Env, inside: &Client, index: u64) -> Result<Sample> {
     })
 }
 
-async fn sample_all(env: &Env, inside: &Client) -> Result<Vec<Sample>> {
-    try_join_all((0..KEYS).map(|index| sample(env, inside, index))).await
+async fn sample_all(clock: &Clock, inside: &Client) -> Result<Vec<Sample>> {
+    try_join_all((0..KEYS).map(|index| sample(clock, inside, index))).await
 }
 
 /// Samples every key repeatedly, and returns the samples grouped by key.
-async fn watch(env: &Env, inside: &Client) -> Result<Vec<Vec<Sample>>> {
+async fn watch(clock: &Clock, inside: &Client) -> Result<Vec<Vec<Sample>>> {
     let mut by_key = vec![Vec::new(); usize::try_from(KEYS)?];
     let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
     for turn in 0..SAMPLES {
         ticker.tick().await;
-        let samples = sample_all(env, inside).await?;
+        let samples = sample_all(clock, inside).await?;
         if turn < WARMUP_SAMPLES {
             continue;
         }
@@ -148,14 +150,14 @@ async fn watch(env: &Env, inside: &Client) -> Result<Vec<Vec<Sample>>> {
 }
 
 /// Checks that linearizable reads of every key are rejected. Returns the slowest rejection in microseconds.
-async fn expect_rejections(env: &Env, inside: &Client) -> Result<u64> {
+async fn expect_rejections(clock: &Clock, inside: &Client) -> Result<u64> {
     tokio::time::sleep(LEASE_EXPIRY).await;
     let mut longest_us = 0;
     for _ in 0..REJECTION_ROUNDS {
         let reads = (0..KEYS).map(|index| async move {
-            let sent_us = env.clock.monotonic_us();
+            let sent_us = clock.monotonic_us();
             let read = inside.get(key(index)).deadline(DEADLINE).await;
-            (index, read, env.clock.monotonic_us() - sent_us)
+            (index, read, clock.monotonic_us() - sent_us)
         });
         for (index, read, took_us) in join_all(reads).await {
             let name = key(index);
@@ -232,15 +234,15 @@ fn check_samples(by_key: &[Vec<Sample>], paused_us: u64) -> Result<()> {
     Ok(())
 }
 
-async fn healed(env: &Env, cluster: &Cluster, client: &Client, inside: &Client) -> Result<()> {
-    let resumed_us = env.clock.monotonic_us();
+async fn healed(clock: &Clock, cluster: &Cluster, client: &Client, inside: &Client) -> Result<()> {
+    let resumed_us = clock.monotonic_us();
     cluster.wait_ready().await?;
     wait_until("the staleness bounds of node 1 have shrunk", READY, || async {
-        let samples = sample_all(env, inside).await;
+        let samples = sample_all(clock, inside).await;
         samples.is_ok_and(|all| all.iter().all(|sample| sample.bound_us < FRESH_US))
     })
     .await?;
-    let healed_ms = (env.clock.monotonic_us() - resumed_us) / 1000;
+    let healed_ms = (clock.monotonic_us() - resumed_us) / 1000;
     for index in 0..KEYS {
         let found = client.get(key(index)).deadline(READY).await?;
         ensure!(found.value.as_deref() == Some(b"before".as_slice()), "{} is lost", key(index));

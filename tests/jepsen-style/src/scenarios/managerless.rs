@@ -12,17 +12,18 @@
 //! - Operations that began before every group was serving again may fail, and are counted. They have completed one
 //!   deadline later, and no operation may fail after that.
 
-use std::path::Path;
 use std::time::Duration;
 
-use annulus_client::{Client, RoutingTable};
-use annulus_runtime::Env;
-use anyhow::{Result, ensure};
+use annulus_client::Client;
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
 use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
 
-use super::sleep_for;
-use super::steady::{Shape, Steady};
+use super::setup::{Seed, on_cluster, positive, seconds};
 use crate::cluster::{Cluster, Layout, READY};
+use crate::load::{Load, Spec};
+use crate::program::Program;
 
 /// Roles of nodes 1 to 6.
 const ROLES: [&str; 6] = ["manager", "manager", "manager", "storage", "storage", "storage"];
@@ -35,57 +36,67 @@ const DEADLINE_SLACK: Duration = Duration::from_millis(500);
 /// Keys per client. Together the clients cover every group.
 const KEYS: u64 = 64;
 /// Time allowed from the restart of the storage nodes until every group has accepted a write.
-const MAX_RECOVERY_MS: u64 = 5_000;
+const MAX_RECOVERY_MS: u128 = 5_000;
 
-/// Runs the scenario. `length` is how long the cluster runs without a manager before the storage nodes are killed.
-pub async fn run(program: &Path, length: Duration, clients: u64, seed: u64) -> Result<()> {
-    let roles = ROLES.map(str::to_owned).to_vec();
-    let layout = Layout { nodes: 6, roles, ..Layout::default() };
-    let mut cluster = Cluster::start_with_layout(program, "managerless", &layout).await?;
-    let shape = Shape { clients, keys: KEYS, deadline: DEADLINE, pace: None, seed };
-    let outcome = without_managers(&mut cluster, length, shape).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    program: Program,
+    /// Length of the load
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = seconds())]
+    seconds: u64,
+    /// Concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = positive())]
+    clients: u64,
+    #[command(flatten)]
+    seed: Seed,
 }
 
-async fn without_managers(cluster: &mut Cluster, length: Duration, shape: Shape) -> Result<()> {
-    let env = Env::real()?;
+pub async fn run(options: &Options) -> Result<()> {
+    let layout = Layout { nodes: 6, roles: ROLES.map(str::to_owned).to_vec(), ..Layout::default() };
+    on_cluster(&options.program, "managerless", layout, async |cluster| {
+        drive(cluster, options).await
+    })
+    .await
+}
+
+async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
+    let Options { seconds, clients, seed, .. } = *options;
     let table = cluster.client().await?.routes().await?;
     let mut members = table.groups.iter().flat_map(|group| &group.members);
     let is_storage =
         members.all(|member| STORAGE.iter().any(|node| u32::from(*node) == member.node.0));
     ensure!(is_storage, "a node without the storage role has a replica: {:?}", table.groups);
 
-    let mut load = Steady::start(&env, cluster, shape).await?;
+    let spec = Spec { deadline: DEADLINE, ..Spec::steady(clients * KEYS, seed.get()) };
+    let mut load = Load::start(spec, cluster.clients(clients).await?);
     load.wait_for_ops(1_000).await?;
-    let before = load.succeeded();
+    let before = load.total().succeeded;
     for node in MANAGERS {
         cluster.kill(node)?;
     }
-    sleep_for(&env, length).await?;
+    sleep(Duration::from_secs(seconds)).await;
     let client = cluster.client().await?;
     let table = client.routes().await?;
-    let keys = key_of_each_group(&table)?;
-    write_each(&env, &client, &keys).await?;
+    let key_in = |group| table.key_in("served", |shard| shard.group == group);
+    let keys: Option<Vec<String>> = table.groups.iter().map(|group| key_in(group.id)).collect();
+    let keys = keys.context("found no key in one of the groups")?;
+    write_each(&client, &keys, Instant::now()).await?;
     load.ensure_no_failures()?;
+    let served = load.total().succeeded - before;
     println!(
-        "{} s without a manager: {} operations succeeded, 0 failed; a new client reached every group",
-        length.as_secs(),
-        load.succeeded() - before
+        "{seconds} s without a manager: {served} operations succeeded, 0 failed; a new client reached every group"
     );
 
     // Only the storage nodes are still running.
     cluster.kill_all()?;
-    let started_us = env.clock.monotonic_us();
+    let began = Instant::now();
     for node in STORAGE {
         cluster.start_node(node)?;
     }
-    let served = write_each(&env, &client, &keys).await?;
-    let after_ms = |at_us: u64| at_us.saturating_sub(started_us) / 1_000;
-    let first_ms = served.iter().min().copied().map_or(0, after_ms);
-    let last_ms = served.iter().max().copied().map_or(0, after_ms);
+    let served_ms = write_each(&client, &keys, began).await?;
+    let first_ms = served_ms.iter().min().unwrap_or(&0);
+    let last_ms = *served_ms.iter().max().unwrap_or(&0);
     println!(
         "storage nodes killed and restarted without a manager: the first of {} groups accepted a write after \
             {first_ms} ms, the last after {last_ms} ms",
@@ -94,38 +105,20 @@ async fn without_managers(cluster: &mut Cluster, length: Duration, shape: Shape)
     ensure!(last_ms <= MAX_RECOVERY_MS, "recovery took {last_ms} ms, limit {MAX_RECOVERY_MS} ms");
 
     // Wait for all operations that overlapped the outage to complete.
-    sleep_for(&env, DEADLINE + DEADLINE_SLACK).await?;
-    let failed = load.failed();
+    sleep(DEADLINE + DEADLINE_SLACK).await;
+    let failed = load.total().failed();
     load.wait_for_ops(1_000).await?;
     load.stop().await?;
-    let since = load.failed() - failed;
+    let since = load.total().failed() - failed;
     ensure!(since == 0, "{since} operations failed after every group had recovered");
-    let keys = load.check(&client).await?;
-    println!(
-        "{} operations succeeded in total, {} failed while the storage nodes were down; {keys} keys read back, no \
-            acknowledged write lost",
-        load.succeeded(),
-        load.failed()
-    );
-    Ok(())
+    load.finish(&client).await
 }
 
-/// Returns one key in each group.
-fn key_of_each_group(table: &RoutingTable) -> Result<Vec<String>> {
-    let mut keys = Vec::new();
-    for group in &table.groups {
-        let key = table.key_in("served", |shard| shard.group == group.id);
-        ensure!(key.is_some(), "found no key in group {}", group.id);
-        keys.extend(key);
-    }
-    Ok(keys)
-}
-
-/// Writes all keys concurrently and returns the time of each acknowledgement, in monotonic microseconds.
-async fn write_each(env: &Env, client: &Client, keys: &[String]) -> Result<Vec<u64>> {
+/// Writes all keys concurrently, and returns the milliseconds from `began` to each acknowledgement.
+async fn write_each(client: &Client, keys: &[String], began: Instant) -> Result<Vec<u128>> {
     let writes = keys.iter().map(|key| async move {
         client.put(key.clone(), "served").deadline(READY).await?;
-        anyhow::Ok(env.clock.monotonic_us())
+        Ok(began.elapsed().as_millis())
     });
     try_join_all(writes).await
 }

@@ -5,14 +5,14 @@
 //!
 //! - Requests: every client makes some in each step. None fails within its 5 s deadline, none takes longer than 6 s as
 //!   measured here, and at most 2% are retried.
-//! - Keys: all are read back after each step. None is lost, no increment is applied twice (`model`), and the key
+//! - Keys: all are read back after each step. None is lost, no increment is applied twice, and the key
 //!   counts of the shard leaders match the writes.
-//! - Placement: after each step, each node has exactly its quota of leaders and replicas (`placement`), and no orphan
+//! - Placement: after each step, each node has exactly its quota of leaders and replicas (`quotas`), and no orphan
 //!   replica, open or closed.
 //! - Traffic: at most 1.25 times the bytes that the new replicas report needing are sent (`traffic`). The live bytes of
 //!   the moved groups are printed for comparison.
 //!
-//! The scenario also prints the median and longest write gap across a change of leader or term (`gaps`), both per shard
+//! The scenario also prints the median and longest write gap across a change of leader or term, both per shard
 //! under the full load and for one continuously written key per group.
 //!
 //! **With kills** (`kills`), one of four nodes is repeatedly drained and undrained, and a process is killed and
@@ -23,59 +23,52 @@
 //! A violation fails the run after all results are printed, whereas a step that does not finish fails it immediately.
 //! In both cases the cluster's directory is kept.
 //!
-//! The set of groups is fixed in these runs. [`growth`] resizes a cluster that splits its groups, under the same load.
+//! The set of groups is fixed in these runs. `growth` resizes a cluster that splits its groups, under the same load.
 
-pub(super) mod balance;
-mod gaps;
-pub mod growth;
 mod kills;
-mod load;
-mod model;
-mod pauses;
-pub(super) mod placement;
 mod traffic;
 
-use std::path::PathBuf;
-use std::time::Duration;
+use annulus_client::MoveState;
+use anyhow::Result;
+use clap::{Args, value_parser};
+use tokio::time::Instant;
 
-use annulus_runtime::Env;
-use anyhow::{Result, bail};
-
-pub use self::kills::Kill;
-use self::load::{Load, Shape};
+use self::kills::{Kill, victims};
 use self::traffic::Traffic;
-use crate::cluster::Cluster;
+use super::resizing::{self, Workload};
+use super::setup::{Seed, on_cluster, positive};
+use crate::cluster::{Cluster, Layout};
+use crate::faults::{admin, waits};
+use crate::load::{Load, Samples, Spec};
+use crate::program::Program;
 
-/// Time allowed for rebalancing after one node joins or leaves.
-const MOVES_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum number of retries, as a percentage of all requests.
 const MAX_RETRY_PERCENT: u64 = 2;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    /// Number of keys for puts and gets, at least one per client. Each client also has 64 counters.
-    pub keys: u64,
-    /// Value size, at least 16.
-    pub value_bytes: usize,
-    /// Number of clients. Each runs a closed loop over its own keys.
-    pub clients: u64,
-    /// Random seed for the clients' operations. Timing is not reproducible.
-    pub seed: u64,
-    /// Which nodes to kill during replica moves, with one run per kind. If empty, the cluster is resized instead.
-    pub kills: Vec<Kill>,
-    /// Number of kills of each kind. With 7 or more, a kill hits every state of a replica move at least once.
-    pub times: u64,
-    /// Raft groups per initial node, at least 1.
-    pub lanes: u32,
-}
-
-impl Options {
-    /// Runs with kills get no probes, which would measure the downtime of failovers rather than of replica moves.
-    fn shape(&self) -> Shape {
-        let Self { keys, value_bytes, clients, seed, .. } = *self;
-        Shape { keys, value_bytes, clients, seed, has_probes: self.kills.is_empty() }
-    }
+    #[command(flatten)]
+    program: Program,
+    /// Number of keys
+    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    keys: u64,
+    /// Size of a value
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    value_bytes: usize,
+    /// Concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = positive())]
+    clients: u64,
+    /// A list of leaving, joining, group-leader and manager-leader, or all, or none
+    #[arg(long, value_name = "NAME,...", default_value = "none", value_parser = victims)]
+    kills: Box<[Kill]>,
+    /// Kills of each kind
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    times: u64,
+    /// Raft groups per node
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u32).range(1..))]
+    lanes: u32,
+    #[command(flatten)]
+    seed: Seed,
 }
 
 /// A change of the cluster's size.
@@ -83,175 +76,84 @@ impl Options {
 enum Step {
     Join,
     /// A node is drained, removed and stopped.
-    Leave(u32),
+    Leave(u16),
 }
 
 /// 3 → 4 → 5 → 4 → 3 nodes. One original node and one new node leave.
 const STEPS: [Step; 4] = [Step::Join, Step::Join, Step::Leave(1), Step::Leave(4)];
 
 pub async fn run(options: &Options) -> Result<()> {
-    options.shape().check()?;
-    let env = Env::real()?;
+    let Options { ref program, keys, value_bytes, clients, times, lanes, seed, .. } = *options;
+    let spec = resizing::spec(keys, value_bytes, clients, seed)?;
+    let layout = Layout { lanes, ..Layout::default() };
     if options.kills.is_empty() {
-        let mut cluster =
-            Cluster::start_with_lanes(&options.program, 3, "moves", options.lanes).await?;
-        let outcome = Box::pin(grow_and_shrink(&env, &mut cluster, options)).await;
-        return kept_if_failed(&mut cluster, outcome);
+        let scenario = async |cluster: &mut Cluster| grow_and_shrink(cluster, &spec, clients).await;
+        return on_cluster(program, "moves", layout, scenario).await;
     }
-    let mut kill_counts = Vec::new();
-    for kill in &options.kills {
-        let mut cluster =
-            Cluster::start_with_lanes(&options.program, 3, "moves", options.lanes).await?;
-        let outcome = Box::pin(kills::run(&env, &mut cluster, options, *kill)).await;
-        kill_counts.push((*kill, kept_if_failed(&mut cluster, outcome)?));
+    for &kill in &options.kills {
+        let scenario = async |it: &mut Cluster| kills::run(it, &spec, clients, kill, times).await;
+        on_cluster(program, "moves", layout.clone(), scenario).await?;
     }
-    println!("{}", kills::table(&kill_counts));
+    println!("{}", kills::table(&options.kills, times));
     Ok(())
 }
 
-fn kept_if_failed<T>(cluster: &mut Cluster, outcome: Result<T>) -> Result<T> {
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
-}
-
-async fn grow_and_shrink(env: &Env, cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let mut nodes: Vec<u32> = vec![1, 2, 3];
-    let mut load = Box::pin(Load::begin(env, cluster, options.shape())).await?;
+async fn grow_and_shrink(cluster: &mut Cluster, spec: &Spec, clients: u64) -> Result<()> {
+    let mut nodes = Vec::from_iter(cluster.nodes());
+    let mut work = Workload::preload(cluster, spec, clients).await?;
+    let (groups, keys, bytes) = (work.add_probes(cluster).await?, work.keys(), spec.value_bytes);
     println!(
-        "{} nodes, {} groups, {} keys of {} bytes and counters, {} clients",
-        nodes.len(),
-        load.groups().len(),
-        load.keys(),
-        options.value_bytes,
-        options.clients
+        "3 nodes, {groups} groups, {keys} keys of {bytes} bytes and counters, {clients} clients"
     );
     let mut traffic = Traffic::begin(cluster, &nodes).await?;
     for step in STEPS {
-        let began_us = env.clock.monotonic_us();
-        load.start();
-        match step {
-            Step::Join => {
-                nodes.push(u32::from(cluster.add_node()?));
-                placement::wait_even(&cluster.client().await?, &nodes).await?;
-            }
-            Step::Leave(node) => {
-                Box::pin(leave(cluster, &mut nodes, node, &mut traffic)).await?;
-            }
+        let (client, began) = (cluster.client().await?, Instant::now());
+        work.resume();
+        if let Step::Leave(node) = step {
+            admin::drain(&client, node, true).await?;
+            let before = nodes.clone();
+            nodes.retain(|other| *other != node);
+            waits::even(&client, &nodes).await?;
+            waits::no_orphans(cluster, &before).await?;
+            traffic.read(cluster, &[node]).await?;
+            admin::retire(cluster, &client, node).await?;
+        } else {
+            nodes.push(cluster.add_node()?);
+            waits::even(&client, &nodes).await?;
         }
-        let took_ms = (env.clock.monotonic_us() - began_us) / 1_000;
-        load.stop().await?;
-        placement::wait_no_orphans(cluster, &nodes).await?;
-        cluster.wait_ready().await?;
-        Box::pin(load.check(cluster)).await?;
-        println!(
-            "{step:?}: nodes {nodes:?} after {took_ms} ms, homes and replicas match the quotas"
-        );
-        println!("  {}", load_summary(&load));
-        traffic.finish_step(cluster).await?;
-        println!("  {}", traffic.since_start(cluster, &nodes).await?);
-        println!("  {}", traffic.live());
+        let ms = began.elapsed().as_millis();
+        work.end_step(cluster, &nodes).await?;
+        traffic.finish_step(cluster, &nodes).await?;
+        println!("{step:?}: nodes {nodes:?} after {ms} ms, homes and replicas match the quotas");
+        println!("  {work}\n  {}\n  {}", traffic.since_start(), traffic.live());
     }
-    check_results(cluster, &load, &traffic, &nodes).await
-}
 
-/// Drains a node completely, then removes and stops it.
-async fn leave(
-    cluster: &mut Cluster,
-    nodes: &mut Vec<u32>,
-    node: u32,
-    traffic: &mut Traffic,
-) -> Result<()> {
     let client = cluster.client().await?;
-    placement::drain(&client, node, true).await?;
-    let all = nodes.clone();
-    nodes.retain(|other| *other != node);
-    placement::wait_even(&cluster.client().await?, nodes).await?;
-    placement::wait_no_orphans(cluster, &all).await?;
-    traffic.leaves(cluster, node).await?;
-    placement::remove(&client, node).await?;
-    // The node exits when it learns of its removal. Kill it in case it has not yet.
-    cluster.kill(u16::try_from(node)?)
-}
-
-fn load_summary(load: &Load) -> String {
-    let load::Stats { calls, retries, rejected, unknown, longest } = load.stats();
-    let percent = retries as f64 * 100.0 / calls.max(1) as f64;
-    let anomalies = load.anomalies();
-    format!(
-        "{calls} requests, {} failed ({rejected} rejected, {unknown} unknown), {retries} retries ({percent:.3}%), the \
-            slowest took {} ms; {} keys: {} lost, {} duplicated, {} wrong",
-        rejected + unknown,
-        longest.as_millis(),
-        load.keys(),
-        anomalies.lost,
-        anomalies.duplicated,
-        anomalies.wrong
-    )
-}
-
-/// Prints the final results and reports every violated pass criterion.
-async fn check_results(
-    cluster: &Cluster,
-    load: &Load,
-    traffic: &Traffic,
-    nodes: &[u32],
-) -> Result<()> {
-    let (moved, undone) = placement::move_counts(&cluster.client().await?).await?;
+    let moved = admin::replacements(&client, MoveState::Done).await?.len();
+    let undone = admin::replacements(&client, MoveState::Cancelled).await?.len();
     println!("{moved} replicas moved, {undone} moves rolled back or abandoned");
-    print_gaps("shards under load, across leader or term changes", load.gaps());
-    print_gaps(
-        "one continuously written key per group, across leader or term changes",
-        load.probe_gaps(),
-    );
-    let bytes = traffic.since_start(cluster, nodes).await?;
-    let stats = load.stats();
-    let mut violated = violations_of_load(load);
-    if stats.failed() > 0 {
-        violated.push("some requests failed".to_owned());
-    }
-    if stats.retries * 100 > stats.calls * MAX_RETRY_PERCENT {
-        violated.push(format!("more than {MAX_RETRY_PERCENT}% of the requests were retried"));
-    }
-    if !bytes.are_in_bounds() {
-        violated.push("replica moves sent over 1.25 times the bytes needed".to_owned());
-    }
-    if load.probe_gaps().0 == 0 {
-        violated.push("no leader changed, so write downtime could not be measured".to_owned());
-    }
-    verdict(&violated)
+    print_gaps("shards under load", &work.load);
+    let probed_gaps = print_gaps("one continuously written key per group", &work.probes);
+    let retried = format!("more than {MAX_RETRY_PERCENT}% of the requests were retried");
+    let is_frugal = traffic.since_start().are_in_bounds();
+    let criteria = [
+        (work.total().failed() == 0, "some requests failed"),
+        (work.retries * 100 <= work.calls * MAX_RETRY_PERCENT, &retried),
+        (is_frugal, "replica moves sent over 1.25 times the bytes needed"),
+        (probed_gaps > 0, "no leader changed, so write downtime could not be measured"),
+    ];
+    let violated = criteria.into_iter().filter(|(holds, _)| !holds);
+    work.verdict(violated.map(|(_, violation)| violation.to_owned()).collect())
 }
 
-fn print_gaps(of: &str, (count, median_us, longest_us): (usize, u64, u64)) {
-    let (median_ms, longest_ms) = (median_us as f64 / 1e3, longest_us as f64 / 1e3);
+/// Prints the write gaps of a load, and returns their number.
+fn print_gaps(of: &str, load: &Load) -> usize {
+    let gaps = Samples(load.stats().handovers.gaps_us.clone());
+    let [median_ms, longest_ms] = gaps.quantiles_us([500, 1_000]).map(|us| us as f64 / 1e3);
+    let count = gaps.0.len();
     println!(
-        "write gaps of {of}: {count} gaps, median {median_ms:.1} ms, longest {longest_ms:.1} ms"
+        "write gaps of {of}, across leader or term changes: {count} gaps, median {median_ms:.1} ms, longest \
+         {longest_ms:.1} ms"
     );
-}
-
-/// Returns the violations concerning key contents and request deadlines, and prints examples of corrupt keys.
-fn violations_of_load(load: &Load) -> Vec<String> {
-    let anomalies = load.anomalies();
-    for example in &anomalies.examples {
-        eprintln!("{example}");
-    }
-    let mut violated = Vec::new();
-    if !anomalies.is_none() {
-        violated.push("keys were lost, duplicated or wrong".to_owned());
-    }
-    let stats = load.stats();
-    if !stats.are_in_time() {
-        let longest = stats.longest;
-        violated.push(format!("a request exceeded its deadline: it took {longest:?}"));
-    }
-    violated
-}
-
-fn verdict(violated: &[String]) -> Result<()> {
-    if !violated.is_empty() {
-        bail!("{}", violated.join("; "));
-    }
-    println!("all pass criteria are met");
-    Ok(())
+    count
 }

@@ -8,12 +8,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_runtime::{Disk as _, Env, Random, RealDisk};
+use annulus_runtime::{Disk as _, RealDisk};
 use anyhow::{Result, ensure};
+use clap::Args;
 
-use super::steady::{Shape, Steady};
+use super::setup::{Seed, on_cluster};
 use crate::cluster::{Cluster, Layout};
+use crate::faults::nodes;
+use crate::load::{Load, Spec};
 use crate::process::WorkDir;
+use crate::program::Program;
 use crate::unsynced::Unsynced;
 
 /// Small WAL sizes, so that a few hundred writes trigger a purge.
@@ -26,43 +30,40 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Number of successful operations between two crashes.
 const OPS_BETWEEN_CRASHES: u64 = 400;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    pub engine: String,
-    /// Number of times that all nodes are killed.
-    pub kills: u64,
-    /// Number of simulated power cuts.
-    pub cuts: u64,
-    /// Random seed for the order of the crashes and for which unsynced writes are lost.
-    pub seed: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Kills of all nodes
+    #[arg(long, value_name = "N", default_value_t = 200)]
+    kills: u64,
+    /// Simulated power cuts
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    cuts: u64,
+    /// Storage engine of the nodes
+    #[arg(long, value_name = "NAME", default_value = "fjall")]
+    engine: String,
+    #[command(flatten)]
+    seed: Seed,
 }
 
-/// Runs the scenario and checks its pass criteria. Needs a C compiler.
+/// Needs a C compiler.
 pub async fn run(options: &Options) -> Result<()> {
     let dir = WorkDir::new("unsynced")?;
     let unsynced = Unsynced::begin(dir.path())?;
-    let mut cluster = start(options, &unsynced).await?;
-    let outcome = Box::pin(crash_loop(&mut cluster, &unsynced, options)).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
-}
-
-/// Starts a cluster with small logs and with tracking of unsynced writes.
-async fn start(options: &Options, unsynced: &Unsynced) -> Result<Cluster> {
     let mut layout = Layout::with_log(SEGMENT_MIB, BUDGET_MIB);
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
     layout.engine.clone_from(&options.engine);
-    Cluster::start_with_layout(&options.program, "power", &layout).await
+    on_cluster(&options.program, "power", layout, async |cluster| {
+        crash_loop(cluster, &unsynced, options).await
+    })
+    .await
 }
 
 async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Options) -> Result<()> {
-    let env = Env::real()?;
-    let random = Random::seeded(options.seed);
-    let shape = Shape { clients: 32, keys: 64, deadline: DEADLINE, pace: None, seed: options.seed };
-    let mut load = Steady::start(&env, cluster, shape).await?;
+    let random = options.seed.random();
+    let spec = Spec { deadline: DEADLINE, ..Spec::steady(2_048, options.seed.get()) };
+    let mut load = Load::start(spec, cluster.clients(32).await?);
     let (mut kills, mut cuts, mut lost) = (options.kills, options.cuts, 0);
     while kills + cuts > 0 {
         load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
@@ -73,9 +74,7 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
             lost += unsynced.cut_power(cluster.path(), &random)?;
             cuts -= 1;
         }
-        for node in cluster.nodes() {
-            cluster.start_node(node)?;
-        }
+        nodes::start_all(cluster)?;
         cluster.wait_ready().await?;
         check_logs(cluster)?;
         let quarantined = quarantined_engines(cluster)?;
@@ -85,18 +84,13 @@ async fn crash_loop(cluster: &mut Cluster, unsynced: &Unsynced, options: &Option
         );
     }
     load.wait_for_ops(OPS_BETWEEN_CRASHES).await?;
-    load.stop().await?;
-    let client = cluster.client().await?;
-    let keys = load.check(&client).await?;
+    load.finish(&cluster.client().await?).await?;
     println!(
-        "{} kills and {} power cuts, which discarded {} KiB: {} engines rebuilt; {} operations succeeded, {} failed; \
-            {keys} keys read back, no acknowledged write lost; {} log segments created on node 1",
+        "{} kills and {} power cuts, which discarded {} KiB: {} engines rebuilt; {} log segments created on node 1",
         options.kills,
         options.cuts,
         lost >> 10,
         quarantined_engines(cluster)?.len(),
-        load.succeeded(),
-        load.failed(),
         log_files(cluster, 1)?.last().copied().unwrap_or(0)
     );
     Ok(())

@@ -11,15 +11,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::Client;
-use annulus_runtime::{Env, Random};
 use anyhow::{Result, ensure};
-use tokio::time::Instant;
+use clap::Args;
+use tokio::time::{Instant, sleep};
 
-use super::flood::{Flood, Volume};
-use super::open_loop::OpenLoop;
-use super::sleep_for;
+use super::setup::{Volume, on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
-use crate::process::{WorkDir, wait_until};
+use crate::load::{Load, Spec};
+use crate::process::{WorkDir, wait_for, wait_until};
+use crate::program::Program;
 
 const AWAY: u16 = 3;
 const MAX_EXTRA_MIB: u64 = 64;
@@ -33,44 +33,52 @@ const MAX_IDLE_WRITE_MIB: u64 = 20;
 /// Polling interval during the catch-up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    /// The puts sent while the node is down. Every key is also written once beforehand.
-    pub volume: Volume,
-    /// Operations per second of the open loop.
-    pub rate: u64,
-    /// A directory on another device for the returning node's data. By default it shares the disk with the other nodes.
-    pub away_dir: Option<PathBuf>,
+    #[command(flatten)]
+    program: Program,
+    /// Number of puts
+    #[arg(long, value_name = "N", default_value_t = 21_600, value_parser = positive())]
+    puts: u64,
+    #[command(flatten)]
+    volume: Volume,
+    /// Operations per second during the catch-up
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = positive())]
+    rate: u64,
+    /// Put the data of that node in this directory, such as one on another disk
+    #[arg(long, value_name = "DIR")]
+    away_dir: Option<PathBuf>,
 }
 
 pub async fn run(options: &Options) -> Result<()> {
     let away = options.away_dir.as_ref().map(|dir| WorkDir::new_in(dir, "refill")).transpose()?;
     let data_dirs = away.iter().map(|dir| (AWAY, dir.path().to_owned())).collect();
     let layout = Layout { data_dirs, ..Layout::default() };
-    let mut cluster = Cluster::start_with_layout(&options.program, "refill", &layout).await?;
-    Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
+    on_cluster(&options.program, "refill", layout, async |cluster| drive(cluster, options).await)
+        .await
 }
 
 async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let (env, client, volume) = (Env::real()?, cluster.warm_client().await?, options.volume);
-    let first = Volume { puts: volume.keys, ..volume };
-    Flood::start(&env, client.clone(), first, 1).await?.join().await?;
+    let (client, volume) = (cluster.warm_client().await?, options.volume);
+    let mut flood = volume.flood(&client).await?;
+    flood.resume_for(volume.rounded(volume.keys));
+    flood.join().await?;
     client.admin().pause_rebalance(true, false).await?;
     let idle_away = cluster.gauges(AWAY)?.resident_mib;
     cluster.kill(AWAY)?;
-    let flood = Flood::start(&env, client.clone(), volume, 2).await?;
+    flood.resume_for(volume.rounded(options.puts));
     flood.join().await?;
 
-    let load = OpenLoop::start(&env, client.clone(), options.rate, Random::seeded(1));
-    let before = baseline_p99(&env, cluster, &[1, 2], &load).await?;
+    let mut load = Load::start(Spec::open_loop(options.rate, 1), vec![client.clone()]);
+    let before = baseline_p99(cluster, &[1, 2], &load).await?;
     let idle = [cluster.gauges(1)?.resident_mib, cluster.gauges(2)?.resident_mib, idle_away];
     let began = Instant::now();
     cluster.start_node(AWAY)?;
     let peaks = wait_caught_up(cluster, &client).await?;
     let (took, during) = (began.elapsed(), load.begin_span());
-    let after = baseline_p99(&env, cluster, &[1, 2, AWAY], &load).await?;
-    load.finish().await?;
+    let after = baseline_p99(cluster, &[1, 2, AWAY], &load).await?;
+    load.finish(&client).await?;
+    load.ensure_no_failures()?;
 
     let mut sent = 0;
     for node in cluster.nodes() {
@@ -79,16 +87,16 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     let live = volume.keys * (volume.value_bytes + ROW_BYTES);
     println!(
         "{} MiB overwritten, {} MiB live: {} MiB of snapshots sent, caught up after {took:.1?}",
-        (flood.done() * volume.value_bytes) >> 20,
+        (volume.rounded(options.puts) * volume.value_bytes) >> 20,
         live >> 20,
         sent >> 20
     );
     println!(
         "p99 latency before the catch-up {before:.1?}, during {:.1?}, after {after:.1?}; max {during}",
-        during.p99
+        during.p99()
     );
     println!("MiB resident by node: idle {idle:?}, peak during the catch-up {peaks:?}");
-    println!("{} keys read back, no acknowledged write lost", flood.check().await?);
+    flood.finish(&client).await?;
     for group in &client.routes().await?.groups {
         let compared = client.admin().verify(group.id.0).await?;
         let digest = compared.leader.unwrap_or_default().digest;
@@ -101,33 +109,27 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
     ensure!(is_memory_bounded, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
     ensure!(
-        during.p99 <= before.min(after) * MAX_SLOWDOWN,
+        during.p99() <= before.min(after) * MAX_SLOWDOWN,
         "p99 latency during the catch-up is more than {MAX_SLOWDOWN} times the baseline"
     );
     Ok(())
 }
 
 /// Waits for compactions on `nodes` to finish, then measures the baseline p99.
-async fn baseline_p99(
-    env: &Env,
-    cluster: &Cluster,
-    nodes: &[u16],
-    load: &OpenLoop,
-) -> Result<Duration> {
+async fn baseline_p99(cluster: &Cluster, nodes: &[u16], load: &Load) -> Result<Duration> {
     let written =
         || nodes.iter().map(|node| Ok(cluster.gauges(*node)?.written_mib)).sum::<Result<u64>>();
-    let is_idle = || async {
+    wait_for("compactions finish (try a lower --rate)", 3 * READY, || async {
         let before = written()?;
-        sleep_for(env, Duration::from_secs(1)).await?;
-        anyhow::Ok(written()? - before <= MAX_IDLE_WRITE_MIB)
-    };
-    wait_until("compactions finish (try a lower --rate)", 3 * READY, || async {
-        is_idle().await.is_ok_and(|is| is)
+        sleep(Duration::from_secs(1)).await;
+        let mib = written()? - before;
+        ensure!(mib <= MAX_IDLE_WRITE_MIB, "the nodes write {mib} MiB/s");
+        Ok(())
     })
     .await?;
     load.begin_span();
-    sleep_for(env, SPAN).await?;
-    Ok(load.begin_span().p99)
+    sleep(SPAN).await;
+    Ok(load.begin_span().p99())
 }
 
 /// Returns the applied index of each group on a node, or an empty map if the node does not respond.

@@ -10,19 +10,19 @@
 //! sled reads all of its data at startup and has only a soft cache limit, so its time and memory are printed but not
 //! checked. Its logs must stay within twice their budget.
 
-use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Consistency, NodeId};
-use annulus_runtime::Env;
 use anyhow::{Result, ensure};
+use clap::Args;
 use tokio::time::Instant;
 
-use super::flood::{Flood, Volume};
-use super::wire::Wire;
+use super::setup::{Volume, on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
+use crate::load::Load;
+use crate::network::FaultyNetwork;
 use crate::process::wait_until;
+use crate::program::Program;
 
 const MAX_FIRST_READ: Duration = Duration::from_secs(2);
 const MAX_FIRST_PUT: Duration = Duration::from_secs(3);
@@ -34,14 +34,24 @@ const BUDGET_MIB: u64 = 512;
 const SPARE_SEGMENTS: u64 = 2;
 const KEY: &str = "restarted";
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    pub engine: String,
-    pub volume: Volume,
-    /// Number of times that a node is killed while the puts run.
-    pub kills: u64,
-    pub segment_mib: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Number of puts
+    #[arg(long, value_name = "N", default_value_t = 86_000, value_parser = positive())]
+    puts: u64,
+    #[command(flatten)]
+    volume: Volume,
+    /// Number of kills
+    #[arg(long, value_name = "N", default_value_t = 6)]
+    kills: u64,
+    /// Size of a log segment
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = positive())]
+    segment_mib: u64,
+    /// Storage engine of the nodes
+    #[arg(long, value_name = "NAME", default_value = "fjall")]
+    engine: String,
 }
 
 pub async fn run(options: &Options) -> Result<()> {
@@ -49,30 +59,30 @@ pub async fn run(options: &Options) -> Result<()> {
         engine: options.engine.clone(),
         ..Layout::with_log(options.segment_mib, BUDGET_MIB)
     };
-    let mut cluster = Cluster::start_with_layout(&options.program, "restarts", &layout).await?;
-    Box::pin(drive(&mut cluster, options)).await.inspect_err(|_| cluster.keep())
+    on_cluster(&options.program, "restarts", layout, async |cluster| drive(cluster, options).await)
+        .await
 }
 
 async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let (env, client) = (Env::real()?, cluster.warm_client().await?);
-    let began = Instant::now();
-    let flood = Flood::start(&env, client, options.volume, 1).await?;
+    let client = cluster.warm_client().await?;
+    let (mut flood, began) = (options.volume.flood(&client).await?, Instant::now());
+    flood.resume_for(options.volume.rounded(options.puts));
     let is_sled = options.engine == "sled";
     let mut slowest = Duration::ZERO;
     for (kill, node) in (1..=options.kills).zip(cluster.nodes().cycle()) {
-        flood.reached(options.volume.puts * kill / (options.kills + 1)).await?;
-        slowest = slowest.max(restart(cluster, node, flood.done(), is_sled).await?.first_read);
+        flood.wait_for_total(options.puts * kill / (options.kills + 1)).await?;
+        slowest = slowest.max(restart(cluster, node, &flood, is_sled).await?.first_read);
     }
     flood.join().await?;
     let operations = cluster.metric(1, "annulus_raft_proposed_operations_total").await?;
     let entries = cluster.metric(1, "annulus_raft_proposed_entries_total").await?;
     println!(
         "{} puts in {:.0?}, {:.1} per log entry on node 1",
-        flood.done(),
+        flood.total().succeeded,
         began.elapsed(),
         operations as f64 / entries.max(1) as f64
     );
-    let last = restart(cluster, 1, flood.done(), is_sled).await?;
+    let last = restart(cluster, 1, &flood, is_sled).await?;
     let spare_mib = if is_sled { BUDGET_MIB } else { SPARE_SEGMENTS * options.segment_mib };
     let max = (BUDGET_MIB + spare_mib) << 20;
     for node in cluster.nodes() {
@@ -81,7 +91,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         })
         .await?;
     }
-    println!("{} keys read back, no acknowledged write lost", flood.check().await?);
+    flood.finish(&client).await?;
     if is_sled {
         return Ok(());
     }
@@ -114,9 +124,10 @@ struct RestartCost {
 async fn restart(
     cluster: &mut Cluster,
     node: u16,
-    puts: u64,
+    flood: &Load,
     is_sled: bool,
 ) -> Result<RestartCost> {
+    let puts = flood.total().succeeded;
     let log_mib = cluster.metric(node, "annulus_wal_bytes").await? >> 20;
     ensure!(
         !is_sled || log_mib <= 2 * BUDGET_MIB,
@@ -156,6 +167,7 @@ async fn restart(
 /// Connects a client that can reach only `node`, via `localhost`. Connections to all advertised addresses are refused.
 async fn outsider(cluster: &Cluster, node: u16) -> Result<Client> {
     let alias = cluster.endpoint(node).replace("127.0.0.1", "localhost");
-    let network = Arc::new(Wire::without(cluster.endpoints()));
+    let network = FaultyNetwork::new();
+    network.block(cluster.endpoints());
     Ok(Client::builder().endpoints([alias]).network(network).connect().await?)
 }

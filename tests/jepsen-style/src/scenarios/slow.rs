@@ -9,23 +9,27 @@
 
 use std::collections::BTreeMap;
 use std::io::BufWriter;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Client, Get, NodeId, Role, ServedBy};
-use annulus_runtime::{Clock, Env, Random};
+use annulus_runtime::{Clock, Random, Tasks};
 use annulus_types::token_of;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+use tokio::time::sleep;
 
+use super::setup::{Seed, on_cluster, seconds};
 use crate::client_tasks::ClientTasks;
 use crate::cluster::{Cluster, Layout, READY};
 use crate::history::{Call, History, Outcome, Recorder, Value};
 use crate::journal::Completion;
+use crate::program::Program;
 use crate::run::history_file;
+use crate::workloads::context::{Run, seen_in};
 use crate::workloads::register::{check, outcome_of};
-use crate::workloads::{Run, seen_in};
 
 const CLIENTS_PER_ROLE: u64 = 4;
 const KEYS: u64 = 6;
@@ -34,14 +38,18 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// A follower counts as ahead of its leader if it serves a write at least this long before the acknowledgement.
 const AHEAD_US: u64 = 10_000;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    pub length: Duration,
-    /// Maximum delay before a leader applies a batch of log entries.
-    pub max_apply_delay_ms: u64,
-    /// Random seed for keys and nodes. Timing is not reproducible.
-    pub seed: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Length of the load
+    #[arg(long, value_name = "N", default_value_t = 30, value_parser = seconds())]
+    seconds: u64,
+    /// Longest delay of an entry
+    #[arg(long, value_name = "N", default_value_t = 200)]
+    apply_ms: u64,
+    #[command(flatten)]
+    seed: Seed,
 }
 
 /// The fixed role of a client.
@@ -79,19 +87,16 @@ fn key(index: u64) -> String {
 
 /// Runs the scenario. Fails if the history is not linearizable or no follower was ever ahead of its leader.
 pub async fn run(options: &Options, reports: &Path) -> Result<()> {
-    let env = Env::real()?;
-    let flags = vec!["--unsafe-slow-apply-ms".to_owned(), options.max_apply_delay_ms.to_string()];
+    let flags = vec!["--unsafe-slow-apply-ms".to_owned(), options.apply_ms.to_string()];
     let layout = Layout { flags, ..Layout::default() };
-    let mut cluster = Cluster::start_with_layout(&options.program, "slow-apply", &layout).await?;
-    let outcome = drive(&env, &cluster, options, reports).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+    on_cluster(&options.program, "slow-apply", layout, async |cluster| {
+        drive(cluster, options, reports).await
+    })
+    .await
 }
 
-async fn drive(env: &Env, cluster: &Cluster, options: &Options, reports: &Path) -> Result<()> {
-    let dir = reports.join(format!("slow-apply-{}", options.seed));
+async fn drive(cluster: &Cluster, options: &Options, reports: &Path) -> Result<()> {
+    let dir = reports.join(format!("slow-apply-{}", options.seed.get()));
     let sink = BufWriter::new(history_file(&dir)?);
     let shared = Arc::new(Shared {
         recorder: Recorder::with_sink(Clock::real(), Box::new(sink)),
@@ -100,25 +105,19 @@ async fn drive(env: &Env, cluster: &Cluster, options: &Options, reports: &Path) 
         lease_reads: AtomicU64::new(0),
         follower_reads: AtomicU64::new(0),
     });
-    let mut client_tasks = ClientTasks::new(&env.tasks);
+    let mut client_tasks = ClientTasks::new(&Tasks::new());
     for process in 0..3 * CLIENTS_PER_ROLE {
-        let random = Random::seeded(options.seed.wrapping_add(process + 1));
+        let random = Random::seeded(options.seed.get().wrapping_add(process + 1));
         client_tasks.add(work(process, Arc::clone(&shared), cluster.client().await?, random));
     }
-    tokio::time::sleep(options.length).await;
+    sleep(Duration::from_secs(options.seconds)).await;
     shared.run.stop();
     client_tasks.join().await?;
     let counts = shared.run.counts();
     let lease_reads = shared.lease_reads.load(Ordering::Relaxed);
     let follower_reads = shared.follower_reads.load(Ordering::Relaxed);
     let ahead = ahead(&shared.recorder.history().context("the history is incomplete")?);
-    println!(
-        "operations: {} succeeded, {} definitely not applied, {} unknown; history in {}",
-        counts.succeeded,
-        counts.failed,
-        counts.unknown,
-        dir.display()
-    );
+    println!("operations: {counts}; history in {}", dir.display());
     println!(
         "{lease_reads} lease reads, {follower_reads} strict follower reads; {ahead} of the latter saw a write at least \
             10 ms before its acknowledgement"

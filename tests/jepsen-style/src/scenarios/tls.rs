@@ -1,4 +1,4 @@
-//! Secures a running cluster under a [`Steady`] load, as described in `docs/operations/tls.md`.
+//! Secures a running cluster under a steady load, as described in `docs/operations/tls.md`.
 //!
 //! Three rolling restarts take a plain-text cluster through the modes `accept`, `dial` and `require`. The clients
 //! switch to TLS after the first, half with a certificate and half with a token. Then access control is enabled, and
@@ -15,45 +15,58 @@ use std::path::Path;
 use std::time::Duration;
 
 use annulus_client::{Client, ClientTls, ErrorKind, KeyRange};
-use annulus_runtime::Env;
 use annulus_tls::issue::{Authority, Validity};
 use anyhow::{Context as _, Result, ensure};
+use clap::Args;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
-use super::steady::{Shape, Steady};
-use crate::cluster::{Cluster, READY};
+use super::setup::{Seed, on_cluster, positive};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::faults::nodes;
+use crate::load::{Load, Spec};
 use crate::process::wait_until;
+use crate::program::Program;
 use crate::secure::{ADMIN, Certificates, Operator, USER, authority};
 
 /// The start of every key of the load.
 const PREFIX: &str = "steady-";
-const DEADLINE: Duration = Duration::from_secs(5);
 const OPS_PER_STEP: u64 = 500;
 const MAX_REVOCATION_DELAY: Duration = Duration::from_secs(2);
 
-pub async fn run(program: &Path, clients: u64, seed: u64) -> Result<()> {
-    let old_ca = authority("old CA")?;
-    let certificates = Certificates::new(&old_ca)?;
-    let mut cluster = Cluster::start(program, 3, "tls").await?;
-    let operator = Operator::new(program, &cluster, Vec::new());
-    let shape = Shape { clients, keys: 64, deadline: DEADLINE, pace: None, seed };
-    let mut scenario = Scenario { cluster: &mut cluster, program, certificates, operator };
-    let outcome = Box::pin(scenario.drive(shape, &old_ca)).await;
-    outcome.inspect_err(|_| cluster.keep())
+#[derive(Debug, Args)]
+pub struct Options {
+    #[command(flatten)]
+    program: Program,
+    /// Concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = positive())]
+    clients: u64,
+    #[command(flatten)]
+    seed: Seed,
+}
+
+pub async fn run(options: &Options) -> Result<()> {
+    let (program, old_ca) = (&options.program.find()?, authority("old CA")?);
+    let certificates = &Certificates::new(&old_ca)?;
+    on_cluster(&options.program, "tls", Layout::default(), async |cluster| {
+        let operator = Operator::new(program, cluster, Vec::new());
+        Scenario { cluster, program, certificates, operator }.drive(options, &old_ca).await
+    })
+    .await
 }
 
 struct Scenario<'a> {
     cluster: &'a mut Cluster,
     program: &'a Path,
-    certificates: Certificates,
+    certificates: &'a Certificates,
     operator: Operator,
 }
 
 impl Scenario<'_> {
-    async fn drive(&mut self, shape: Shape, old_ca: &Authority) -> Result<()> {
-        let env = Env::real()?;
-        let plain = Steady::start(&env, self.cluster, shape).await?;
+    async fn drive(&mut self, options: &Options, old_ca: &Authority) -> Result<()> {
+        let spec = Spec::steady(options.clients * 64, options.seed.get()).must_succeed();
+        let spec = Spec { prefix: PREFIX, ..spec };
+        let plain = Load::start(spec.clone(), self.cluster.clients(options.clients).await?);
         self.restart_all("accept", &plain).await?;
         self.finish(plain).await?;
 
@@ -62,7 +75,7 @@ impl Scenario<'_> {
         let token = self.operator.create_users(PREFIX).await?;
         let by_token = self.certificates.token_client(self.cluster, &token).await?;
         let mut clients = vec![by_token.clone()];
-        for number in 1..shape.clients {
+        for number in 1..options.clients {
             clients.push(if number % 2 == 0 {
                 self.certificates.token_client(self.cluster, &token).await?
             } else {
@@ -70,7 +83,7 @@ impl Scenario<'_> {
                 builder.tls(self.certificates.client_tls(USER)?).connect().await?
             });
         }
-        let steady = Steady::with_clients(&env, clients, shape);
+        let steady = Load::start(spec, clients);
         self.restart_all("dial", &steady).await?;
         self.restart_all("require", &steady).await?;
         self.operator.enable_auth(&by_token).await?;
@@ -80,14 +93,12 @@ impl Scenario<'_> {
         Box::pin(self.revoke(&by_token)).await
     }
 
-    async fn restart_all(&mut self, mode: &str, steady: &Steady) -> Result<()> {
+    async fn restart_all(&mut self, mode: &str, steady: &Load) -> Result<()> {
         let flags = self.certificates.node_flags(mode);
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         for node in self.cluster.nodes() {
             self.operator.run(&format!("node can-stop {node} --wait")).await?;
-            self.cluster.stop(node).await?;
-            self.cluster.set_program(node, self.program, &flags);
-            self.cluster.start_node(node)?;
+            nodes::restart_as(self.cluster, node, self.program, &flags).await?;
             self.cluster.wait_homes(&self.cluster.client().await?).await?;
             passed(steady, &format!("node {node} runs in mode {mode}")).await?;
         }
@@ -95,17 +106,14 @@ impl Scenario<'_> {
     }
 
     /// Stops and checks a load, and deletes its keys, because the next one expects none.
-    async fn finish(&self, mut steady: Steady) -> Result<()> {
-        steady.stop().await?;
-        steady.ensure_no_failures()?;
+    async fn finish(&self, mut steady: Load) -> Result<()> {
         let client = self.cluster.client().await?;
-        let keys = steady.check(&client).await?;
-        println!("{} operations, 0 failed; {keys} keys read back", steady.succeeded());
+        steady.finish(&client).await?;
         client.delete_range(KeyRange::prefix(PREFIX)).await?;
         Ok(())
     }
 
-    async fn rotate(&self, old: &Authority, steady: &Steady) -> Result<()> {
+    async fn rotate(&self, old: &Authority, steady: &Load) -> Result<()> {
         let new = authority("new CA")?;
         self.certificates.trust(&[old, &new])?;
         self.await_reload(old, &new, true).await?;
@@ -171,9 +179,8 @@ impl Scenario<'_> {
 }
 
 /// Checks that the load has continued without failures after a step.
-async fn passed(steady: &Steady, step: &str) -> Result<()> {
-    let progress = steady.wait_for_ops(OPS_PER_STEP).await;
-    steady.ensure_no_failures().and(progress).with_context(|| format!("after the step: {step}"))?;
+async fn passed(steady: &Load, step: &str) -> Result<()> {
+    steady.wait_for_ops(OPS_PER_STEP).await.with_context(|| format!("after the step: {step}"))?;
     println!("{step}");
     Ok(())
 }

@@ -6,7 +6,7 @@
 //!
 //! Three kinds of clients run throughout:
 //!
-//! - a [`Steady`] load of puts and verified linearizable gets;
+//! - a steady load of puts and verified linearizable gets;
 //! - library clients that each increment their own counter, so that every result is predictable;
 //! - the same increments through the old binary's `kvctl`, with one process per increment and per read.
 //!
@@ -28,23 +28,23 @@
 mod finish;
 mod grow;
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::cell::{Cell, RefCell};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_client::Client;
-use annulus_runtime::{Env, Random};
-use annulus_types::MemberRole;
-use anyhow::{Context, Result, bail, ensure};
-use parking_lot::Mutex;
-use serde_json::Value;
+use annulus_client::{Client, NodeId};
+use anyhow::{Result, ensure};
+use clap::Args;
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
 
-use super::steady::{Shape, Steady};
-use crate::client_tasks::ClientTasks;
-use crate::cluster::{Cluster, READY};
-use crate::process::wait_until;
+use super::setup::{Seed, on_cluster, positive};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::faults::{admin, nodes};
+use crate::load::{Counters, Load, Op, Order, Spec};
+use crate::process::{ticker, wait_until};
+use crate::program::{Program, binary};
+use crate::secure::Operator;
 
 const NODES: u16 = 3;
 /// Keys per client of the steady load.
@@ -57,294 +57,181 @@ const TRANSFER_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of operations that each kind of client must complete between two steps.
 const OPS_PER_STEP: u64 = 100;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    /// The binary to upgrade from.
-    pub old: PathBuf,
-    /// The binary to upgrade to.
-    pub new: PathBuf,
-    /// Number of clients of the steady load, and also of incrementing library clients.
-    pub clients: u64,
-    /// Random seed for keys and leadership transfers. Timing is not reproducible.
-    pub seed: u64,
+    /// The older annulus binary
+    #[arg(long, value_name = "PATH", value_parser = binary)]
+    from: PathBuf,
+    #[command(flatten)]
+    program: Program,
+    /// Concurrent clients
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = positive())]
+    clients: u64,
+    #[command(flatten)]
+    seed: Seed,
 }
 
-/// Runs the `kvctl` subcommand of a binary.
-#[derive(Clone, Debug)]
-struct Kvctl {
-    program: PathBuf,
-    endpoints: String,
+/// The three kinds of clients.
+struct Clients {
+    steady: Load,
+    counters: Load,
+    old: Operator,
+    /// The duration of each increment through the old `kvctl`, including its read.
+    old_latencies: RefCell<Vec<Duration>>,
+    is_over: Cell<bool>,
 }
 
-impl Kvctl {
-    fn new(program: &std::path::Path, cluster: &Cluster) -> Self {
-        Self { program: program.to_owned(), endpoints: cluster.endpoints().join(",") }
+impl Clients {
+    async fn start(cluster: &Cluster, options: &Options) -> Result<Self> {
+        let steady = Spec::steady(options.clients * KEYS, options.seed.get()).must_succeed();
+        let counters = Spec {
+            mix: vec![(Op::Increment, 1), (Op::CounterGet, 1)],
+            order: Order::Rotating,
+            counters: Counters::PerCaller(1),
+            ..steady.clone()
+        };
+        Ok(Self {
+            steady: Load::start(steady, cluster.clients(options.clients).await?),
+            counters: Load::start(counters, cluster.clients(options.clients).await?),
+            old: Operator::new(&options.from, cluster, Vec::new()),
+            old_latencies: RefCell::default(),
+            is_over: Cell::new(false),
+        })
     }
 
-    /// Runs a command and parses its JSON output.
-    async fn run(&self, timeout: Duration, arguments: &[&str]) -> Result<Value> {
-        let timeout = format!("{}ms", timeout.as_millis());
-        let output = tokio::process::Command::new(&self.program)
-            .args(["kvctl", "-o", "json", "--endpoints", &self.endpoints, "--timeout", &timeout])
-            .args(arguments)
-            .kill_on_drop(true)
-            .output()
-            .await?;
-        if !output.status.success() {
-            let output_text = String::from_utf8_lossy(&output.stderr);
-            bail!(
-                "kvctl {} failed, {}: {}",
-                arguments.join(" "),
-                output.status,
-                output_text.trim()
-            );
+    /// Increments and reads a counter through the old `kvctl`. Stops at the first error or unexpected result.
+    async fn count_with_old_kvctl(&self, number: u64) -> Result<()> {
+        for sum in (1_u64..).take_while(|_| !self.is_over.get()) {
+            let (key, began) = (format!("old-client-{number}"), Instant::now());
+            let counted = self.old.json(DEADLINE, &format!("incr {key}")).await?;
+            let found = self.old.json(DEADLINE, &format!("get {key}")).await?;
+            let is_exact = counted["value"] == sum && found["value"] == sum.to_string().as_str();
+            ensure!(is_exact, "{key}: got {counted} and {found}, expected {sum}");
+            self.old_latencies.borrow_mut().push(began.elapsed());
         }
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-}
-
-/// A client that increments a counter and reads it back.
-enum Incrementer {
-    Library(Client),
-    Kvctl(Kvctl),
-}
-
-impl Incrementer {
-    /// Increments `key`. Returns the result of the increment and the value read afterwards.
-    async fn add(&self, key: &str) -> Result<(i64, i64)> {
-        match self {
-            Self::Library(client) => {
-                let counted = client.incr(key.to_owned(), 1).deadline(DEADLINE).await?;
-                let found = client.get(key.to_owned()).deadline(DEADLINE).await?;
-                let value = found.value.context("the counter is missing")?;
-                Ok((counted.value, std::str::from_utf8(&value)?.parse()?))
-            }
-            Self::Kvctl(kvctl) => {
-                let counted = kvctl.run(DEADLINE, &["incr", key]).await?;
-                let found = kvctl.run(DEADLINE, &["get", key]).await?;
-                let value = found["value"].as_str().context("the counter is missing")?;
-                Ok((
-                    counted["value"].as_i64().context("kvctl incr printed no value")?,
-                    value.parse()?,
-                ))
-            }
-        }
-    }
-}
-
-/// State shared by the incrementing clients.
-#[derive(Debug, Default)]
-struct Counting {
-    stop: AtomicBool,
-    by_library: AtomicU64,
-    by_kvctl: AtomicU64,
-    longest_us: AtomicU64,
-    failures: Mutex<Vec<String>>,
-}
-
-impl Counting {
-    fn done(&self, incrementer: &Incrementer) -> &AtomicU64 {
-        match incrementer {
-            Incrementer::Library(_) => &self.by_library,
-            Incrementer::Kvctl(_) => &self.by_kvctl,
-        }
-    }
-
-    fn ensure_no_failures(&self) -> Result<()> {
-        let failures = self.failures.lock();
-        ensure!(failures.is_empty(), "increments failed: {}", failures.join("; "));
         Ok(())
     }
 
-    /// Waits until each kind of client has completed `count` more increments. Fails if any increment has failed.
-    async fn wait_for_ops(&self, count: u64) -> Result<()> {
-        let done = [&self.by_library, &self.by_kvctl];
-        let before = done.map(|done| done.load(Ordering::Relaxed));
-        wait_until("more increments complete", READY, || {
-            let mut pairs = done.iter().zip(before);
-            let have_progressed =
-                pairs.all(|(done, before)| done.load(Ordering::Relaxed) >= before + count);
-            std::future::ready(have_progressed || !self.failures.lock().is_empty())
-        })
-        .await?;
-        self.ensure_no_failures()
+    /// Waits for every kind of client to make progress without failures.
+    async fn wait_for_progress(&self) -> Result<()> {
+        let done = || self.old_latencies.borrow().len() as u64;
+        let wanted = done() + OPS_PER_STEP;
+        wait_until("more increments complete", READY, || async { done() >= wanted }).await?;
+        self.counters.wait_for_ops(2 * OPS_PER_STEP).await?;
+        self.steady.wait_for_ops(OPS_PER_STEP).await
     }
-}
 
-/// Increments a key that no other client uses. Stops at the first error or unexpected result.
-async fn count(incrementer: Incrementer, key: String, env: Env, counting: Arc<Counting>) {
-    let mut sum = 0;
-    while !counting.stop.load(Ordering::Relaxed) {
-        sum += 1;
-        let began_us = env.clock.monotonic_us();
-        let result = incrementer.add(&key).await;
-        counting.longest_us.fetch_max(env.clock.monotonic_us() - began_us, Ordering::Relaxed);
-        match result {
-            Ok(result) if result == (sum, sum) => {
-                counting.done(&incrementer).fetch_add(1, Ordering::Relaxed);
-            }
-            Ok(result) => {
-                counting.failures.lock().push(format!("{key}: got {result:?}, expected {sum}"));
-                return;
-            }
-            Err(error) => {
-                counting.failures.lock().push(format!("{key}: {error:#}"));
-                return;
-            }
-        }
-    }
-}
-
-/// State shared with the task that transfers leadership, including the target of each accepted transfer.
-#[derive(Debug, Default)]
-struct Transfers {
-    stop: AtomicBool,
-    targets: Mutex<Vec<u32>>,
-}
-
-/// Repeatedly transfers the leadership of a random group. Ignores failures, which are expected while a node is down or
-/// the manager has no leader.
-async fn transfer_leadership(client: Client, random: Random, transfers: Arc<Transfers>) {
-    let mut pace = tokio::time::interval(TRANSFER_INTERVAL);
-    pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while !transfers.stop.load(Ordering::Relaxed) {
-        pace.tick().await;
-        let Ok(table) = client.routes().await else { continue };
-        let index = usize::try_from(random.below(table.groups.len().max(1) as u64)).unwrap_or(0);
-        let Some(group) = table.groups.get(index) else { continue };
-        let others: Vec<u32> = group
-            .members
-            .iter()
-            .filter(|member| member.role == MemberRole::Voter && Some(member.node) != group.leader)
-            .map(|member| member.node.0)
-            .collect();
-        let index = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
-        let Some(to) = others.get(index) else { continue };
-        if client.admin().deadline(DEADLINE).move_leader(group.id.0, *to, false).await.is_ok() {
-            transfers.targets.lock().push(*to);
-        }
+    async fn finish(&mut self, client: &Client) -> Result<()> {
+        self.steady.finish(client).await?;
+        self.counters.finish(client).await?;
+        let (old, new) =
+            (self.old_latencies.take(), self.counters.stats().count(|_, op| op.is_write()));
+        let slowest = Duration::from_micros(self.counters.total().longest_us);
+        println!(
+            "increments: {} through the client library, {} through the old kvctl, 0 failed, all exact; the slowest \
+             took {} ms",
+            new.succeeded,
+            old.len(),
+            old.iter().copied().fold(slowest, Duration::max).as_millis()
+        );
+        Ok(())
     }
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let mut cluster = Cluster::start(&options.old, NODES, "upgrade").await?;
-    let outcome = drive(&mut cluster, options).await;
-    if outcome.is_err() {
-        cluster.keep();
-    }
-    outcome
+    let program = &options.program.find()?;
+    on_cluster(&Program::at(&options.from), "upgrade", Layout::default(), async |cluster| {
+        let mut clients = Clients::start(cluster, options).await?;
+        let (client, new) = (cluster.client().await?, Operator::new(program, cluster, Vec::new()));
+        let steps = Box::pin(async {
+            let was_raised = Box::pin(upgrade(cluster, options, &new, &clients)).await?;
+            grow::split_and_balance(cluster, &client, &new, program).await?;
+            clients.wait_for_progress().await?;
+            clients.is_over.set(true);
+            Ok(was_raised)
+        });
+        let counting = (0..OLD_CLIENTS).map(|number| clients.count_with_old_kvctl(number));
+        let (was_raised, _) = tokio::try_join!(steps, try_join_all(counting))?;
+        clients.finish(&cluster.client().await?).await?;
+        verify_replicas(&clients.old, &new).await?;
+        if was_raised {
+            check_downgrade_rejected(cluster, &options.from, program).await?;
+            return wait_healthy(&new).await;
+        }
+        nodes::restart_as(cluster, NODES, &options.from, &[]).await?;
+        cluster.wait_ready().await?;
+        wait_healthy(&new).await?;
+        println!("node {NODES} runs the old binary again, on the data of the grown cluster");
+        verify_replicas(&clients.old, &new).await
+    })
+    .await
 }
 
-async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let env = Env::real()?;
-    let shape = Shape {
-        clients: options.clients,
-        keys: KEYS,
-        deadline: DEADLINE,
-        pace: None,
-        seed: options.seed,
-    };
-    let mut steady = Steady::start(&env, cluster, shape).await?;
-    let (counting, transfers) = (Arc::new(Counting::default()), Arc::new(Transfers::default()));
-    let mut client_tasks = ClientTasks::new(&env.tasks);
-    let old = Kvctl::new(&options.old, cluster);
-    for number in 0..options.clients + OLD_CLIENTS {
-        let (name, incrementer) = match number.checked_sub(options.clients) {
-            None => ("new", Incrementer::Library(cluster.client().await?)),
-            Some(_) => ("old", Incrementer::Kvctl(old.clone())),
-        };
-        let key = format!("{name}-client-{number}");
-        client_tasks.add(count(incrementer, key, env.clone(), Arc::clone(&counting)));
-    }
-    let random = Random::seeded(options.seed.wrapping_add(1));
-    let client = cluster.client().await?;
-    let mut transfer_task = ClientTasks::new(&env.tasks);
-    transfer_task.add(transfer_leadership(client.clone(), random, Arc::clone(&transfers)));
-
-    wait_for_progress(&steady, &counting).await?;
-    let new = Kvctl::new(&options.new, cluster);
-    finish::write_keys(&client).await?;
-    let old_version = finish::old_version(cluster).await?;
-    let raises_version = old_version < finish::NEW_VERSION;
-    // The last node is upgraded, rolled back and upgraded again.
-    let upgrades = cluster.nodes().map(|node| (node, "new", &options.new));
-    let rollback = [(NODES, "old", &options.old), (NODES, "new", &options.new)];
-    for (node, name, program) in upgrades.chain(rollback) {
-        let arguments = ["node", "can-stop", &node.to_string(), "--wait"];
-        let can_stop = tokio::time::timeout(READY, new.run(DEADLINE, &arguments)).await;
-        can_stop.with_context(|| format!("node {node} did not become safe to stop"))??;
-        cluster.stop(node).await?;
-        cluster.set_program(node, program, &[]);
-        cluster.start_node(node)?;
-        wait_healthy(&new).await?;
-        transfers.targets.lock().clear();
-        wait_for_progress(&steady, &counting).await?;
-        println!(
-            "node {node} runs the {name} binary; {} leadership transfers since its restart",
-            wait_for_transfers(&transfers).await?
-        );
-        if raises_version {
-            let has_old_node = node < NODES || name == "old";
-            finish::check_unfinished(cluster, &new, old_version, has_old_node).await?;
+/// Upgrades every node while leadership keeps moving. Returns whether the state machine version was raised.
+async fn upgrade(
+    cluster: &mut Cluster,
+    options: &Options,
+    kvctl: &Operator,
+    clients: &Clients,
+) -> Result<bool> {
+    let (client, random) = (cluster.client().await?, options.seed.random());
+    let (targets, is_over) = (RefCell::new(Vec::new()), Cell::new(false));
+    let transfers = async {
+        let mut ticks = ticker(TRANSFER_INTERVAL);
+        while !is_over.get() {
+            ticks.tick().await;
+            // Failures are expected while a node is down or the manager has no leader.
+            let Ok(group) = admin::pick_group(&client, &random).await else { continue };
+            let accepted = admin::request_transfer(&client, group, &random).await;
+            targets.borrow_mut().extend(accepted);
         }
-    }
-    finish::finish_and_delete(cluster, &client, &new).await?;
-    wait_for_progress(&steady, &counting).await?;
-
-    transfers.stop.store(true, Ordering::Relaxed);
-    transfer_task.join().await?;
-    Box::pin(grow::split_and_balance(cluster, &client, &new, &options.new)).await?;
-    wait_for_progress(&steady, &counting).await?;
-
-    counting.stop.store(true, Ordering::Relaxed);
-    steady.stop().await?;
-    client_tasks.join().await?;
-    steady.ensure_no_failures()?;
-    counting.ensure_no_failures()?;
-    let keys = steady.check(&cluster.client().await?).await?;
-    println!(
-        "puts and gets: {}, 0 failed; {keys} keys read back, no acknowledged write lost",
-        steady.succeeded()
-    );
-    println!(
-        "increments: {} through the client library, {} through the old kvctl, 0 failed, all exact; the slowest took \
-            {} ms including its read",
-        counting.by_library.load(Ordering::Relaxed),
-        counting.by_kvctl.load(Ordering::Relaxed),
-        counting.longest_us.load(Ordering::Relaxed) / 1_000
-    );
-    verify_replicas(&old, &new).await?;
-    if raises_version {
-        check_downgrade_rejected(cluster, options).await?;
-        return wait_healthy(&new).await;
-    }
-    cluster.stop(NODES).await?;
-    cluster.set_program(NODES, &options.old, &[]);
-    cluster.start_node(NODES)?;
-    cluster.wait_ready().await?;
-    wait_healthy(&new).await?;
-    println!("node {NODES} runs the old binary again, on the data of the grown cluster");
-    verify_replicas(&old, &new).await
+        anyhow::Ok(())
+    };
+    let steps = async {
+        clients.wait_for_progress().await?;
+        finish::write_keys(&client).await?;
+        let (old_version, new) = (finish::old_version(cluster).await?, options.program.find()?);
+        let raises_version = old_version < finish::NEW_VERSION;
+        // The last node is upgraded, rolled back and upgraded again.
+        let upgrades = cluster.nodes().map(|node| (node, "new", &new));
+        let rollback = [(NODES, "old", &options.from), (NODES, "new", &new)];
+        for (node, name, program) in upgrades.chain(rollback) {
+            kvctl.json(DEADLINE, &format!("node can-stop {node} --wait")).await?;
+            nodes::restart_as(cluster, node, program, &[]).await?;
+            wait_healthy(kvctl).await?;
+            targets.take();
+            clients.wait_for_progress().await?;
+            wait_until("leadership has been transferred to every node", READY, || async {
+                cluster.nodes().all(|node| targets.borrow().contains(&NodeId(node.into())))
+            })
+            .await?;
+            let count = targets.borrow().len();
+            println!(
+                "node {node} runs the {name} binary; {count} leadership transfers since its restart"
+            );
+            if raises_version {
+                let has_old_node = node < NODES || name == "old";
+                finish::check_unfinished(cluster, kvctl, old_version, has_old_node).await?;
+            }
+        }
+        finish::finish_and_delete(cluster, &client, kvctl).await?;
+        clients.wait_for_progress().await?;
+        is_over.set(true);
+        Ok(raises_version)
+    };
+    Ok(tokio::try_join!(steps, transfers)?.0)
 }
 
 /// Checks that the old binary rejects an upgraded data directory, then restarts the node with the new binary.
-async fn check_downgrade_rejected(cluster: &mut Cluster, options: &Options) -> Result<()> {
+async fn check_downgrade_rejected(cluster: &mut Cluster, old: &Path, new: &Path) -> Result<()> {
     let node = NODES;
     cluster.stop(node).await?;
-    cluster.set_program(node, &options.old, &[]);
+    cluster.set_program(node, old, &[]);
     let log = cluster.path().join(format!("node-{node}.log"));
     let before = std::fs::read_to_string(&log)?.len();
     cluster.start_node(node)?;
-    let mut status = None;
-    wait_until("the old binary has exited", READY, || {
-        status = cluster.exit_status(node).ok().flatten();
-        std::future::ready(status.is_some())
-    })
-    .await?;
-    ensure!(
-        !status.is_some_and(|status| status.success()),
-        "the old binary accepted the upgraded data directory"
-    );
+    let exit = nodes::wait_exit(cluster, node, READY).await?;
+    ensure!(!exit.success(), "the old binary accepted the upgraded data directory");
     let output_text = std::fs::read_to_string(&log)?;
     let output_text = output_text.get(before..).unwrap_or_default().trim();
     ensure!(
@@ -353,21 +240,14 @@ async fn check_downgrade_rejected(cluster: &mut Cluster, options: &Options) -> R
         "the old binary's error does not name the version: {output_text}"
     );
     println!("the old binary rejects the data directory of node {node}: {output_text}");
-    cluster.set_program(node, &options.new, &[]);
+    cluster.set_program(node, new, &[]);
     cluster.start_node(node)
 }
 
-/// Waits for every kind of client to make progress without failures.
-async fn wait_for_progress(steady: &Steady, counting: &Counting) -> Result<()> {
-    counting.wait_for_ops(OPS_PER_STEP).await?;
-    steady.wait_for_ops(OPS_PER_STEP).await?;
-    steady.ensure_no_failures()
-}
-
 /// Waits until every group has a leader and all of its members, so that the next node can be stopped.
-async fn wait_healthy(kvctl: &Kvctl) -> Result<()> {
+async fn wait_healthy(kvctl: &Operator) -> Result<()> {
     wait_until("all groups are healthy", READY, || async {
-        let Ok(status) = kvctl.run(DEADLINE, &["status"]).await else { return false };
+        let Ok(status) = kvctl.json(DEADLINE, "status").await else { return false };
         let groups = &status["groups"];
         groups["total"].as_u64().is_some_and(|total| total > 0)
             && groups["healthy"] == groups["total"]
@@ -375,21 +255,11 @@ async fn wait_healthy(kvctl: &Kvctl) -> Result<()> {
     .await
 }
 
-/// Waits until leadership has been transferred to every node. Returns the number of transfers recorded.
-async fn wait_for_transfers(transfers: &Transfers) -> Result<usize> {
-    wait_until("leadership has been transferred to every node", READY, || {
-        let targets: BTreeSet<u32> = transfers.targets.lock().iter().copied().collect();
-        std::future::ready(targets.len() == usize::from(NODES))
-    })
-    .await?;
-    Ok(transfers.targets.lock().len())
-}
-
 /// Runs `kvctl verify` with both binaries.
-async fn verify_replicas(old: &Kvctl, new: &Kvctl) -> Result<()> {
+async fn verify_replicas(old: &Operator, new: &Operator) -> Result<()> {
     for (name, kvctl) in [("new", new), ("old", old)] {
         // The command fails if replicas differ or a replica is unreachable.
-        kvctl.run(READY, &["verify"]).await?;
+        kvctl.json(READY, "verify").await?;
         println!("kvctl verify of the {name} binary finds no difference");
     }
     Ok(())

@@ -4,23 +4,25 @@
 //! then have received every number exactly once. The `watch` workload checks order, deletes and listings.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, WatchEvent, Watcher};
-use annulus_runtime::{Env, Random};
-use annulus_types::{MemberRole, RoutingTable};
+use annulus_runtime::Tasks;
 use anyhow::{Context as _, Result, bail, ensure};
+use clap::{Args, value_parser};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::timeout;
 
+use super::setup::{Seed, on_cluster, positive};
 use crate::client_tasks::ClientTasks;
-use crate::cluster::{Cluster, READY};
+use crate::cluster::{Cluster, Layout, READY};
+use crate::faults::admin;
 use crate::journal::Completion;
 use crate::nemesis::{Nemesis, Step, StepContext, run_step};
-use crate::process::wait_until;
+use crate::process::ticker;
+use crate::program::Program;
 use crate::workloads::Run;
 use crate::workloads::paced::last_number;
 
@@ -31,27 +33,45 @@ const WRITES_PER_TRANSFER: u64 = 10;
 /// A nemesis waits for up to 500 writes.
 const MAX_WRITES_PER_STEP: u32 = 500;
 
-#[derive(Clone, Debug)]
+#[derive(Debug, Args)]
 pub struct Options {
-    pub program: PathBuf,
-    pub watchers: u64,
-    pub leader_changes: u64,
-    pub restarts: u64,
-    pub joins: u64,
-    pub write_interval: Duration,
-    pub seed: u64,
+    #[command(flatten)]
+    program: Program,
+    /// Number of watchers
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = positive())]
+    watchers: u64,
+    /// Leadership transfers
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    leader_changes: u64,
+    /// Kills with a restart
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    restarts: u64,
+    /// Nodes to add
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    joins: u64,
+    /// Writes per second
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = value_parser!(u64).range(1..=1_000))]
+    rate: u64,
+    #[command(flatten)]
+    seed: Seed,
+}
+
+impl Options {
+    fn write_interval(&self) -> Duration {
+        Duration::from_micros(1_000_000 / self.rate)
+    }
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let mut cluster = Cluster::start(&options.program, 3, "watchers").await?;
-    let outcome = Box::pin(drive(&mut cluster, options)).await;
-    outcome.inspect_err(|_| cluster.keep())
+    on_cluster(&options.program, "watchers", Layout::default(), async |cluster| {
+        drive(cluster, options).await
+    })
+    .await
 }
 
 async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
-    let env = Env::real()?;
     let (total, problems) = (watch::Sender::new(0), Arc::new(Mutex::new(Vec::new())));
-    let mut tasks = ClientTasks::new(&env.tasks);
+    let mut tasks = ClientTasks::new(&Tasks::new());
     let mut client = cluster.client().await?;
     for number in 1..=options.watchers {
         let watcher = client.watch_prefix(PREFIX).deadline(READY).await?;
@@ -71,7 +91,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         run.stop();
         Ok(())
     };
-    tokio::try_join!(Box::pin(write(&client, options.write_interval, &run)), faults)?;
+    tokio::try_join!(Box::pin(write(&client, options.write_interval(), &run)), faults)?;
     let writes = run.counts().succeeded;
     ensure!(writes > 0, "no write succeeded");
     total.send_replace(writes);
@@ -85,8 +105,7 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
 }
 
 async fn write(client: &Client, interval: Duration, run: &Run) -> Result<()> {
-    let mut pace = tokio::time::interval(interval);
-    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pace = ticker(interval);
     while !run.is_over() {
         client.put(format!("{PREFIX}{}", run.fresh_value()), "").deadline(READY).await?;
         run.count(&Completion::Ok(()));
@@ -118,13 +137,14 @@ async fn receive_all(mut watcher: Watcher, mut total: watch::Receiver<u64>) -> R
 }
 
 async fn inject_faults(cluster: &mut Cluster, options: &Options, run: &Run) -> Result<()> {
-    let (client, random) = (cluster.client().await?, Random::seeded(options.seed));
-    let progress_timeout = READY + options.write_interval * MAX_WRITES_PER_STEP;
+    let (client, random) = (cluster.client().await?, options.seed.random());
+    let progress_timeout = READY + options.write_interval() * MAX_WRITES_PER_STEP;
     cluster.wait_homes(&client).await?;
     let mut context = StepContext { cluster, run, random: &random, progress_timeout };
     for _ in 0..options.leader_changes {
         context.wait_for_ops(WRITES_PER_TRANSFER).await?;
-        Box::pin(transfer_leadership(&client, &random)).await?;
+        admin::transfer(&client, admin::pick_group(&client, &random).await?, &random, READY)
+            .await?;
     }
     client.admin().deadline(READY).balance_leaders(false).await?;
     for (nemesis, times) in [(Nemesis::Kill, options.restarts), (Nemesis::AddNode, options.joins)] {
@@ -136,27 +156,4 @@ async fn inject_faults(cluster: &mut Cluster, options: &Options, run: &Run) -> R
         }
     }
     context.wait_for_ops(WRITES_PER_TRANSFER).await
-}
-
-/// Makes another voter the leader of a random data group.
-async fn transfer_leadership(client: &Client, random: &Random) -> Result<()> {
-    let table = client.routes().await?;
-    let shard = &table.shards[usize::try_from(random.below(table.shards.len() as u64))?];
-    let group = table.group(shard.group).context("a shard has no group")?;
-    let mut voters = group.members.iter().filter(|member| member.role == MemberRole::Voter);
-    let to =
-        voters.find(|member| Some(member.node) != group.leader).context("no other voter")?.node;
-    let leads =
-        |table: Arc<RoutingTable>| table.group(group.id).is_some_and(|it| it.leader == Some(to));
-    // The manager refuses a transfer while the group's previous one is unfinished.
-    wait_until("the manager has accepted the transfer", READY, || async {
-        client.admin().move_leader(group.id.0, to.0, false).await.is_ok()
-    })
-    .await?;
-    wait_until("the new leader is known", READY, || async {
-        client.routes().await.is_ok_and(leads)
-    })
-    .await?;
-    println!("node {to} leads group {}", group.id);
-    Ok(())
 }

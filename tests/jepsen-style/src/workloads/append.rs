@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::context::{ClientContext, Workload};
 use super::paced::{Rounds, last_number};
-use super::{ClientContext, Workload};
 use crate::checkers::append::{self, Logs};
 use crate::checkers::set::Add;
 use crate::journal::{Journal, Timing};

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::calls::Stored;
-use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
+use super::context::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of};
 use crate::checkers::bank::{self, AccountBalances, Call, Response};
 use crate::journal::{Completion, Journal, Timing};
 use crate::python::{self, instance};

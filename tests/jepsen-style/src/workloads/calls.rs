@@ -6,7 +6,7 @@ use annulus_client::{Consistency, Error, Fence, Found, LeaseId, Revision};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{ClientContext, NO_NUMBER};
+use super::context::{ClientContext, NO_NUMBER};
 use crate::python::{self, Object};
 
 /// The result of a read. An absent key has no value, and version 0.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::calls::Stored;
-use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of};
+use super::context::{ClientContext, SETUP_DEADLINE, Workload, completion_of};
 use crate::checkers::counter::{self, Call, Response};
 use crate::journal::{Completion, Journal, Timing};
 

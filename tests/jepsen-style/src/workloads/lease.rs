@@ -21,8 +21,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::calls::lease_id;
+use super::context::{ClientContext, SETUP_DEADLINE, Workload};
 use super::paced::Rounds;
-use super::{ClientContext, SETUP_DEADLINE, Workload};
 use crate::checkers::lease::{self, Action, Call, Response, Summary};
 use crate::journal::{Journal, Timing};
 use crate::python::Object;

@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::calls::lease_id;
+use super::context::{ClientContext, Workload};
 use super::paced::{Rounds, last_number};
-use super::{ClientContext, Workload};
 use crate::checkers::lock::{self, Call, Response, Summary};
 use crate::journal::{Journal, Timing};
 use crate::python::Object;

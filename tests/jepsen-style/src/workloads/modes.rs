@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use serde_json::json;
 
 use super::calls::{Stored, get_in_python};
-use super::{ClientContext, Shape, Workload, completion_of};
+use super::context::{ClientContext, Shape, Workload, completion_of};
 use crate::checkers::modes::{self, Call, Mode, Response};
 use crate::journal::{Completion, Journal, Timing};
 use crate::python::{self, Object};

@@ -11,7 +11,7 @@ use futures_util::TryStreamExt as _;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{ClientContext, NO_NUMBER, SETUP_DEADLINE, completion_of};
+use super::context::{ClientContext, NO_NUMBER, SETUP_DEADLINE, completion_of};
 use crate::journal::{Completion, Journal};
 
 /// Repeats a client's rounds until the run is over. A client without a successful round continues for up to

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 
 use super::calls::{Stored, get_in_python};
-use super::{ClientContext, NO_NUMBER, Workload, completion_of};
+use super::context::{ClientContext, NO_NUMBER, Workload, completion_of};
 use crate::checkers::Violations;
 use crate::checkers::linearizable::{self, STEP_LIMIT};
 use crate::history::{Call, Operation, Outcome, Recorder, Value};

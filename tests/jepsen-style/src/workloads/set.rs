@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of, text_of};
+use super::context::{ClientContext, SETUP_DEADLINE, Workload, completion_of, number_of, text_of};
 use crate::checkers::Violations;
 use crate::checkers::acknowledged::{Finding, Findings};
 use crate::checkers::set::{self, Add, Found};

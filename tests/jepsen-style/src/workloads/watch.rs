@@ -16,8 +16,8 @@ use futures_util::future::BoxFuture;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
+use super::context::{ClientContext, Workload};
 use super::paced::{Rounds, last_number};
-use super::{ClientContext, Workload};
 use crate::checkers::watch::{self, Call, Event, Response, Summary, TAGS};
 use crate::journal::{Journal, Timing};
 use crate::python::Object;

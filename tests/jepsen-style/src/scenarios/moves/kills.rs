@@ -12,22 +12,24 @@
 //!
 //! If no move reaches the target state in time, or a move does not finish, the run fails with the manager's report.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
-use annulus_client::{Client, Move, MoveKind, MoveState};
-use annulus_runtime::Env;
+use annulus_client::{Client, Move, MoveKind, MoveState, RoutingTable};
 use anyhow::{Result, ensure};
+use tokio::time::{Instant, sleep};
 
-use super::load::Load;
-use super::{MOVES_TIMEOUT, Options, load_summary, placement, verdict, violations_of_load};
 use crate::cluster::{Cluster, READY};
-use crate::process::wait_until;
+use crate::faults::nodes::Outage;
+use crate::faults::waits::MOVES_TIMEOUT;
+use crate::faults::{admin, quotas, waits};
+use crate::load::{Spec, Stats};
+use crate::scenarios::resizing::Workload;
 
 /// Interval between two polls of the moves. The shortest states last about 100 ms.
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 /// The node that is drained and undrained.
-const TOGGLED: u32 = 4;
+const TOGGLED: u16 = 4;
+const NODES: [u16; 4] = [1, 2, 3, TOGGLED];
 /// The states of a replica move in which to kill a node, used in rotation.
 const STATES: [MoveState; 7] = [
     MoveState::Create,
@@ -38,30 +40,6 @@ const STATES: [MoveState; 7] = [
     MoveState::Swap,
     MoveState::Retire,
 ];
-
-/// Number of kills per state, in the order of [`STATES`].
-pub(super) type KillCounts = [u64; STATES.len()];
-
-/// Returns the name of a move state without its `MOVE_STATE_` prefix.
-fn name_of(state: MoveState) -> &'static str {
-    state.as_str_name().trim_start_matches("MOVE_STATE_")
-}
-
-/// Formats a table of kills by victim kind and move state.
-pub(super) fn table(kill_counts: &[(Kill, KillCounts)]) -> String {
-    let mut text = format!("{:<18}", "kills by state");
-    // Writing to a string cannot fail.
-    for state in STATES {
-        let _ = write!(text, "{:>10}", name_of(state));
-    }
-    for (kill, counts) in kill_counts {
-        let _ = write!(text, "\n{:<18}", kill.name());
-        for count in counts {
-            let _ = write!(text, "{count:>10}");
-        }
-    }
-    text
-}
 
 /// The kind of node to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,28 +54,6 @@ pub enum Kill {
 }
 
 impl Kill {
-    /// Parses a comma-separated list of kinds, or `none` or `all`.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Vec<Self>> {
-        match text {
-            "none" => Some(Vec::new()),
-            "all" => {
-                Some(vec![Self::Leaving, Self::Joining, Self::GroupLeader, Self::ManagerLeader])
-            }
-            list => list.split(',').map(Self::parse_one).collect(),
-        }
-    }
-
-    fn parse_one(text: &str) -> Option<Self> {
-        match text {
-            "leaving" => Some(Self::Leaving),
-            "joining" => Some(Self::Joining),
-            "group-leader" => Some(Self::GroupLeader),
-            "manager-leader" => Some(Self::ManagerLeader),
-            _ => None,
-        }
-    }
-
     fn name(self) -> &'static str {
         match self {
             Self::Leaving => "leaving node",
@@ -108,143 +64,138 @@ impl Kill {
     }
 }
 
-struct KillRun<'a> {
-    cluster: &'a mut Cluster,
-    load: Load,
-    client: Client,
-    env: &'a Env,
-    kill: Kill,
-    nodes: Vec<u32>,
-    draining: bool,
+pub fn victims(list: &str) -> Result<Box<[Kill]>, &'static str> {
+    let expected =
+        "expected a list of leaving, joining, group-leader and manager-leader, or all, or none";
+    let known = |name| match name {
+        "leaving" => Ok(Kill::Leaving),
+        "joining" => Ok(Kill::Joining),
+        "group-leader" => Ok(Kill::GroupLeader),
+        "manager-leader" => Ok(Kill::ManagerLeader),
+        _ => Err(expected),
+    };
+    match list {
+        "none" => Ok(Box::default()),
+        "all" => Ok([Kill::Leaving, Kill::Joining, Kill::GroupLeader, Kill::ManagerLeader].into()),
+        _ => list.split(',').map(known).collect(),
+    }
 }
 
-/// Kills nodes of one kind `options.times` times and returns the number of kills per state. Fails if an acknowledged
-/// write is lost or duplicated, a move does not finish, or orphan replicas remain.
-pub(super) async fn run(
-    env: &Env,
+/// Returns the name of a move state without its `MOVE_STATE_` prefix.
+fn name_of(state: MoveState) -> &'static str {
+    state.as_str_name().trim_start_matches("MOVE_STATE_")
+}
+
+/// The number and target state of each kill.
+fn schedule(times: u64) -> impl Iterator<Item = (u64, MoveState)> {
+    (1..=times).zip(STATES.into_iter().cycle())
+}
+
+/// Formats a table of kills by victim kind and move state.
+pub fn table(kills: &[Kill], times: u64) -> String {
+    let count = |state| schedule(times).filter(|(_, target)| *target == state).count();
+    let names = STATES.map(|state| format!("{:>10}", name_of(state))).concat();
+    let counts = STATES.map(|state| format!("{:>10}", count(state))).concat();
+    let rows: Vec<_> = kills.iter().map(|kill| format!("{:<18}{counts}", kill.name())).collect();
+    format!("{:<18}{names}\n{}", "kills by state", rows.join("\n"))
+}
+
+/// Kills nodes of one kind. There are no probes, which would measure failovers rather than moves.
+pub async fn run(
     cluster: &mut Cluster,
-    options: &Options,
+    spec: &Spec,
+    clients: u64,
     kill: Kill,
-) -> Result<KillCounts> {
-    let mut nodes: Vec<u32> = vec![1, 2, 3];
-    nodes.push(u32::from(cluster.add_node()?));
-    placement::wait_even(&cluster.client().await?, &nodes).await?;
-    let load = Box::pin(Load::begin(env, cluster, options.shape())).await?;
+    times: u64,
+) -> Result<()> {
+    cluster.add_node()?;
     let client = cluster.client().await?;
-    let mut kill_run = KillRun { cluster, load, client, env, kill, nodes, draining: false };
-    kill_run.load.start();
-    let mut kill_counts = KillCounts::default();
-    for turn in 0..options.times {
-        let index = usize::try_from(turn)? % STATES.len();
-        Box::pin(kill_run.kill_once(turn + 1, STATES[index])).await?;
-        kill_counts[index] += 1;
+    waits::even(&client, &NODES).await?;
+    let (table, kind) = (client.routes().await?, kill.name());
+    let mut work = Workload::preload(cluster, spec, clients).await?;
+    work.resume();
+    let all_groups_write = |stats: &Stats| {
+        let written = || table.shards.iter().filter(|it| stats.span.written.contains(&it.id.0));
+        table.groups.iter().all(|group| written().any(|shard| shard.group == group.id))
+    };
+    let mut is_draining = false;
+    for (number, state) in schedule(times) {
+        let (step, victim) = catch_move(&client, &table, kill, state, &mut is_draining).await?;
+        let failover = async {
+            // The process has exited, so it cannot serve any request of this span.
+            work.load.begin_span();
+            let (began, what) = (Instant::now(), "every group accepts writes again");
+            work.load.wait(what, READY, all_groups_write).await.map(|()| began.elapsed())
+        };
+        let gap_ms = Outage::Kill.during(cluster, victim, failover).await?.as_millis();
+        cluster.wait_ready().await?;
+        waits::back(&client, victim).await?;
+        let (Move { id, group, .. }, state) = (step, name_of(state));
+        println!(
+            "kill {number} of a {kind}: node {victim}, move {id} of group {group} in {state}; every group accepted a \
+             write after {gap_ms} ms"
+        );
     }
-    Box::pin(kill_run.finish()).await?;
-    Ok(kill_counts)
+    if is_draining {
+        admin::drain(&client, TOGGLED, false).await?;
+    }
+    waits::even(&client, &NODES).await?;
+    work.end_step(cluster, &NODES).await?;
+    let moved = admin::replacements(&client, MoveState::Done).await?.len();
+    let undone = admin::replacements(&client, MoveState::Cancelled).await?.len();
+    println!(
+        "{kind}: {moved} recent moves completed, {undone} rolled back or abandoned; no orphans, homes and replicas \
+         match the quotas\n  {work}"
+    );
+    work.verdict(Vec::new())
 }
 
-impl KillRun<'_> {
-    /// Performs one kill and waits for the cluster to recover.
-    async fn kill_once(&mut self, number: u64, state: MoveState) -> Result<()> {
-        let (step, victim) = self.wait_for_state(state).await?;
-        self.cluster.kill(victim)?;
-        // Read the clock after the process has exited, so that it cannot have served any later request.
-        let killed_at = self.env.clock.monotonic_us();
-        let load = &self.load;
-        wait_until("every group accepts writes without the killed node", READY, || async {
-            load.is_served_since(killed_at, u32::from(victim))
-        })
-        .await?;
-        let gap_ms = (self.env.clock.monotonic_us() - killed_at) / 1_000;
-        self.cluster.start_node(victim)?;
-        self.cluster.wait_ready().await?;
-        placement::wait_back(&self.client, u32::from(victim)).await?;
-        println!(
-            "kill {number} of a {}: node {victim}, move {} of group {} in {}; every group accepted a write after \
-                {gap_ms} ms",
-            self.kill.name(),
-            step.id,
-            step.group,
-            name_of(state),
+/// Keeps replicas moving until a replacement is in `state`. Returns that move and the node to kill.
+async fn catch_move(
+    client: &Client,
+    table: &RoutingTable,
+    kill: Kill,
+    state: MoveState,
+    is_draining: &mut bool,
+) -> Result<(Move, u16)> {
+    let deadline = Instant::now() + MOVES_TIMEOUT;
+    loop {
+        // If the manager or the victim cannot be determined right now, retry.
+        let moves = client.admin().moves(false).await.ok();
+        let caught = moves.iter().flatten().find(|step| {
+            let is_data_replica = step.group != 0 && step.from.is_some() && step.to.is_some();
+            step.kind() == MoveKind::Reseat && step.state() == state && is_data_replica
+        });
+        if let Some(step) = caught
+            && let Some(victim) = victim(client, table, kill, step).await
+        {
+            return Ok((step.clone(), u16::try_from(victim)?));
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "no move was observed in {} within {MOVES_TIMEOUT:?}; the manager's moves: {moves:?}",
+            state.as_str_name()
         );
-        Ok(())
-    }
-
-    /// Waits until a replica replacement is in `state`. Returns that move and the node to kill.
-    async fn wait_for_state(&mut self, state: MoveState) -> Result<(Move, u16)> {
-        let span_us = u64::try_from(MOVES_TIMEOUT.as_micros())?;
-        let deadline_us = self.env.clock.monotonic_us() + span_us;
-        loop {
-            // If the manager or the victim cannot be determined right now, retry.
-            let moves = self.client.admin().moves(false).await.ok();
-            let caught = moves.iter().flatten().find(|step| {
-                let is_data_replica = step.group != 0 && step.from.is_some() && step.to.is_some();
-                step.kind() == MoveKind::Reseat && step.state() == state && is_data_replica
-            });
-            if let Some(step) = caught
-                && let Some(victim) = self.victim(step).await
-            {
-                return Ok((step.clone(), u16::try_from(victim)?));
-            }
-            ensure!(
-                self.env.clock.monotonic_us() < deadline_us,
-                "no move was observed in {} within {MOVES_TIMEOUT:?}; the manager's moves: {moves:?}",
-                state.as_str_name()
-            );
-            if moves.is_some_and(|moves| moves.is_empty()) {
-                self.keep_moving().await?;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        let holders = &NODES[..NODES.len() - usize::from(*is_draining)];
+        if moves.is_some_and(|moves| moves.is_empty())
+            && client.status(false).await.is_ok_and(|it| quotas::check(&it, holders).is_ok())
+        {
+            *is_draining = !*is_draining;
+            admin::drain(client, TOGGLED, *is_draining).await?;
         }
+        sleep(POLL_INTERVAL).await;
     }
+}
 
-    async fn victim(&self, step: &Move) -> Option<u32> {
-        match self.kill {
-            Kill::Leaving => step.from.map(|replica| replica.node),
-            Kill::Joining => step.to.map(|replica| replica.node),
-            Kill::GroupLeader => {
-                let key = self.load.key_of(step.group)?;
-                let found = self.client.get(key).await.ok()?;
-                Some(found.receipt.node.0)
-            }
-            Kill::ManagerLeader => Some(self.client.admin().overview().await.ok()?.leader),
+async fn victim(client: &Client, table: &RoutingTable, kill: Kill, step: &Move) -> Option<u32> {
+    match kill {
+        Kill::Leaving => step.from.map(|replica| replica.node),
+        Kill::Joining => step.to.map(|replica| replica.node),
+        Kill::GroupLeader => {
+            let key = table.key_in("leader", |shard| shard.group.0 == step.group)?;
+            Some(client.get(key).await.ok()?.receipt.node.0)
         }
-    }
-
-    /// Drains or undrains the node once the previous rebalance has finished, so that replicas keep moving.
-    async fn keep_moving(&mut self) -> Result<()> {
-        if placement::is_even(&self.client, &self.target_nodes()).await {
-            self.draining = !self.draining;
-            placement::drain(&self.client, TOGGLED, self.draining).await?;
-        }
-        Ok(())
-    }
-
-    /// The nodes that should hold replicas once all moves have finished.
-    fn target_nodes(&self) -> Vec<u32> {
-        let nodes = self.nodes.iter().copied();
-        nodes.filter(|node| !self.draining || *node != TOGGLED).collect()
-    }
-
-    /// Undrains the node, waits for the cluster to settle, and checks the final state.
-    async fn finish(mut self) -> Result<()> {
-        if self.draining {
-            self.draining = false;
-            placement::drain(&self.client, TOGGLED, false).await?;
-        }
-        placement::wait_even(&self.cluster.client().await?, &self.nodes).await?;
-        self.load.stop().await?;
-        placement::wait_no_orphans(self.cluster, &self.nodes).await?;
-        self.cluster.wait_ready().await?;
-        Box::pin(self.load.check(self.cluster)).await?;
-        let (moved, undone) = placement::move_counts(&self.client).await?;
-        println!(
-            "{}: {moved} recent moves completed, {undone} rolled back or abandoned; no orphans, homes and replicas \
-                match the quotas",
-            self.kill.name()
-        );
-        println!("  {}", load_summary(&self.load));
-        verdict(&violations_of_load(&self.load))
+        Kill::ManagerLeader => Some(client.admin().overview().await.ok()?.leader),
     }
 }
 
@@ -254,7 +205,7 @@ mod tests {
 
     #[test]
     fn kill_report_has_a_row_per_kind_of_node_and_a_column_per_move_state() {
-        let text = table(&[(Kill::Leaving, [2, 2, 2, 1, 1, 1, 1]), (Kill::Joining, [0; 7])]);
+        let text = table(&[Kill::Leaving, Kill::Joining], 10);
         let rows: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows.len(), 3);
@@ -263,17 +214,17 @@ mod tests {
             ["CREATE", "SEED", "CATCH_UP", "VERIFY", "LEAD", "SWAP", "RETIRE"]
         );
         assert_eq!(rows[1], ["leaving", "node", "2", "2", "2", "1", "1", "1", "1"]);
-        assert_eq!(rows[2][2..], ["0"; 7]);
+        assert_eq!(rows[2][2..], rows[1][2..]);
     }
 
     #[test]
     fn kill_targets_are_parsed_and_malformed_lists_are_rejected() {
-        assert_eq!(Kill::parse("none"), Some(Vec::new()));
-        assert_eq!(Kill::parse("all").map(|kinds| kinds.len()), Some(4));
+        assert_eq!(victims("none").ok().map(Vec::from), Some(Vec::new()));
+        assert_eq!(victims("all").ok().map(Vec::from).map(|kinds| kinds.len()), Some(4));
         let two = vec![Kill::GroupLeader, Kill::Leaving];
-        assert_eq!(Kill::parse("group-leader,leaving"), Some(two));
+        assert_eq!(victims("group-leader,leaving").ok().map(Vec::from), Some(two));
         for bad in ["", "everybody", "leaving,", "leaving,all"] {
-            assert_eq!(Kill::parse(bad), None, "{bad:?}");
+            assert_eq!(victims(bad).ok().map(Vec::from), None, "{bad:?}");
         }
     }
 }

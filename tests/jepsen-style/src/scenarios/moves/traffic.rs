@@ -5,18 +5,17 @@
 //! and replicas that were added and removed within a step. If it is far below the reported need, the replicas are
 //! overcounting.
 //!
-//! Counters are lost when a process exits, so a node must be read before it leaves ([`Traffic::leaves`]). Runs with
+//! Counters are lost when a process exits, so a node must be read before it leaves ([`Traffic::read`]). Runs with
 //! kills do not check traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::{Add, Sub};
 
 use annulus_client::StatusReply;
-use anyhow::{Context, Result};
+use anyhow::{Context as _, Result};
 
 use crate::cluster::Cluster;
-use crate::load::{metrics, sum};
+use crate::metrics;
 
 /// Limit on the bytes that replica moves send, as a percentage of the bytes that the new replicas need.
 const MAX_SENT_PERCENT: u64 = 125;
@@ -28,33 +27,6 @@ pub(super) struct Bytes {
     log_sent: u64,
     state_needed: u64,
     log_needed: u64,
-}
-
-impl Add for Bytes {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            state_sent: self.state_sent + other.state_sent,
-            log_sent: self.log_sent + other.log_sent,
-            state_needed: self.state_needed + other.state_needed,
-            log_needed: self.log_needed + other.log_needed,
-        }
-    }
-}
-
-impl Sub for Bytes {
-    type Output = Self;
-
-    /// Returns the increase since `other` was read, saturating at zero if a counter was reset.
-    fn sub(self, other: Self) -> Self {
-        Self {
-            state_sent: self.state_sent.saturating_sub(other.state_sent),
-            log_sent: self.log_sent.saturating_sub(other.log_sent),
-            state_needed: self.state_needed.saturating_sub(other.state_needed),
-            log_needed: self.log_needed.saturating_sub(other.log_needed),
-        }
-    }
 }
 
 impl Bytes {
@@ -124,11 +96,12 @@ impl GroupSizes {
 }
 
 /// Tracks the bytes sent for replica moves while nodes join and leave.
+#[derive(Default)]
 pub(super) struct Traffic {
-    /// Counter values at the start of the run.
-    before: Bytes,
-    /// Final counter values of the nodes that have left.
-    departed: Bytes,
+    /// Each node's metrics at the start of the run.
+    first: BTreeMap<u16, String>,
+    /// Each node's latest metrics, including those of nodes that have left.
+    latest: BTreeMap<u16, String>,
     /// Group sizes and members before the current join or drain.
     sizes: GroupSizes,
     live_bytes: u64,
@@ -136,14 +109,16 @@ pub(super) struct Traffic {
 
 impl Traffic {
     /// Starts tracking from the current counter values of `nodes`.
-    pub(super) async fn begin(cluster: &Cluster, nodes: &[u32]) -> Result<Self> {
-        let (before, sizes) = (read(cluster, nodes).await?, fetch_sizes(cluster).await?);
-        Ok(Self { before, departed: Bytes::default(), sizes, live_bytes: 0 })
+    pub(super) async fn begin(cluster: &Cluster, nodes: &[u16]) -> Result<Self> {
+        let mut traffic = Self::default();
+        traffic.finish_step(cluster, nodes).await?;
+        Ok(Self { first: traffic.latest.clone(), ..traffic })
     }
 
     /// Call this after each join or drain, once all replica moves have finished.
-    pub(super) async fn finish_step(&mut self, cluster: &Cluster) -> Result<()> {
-        let after = fetch_sizes(cluster).await?;
+    pub(super) async fn finish_step(&mut self, cluster: &Cluster, nodes: &[u16]) -> Result<()> {
+        self.read(cluster, nodes).await?;
+        let after = GroupSizes::of(&cluster.client().await?.status(false).await?);
         self.live_bytes += self.sizes.copied_by(&after);
         self.sizes = after;
         Ok(())
@@ -154,38 +129,25 @@ impl Traffic {
         format!("{} bytes of live keys and values in the groups of new replicas", self.live_bytes)
     }
 
-    /// Saves the counters of a node that is about to leave.
-    pub(super) async fn leaves(&mut self, cluster: &Cluster, node: u32) -> Result<()> {
-        self.departed = self.departed + read(cluster, &[node]).await?;
+    pub(super) async fn read(&mut self, cluster: &Cluster, nodes: &[u16]) -> Result<()> {
+        for &node in nodes {
+            let page = metrics::fetch(&cluster.http(node)).await;
+            let page = page.with_context(|| format!("cannot read metrics of node {node}"))?;
+            self.latest.insert(node, page);
+        }
         Ok(())
     }
 
-    /// Returns the traffic since the start. `nodes` are the current nodes.
-    pub(super) async fn since_start(&self, cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
-        Ok(read(cluster, nodes).await? + self.departed - self.before)
+    pub(super) fn since_start(&self) -> Bytes {
+        let names = ["state_sent", "log_sent", "state_needed", "log_needed"];
+        let [state_sent, log_sent, state_needed, log_needed] = names.map(|name| {
+            let of =
+                |page: &String| metrics::sum(page, &format!("annulus_move_{name}_bytes_total"));
+            let latest: u64 = self.latest.values().map(of).sum();
+            latest.saturating_sub(self.first.values().map(of).sum())
+        });
+        Bytes { state_sent, log_sent, state_needed, log_needed }
     }
-}
-
-async fn fetch_sizes(cluster: &Cluster) -> Result<GroupSizes> {
-    Ok(GroupSizes::of(&cluster.client().await?.status(false).await?))
-}
-
-async fn read(cluster: &Cluster, nodes: &[u32]) -> Result<Bytes> {
-    let mut all = Bytes::default();
-    for node in nodes {
-        let addr = cluster.http(u16::try_from(*node)?);
-        let page =
-            metrics(&addr).await.with_context(|| format!("cannot read metrics of node {node}"))?;
-        let of = |name: &str| sum(&page, &format!("annulus_move_{name}_bytes_total"));
-        all = all
-            + Bytes {
-                state_sent: of("state_sent"),
-                log_sent: of("log_sent"),
-                state_needed: of("state_needed"),
-                log_needed: of("log_needed"),
-            };
-    }
-    Ok(all)
 }
 
 #[cfg(test)]
@@ -234,7 +196,7 @@ mod tests {
         assert!(at_limit.are_in_bounds());
         assert!(!Bytes { log_sent: 51, ..at_limit }.are_in_bounds());
         assert!(!Bytes::default().are_in_bounds(), "empty counters should not pass");
-        assert_eq!(at_limit + needed - needed, at_limit);
+
         assert!(
             at_limit.to_string().ends_with("1000 needed (900 + 100): 1.250 times"),
             "{at_limit}"

@@ -6,10 +6,11 @@ use annulus_client::{Client, KeyRange};
 use anyhow::{Result, bail, ensure};
 use futures_util::future::try_join_all;
 
-use super::{DEADLINE, Kvctl, NODES};
+use super::{DEADLINE, NODES};
 use crate::cluster::{Cluster, READY};
-use crate::load::{metrics, values};
+use crate::metrics;
 use crate::process::wait_until;
+use crate::secure::Operator;
 
 /// The state machine version of the new binary.
 pub(super) const NEW_VERSION: u64 = 4;
@@ -17,8 +18,8 @@ pub(super) const NEW_VERSION: u64 = 4;
 const DELETE_VERSION: u64 = 3;
 const PREFIX: &str = "obsolete/";
 const KEYS: u64 = 500;
-const DELETE: [&str; 4] = ["delete", "--prefix", PREFIX, "--yes"];
-const FINISH: [&str; 3] = ["upgrade", "finish", "--yes"];
+const DELETE: &str = "delete --prefix obsolete/ --yes";
+const FINISH: &str = "upgrade finish --yes";
 
 /// Writes the keys that the range delete removes.
 pub(super) async fn write_keys(client: &Client) -> Result<()> {
@@ -35,17 +36,17 @@ pub(super) async fn old_version(cluster: &Cluster) -> Result<u64> {
 /// Checks that the cluster still has version `old`. `has_old_node` means that the last node runs the old binary.
 pub(super) async fn check_unfinished(
     cluster: &Cluster,
-    kvctl: &Kvctl,
+    kvctl: &Operator,
     old: u64,
     has_old_node: bool,
 ) -> Result<()> {
     if has_old_node {
-        expect_error(kvctl, &FINISH, &format!("node {NODES} runs an older release")).await?;
+        expect_error(kvctl, FINISH, &format!("node {NODES} runs an older release")).await?;
     }
     if old < DELETE_VERSION {
-        expect_error(kvctl, &DELETE, "kvctl upgrade finish").await?;
+        expect_error(kvctl, DELETE, "kvctl upgrade finish").await?;
     } else {
-        kvctl.run(DEADLINE, &["delete", "--prefix", "absent/", "--yes"]).await?;
+        kvctl.json(DEADLINE, "delete --prefix absent/ --yes").await?;
     }
     let versions = versions(cluster).await?;
     ensure!(versions == BTreeSet::from([old]), "groups upgraded too early: versions {versions:?}");
@@ -55,16 +56,16 @@ pub(super) async fn check_unfinished(
 pub(super) async fn finish_and_delete(
     cluster: &Cluster,
     client: &Client,
-    kvctl: &Kvctl,
+    kvctl: &Operator,
 ) -> Result<()> {
-    let status = tokio::time::timeout(READY, kvctl.run(DEADLINE, &FINISH)).await??;
+    let status = kvctl.json(DEADLINE, FINISH).await?;
     ensure!(status["finished"] == true, "kvctl upgrade finish returned early: {status}");
-    let deleted = kvctl.run(DEADLINE, &DELETE).await?;
+    let deleted = kvctl.json(DEADLINE, DELETE).await?;
     ensure!(deleted["deleted"] == KEYS, "expected {KEYS} deleted keys, got {deleted}");
     let left = client.count(KeyRange::prefix(PREFIX)).await?.count;
     ensure!(left == 0, "{left} keys survived the range delete");
-    wait_until("every replica has the new state machine version", READY, || {
-        has_new_version(cluster)
+    wait_until("every replica has the new state machine version", READY, || async {
+        versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
     })
     .await?;
     println!(
@@ -73,15 +74,10 @@ pub(super) async fn finish_and_delete(
     Ok(())
 }
 
-/// Whether every replica has the state machine version of the new binary.
-async fn has_new_version(cluster: &Cluster) -> bool {
-    versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
-}
-
-async fn expect_error(kvctl: &Kvctl, arguments: &[&str], text: &str) -> Result<()> {
-    match kvctl.run(DEADLINE, arguments).await {
+async fn expect_error(kvctl: &Operator, arguments: &str, text: &str) -> Result<()> {
+    match kvctl.json(DEADLINE, arguments).await {
         Err(error) if error.to_string().contains(text) => Ok(()),
-        other => bail!("kvctl {} should fail with {text:?}, got {other:?}", arguments.join(" ")),
+        other => bail!("kvctl {arguments} should fail with {text:?}, got {other:?}"),
     }
 }
 
@@ -89,8 +85,8 @@ async fn expect_error(kvctl: &Kvctl, arguments: &[&str], text: &str) -> Result<(
 async fn versions(cluster: &Cluster) -> Result<BTreeSet<u64>> {
     let mut found = BTreeSet::new();
     for node in cluster.nodes() {
-        let page = metrics(&cluster.http(node)).await?;
-        found.extend(values(&page, "annulus_group_machine_version"));
+        let page = metrics::fetch(&cluster.http(node)).await?;
+        found.extend(metrics::values(&page, "annulus_group_machine_version"));
     }
     Ok(found)
 }

@@ -5,10 +5,11 @@ use std::path::Path;
 use annulus_client::Client;
 use anyhow::{Result, ensure};
 
-use super::{DEADLINE, Kvctl};
+use super::DEADLINE;
 use crate::cluster::{Cluster, READY};
+use crate::faults::waits;
 use crate::process::wait_until;
-use crate::scenarios::moves::balance;
+use crate::secure::Operator;
 
 /// The cluster's size after each step. The 12 groups that older releases create are enough for up to 8 nodes.
 const SIZES: [u16; 2] = [6, 9];
@@ -17,7 +18,7 @@ const SIZES: [u16; 2] = [6, 9];
 pub(super) async fn split_and_balance(
     cluster: &mut Cluster,
     client: &Client,
-    kvctl: &Kvctl,
+    kvctl: &Operator,
     program: &Path,
 ) -> Result<()> {
     // Each transfer pinned its group's leader.
@@ -26,15 +27,14 @@ pub(super) async fn split_and_balance(
     })
     .await?;
     let initial = client.routes().await?.groups.len();
-    kvctl.run(DEADLINE, &["settings", "set", "growth", "on", "--yes"]).await?;
+    kvctl.json(DEADLINE, "settings set growth on --yes").await?;
     let mut groups = initial;
     for size in SIZES {
         for node in cluster.nodes().end() + 1..=size {
             cluster.set_program(node, program, &[]);
             cluster.add_node()?;
         }
-        let nodes: Vec<u32> = cluster.nodes().map(u32::from).collect();
-        let balance = balance::wait_settled(client, &nodes).await?;
+        let balance = waits::grown(client, &Vec::from_iter(cluster.nodes())).await?;
         groups = balance.groups;
         println!(
             "{size} nodes, {groups} groups: max/mean is {:.2} for shard copies and {:.2} for leaders",

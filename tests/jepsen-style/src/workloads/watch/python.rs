@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{FOLLOW_TIME, PREFIX, PROGRESS_TIMEOUT, event_of};
 use crate::checkers::watch::{Event, TAGS};
 use crate::python::Object;
-use crate::workloads::ClientContext;
+use crate::workloads::context::ClientContext;
 use crate::workloads::paced::last_number;
 
 const MARKER: &str = "marker";

@@ -1,0 +1,15 @@
+//! The fault kit that scenarios and nemeses share.
+//!
+//! - [`nodes`] kills, pauses and restarts processes, and chooses victims.
+//! - [`admin`] drains and removes nodes, rebalances, and transfers leadership.
+//! - [`waits`] waits for the cluster to recover. Its conditions are in [`status`], [`quotas`] and [`balance`].
+//!
+//! Faults between nodes are in [`crate::proxy`], those between clients and nodes in [`crate::network`], and disk faults
+//! in [`crate::unsynced`].
+
+pub mod admin;
+pub mod balance;
+pub mod nodes;
+pub mod quotas;
+pub mod status;
+pub mod waits;
