@@ -2,7 +2,7 @@
 //!
 //! Clients call [`Recorder::invoke`] before sending and [`Recorder::complete`] after the response. Both take their
 //! timestamp under one lock, so timestamps are strictly increasing and the record is in real-time order. If the
-//! recorder has a sink, it also writes each event as one line of JSON, which [`History::read`] parses back.
+//! recorder has a sink, it also writes each event as one line of JSON.
 //!
 //! Invariants:
 //! - An operation is recorded before it can reach the cluster.
@@ -13,15 +13,17 @@
 //! at the end, because an incomplete history proves nothing.
 
 use std::fmt;
-use std::io::{self, BufRead, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::io::{self, Write};
+use std::sync::Arc;
 
 use annulus_runtime::Clock;
-use anyhow::{Context, Result, bail, ensure};
-use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::event_log::EventLog;
 
 /// An operation on one key. Values are numbers, which makes it easy to keep writes unique.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Call {
     Write(u64),
@@ -34,7 +36,7 @@ pub enum Call {
     Delete,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Value {
     /// The write or delete took effect.
@@ -47,7 +49,7 @@ pub enum Value {
 }
 
 /// The outcome of an operation across all of its attempts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
     Ok(Value),
@@ -71,7 +73,7 @@ impl Outcome {
 }
 
 /// One operation of one client on one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// Identifies the client in reports. No checker depends on it.
     pub process: u64,
@@ -116,7 +118,7 @@ impl fmt::Display for Operation {
 }
 
 /// The operations of a run, in invocation order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     operations: Vec<Operation>,
 }
@@ -131,62 +133,14 @@ impl History {
     pub fn operations(&self) -> &[Operation] {
         &self.operations
     }
-
-    /// Parses the events that a [`Recorder`] wrote to its sink.
-    ///
-    /// # Errors
-    /// Fails if a line is malformed or inconsistent with earlier lines. A truncated last line is an error too, because
-    /// the missing operation may have been applied.
-    pub fn read(input: impl BufRead) -> Result<Self> {
-        let mut history = Self::default();
-        let mut last_us = None;
-        for (index, line) in input.lines().enumerate() {
-            let number = index + 1;
-            let line = line.with_context(|| format!("cannot read line {number} of the history"))?;
-            history
-                .replay(&line, &mut last_us)
-                .with_context(|| format!("line {number} of the history is invalid"))?;
-        }
-        Ok(history)
-    }
-
-    fn replay(&mut self, line: &str, last_us: &mut Option<u64>) -> Result<()> {
-        let event: Event = serde_json::from_str(line).context("malformed event")?;
-        let (Event::Invoke { at_us, .. } | Event::Complete { at_us, .. }) = &event;
-        ensure!(last_us.is_none_or(|last| last < *at_us), "timestamps must increase");
-        *last_us = Some(*at_us);
-        match event {
-            Event::Invoke { operation, process, key, call, at_us } => {
-                ensure!(operation == self.operations.len(), "an earlier operation is missing");
-                self.operations.push(Operation {
-                    process,
-                    key,
-                    call,
-                    invoked_us: at_us,
-                    completed_us: None,
-                    outcome: Outcome::Unknown,
-                });
-            }
-            Event::Complete { operation, outcome, at_us } => {
-                let Some(open) = self.operations.get_mut(operation) else {
-                    bail!("operation {operation} was never invoked");
-                };
-                ensure!(open.completed_us.is_none(), "operation {operation} completes twice");
-                ensure!(outcome.fits(open.call), "the response has the wrong type for the call");
-                open.completed_us = Some(at_us);
-                open.outcome = outcome;
-            }
-        }
-        Ok(())
-    }
 }
 
 /// One line of a history file. The file stores events rather than operations, so it is append-only and shows which
 /// operations were in flight when a run was interrupted.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Event {
-    Invoke { operation: usize, process: u64, key: String, call: Call, at_us: u64 },
+enum Event<'a> {
+    Invoke { operation: usize, process: u64, key: &'a str, call: Call, at_us: u64 },
     Complete { operation: usize, outcome: Outcome, at_us: u64 },
 }
 
@@ -199,11 +153,8 @@ pub struct OpId(usize);
 pub struct Recorder(Arc<Mutex<Inner>>);
 
 struct Inner {
-    clock: Clock,
-    last_us: u64,
+    log: EventLog,
     operations: Vec<Operation>,
-    sink: Option<Box<dyn Write + Send>>,
-    sink_error: Option<io::Error>,
 }
 
 impl Recorder {
@@ -222,19 +173,16 @@ impl Recorder {
 
     fn start(clock: Clock, sink: Option<Box<dyn Write + Send>>) -> Self {
         Self(Arc::new(Mutex::new(Inner {
-            clock,
-            last_us: 0,
+            log: EventLog::new(clock, sink),
             operations: Vec::new(),
-            sink,
-            sink_error: None,
         })))
     }
 
     /// Records that `process` is about to send `call`. Must be called before the request is sent.
     #[must_use = "an operation that is never completed counts as unknown"]
     pub fn invoke(&self, process: u64, key: &str, call: Call) -> OpId {
-        let mut inner = self.lock();
-        let at_us = inner.stamp();
+        let mut inner = self.0.lock();
+        let at_us = inner.log.stamp();
         let operation = inner.operations.len();
         inner.operations.push(Operation {
             process,
@@ -244,7 +192,7 @@ impl Recorder {
             completed_us: None,
             outcome: Outcome::Unknown,
         });
-        inner.write(|| Event::Invoke { operation, process, key: key.to_owned(), call, at_us });
+        inner.log.write(&Event::Invoke { operation, process, key, call, at_us });
         OpId(operation)
     }
 
@@ -254,80 +202,27 @@ impl Recorder {
     /// Panics if `id` belongs to another recorder or has already completed, or if `outcome` does not fit the call. Such
     /// a caller bug would invalidate the history.
     pub fn complete(&self, id: OpId, outcome: Outcome) {
-        let mut inner = self.lock();
-        let at_us = inner.stamp();
+        let mut inner = self.0.lock();
+        let at_us = inner.log.stamp();
         let open = &mut inner.operations[id.0];
         assert!(open.completed_us.is_none(), "operation completed twice: {open}");
         assert!(outcome.fits(open.call), "{outcome:?} is not a valid outcome of {:?}", open.call);
         open.completed_us = Some(at_us);
         open.outcome = outcome;
-        inner.write(|| Event::Complete { operation: id.0, outcome, at_us });
+        inner.log.write(&Event::Complete { operation: id.0, outcome, at_us });
     }
 
     /// Flushes the sink and returns the history, with in-flight operations as unknown. Fails if the sink ever failed.
     pub fn history(&self) -> io::Result<History> {
-        let mut inner = self.lock();
-        if let Some(error) = &inner.sink_error {
-            return Err(io::Error::new(error.kind(), error.to_string()));
-        }
-        if let Some(sink) = &mut inner.sink {
-            sink.flush()?;
-        }
+        let mut inner = self.0.lock();
+        inner.log.flush()?;
         Ok(History::new(inner.operations.clone()))
-    }
-
-    /// Ignores lock poisoning. A panic cannot leave the history inconsistent, because every update is a single push or
-    /// is made only after its assertions have passed.
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Inner {
-    /// Returns a strictly increasing timestamp. Otherwise two events in the same microsecond would look concurrent, and
-    /// a checker could miss a violation.
-    fn stamp(&mut self) -> u64 {
-        self.last_us = self.clock.monotonic_us().max(self.last_us + 1);
-        self.last_us
-    }
-
-    fn write(&mut self, event: impl FnOnce() -> Event) {
-        let Some(sink) = &mut self.sink else { return };
-        if self.sink_error.is_some() {
-            return;
-        }
-        let line = serde_json::to_vec(&event()).map_err(io::Error::from);
-        let written = line.and_then(|mut line| {
-            line.push(b'\n');
-            sink.write_all(&line)
-        });
-        self.sink_error = written.err();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// An in-memory sink that the test can inspect.
-    #[derive(Clone, Default)]
-    struct Shared(Arc<Mutex<Vec<u8>>>);
-
-    impl Shared {
-        fn bytes(&self) -> Vec<u8> {
-            self.0.lock().unwrap().clone()
-        }
-    }
-
-    impl Write for Shared {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().write(bytes)
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
 
     struct Full;
 
@@ -378,52 +273,15 @@ mod tests {
     }
 
     #[test]
-    fn history_round_trips_through_a_file() {
-        let file = Shared::default();
-        let recorder = Recorder::with_sink(Clock::real(), Box::new(file.clone()));
-        record_some(&recorder);
-        let history = recorder.history().unwrap();
-        assert_eq!(History::read(file.bytes().as_slice()).unwrap(), history);
-        let json = serde_json::to_string(&history).unwrap();
-        assert_eq!(serde_json::from_str::<History>(&json).unwrap(), history);
-    }
-
-    #[test]
-    fn corrupt_file_is_rejected() {
-        let invoke = |operation: usize, at_us: u64| Event::Invoke {
-            operation,
-            process: 1,
-            key: "k".to_owned(),
-            call: Call::Read,
-            at_us,
-        };
-        let complete =
-            |operation: usize, outcome, at_us| Event::Complete { operation, outcome, at_us };
-        let response = Outcome::Ok(Value::Read(Some(3)));
-        let verdict = |events: &[Event]| {
-            let lines: Vec<String> =
-                events.iter().map(|event| serde_json::to_string(event).unwrap()).collect();
-            History::read(lines.join("\n").as_bytes()).map_err(|error| format!("{error:#}"))
-        };
-        assert_eq!(
-            verdict(&[invoke(0, 5), complete(0, response, 6)]).unwrap().operations().len(),
-            1
-        );
-        for (events, expected_error) in [
-            (vec![invoke(1, 5)], "missing"),
-            (vec![invoke(0, 5), complete(1, response, 6)], "never invoked"),
-            (vec![invoke(0, 5), complete(0, response, 5)], "time"),
-            (vec![invoke(0, 5), complete(0, Outcome::Ok(Value::Done), 6)], "wrong type"),
-            (
-                vec![invoke(0, 5), complete(0, response, 6), complete(0, Outcome::Unknown, 7)],
-                "completes twice",
-            ),
-        ] {
-            let error = verdict(&events).unwrap_err();
-            assert!(error.contains(expected_error), "{error}");
-        }
-        let whole = serde_json::to_string(&invoke(0, 5)).unwrap();
-        assert!(History::read(&whole.as_bytes()[..whole.len() - 1]).is_err());
+    fn file_has_one_line_of_json_per_event() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        record_some(&Recorder::with_sink(Clock::real(), Box::new(file.reopen().unwrap())));
+        let text = io::read_to_string(file).unwrap();
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines.len(), 11);
+        let invoke = r#"{"invoke":{"operation":0,"process":1,"key":"k","call":{"write":7},"at_us""#;
+        let complete = r#"{"complete":{"operation":1,"outcome":{"ok":{"read":null}},"at_us""#;
+        assert!(lines[0].starts_with(invoke) && lines[3].starts_with(complete), "{text}");
     }
 
     #[test]

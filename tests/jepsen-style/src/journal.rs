@@ -17,6 +17,7 @@ use annulus_runtime::Clock;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::event_log::EventLog;
 use crate::history::Outcome;
 
 /// The outcome of an operation across all of its attempts.
@@ -85,11 +86,8 @@ impl<C, A> Clone for Journal<C, A> {
 }
 
 struct Inner<C, A> {
-    clock: Clock,
-    last_us: u64,
+    log: EventLog,
     entries: Vec<Entry<C, A>>,
-    sink: Box<dyn Write + Send>,
-    sink_error: Option<io::Error>,
 }
 
 /// One line of the file. The file is append-only, so a completed operation has two lines.
@@ -104,17 +102,17 @@ impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
     /// Creates an empty journal that writes each event to `sink`. Only [`Journal::entries`] flushes the sink.
     #[must_use]
     pub fn new(clock: Clock, sink: Box<dyn Write + Send>) -> Self {
-        let (entries, sink_error) = (Vec::new(), None);
-        Self(Arc::new(Mutex::new(Inner { clock, last_us: 0, entries, sink, sink_error })))
+        let log = EventLog::new(clock, Some(sink));
+        Self(Arc::new(Mutex::new(Inner { log, entries: Vec::new() })))
     }
 
     /// Records that `process` is about to send `call`. Must be called before the request is sent.
     #[must_use = "an operation that is never completed counts as unknown"]
     pub fn invoke(&self, process: u64, call: C) -> Ticket {
         let mut inner = self.0.lock();
-        let (at_us, operation) = (inner.stamp(), inner.entries.len());
+        let (at_us, operation) = (inner.log.stamp(), inner.entries.len());
         let event: Event<'_, C, A> = Event::Invoke { operation, process, call: &call, at_us };
-        inner.write(&event);
+        inner.log.write(&event);
         let end = Completion::Unknown;
         inner.entries.push(Entry { process, call, invoked_us: at_us, completed_us: None, end });
         Ticket(operation)
@@ -127,9 +125,9 @@ impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
     /// record.
     pub fn complete(&self, ticket: Ticket, end: Completion<A>) {
         let mut inner = self.0.lock();
-        let (at_us, operation) = (inner.stamp(), ticket.0);
+        let (at_us, operation) = (inner.log.stamp(), ticket.0);
         let event: Event<'_, C, A> = Event::Complete { operation, end: &end, at_us };
-        inner.write(&event);
+        inner.log.write(&event);
         let open = &mut inner.entries[operation];
         assert!(open.completed_us.is_none(), "operation completed twice");
         open.completed_us = Some(at_us);
@@ -140,10 +138,7 @@ impl<C: Clone + Serialize, A: Clone + Serialize> Journal<C, A> {
     /// any write to the sink failed.
     pub fn entries(&self) -> io::Result<Vec<Entry<C, A>>> {
         let mut inner = self.0.lock();
-        if let Some(error) = &inner.sink_error {
-            return Err(io::Error::new(error.kind(), error.to_string()));
-        }
-        inner.sink.flush()?;
+        inner.log.flush()?;
         Ok(inner.entries.clone())
     }
 }
@@ -160,26 +155,6 @@ impl<C, A> Journal<C, A> {
             Some(Timing { invoked_us: entry.invoked_us, completed_us: entry.completed_us?, end })
         };
         self.0.lock().entries.iter().filter(|it| is_measured(&it.call)).filter_map(timing).collect()
-    }
-}
-
-impl<C: Serialize, A: Serialize> Inner<C, A> {
-    /// Returns a strictly increasing timestamp, so that rounding never makes two events look concurrent.
-    fn stamp(&mut self) -> u64 {
-        self.last_us = self.clock.monotonic_us().max(self.last_us + 1);
-        self.last_us
-    }
-
-    fn write(&mut self, event: &Event<'_, C, A>) {
-        if self.sink_error.is_some() {
-            return;
-        }
-        let line = serde_json::to_vec(event).map_err(io::Error::from);
-        let written = line.and_then(|mut line| {
-            line.push(b'\n');
-            self.sink.write_all(&line)
-        });
-        self.sink_error = written.err();
     }
 }
 

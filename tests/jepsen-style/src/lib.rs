@@ -26,6 +26,7 @@ pub mod checkers;
 mod client_tasks;
 pub mod cluster;
 pub mod command;
+mod event_log;
 mod faults;
 pub mod history;
 pub mod journal;

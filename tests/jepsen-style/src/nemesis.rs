@@ -26,8 +26,7 @@ use futures_util::FutureExt as _;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::faults::nodes;
-use crate::faults::nodes::Outage;
+use crate::faults::nodes::{self, Outage};
 use crate::process::wait_until;
 use crate::workloads::Run;
 

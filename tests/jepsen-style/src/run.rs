@@ -1,8 +1,8 @@
 //! Runs workloads together under faults, checks their histories and writes a [`Report`].
 //!
-//! The cluster is either started here, with nemeses that inject the faults (`run/local.rs`), or belongs to the user, who injects
-//! the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`), which use the Rust or the Python
-//! library (`run/via.rs`).
+//! The cluster is either started here, with nemeses that inject the faults (`run/local.rs`), or belongs to the user,
+//! who injects the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`), which use the Rust or
+//! the Python library (`run/via.rs`).
 //!
 //! Invariants:
 //! - Every run writes a report, even if it never reached the cluster.

@@ -1,9 +1,9 @@
 //! Scenarios: focused experiments on real processes, each with measurements and pass criteria.
 //!
 //! A scenario is one module with its command-line `Options` and a `run` function. It starts a cluster ([`setup`]),
-//! describes its loads ([`crate::load`]), injects faults ([`crate::faults`]), and checks its bounds. It fails if a bound
-//! is exceeded, if a client exits early, or if the situation under test never occurred (for example, no follower was
-//! ever ahead of its leader). A failed scenario keeps its cluster's directory.
+//! describes its loads ([`crate::load`]), injects faults ([`crate::faults`]), and checks its bounds. It fails if a
+//! bound is exceeded, if a client exits early, or if the situation under test never occurred (for example, no follower
+//! was ever ahead of its leader). A failed scenario keeps its cluster's directory.
 //!
 //! Concurrent operations of several clients on one key are better tested with `run` and the history checkers.
 

@@ -15,8 +15,7 @@ use clap::Args;
 
 use super::setup::{Seed, on_cluster, positive};
 use crate::cluster::Layout;
-use crate::faults::nodes;
-use crate::faults::nodes::Outage;
+use crate::faults::nodes::{self, Outage};
 use crate::load::{Load, Samples, Spec};
 use crate::program::Program;
 
@@ -41,29 +40,37 @@ pub struct Options {
 pub async fn run(options: &Options) -> Result<()> {
     ensure!(options.times >= 1, "--times must be at least 1, got {}", options.times);
     on_cluster(&options.program, "failover", Layout::default(), async |cluster| {
-// A separate client, so that the routes it learns do not help the client under test.
-let (watcher, random) = (cluster.client().await?, options.seed.random());
-cluster.wait_homes(&watcher).await?;
-let spec = Spec::open_loop(options.rate, random.u64());
-let mut load = Load::start(spec, vec![cluster.warm_client().await?]);
-let mut maxima = FAULTS.map(|_| Samples::default());
-for ((outage, name, _), maxima) in FAULTS.into_iter().zip(&mut maxima) {
-for turn in 1..=options.times {
-let (node, led) = nodes::pick_leader(cluster, &random).await?;
-let served = || async { load.wait_served(&led).await.map(|()| load.begin_span()) };
-load.begin_span();
-served().await?;
-let without = outage.during(cluster, node, served()).await?;
-cluster.wait_homes(&watcher).await?;
-let (back, shards) = (served().await?, led.len());
-println!("{name} {turn}: node {node} led {shards} shards; max latency {without} during failover, {back} \
-                     during its recovery");
-maxima.0.push(without.longest_us.max(back.longest_us));
-}}
-load.finish(&watcher).await?;
-load.ensure_no_failures()?;
-check_limits(&maxima)
-}).await
+        drive(cluster, options).await
+    })
+    .await
+}
+
+async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
+    // A separate client, so that the routes it learns do not help the client under test.
+    let (watcher, random) = (cluster.client().await?, options.seed.random());
+    cluster.wait_homes(&watcher).await?;
+    let spec = Spec::open_loop(options.rate, random.u64());
+    let mut load = Load::start(spec, vec![cluster.warm_client().await?]);
+    let mut maxima = FAULTS.map(|_| Samples::default());
+    for ((outage, name, _), maxima) in FAULTS.into_iter().zip(&mut maxima) {
+        for turn in 1..=options.times {
+            let (node, led) = nodes::pick_leader(cluster, &random).await?;
+            let served = || async { load.wait_served(&led).await.map(|()| load.begin_span()) };
+            load.begin_span();
+            served().await?;
+            let without = outage.during(cluster, node, served()).await?;
+            cluster.wait_homes(&watcher).await?;
+            let (back, shards) = (served().await?, led.len());
+            println!(
+                "{name} {turn}: node {node} led {shards} shards; max latency {without} during failover, {back} \
+                 during its recovery"
+            );
+            maxima.0.push(without.longest_us.max(back.longest_us));
+        }
+    }
+    load.finish(&watcher).await?;
+    load.ensure_no_failures()?;
+    check_limits(&maxima)
 }
 
 /// Checks the worst latency of each fault against the limit for its kind.

@@ -42,33 +42,40 @@ pub struct Options {
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let Options { nodes, clients, reads, value_bytes, .. } = *options;
-    let layout = Layout { nodes, ..Layout::default() };
-    on_cluster(&options.program, "load", layout, async |cluster| {
-println!("{nodes} nodes, {clients} callers of one client, {reads} % gets, values of {value_bytes} bytes");
-print_idle_usage(cluster).await?;
-let client = cluster.warm_client().await?;
-let mix = vec![(Op::Get, reads), (Op::Put, 100 - reads)];
-let spec = Spec { mix, value_bytes, ..Spec::steady(KEYS.max(clients), 1) };
-let (before, began) = (costs(cluster).await?, Instant::now());
-let mut load = Load::start(spec, vec![client.clone(); clients as usize]);
-sleep(Duration::from_secs(options.seconds)).await;
-load.stop().await?;
-let (seconds, after) = (began.elapsed().as_secs_f64(), costs(cluster).await?);
+    let layout = Layout { nodes: options.nodes, ..Layout::default() };
+    on_cluster(&options.program, "load", layout, async |cluster| drive(cluster, options).await)
+        .await
+}
 
-let [cpu_us, syncs, wal_bytes, terms] = std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64);
-let [puts, gets] = [Op::Put, Op::Get].map(|op| load.stats().count(|_, of| of == op).succeeded as f64);
-let [p50, p99, p999, max] = load.begin_span().latencies.quantiles_us([500, 990, 999, 1_000]);
-println!("{seconds:.1} s: {:.0} puts/s, {:.0} gets/s", puts / seconds, gets / seconds);
-println!("latency us: p50 {p50}, p99 {p99}, p999 {p999}, max {max}");
-println!("node CPU us per operation: {:.1}", cpu_us / (puts + gets).max(1.0));
-println!("fdatasyncs per put: {:.3}", syncs / puts.max(1.0));
-println!("WAL bytes per put: {:.0}", wal_bytes / puts.max(1.0));
-println!("elections during the load (sum of term changes): {terms:.0}");
-println!("errors: {}", load.total().failed());
-load.finish(&client).await?;
-load.ensure_no_failures()
-}).await
+async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
+    let Options { nodes, clients, reads, value_bytes, .. } = *options;
+    println!(
+        "{nodes} nodes, {clients} callers of one client, {reads} % gets, values of {value_bytes} bytes"
+    );
+    print_idle_usage(cluster).await?;
+    let client = cluster.warm_client().await?;
+    let mix = vec![(Op::Get, reads), (Op::Put, 100 - reads)];
+    let spec = Spec { mix, value_bytes, ..Spec::steady(KEYS.max(clients), 1) };
+    let (before, began) = (costs(cluster).await?, Instant::now());
+    let mut load = Load::start(spec, vec![client.clone(); clients as usize]);
+    sleep(Duration::from_secs(options.seconds)).await;
+    load.stop().await?;
+    let (seconds, after) = (began.elapsed().as_secs_f64(), costs(cluster).await?);
+
+    let [cpu_us, syncs, wal_bytes, terms] =
+        std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64);
+    let [puts, gets] =
+        [Op::Put, Op::Get].map(|op| load.stats().count(|_, of| of == op).succeeded as f64);
+    let [p50, p99, p999, max] = load.begin_span().latencies.quantiles_us([500, 990, 999, 1_000]);
+    println!("{seconds:.1} s: {:.0} puts/s, {:.0} gets/s", puts / seconds, gets / seconds);
+    println!("latency us: p50 {p50}, p99 {p99}, p999 {p999}, max {max}");
+    println!("node CPU us per operation: {:.1}", cpu_us / (puts + gets).max(1.0));
+    println!("fdatasyncs per put: {:.3}", syncs / puts.max(1.0));
+    println!("WAL bytes per put: {:.0}", wal_bytes / puts.max(1.0));
+    println!("elections during the load (sum of term changes): {terms:.0}");
+    println!("errors: {}", load.total().failed());
+    load.finish(&client).await?;
+    load.ensure_no_failures()
 }
 
 async fn print_idle_usage(cluster: &Cluster) -> Result<()> {

@@ -1,9 +1,9 @@
 //! Checks that every mutation applies exactly once although one reply in three is lost.
 //!
-//! Clients increment a few counters over networks that drop replies ([`crate::network`]), and retry automatically through
-//! any node. At a quarter, half and three quarters of the increments, respectively, a node is drained, a leader is
-//! killed and restarted, and a leadership is transferred. Increments continue until all of that is done, so there may
-//! be more than requested.
+//! Clients increment a few counters over networks that drop replies ([`crate::network`]), and retry automatically
+//! through any node. At a quarter, half and three quarters of the increments, respectively, a node is drained, a leader
+//! is killed and restarted, and a leadership is transferred. Increments continue until all of that is done, so there
+//! may be more than requested.
 //!
 //! # Pass criteria
 //!
