@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, RoutingTable};
-use annulus_kvctl::names::GroupNames;
 use annulus_proto::v1;
 use annulus_runtime::Env;
+use annulus_text::names::GroupNames;
 use annulus_text::units::human_bytes;
 use annulus_types::MemberRole;
 use anyhow::bail;

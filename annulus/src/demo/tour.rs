@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Client, NodeId, Session};
-use annulus_kvctl::names::GroupNames;
 use annulus_runtime::{Env, Random};
+use annulus_text::names::GroupNames;
 use annulus_text::units::human_bytes;
 use anyhow::Context as _;
 

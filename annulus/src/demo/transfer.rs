@@ -1,23 +1,26 @@
-//! The steps that import the files and back them up. They run the same `kvctl` commands that a user would.
+//! The steps that import the files and back them up. They call the library behind the `kvctl` commands they show.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use annulus_client::{Consistency, KeyRange};
+use annulus_client::{Client, Consistency, KeyRange};
+use annulus_kvctl::progress_bars;
 use annulus_runtime::disk;
 use annulus_text::units::human_bytes;
-use anyhow::{Context as _, ensure};
+use annulus_transfer::backup::{self, Chain, Check, Contents, Dest, Identities, Location};
+use annulus_transfer::{Connection, import};
+use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use serde_json::Value;
 
 use super::files::Selection;
 use super::text::{counted, per_second, seconds};
 use super::tour::{Tour, TourState};
+use crate::cluster::Layout;
 
 const MAX_IMPORT_TIME: Duration = Duration::from_secs(25);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Tour<'_> {
     pub(super) async fn import(&mut self, state: &mut TourState) -> anyhow::Result<()> {
@@ -43,16 +46,10 @@ impl Tour<'_> {
         ));
 
         let began_us = self.env.clock.monotonic_us();
-        let args = [
-            "import".as_ref(),
-            "--files-from".as_ref(),
-            list.as_os_str(),
-            "--".as_ref(),
-            root.as_os_str(),
-        ];
+        let importing = Box::pin(import_files(self.cluster.layout(), root, list));
         state.files.clone_from(files);
-        if let Ok(result) = tokio::time::timeout(MAX_IMPORT_TIME, self.kvctl(&args)).await {
-            result?;
+        if let Ok(result) = tokio::time::timeout(MAX_IMPORT_TIME, importing).await {
+            result.context("cannot import the files")?;
         } else {
             let keys = state.client.scan(KeyRange::all()).keys_only().stream();
             let keys: BTreeSet<Bytes> = keys.map_ok(|entry| entry.key).try_collect().await?;
@@ -81,16 +78,20 @@ impl Tour<'_> {
         let dest = self.cluster.layout().dir.join("backup");
         let began_us = self.env.clock.monotonic_us();
         self.report.command(&format!("backup '{}'", dest.display()));
-        let taken = self.kvctl(&["backup".as_ref(), dest.as_os_str()]).await?;
+        let taken = Box::pin(take_backup(self.cluster.layout(), &dest)).await;
+        let taken = taken.context("cannot take a backup")?;
         self.report.command(&format!("backup verify '{}'", dest.display()));
-        let verified =
-            self.kvctl(&["backup".as_ref(), "verify".as_ref(), dest.as_os_str()]).await?;
+        let verified = Box::pin(verify_backup(&dest)).await.context("cannot verify the backup")?;
         let us = self.env.clock.monotonic_us() - began_us;
 
         let keys = state.client.count(KeyRange::all()).await?.count;
-        let matches = verified["keys"] == keys && verified["digest"] == taken["digest"];
-        let problem =
-            (!matches).then(|| format!("the cluster has {keys} keys; verify printed {verified}"));
+        let matches = verified.keys == keys && verified.digest == taken.digest;
+        let problem = (!matches).then(|| {
+            format!(
+                "the cluster has {keys} keys; the backup has {} with digest {}",
+                verified.keys, verified.digest
+            )
+        });
         self.report
             .check("the backup is intact and has as many keys as the cluster", problem.as_slice());
         self.report.add_summary(
@@ -99,24 +100,42 @@ impl Tour<'_> {
         );
         Ok(())
     }
+}
 
-    /// Runs `kvctl` and returns its JSON output. Its progress bars and errors go to the terminal.
-    async fn kvctl(&self, args: &[&OsStr]) -> anyhow::Result<Value> {
-        let layout = self.cluster.layout();
-        let mut command = tokio::process::Command::new(&layout.program);
-        command.args(["kvctl", "-o", "json", "--timeout", "20s"]).args(args);
-        // Keep the checkpoint of an interrupted import out of the user's home directory.
-        command
-            .env("ANNULUS_ENDPOINTS", layout.endpoints().join(","))
-            .env("XDG_STATE_HOME", &layout.dir);
-        let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true).spawn();
-        let output = child.context("cannot start kvctl")?.wait_with_output().await?;
-        ensure!(
-            output.status.success(),
-            "kvctl {} failed with {}",
-            args[0].display(),
-            output.status
-        );
-        Ok(serde_json::from_slice(&output.stdout)?)
+/// Each step has a client of its own, so that an import that is cut short leaves no calls in the tour's client.
+async fn connect(layout: &Layout) -> anyhow::Result<Connection> {
+    let builder = Client::builder().endpoints(layout.endpoints()).deadline(REQUEST_TIMEOUT);
+    Ok(Connection::new(builder.connect().await?, REQUEST_TIMEOUT))
+}
+
+async fn import_files(layout: &Layout, root: &Path, list: PathBuf) -> anyhow::Result<()> {
+    let mut source = import::Source::default();
+    source.path = root.to_owned();
+    source.files_from = Some(list);
+    let mut options = import::Options::default();
+    // Keep the checkpoint of an interrupted import out of the user's home directory.
+    options.state_dir = Some(layout.dir.clone());
+    let input = import::Input::open(source, progress_bars()).await?;
+    let connection = connect(layout).await?;
+    import::run(&connection, &input, &options).await?;
+    // Writers that are not closed expire.
+    let _ = tokio::time::timeout(REQUEST_TIMEOUT, connection.client.close()).await;
+    Ok(())
+}
+
+async fn take_backup(layout: &Layout, path: &Path) -> anyhow::Result<Contents> {
+    let dest = Dest::create(&Location::new(path), REQUEST_TIMEOUT, progress_bars()).await?;
+    let taken = backup::take(&connect(layout).await?, &dest, &backup::Options::default()).await?;
+    for note in taken.notes {
+        eprintln!("note: {note}");
     }
+    Ok(taken.summary.contents)
+}
+
+async fn verify_backup(path: &Path) -> anyhow::Result<Contents> {
+    let dest = Dest::open(&Location::new(path), REQUEST_TIMEOUT, progress_bars()).await?;
+    let chain = Chain::find(&dest, None).await?;
+    let contents = chain.summary().contents;
+    backup::verify(&dest, chain, &Check::Records(Identities::default())).await?;
+    Ok(contents)
 }

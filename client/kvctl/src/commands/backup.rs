@@ -1,42 +1,20 @@
 //! `backup` and its subcommands.
-//!
-//! A destination ([`dest`]) holds any number of backups. Each consists of data files ([`record`]), a [`configuration`]
-//! and a [`manifest`]. [`writer`] creates a backup, [`catalog`] finds one, and [`reader`] reads it for `verify` and
-//! `restore`. `docs/backup-format.md` specifies the files.
 
-pub mod catalog;
-pub mod configuration;
-mod copy;
-pub mod dest;
-pub mod manifest;
-mod packing;
+mod list;
 mod prune;
-pub mod reader;
-pub mod record;
-mod s3;
-mod survey;
 mod verify;
-mod writer;
-
-use std::path::PathBuf;
 
 use annulus_client::{Error, ErrorKind};
+use annulus_transfer::backup::{self as library, PrunePlan};
 use clap::{Args, Subcommand};
-use serde::Serialize;
 
-use self::catalog::Chain;
-use self::dest::{Dest, Location};
-use self::manifest::{BackupId, Manifest, time_text};
-use self::packing::{Identities, Packing};
-use self::prune::{Plan, Prune, Retention};
-use self::record::Contents;
+use self::prune::{Prune, Retention};
 use self::verify::Verify;
-use self::writer::Options;
-use crate::commands::Context;
+use crate::context::Context;
 use crate::errors;
-use crate::files::stop_signal;
 use crate::output::Answer;
-use crate::units::human_bytes;
+use crate::progress::stop_signal;
+use crate::transfer::{Location, connect, lines, report};
 
 pub const HELP: &str = "\
 A backup holds all keys as they were at one instant, and is taken while the cluster serves requests. DEST can
@@ -79,86 +57,26 @@ enum BackupCommand {
     Prune(Prune),
 }
 
-/// The arguments that select one backup.
-#[derive(Debug, Args)]
-pub struct Selection {
-    #[command(flatten)]
-    location: Location,
-    /// Id or number of the backup, from `kvctl backup list` [default: the latest finished one]
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+struct Options {
+    /// Store only the values that changed since the latest backup in DEST
     #[arg(long)]
-    id: Option<String>,
-    /// File with the secret key of an encrypted backup, from `age-keygen`; may be repeated
-    #[arg(long, value_name = "FILE")]
-    identity: Vec<PathBuf>,
-}
-
-impl Selection {
-    pub async fn open(&self, context: &Context) -> Result<(Dest, Chain), Error> {
-        let identities = Identities::load(&self.identity).await?;
-        let dest = Dest::open(&self.location, false, context.limit).await?;
-        let chain = Chain::find(&dest, self.id.as_deref()).await?.unlock(&identities, "")?;
-        Ok((dest, chain))
-    }
-
-    pub fn has_id(&self) -> bool {
-        self.id.is_some()
-    }
-}
-
-/// The JSON fields that describe a complete backup.
-#[derive(Debug, Serialize)]
-pub struct Summary {
-    base: Option<BackupId>,
-    cluster: String,
-    created: String,
-    #[serde(flatten)]
-    contents: Contents,
-    stored_bytes: u64,
-    #[serde(flatten)]
+    incremental: bool,
+    /// Do not read the earlier backups to check them; run `kvctl backup verify` regularly instead
+    #[arg(long, requires = "incremental")]
+    trust_base: bool,
+    #[command(flatten)]
     packing: Packing,
 }
 
-impl Summary {
-    fn of(manifest: &Manifest) -> Self {
-        Self {
-            base: manifest.base.clone(),
-            cluster: manifest.cluster.clone(),
-            created: time_text(manifest.created_ms),
-            contents: manifest.contents,
-            stored_bytes: manifest.stored_bytes(),
-            packing: manifest.packing.clone(),
-        }
-    }
-}
-
-/// Formats the result of `backup`, `backup verify` or `restore`. `verb` says what was done.
-pub fn report(context: &Context, verb: &str, manifest: &Manifest, pause_ms: Option<f64>) -> Answer {
-    #[derive(Serialize)]
-    struct View<'a> {
-        id: &'a BackupId,
-        #[serde(flatten)]
-        summary: Summary,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        write_pause_ms: Option<f64>,
-    }
-    let view = View { id: &manifest.id, summary: Summary::of(manifest), write_pause_ms: pause_ms };
-    Answer::one(context.format, &view, |View { id, summary, .. }| {
-        let Contents { keys, digest, .. } = summary.contents;
-        let kind = if summary.base.is_some() { "incremental" } else { "full" };
-        let kind =
-            format!("{}{kind}", if summary.packing.is_encrypted() { "encrypted " } else { "" });
-        let noun = if keys == 1 { "key" } else { "keys" };
-        let size = human_bytes(summary.stored_bytes);
-        let pause =
-            pause_ms.map(|ms| format!("writes paused for {ms:.1} ms\n")).unwrap_or_default();
-        format!("{verb} {kind} backup {id}: {keys} {noun}, {size}, digest {digest}\n{pause}")
-    })
-}
-
-/// Formats messages for standard error, one per line.
-fn lines(label: &str, messages: impl IntoIterator<Item = String>) -> String {
-    let line = |text: String| format!("{label}: {}\n", text.replace(char::is_control, " "));
-    messages.into_iter().map(line).collect()
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+struct Packing {
+    /// Compress the backup with zstd
+    #[arg(long = "compress")]
+    compressed: bool,
+    /// Encrypt the backup to this public key from `age-keygen`; may be repeated
+    #[arg(long = "encrypt-to", value_name = "KEY")]
+    recipients: Vec<String>,
 }
 
 pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
@@ -168,8 +86,8 @@ pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
         (Some(BackupCommand::Verify(args)), None, false) => verify::verify(context, args).await,
         (Some(BackupCommand::Prune(args)), None, false) => prune::prune(context, args).await,
         (Some(BackupCommand::List(location)), None, false) => {
-            let dest = Dest::open(location, false, context.limit).await?;
-            Ok(survey::list(context.format, &survey::survey(&dest).await?))
+            let dest = location.open(context).await?;
+            Ok(list::answer(context.format, &library::list(&dest).await?))
         }
         _ => Err(Error::bad_request(
             "arguments",
@@ -179,17 +97,20 @@ pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
 }
 
 async fn take(context: &Context, location: &Location, args: &Backup) -> Result<Answer, Error> {
-    let options = Options { packing: args.options.packing.checked()?, ..args.options };
-    let dest = Dest::open(location, true, context.limit).await?;
-    let client = context.connect_for_bulk().await?;
-    let (configuration, mut notes) = configuration::capture(context).await?;
-    let taken = Box::pin(writer::take(&client, &dest, &options, configuration)).await?;
-    notes.extend(taken.notes);
+    let Options { incremental, trust_base, packing } = &args.options;
+    let mut options = library::Options::default();
+    options.incremental = *incremental;
+    options.trust_base = *trust_base;
+    options.packing = library::Packing::new(packing.compressed, &packing.recipients)?;
+    let dest = location.create(context).await?;
+    let connection = connect(context).await?;
+    let taken = Box::pin(library::take(&connection, &dest, &options)).await?;
+    let mut notes = taken.notes;
     let pause_ms = taken.write_pause.as_micros() as f64 / 1_000.0;
-    let mut answer = report(context, "created", &taken.manifest, Some(pause_ms));
+    let mut answer = report(context, "created", &taken.summary, Some(pause_ms));
     if args.retention != Retention::default() {
         let pruned = async {
-            let mut plan = Plan::new(&dest, &args.retention).await?;
+            let mut plan = PrunePlan::new(&dest, &args.retention.get()).await?;
             plan.run(&dest).await.map(|()| plan)
         };
         // The copy has listened for these signals, so they no longer end the process.
@@ -199,7 +120,7 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
         };
         match pruned {
             Ok(plan) => {
-                notes.push(format!("deleted {}", plan.summary()));
+                notes.push(format!("deleted {}", prune::summary(&plan)));
                 notes.extend(plan.notes);
             }
             Err(error) => {
@@ -211,6 +132,3 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
     }
     Ok(Answer { err: lines("note", notes) + &answer.err, ..answer })
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,27 +1,15 @@
-//! `backup prune`, and the removal of abandoned backups.
-//!
-//! Invariants:
-//! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
-//! - A cluster keeps its newest complete backup and its newest one with keys. Both are read before anything is deleted.
-//! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! `backup prune`.
 
 use annulus_client::Error;
-use annulus_runtime::Clock;
+use annulus_text::units::{Duration, human_bytes};
+use annulus_transfer::backup::{self, BackupId, PrunePlan};
 use clap::Args;
-use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
-use super::catalog::{self, Chain};
-use super::dest::{Dest, Location, damage};
-use super::manifest::{BackupId, Manifest, NEWER_FORMAT};
-use super::survey::{CONCURRENT_LOOKUPS, Entry, survey};
-use super::{lines, reader};
-use crate::args::Consent;
-use crate::commands::{Context, consent};
+use crate::consent::{self, Consent};
+use crate::context::Context;
 use crate::output::Answer;
-use crate::units::{Duration, human_bytes};
+use crate::transfer::{Location, lines};
 
 pub const HELP: &str = "\
 A backup stays if either option keeps it, or if one that stays depends on it. Each cluster's backups are counted
@@ -31,17 +19,23 @@ Examples:
   kvctl backup prune backups --keep 7 --dry-run
   kvctl backup prune backups --keep 7 --keep-within 30d --yes";
 
-/// A new backup looks for abandoned ones among this many of the latest.
-const MAX_LOOK_BACK: usize = 64;
-
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 pub struct Retention {
     /// Delete old backups, but keep the newest N complete ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub keep: Option<u32>,
+    keep: Option<u32>,
     /// Delete old backups, but keep those that are younger than this, such as 30d
     #[arg(long, value_name = "AGE")]
-    pub keep_within: Option<Duration>,
+    keep_within: Option<Duration>,
+}
+
+impl Retention {
+    pub fn get(&self) -> backup::Retention {
+        let mut retention = backup::Retention::default();
+        retention.keep = self.keep;
+        retention.keep_within = self.keep_within.map(Duration::get);
+        retention
+    }
 }
 
 #[derive(Debug, Args)]
@@ -54,32 +48,19 @@ pub struct Prune {
     consent: Consent,
 }
 
-/// The backups that a prune deletes and keeps.
-#[derive(Debug, Default, Serialize)]
-pub struct Plan {
-    /// Newest first.
-    pub deleted: Vec<BackupId>,
-    pub kept: Vec<BackupId>,
-    deleted_bytes: u64,
-    /// The backups that take the place of the deleted ones.
-    #[serde(skip)]
-    replacements: Vec<Manifest>,
-    #[serde(skip)]
-    pub notes: Vec<String>,
-}
-
 pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
     #[derive(Serialize)]
     struct View<'a> {
-        #[serde(flatten)]
-        plan: &'a Plan,
+        deleted: &'a [BackupId],
+        kept: &'a [BackupId],
+        deleted_bytes: u64,
         dry_run: bool,
     }
     if args.retention == Retention::default() {
         return Err(Error::bad_request("keep", "pass --keep N, --keep-within AGE or both"));
     }
-    let dest = Dest::open(&args.location, false, context.limit).await?;
-    let mut plan = Plan::new(&dest, &args.retention).await?;
+    let dest = args.location.open(context).await?;
+    let mut plan = PrunePlan::new(&dest, &args.retention.get()).await?;
     let dry_run = args.consent.dry_run;
     if !dry_run {
         let (count, kept) = (plan.deleted.len(), plan.kept.len());
@@ -89,133 +70,17 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
         }
         plan.run(&dest).await?;
     }
-    let answer = Answer::one(context.format, &View { plan: &plan, dry_run }, |_| {
+    let PrunePlan { ref deleted, ref kept, deleted_bytes, .. } = plan;
+    let view = View { deleted, kept, deleted_bytes, dry_run };
+    let answer = Answer::one(context.format, &view, |_| {
         let verb = if dry_run { "would delete" } else { "deleted" };
         let ids = plan.deleted.iter().rev().map(|id| format!("{verb} {id}\n"));
-        format!("{}{verb} {}\n", ids.collect::<String>(), plan.summary())
+        format!("{}{verb} {}\n", ids.collect::<String>(), summary(&plan))
     });
     Ok(Answer { err: lines("note", plan.notes), ..answer })
 }
 
-impl Plan {
-    pub async fn new(dest: &Dest, retention: &Retention) -> Result<Self, Error> {
-        let entries = survey(dest).await?;
-        if entries.is_empty() {
-            return Err(dest.no_backup().await);
-        }
-        let mut running = BTreeSet::new();
-        for entry in entries.iter().filter(|entry| entry.manifest.is_none()) {
-            match &entry.problem {
-                // Its bases are unknown.
-                Some(problem) if problem.ends_with(NEWER_FORMAT) => {
-                    return Err(Error::bad_request("dest", problem.clone()));
-                }
-                None if !dest.is_abandoned(&entry.id).await? => drop(running.insert(&entry.id)),
-                _ => {}
-            }
-        }
-        Ok(Self::choose(&entries, &running, retention, Clock::real().wall_ms()))
-    }
-
-    pub(super) fn choose(
-        entries: &[Entry],
-        running: &BTreeSet<&BackupId>,
-        retention: &Retention,
-        now_ms: u64,
-    ) -> Self {
-        let mut plan = Self::default();
-        // For each cluster: the number of newer complete backups, and whether one of them has keys.
-        let mut newer: BTreeMap<&str, (u32, bool)> = BTreeMap::new();
-        let mut needed = BTreeSet::new();
-        let mut possible_bases = 0_u32;
-        for entry in entries.iter().rev() {
-            let id = &entry.id;
-            let is_kept = if let Some(manifest) = &entry.manifest {
-                let (count, has_keys) = newer.entry(&manifest.cluster).or_default();
-                let age = Duration::from_millis(now_ms.saturating_sub(manifest.created_ms));
-                let is_newest = *count == 0 || (!*has_keys && manifest.contents.keys > 0);
-                // A damaged backup does not count, but stays as long as a complete one would. It may be repaired.
-                let is_kept = is_newest
-                    || retention.keep.is_some_and(|keep| *count < keep)
-                    || retention.keep_within.is_some_and(|limit| age < limit)
-                    || possible_bases > 0
-                    || needed.contains(id);
-                possible_bases = possible_bases.saturating_sub(1);
-                if entry.problem.is_none() {
-                    plan.replacements.extend(is_newest.then(|| manifest.clone()));
-                    (*count, *has_keys) = (*count + 1, *has_keys || manifest.contents.keys > 0);
-                }
-                if is_kept {
-                    needed.extend(&manifest.base);
-                } else {
-                    plan.deleted_bytes += manifest.stored_bytes();
-                }
-                is_kept
-            } else if let Some(problem) = &entry.problem {
-                plan.notes
-                    .push(format!("{problem}; remove its directory unless you can repair it"));
-                true
-            } else {
-                // A running incremental backup builds on the latest backup before it, or on the one before that if the
-                // latest was still running at the time.
-                if running.contains(id) {
-                    possible_bases = 2;
-                }
-                running.contains(id) || needed.contains(id)
-            };
-            if is_kept { &mut plan.kept } else { &mut plan.deleted }.push(id.clone());
-        }
-        let loses_backups = |cluster: &String| {
-            let manifests = entries.iter().filter_map(|entry| entry.manifest.as_ref());
-            manifests.filter(|m| m.cluster == *cluster).any(|m| plan.deleted.contains(&m.id))
-        };
-        plan.replacements.retain(|manifest| loses_backups(&manifest.cluster));
-        plan
-    }
-
-    pub async fn run(&mut self, dest: &Dest) -> Result<(), Error> {
-        for manifest in std::mem::take(&mut self.replacements) {
-            let checked =
-                async { reader::verify_checksums(dest, &Chain::of(dest, manifest).await?).await };
-            checked.await.map_err(|error| match damage(&error) {
-                Some(problem) => Error::bad_request(
-                    "file",
-                    format!("{problem}, so no backup was deleted; take a new backup first"),
-                ),
-                None => error,
-            })?;
-        }
-        for id in &self.deleted {
-            // With the marker, what an interruption leaves is an abandoned backup. A full disk must not stop a prune.
-            let _claim = dest.begin(id).await;
-            let foreign = dest.remove_rest(id).await?;
-            self.notes
-                .extend(foreign.iter().map(|file| format!("left the unknown file {id}/{file}")));
-        }
-        Ok(())
-    }
-
-    pub fn summary(&self) -> String {
-        let (count, size) = (self.deleted.len(), human_bytes(self.deleted_bytes));
-        format!("{count} of {} backups, {size}", count + self.kept.len())
-    }
-}
-
-/// Removes the backups whose writer is gone, and returns notes for the user. It never fails, because a backup must not
-/// need the right to delete.
-pub async fn remove_abandoned(dest: &Dest, ids: &[BackupId]) -> Vec<String> {
-    let remove = async |id: &BackupId| {
-        let is_incomplete = async || matches!(catalog::load(dest, id).await, Ok(None));
-        // The second look excludes a writer that has just finished.
-        if !(is_incomplete().await && dest.is_abandoned(id).await.ok()? && is_incomplete().await) {
-            return None;
-        }
-        Some(match dest.remove_rest(id).await {
-            Ok(_) => format!("removed the interrupted backup {id}"),
-            Err(error) => format!("cannot remove the interrupted backup {id}: {}", error.kind),
-        })
-    };
-    let latest = stream::iter(ids.iter().rev().take(MAX_LOOK_BACK));
-    let notes = latest.map(|id| Box::pin(remove(id))).buffered(CONCURRENT_LOOKUPS);
-    notes.filter_map(std::future::ready).collect().await
+pub fn summary(plan: &PrunePlan) -> String {
+    let (count, size) = (plan.deleted.len(), human_bytes(plan.deleted_bytes));
+    format!("{count} of {} backups, {size}", count + plan.kept.len())
 }

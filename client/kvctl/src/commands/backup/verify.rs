@@ -1,18 +1,14 @@
 //! `backup verify`.
 
-use std::collections::BTreeSet;
-
 use annulus_client::Error;
+use annulus_transfer::backup::{self, Chain, Check, Dest, Identities, damage};
 use clap::Args;
 
-use super::catalog::Chain;
-use super::dest::{Dest, damage};
-use super::manifest::BackupId;
-use super::packing::Identities;
-use super::{Selection, lines, reader, report, survey};
-use crate::commands::Context;
-use crate::errors::{self, exit};
+use super::list;
+use crate::context::Context;
 use crate::output::Answer;
+use crate::transfer::{Selection, lines, report};
+use crate::{errors, exit};
 
 pub const HELP: &str = "\
 Reads every file of the backup and of the earlier backups that it depends on. Needs no cluster. A damaged backup
@@ -44,14 +40,16 @@ pub struct Verify {
 pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let verified = async {
         let identities = Identities::load(&args.selection.identity).await?;
-        let dest = Dest::open(&args.selection.location, false, context.limit).await?;
+        let dest = args.selection.location.open(context).await?;
+        let check = if args.checksums_only { Check::Checksums } else { Check::Records(identities) };
         if args.all {
-            return args.verify_all(context, &dest, &identities).await;
+            return verify_all(context, &dest, &check).await;
         }
         let chain = Chain::find(&dest, args.selection.id.as_deref()).await?;
         let verb = if args.checksums_only { "verified the checksums of" } else { "verified" };
-        let answer = Answer { err: chain.warnings(), ..report(context, verb, &chain.backup, None) };
-        args.check(&dest, chain, &identities).await.map(|_| answer)
+        let err = chain.warnings().into_iter().map(|line| line + "\n").collect();
+        let answer = Answer { err, ..report(context, verb, &chain.summary(), None) };
+        backup::verify(&dest, chain, &check).await.map(|_| answer)
     };
     match Box::pin(verified).await {
         Err(error) if damage(&error).is_some() => {
@@ -61,58 +59,18 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     }
 }
 
-impl Verify {
-    /// Returns the backups of `chain` that pass, and fails unless the newest is among them.
-    async fn check(
-        &self,
-        dest: &Dest,
-        chain: Chain,
-        keys: &Identities,
-    ) -> Result<Vec<BackupId>, Error> {
-        if !self.checksums_only {
-            return reader::verify(dest, &chain.unlock(keys, ", or --checksums-only")?).await;
-        }
-        reader::verify_checksums(dest, &chain).await?;
-        // The mark may stand for damage that no checksum shows.
-        if let Some(id) = chain.marked.first() {
-            let problem = "failed its last verification; verify it without --checksums-only";
-            return Err(Error::bad_request("file", format!("backup {id} {problem}")));
-        }
-        Ok(chain.manifests().map(|manifest| manifest.id.clone()).collect())
+async fn verify_all(context: &Context, dest: &Dest, check: &Check) -> Result<Answer, Error> {
+    let entries = backup::verify_all(dest, check).await?;
+    let mut answer = list::answer(context.format, &entries);
+    let damaged = entries.iter().filter(|entry| entry.problem.is_some()).count();
+    if damaged > 0 || entries.iter().all(|entry| entry.summary().is_none()) {
+        let total = entries.len();
+        let error = match damaged {
+            0 => format!("{} holds no complete backup", dest.name),
+            _ => format!("{damaged} of {total} backups cannot be restored"),
+        };
+        answer.err += &lines("error", [error]);
+        answer.code = exit::NO;
     }
-
-    async fn verify_all(
-        &self,
-        context: &Context,
-        dest: &Dest,
-        identities: &Identities,
-    ) -> Result<Answer, Error> {
-        let mut entries = survey::survey(dest).await?;
-        if entries.is_empty() {
-            return Err(dest.no_backup().await);
-        }
-        let mut intact = BTreeSet::new();
-        // Newest first, because a chain that passes includes its bases.
-        for entry in entries.iter_mut().rev() {
-            let Some(manifest) = entry.manifest.clone() else { continue };
-            entry.problem = None;
-            if !intact.contains(&entry.id) {
-                let checked =
-                    async { self.check(dest, Chain::of(dest, manifest).await?, identities).await };
-                intact.extend(entry.note(checked.await)?.unwrap_or_default());
-            }
-        }
-        let mut answer = survey::list(context.format, &entries);
-        let damaged = entries.iter().filter(|entry| entry.problem.is_some()).count();
-        if damaged > 0 || intact.is_empty() {
-            let total = entries.len();
-            let error = match damaged {
-                0 => format!("{} holds no complete backup", dest.name),
-                _ => format!("{damaged} of {total} backups cannot be restored"),
-            };
-            answer.err += &lines("error", [error]);
-            answer.code = exit::NO;
-        }
-        Ok(answer)
-    }
+    Ok(answer)
 }

@@ -1,0 +1,264 @@
+//! Takes a backup: chooses its base, copies one cut of the cluster, checks the result, and then writes the manifest.
+//!
+//! Invariants:
+//! - The manifest is written after all files are durable. A backup without one is incomplete.
+//! - All records are those of one cut. If a node loses its copy, a new cut is taken.
+//! - An incremental backup whose chain fails its check becomes a full backup.
+//! - A backup changes other backups only to mark them as damaged, or to remove those that were abandoned.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use annulus_client::{Backup, BackupShard, Client, Error, ErrorKind};
+use annulus_runtime::{Clock, Env};
+
+use super::catalog::{self, Chain, MAX_CHAIN};
+use super::configuration::capture;
+use super::copy::{Files, Part, internal};
+use super::dest::{Dest, damage};
+use super::manifest::{
+    BackupId, CONFIGURATION, DataFile, MANIFEST, MARKER, Manifest, REVISION_JUMP, Shard, Summary,
+};
+use super::packing::Packing;
+use super::record::Contents;
+use super::{prune, reader};
+use crate::connection::Connection;
+use crate::errors::{StorageFailure, is_denied};
+
+/// The limit on cuts that bring the backup no further than an earlier one.
+const MAX_FRUITLESS_CUTS: u32 = 5;
+/// The time for removing the files of a failed backup. The next backup removes the rest.
+const CLEAN_UP_TIME: Duration = Duration::from_secs(10);
+
+/// The default is a full backup without compression or encryption.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// Stores only the values that changed since the latest backup in the destination.
+    pub incremental: bool,
+    /// Does not read the bases of an incremental backup to check them.
+    pub trust_base: bool,
+    pub packing: Packing,
+}
+
+/// A completed backup.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Taken {
+    pub summary: Summary,
+    /// How long the cluster paused its writes for the cut.
+    pub write_pause: Duration,
+    /// Messages for the user, such as the reason for a full copy.
+    pub notes: Vec<String>,
+}
+
+/// Backs up all keys as of one instant, with the access policy and the settings. `dest` comes from [`Dest::create`].
+pub async fn take(connection: &Connection, dest: &Dest, options: &Options) -> Result<Taken, Error> {
+    let (configuration, mut notes) = Box::pin(capture(connection)).await;
+    let env = Env::real().map_err(internal)?;
+    let ids = dest.ids().await?;
+    let number = ids.last().map_or(1, |last| last.number + 1);
+    let id = BackupId::new(number, env.clock.wall_ms(), env.random.u64() as u32);
+    notes.extend(prune::remove_abandoned(dest, &ids).await);
+    if let Some(last) = ids.last().filter(|_| !options.packing.is_encrypted())
+        && let Ok(Some(last)) = catalog::load(dest, last).await
+        && last.packing.is_encrypted()
+    {
+        notes.push("this backup is not encrypted, unlike the previous one".to_owned());
+    }
+    // This also proves that the destination is writable before the cluster pauses its writes.
+    let _claim = dest.begin(&id).await?;
+    let files = Files::new(dest, &id, &options.packing);
+    let mut writer =
+        Writer { dest, id: &id, options, files, base: None, parts: Vec::new(), cut: None, notes };
+    let copied = tokio::select! {
+        biased;
+        () = dest.observer().cancelled() => Err(Error::refused(ErrorKind::Cancelled)),
+        copied = Box::pin(writer.run(&connection.client, &ids, configuration)) => copied,
+    };
+    let Writer { cut, notes, files, .. } = writer;
+    let stored = match copied {
+        // A write that fails may still take effect, so the files stay.
+        Ok(manifest) => dest.write(&id, MANIFEST, manifest.encode()).await.map(|()| manifest),
+        Err(error) => {
+            // The marker stays if an abandoned write may still arrive.
+            let is_settled = !files.has_data()
+                && error.kind != ErrorKind::Cancelled
+                && StorageFailure::of(&error).is_none();
+            let removed = dest.remove_unused(&id, |file| file != MARKER || is_settled);
+            let _ = tokio::time::timeout(CLEAN_UP_TIME, removed).await;
+            Err(error)
+        }
+    };
+    let write_pause = cut.as_ref().map(Backup::write_pause).unwrap_or_default();
+    match cut {
+        Some(cut) if stored.is_ok() => cut.finish().await,
+        Some(cut) => cut.release().await,
+        None => {}
+    }
+    let manifest = stored?;
+    let used: BTreeSet<&str> = manifest.all_files().map(|file| &*file.name).collect();
+    dest.remove_unused(&id, |file| file != MANIFEST && !used.contains(file)).await;
+    Ok(Taken { summary: Summary::of(&manifest), write_pause, notes })
+}
+
+struct Writer<'a> {
+    dest: &'a Dest,
+    id: &'a BackupId,
+    options: &'a Options,
+    files: Files<'a>,
+    /// The base of an incremental backup.
+    base: Option<Manifest>,
+    parts: Vec<Part>,
+    /// The cut that is being copied, which the caller must finish or release.
+    cut: Option<Backup>,
+    notes: Vec<String>,
+}
+
+impl Writer<'_> {
+    async fn run(
+        &mut self,
+        client: &Client,
+        earlier: &[BackupId],
+        configuration: Vec<u8>,
+    ) -> Result<Manifest, Error> {
+        if self.options.incremental {
+            self.find_base(earlier).await?;
+        }
+        let configuration = self.files.store(CONFIGURATION.to_owned(), configuration).await?;
+        let (mut fruitless, mut furthest) = (0, 0);
+        loop {
+            let cut = self.cut.insert(client.backup().await?);
+            let keys: u64 = cut.shards().iter().map(|shard| shard.keys).sum();
+            let empty = describe(cut, self.id, &self.options.packing, &configuration);
+            let error = match self.copy_and_check(empty).await {
+                Ok(manifest) => {
+                    if let leased @ 1.. = keys.saturating_sub(manifest.contents.keys) {
+                        self.notes.push(format!("keys with a lease are not backed up: {leased}"));
+                    }
+                    return Ok(manifest);
+                }
+                Err(error) => error,
+            };
+            let copied = self.parts.iter().filter(|part| part.is_copied()).count();
+            fruitless += u32::from(copied <= furthest);
+            furthest = furthest.max(copied);
+            let saw_restore = self.files.saw_restore.load(Ordering::Relaxed);
+            if saw_restore || !error.is_retryable() || fruitless >= MAX_FRUITLESS_CUTS {
+                return Err(error);
+            }
+            if let Some(cut) = self.cut.take() {
+                cut.release().await;
+            }
+            self.notes.push(format!("continued with a new cut: {error}"));
+        }
+    }
+
+    async fn find_base(&mut self, ids: &[BackupId]) -> Result<(), Error> {
+        match Chain::latest(self.dest, ids).await {
+            Ok(Some(chain)) if chain.manifests().count() >= MAX_CHAIN => {
+                self.drop_base(&format!("a chain has at most {MAX_CHAIN} backups"));
+            }
+            Ok(Some(chain)) => match chain.marked.first() {
+                Some(id) => self.drop_base(&format!("backup {id} failed its verification")),
+                None => self.base = Some(chain.backup),
+            },
+            Ok(None) => self.drop_base("the destination has no complete backup"),
+            Err(error) => match damage(&error) {
+                Some(message) => self.drop_base(message),
+                // Another user may have taken that backup.
+                None if is_denied(&error) => self.drop_base(&error.kind.to_string()),
+                None => return Err(error),
+            },
+        }
+        Ok(())
+    }
+
+    fn drop_base(&mut self, reason: &str) {
+        self.base = None;
+        self.parts.clear();
+        self.notes.push(format!("took a full backup, because {reason}"));
+    }
+
+    /// Copies the current cut. `empty` is its manifest without records.
+    async fn copy_and_check(&mut self, empty: Manifest) -> Result<Manifest, Error> {
+        if let Some(Err(reason)) = self.base.as_ref().map(|base| check_base(base, &empty)) {
+            self.drop_base(reason);
+        }
+        loop {
+            let cut = self.cut.as_ref().ok_or_else(|| internal("the backup has no cut"))?;
+            if self.parts.is_empty() {
+                self.parts = Part::divide(cut.shards());
+            }
+            let base = self.base.as_ref();
+            let mut manifest = Manifest { base: base.map(|base| base.id.clone()), ..empty.clone() };
+            self.files.copy(cut, base, &mut self.parts, &mut manifest).await?;
+            match self.check(manifest).await {
+                Err(error) if self.base.is_some() => {
+                    self.drop_base(damage(&error).unwrap_or(&error.kind.to_string()));
+                }
+                checked => return checked,
+            }
+        }
+    }
+
+    /// Checks that the backup can be restored, as far as that is possible without a secret key.
+    async fn check(&self, manifest: Manifest) -> Result<Manifest, Error> {
+        let chain = Chain::of(self.dest, manifest).await?;
+        if !chain.bases.is_empty() && !self.options.trust_base {
+            if chain.backup.packing.is_encrypted() {
+                reader::verify_checksums(self.dest, &chain).await?;
+            } else {
+                reader::verify(self.dest, &chain).await?;
+            }
+        }
+        Ok(chain.backup)
+    }
+}
+
+/// The manifest of `cut`, without its records.
+fn describe(cut: &Backup, id: &BackupId, packing: &Packing, configuration: &DataFile) -> Manifest {
+    let shard = |shard: &BackupShard| Shard {
+        id: shard.id.0,
+        first_token: shard.first_token.0,
+        last_token: shard.last_token.0,
+        revision: shard.revision.0,
+        recovery_epoch: cut.recovery_epoch(shard),
+    };
+    Manifest {
+        id: id.clone(),
+        base: None,
+        cluster: cut.cluster().to_string(),
+        created_ms: Clock::real().wall_ms(),
+        contents: Contents::default(),
+        shards: cut.shards().iter().map(shard).collect(),
+        files: Vec::new(),
+        configuration: Some(configuration.clone()),
+        packing: packing.clone(),
+    }
+}
+
+/// Checks that `next` continues the history of `base`, so that `base` has every value with an older version.
+pub(super) fn check_base(base: &Manifest, next: &Manifest) -> Result<(), &'static str> {
+    let layout = |shard: &Shard| (shard.id, shard.first_token, shard.last_token);
+    let any = |is: fn(&Shard, &Shard) -> bool| {
+        base.shards.iter().zip(&next.shards).any(|(old, new)| is(old, new))
+    };
+    if base.cluster != next.cluster {
+        Err("the previous backup is from another cluster")
+    } else if base.packing != next.packing {
+        Err("the previous backup has other settings for compression or encryption")
+    } else if !base.shards.iter().map(layout).eq(next.shards.iter().map(layout)) {
+        Err("the shards have changed since the previous backup")
+    // A base without epochs is usable only if the shard has never been recovered.
+    } else if any(|old, new| new.recovery_epoch != Some(old.recovery_epoch.unwrap_or(0))) {
+        Err("shards may have been recovered after the previous backup")
+    } else if any(|old, new| new.revision < old.revision) {
+        Err("the cluster was rolled back after the previous backup")
+    } else if any(|old, new| new.revision - old.revision >= REVISION_JUMP) {
+        Err("the cluster was restored after the previous backup")
+    } else {
+        Ok(())
+    }
+}

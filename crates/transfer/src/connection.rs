@@ -1,0 +1,41 @@
+//! The cluster that an operation works on, and the caller's rights in it.
+//!
+//! Operations check these rights first, because the cluster records every refused call in its audit log.
+
+use std::time::Duration;
+
+use annulus_client::Client;
+use annulus_proto::v1::{PrefixGrant, WhoAmIReply};
+
+/// A connected client. The caller closes it after the operation.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Connection {
+    pub client: Client,
+    /// The deadline of each request, which must be the one that `client` was built with.
+    pub timeout: Duration,
+    /// Must be set if `client` uses TLS. Otherwise the cluster is assumed to have no access control.
+    pub uses_tls: bool,
+}
+
+impl Connection {
+    /// Describes a client without TLS.
+    pub fn new(client: Client, timeout: Duration) -> Self {
+        Self { client, timeout, uses_tls: false }
+    }
+
+    /// The caller's identity and rights, if they are known.
+    pub(crate) async fn caller(&self) -> Option<WhoAmIReply> {
+        if self.uses_tls { self.client.who_am_i().await.ok() } else { None }
+    }
+}
+
+pub fn may_read(grants: &[PrefixGrant], key: &[u8]) -> bool {
+    grants.iter().any(|grant| grant.read && key.starts_with(&grant.prefix))
+}
+
+/// Whether `grants` allow writing `key`. A conditional write needs read access too.
+pub fn may_write(grants: &[PrefixGrant], key: &[u8], is_conditional: bool) -> bool {
+    grants.iter().any(|grant| grant.write && key.starts_with(&grant.prefix))
+        && (!is_conditional || may_read(grants, key))
+}

@@ -1,0 +1,132 @@
+//! The classes of errors, above all the failures of the storage that holds the user's files.
+//!
+//! The error kinds for a full disk, an outage and a missing permission describe the cluster, and have no room for a
+//! path. A storage failure therefore travels as a `BadRequest` with a reserved field, which nothing retries. `kvctl`
+//! prints it under the name of the matching kind, with its own exit code and advice.
+
+use std::fmt;
+use std::path::Path;
+
+use annulus_client::{Error, ErrorKind, MayHaveApplied};
+
+/// A failure of a local disk or an S3 bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StorageFailure {
+    Full,
+    Unavailable,
+    Denied,
+}
+
+impl StorageFailure {
+    pub fn error(self, message: impl Into<String>) -> Error {
+        Error::bad_request(self.field(), message)
+    }
+
+    /// Returns the class and the message of `error` if it is a storage failure.
+    pub fn of(error: &Error) -> Option<(Self, &str)> {
+        let ErrorKind::BadRequest { field, message } = &error.kind else { return None };
+        let mut all = [Self::Full, Self::Unavailable, Self::Denied].into_iter();
+        Some((all.find(|failure| failure.field() == field)?, message))
+    }
+
+    fn field(self) -> &'static str {
+        match self {
+            Self::Full => "storage is full",
+            Self::Unavailable => "storage is unavailable",
+            Self::Denied => "storage denies access",
+        }
+    }
+
+    /// The name of the error kind that reports the same failure in a cluster.
+    pub fn kind_name(self) -> &'static str {
+        match self {
+            Self::Full => ErrorKind::DiskFull.name(),
+            Self::Unavailable => ErrorKind::NotReady { reason: String::new() }.name(),
+            Self::Denied => ErrorKind::Forbidden.name(),
+        }
+    }
+
+    pub fn advice(self) -> &'static str {
+        match self {
+            Self::Full => "free space there or raise its quota, or use another destination",
+            Self::Unavailable => "try again once the storage is available",
+            Self::Denied => "check the permissions of that path",
+        }
+    }
+}
+
+/// A failed import or export.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct CopyError {
+    pub cause: Box<Error>,
+    /// Whether the copy itself failed, and not a check that precedes it.
+    pub has_started: bool,
+    /// Messages for the user, such as how to resume.
+    pub notes: Vec<String>,
+}
+
+impl CopyError {
+    pub(crate) fn interrupted(cause: Error, notes: Vec<String>) -> Self {
+        Self { cause: Box::new(cause), has_started: true, notes }
+    }
+}
+
+impl From<Error> for CopyError {
+    fn from(cause: Error) -> Self {
+        Self { cause: Box::new(cause), has_started: false, notes: Vec::new() }
+    }
+}
+
+impl fmt::Display for CopyError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(f)
+    }
+}
+
+impl std::error::Error for CopyError {}
+
+/// Marks `error` as not applied. For calls that cannot change data.
+#[must_use]
+pub fn nothing_applied(error: Error) -> Error {
+    let kind = match error.kind {
+        // A call that changes nothing cannot have an unknown outcome.
+        ErrorKind::OutcomeUnknown => {
+            let reason = "the connection was lost before the response arrived".to_owned();
+            ErrorKind::NotReady { reason }
+        }
+        kind => kind,
+    };
+    Error { kind, may_have_applied: MayHaveApplied::No, op: None, ..error }
+}
+
+/// Marks an error that follows a change. The operation id of one write would say nothing about the others.
+pub fn partly_applied(error: Error) -> Error {
+    Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error }
+}
+
+pub fn file_error(path: &Path, why: &str) -> Error {
+    Error::bad_request("file", format!("{}: {why}", path.display()))
+}
+
+/// Whether the storage refused access.
+pub fn is_denied(error: &Error) -> bool {
+    matches!(StorageFailure::of(error), Some((StorageFailure::Denied, _)))
+}
+
+/// Whether a call to the cluster was not applied, for a reason that lies neither in the request nor in the caller.
+pub fn is_unavailable(error: &Error) -> bool {
+    error.may_have_applied == MayHaveApplied::No
+        && !matches!(
+            error.kind,
+            ErrorKind::BadRequest { .. }
+                | ErrorKind::PreconditionFailed { .. }
+                | ErrorKind::Fenced { .. }
+                | ErrorKind::WrongCluster { .. }
+                | ErrorKind::Unimplemented
+                | ErrorKind::Unauthenticated
+                | ErrorKind::Forbidden
+                | ErrorKind::OutcomeUnknown
+        )
+}

@@ -1,0 +1,273 @@
+//! Reads JSON lines, JSON arrays of records (including Consul dumps) and etcd dumps.
+//!
+//! A dump is one document of any size, and the fields that identify its dialect can come in any order. This module
+//! therefore walks the outer arrays and objects itself, and gives each field's text to serde_json. A key or value that
+//! is not a JSON string is stored as written, so `1.10` stays `1.10`.
+
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use super::failure::Failure;
+use super::text::Text;
+use crate::record::{Emit, Fields, Notes, oversized, quoted};
+
+/// Enough for the largest value with every byte written as `\u0000`, even in base64.
+const MAX_FIELD_BYTES: usize = 9 * 1024 * 1024;
+
+const UNKNOWN_LEASES: &str = "the output of get and watch does not show leases, so a held lock in it \
+    becomes permanent; copy keys with `kvctl export -`";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    Plain,
+    /// The key and the value are base64, and an empty value is omitted.
+    Etcd,
+    /// The value is base64.
+    Consul,
+}
+
+/// Where an object appears in the file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    TopLevel,
+    Array,
+    /// In the `kvs` array of an etcd dump.
+    Kvs,
+}
+
+/// The fields of one object.
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each one records an independent field")]
+struct Object {
+    fields: Fields,
+    /// The object is the outer one of an etcd dump.
+    is_envelope: bool,
+    has_mod_revision: bool,
+    has_lease: bool,
+    /// The field `lease` is `true`, as `kvctl scan` prints it.
+    is_leased: bool,
+    /// Consul's `flags` field, if present, and whether it is not zero.
+    flags: Option<bool>,
+}
+
+/// Without `dialect`, each record's fields and place determine it.
+pub fn read(
+    text: Text,
+    dialect: Option<Dialect>,
+    notes: &mut Notes,
+    emit: Emit<'_>,
+) -> Result<(), Failure> {
+    let mut parser = Parser { text, dialect, notes, emit, records: 0, token: Vec::new() };
+    while let Some(next) = parser.text.skip_whitespace()? {
+        if next == b'[' { parser.array(Place::Array)? } else { parser.object(Place::TopLevel)? }
+    }
+    Ok(())
+}
+
+struct Parser<'a, 'e> {
+    text: Text,
+    dialect: Option<Dialect>,
+    notes: &'a mut Notes,
+    emit: Emit<'e>,
+    records: u64,
+    /// The text of the latest name or field, cut off after [`MAX_FIELD_BYTES`].
+    token: Vec<u8>,
+}
+
+impl Parser<'_, '_> {
+    /// Consumes `byte` if it comes next.
+    fn accept(&mut self, byte: u8) -> Result<bool, Failure> {
+        let is_next = self.text.skip_whitespace()? == Some(byte);
+        if is_next {
+            self.text.advance();
+        }
+        Ok(is_next)
+    }
+
+    fn expect(&mut self, byte: u8, expected: &str) -> Result<(), Failure> {
+        if self.accept(byte)? { Ok(()) } else { self.unexpected(expected) }
+    }
+
+    fn unexpected(&mut self, expected: &str) -> Result<(), Failure> {
+        let (line, mut rest) = (self.text.line(), Vec::new());
+        while let Some(byte) = self.text.peek()?.filter(|_| self.text.line() == line) {
+            if byte.is_ascii() && rest.len() >= 20 {
+                break;
+            }
+            rest.extend((rest.len() < 40).then_some(byte));
+            self.text.advance();
+        }
+        let rest = String::from_utf8_lossy(&rest);
+        let found = if rest.is_empty() {
+            "the end of the file".to_owned()
+        } else {
+            quoted(rest.trim_end())
+        };
+        Err(format!("line {line}: expected {expected}, found {found}").into())
+    }
+
+    fn array(&mut self, place: Place) -> Result<(), Failure> {
+        self.expect(b'[', "an array")?;
+        if self.accept(b']')? {
+            return Ok(());
+        }
+        self.object(place)?;
+        while self.accept(b',')? {
+            self.object(place)?;
+        }
+        self.expect(b']', "`,` or `]`")
+    }
+
+    fn object(&mut self, place: Place) -> Result<(), Failure> {
+        self.expect(b'{', r#"an object such as {"key": "k", "value": "v"}"#)?;
+        let (line, mut object) = (self.text.line(), Object::default());
+        if !self.accept(b'}')? {
+            self.field(&mut object, place)?;
+            while self.accept(b',')? {
+                self.field(&mut object, place)?;
+            }
+            if !self.accept(b'}')? {
+                return self.unexpected(&format!("`,` or `}}` in the object from line {line}"));
+            }
+        }
+        let Fields { key, key_base64, value, .. } = &object.fields;
+        if object.is_envelope && key.is_none() && key_base64.is_none() && value.is_none() {
+            return Ok(());
+        }
+        self.records += 1;
+        self.record(object, place).map_err(|why| {
+            Failure::Invalid(match place {
+                Place::TopLevel => format!("line {line}: {why}"),
+                // A whole dump can be on one line.
+                Place::Array | Place::Kvs => format!("line {line}, record {}: {why}", self.records),
+            })
+        })
+    }
+
+    fn field(&mut self, object: &mut Object, place: Place) -> Result<(), Failure> {
+        if self.text.skip_whitespace()? != Some(b'"') {
+            return self.unexpected("a field name in straight double quotes");
+        }
+        self.read_token()?;
+        let name = self.parse_token::<String>("a field name")?.to_ascii_lowercase();
+        self.expect(b':', "`:`")?;
+        let may_be_dump = place == Place::TopLevel && self.dialect != Some(Dialect::Plain);
+        if may_be_dump && name == "kvs" {
+            object.is_envelope = true;
+            return self.array(Place::Kvs);
+        }
+        self.read_token()?;
+        let text = if self.token.len() > MAX_FIELD_BYTES {
+            Some(oversized())
+        } else if self.token.starts_with(b"\"") {
+            Some(self.parse_token::<String>(&name)?)
+        } else {
+            self.parse_token::<IgnoredAny>(&name)?;
+            (self.token != b"null").then(|| String::from_utf8_lossy(&self.token).into_owned())
+        };
+        if let Some(field) = object.fields.field(&name) {
+            if field.is_some() {
+                return Err(format!("line {}: {name:?} occurs twice", self.text.line()).into());
+            }
+            *field = text;
+            return Ok(());
+        }
+        let is_set = !matches!(text.as_deref(), None | Some("0" | "false"));
+        match name.as_str() {
+            // The TTL in the output of `kvctl scan`.
+            "expires_in_ms" if is_set => object.fields.ttl = text.map(|millis| millis + "ms"),
+            "expires_in_ms" if self.token == b"0" => object.fields.ttl = Some("1ms".to_owned()),
+            "lease" if self.token == b"true" => object.is_leased = true,
+            "receipt" if self.token.starts_with(b"{") => self.notes.add(UNKNOWN_LEASES),
+            "type" if self.token == b"\"put\"" => self.notes.add(UNKNOWN_LEASES),
+            _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(&name),
+            "header" if may_be_dump => object.is_envelope = true,
+            "more" if may_be_dump && is_set => {
+                self.notes.add("the etcd dump is incomplete because it was taken with --limit");
+            }
+            "count" | "more" if may_be_dump => {}
+            "mod_revision" => object.has_mod_revision = true,
+            "create_revision" | "version" => {}
+            "lease" => object.has_lease = is_set,
+            "flags" => object.flags = Some(is_set),
+            _ => self.notes.ignore_field(&name),
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, object: Object, place: Place) -> Result<(), String> {
+        let dialect = match (self.dialect, place, object.flags) {
+            (_, Place::Kvs, _) => Dialect::Etcd,
+            (Some(dialect), ..) => dialect,
+            _ if object.has_mod_revision => Dialect::Etcd,
+            (None, Place::Array, Some(_)) => Dialect::Consul,
+            (None, _, Some(_)) => {
+                return Err("\"flags\" suggests a Consul dump; \
+                    pass --format consul if the values are base64, or else --format jsonl"
+                    .to_owned());
+            }
+            (None, _, None) => Dialect::Plain,
+        };
+        let mut fields = object.fields;
+        if dialect == Dialect::Etcd {
+            fields.key_base64 = fields.key.take();
+            if fields.value.is_none() {
+                self.notes.count("etcd keys without a value, imported as empty");
+            }
+        }
+        if dialect != Dialect::Plain {
+            fields.value_base64 =
+                fields.value.take().or(fields.value_base64).or(Some(String::new()));
+        }
+        if object.has_lease {
+            self.notes.count("keys imported without their lease, which has no TTL in the dump");
+        }
+        if object.flags == Some(true) {
+            self.notes.count("keys imported without their Consul flags");
+        }
+        let record = fields.into_record()?;
+        if object.is_leased {
+            // Without its lease, a lock would be held forever.
+            self.notes.skip("skipped keys with a lease, such as locks", &record.key);
+            return Ok(());
+        }
+        (self.emit)(record)
+    }
+
+    /// Reads the text of one JSON value into `token`, without validating it.
+    fn read_token(&mut self) -> Result<(), Failure> {
+        self.text.skip_whitespace()?;
+        self.token.clear();
+        let (line, mut depth, mut in_string, mut is_escaped) =
+            (self.text.line(), 0u64, false, false);
+        while let Some(byte) = self.text.peek()? {
+            match byte {
+                b'\r' | b'\n' if in_string => break,
+                _ if is_escaped => is_escaped = false,
+                b'\\' => is_escaped = in_string,
+                b'"' => in_string = !in_string,
+                _ if in_string => {}
+                b'{' | b'[' => depth += 1,
+                b'}' | b']' if depth > 0 => depth -= 1,
+                b'}' | b']' | b',' | b':' | b' ' | b'\t' | b'\r' | b'\n' if depth == 0 => break,
+                _ => {}
+            }
+            self.token.extend((self.token.len() <= MAX_FIELD_BYTES).then_some(byte));
+            self.text.advance();
+        }
+        if in_string || depth > 0 {
+            return Err(format!("line {line}: a string, array or object is never closed").into());
+        }
+        Ok(())
+    }
+
+    fn parse_token<T: DeserializeOwned>(&self, name: &str) -> Result<T, Failure> {
+        serde_json::from_slice(&self.token).map_err(|error| {
+            // The position in serde_json's message is relative to the token.
+            let message = error.to_string();
+            let why = message.rsplit_once(" at line ").map_or(message.as_str(), |(why, _)| why);
+            let found = quoted(&String::from_utf8_lossy(&self.token));
+            format!("line {}: invalid JSON in {}: {why} in {found}", self.text.line(), quoted(name))
+                .into()
+        })
+    }
+}

@@ -1,0 +1,162 @@
+//! Loads a backup with ordinary writes, so the number of nodes and shards may differ.
+//!
+//! `choice` checks that the latest backup is the one that the user means. `full` replaces all keys, and `prefix` puts
+//! some back into a live cluster. `setup` restores the access policy and the settings.
+//!
+//! Invariants:
+//! - The cluster is not changed until the backup has been verified, and the cluster is known to accept the restore.
+//! - Keys are deleted or overwritten only with [`Options::force`].
+//! - The access policy is restored before the keys that it protects.
+//!
+//! A failure or a cancellation after the first change has an unknown outcome. The restore can then be run again.
+
+mod access;
+mod choice;
+mod full;
+mod job;
+mod pace;
+mod prefix;
+mod setup;
+
+use annulus_client::{Error, KeyRange};
+
+use self::choice::keys_text;
+use self::full::Target;
+use self::job::Job;
+pub use self::job::{Keys, Options};
+use self::prefix::Comparison;
+pub use self::prefix::Counts;
+use self::setup::Setup;
+use crate::backup::catalog::Chain;
+use crate::backup::dest::Dest;
+use crate::backup::manifest::Summary;
+use crate::backup::reader;
+use crate::connection::Connection;
+use crate::errors::{nothing_applied, partly_applied};
+
+/// A restore that the cluster is known to accept.
+#[non_exhaustive]
+pub struct Plan<'a> {
+    /// Says what [`Self::run`] does, as in `delete all 7 keys and restore backup ...`.
+    pub change: String,
+    /// Whether the restore may replace keys, the access policy or settings, so that a user should confirm it.
+    pub needs_consent: bool,
+    /// Lines for the user to read first. Each starts with `note:` or `warning:`.
+    pub notes: Vec<String>,
+    job: Job<'a>,
+    work: Work,
+}
+
+enum Work {
+    Full(Target, Setup),
+    Prefix(Comparison),
+    Setup(Setup),
+}
+
+/// The result of a restore, or the expected result after a dry run.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Report {
+    pub backup: Summary,
+    /// The backup's id, age, cluster and key count.
+    pub description: String,
+    /// Describes the changes to the access policy and the settings.
+    pub steps: Vec<String>,
+    /// Present with [`Keys::Missing`] and [`Keys::Prefix`].
+    pub counts: Option<Counts>,
+}
+
+impl<'a> Plan<'a> {
+    /// Inspects the cluster, and changes nothing. An encrypted `chain` needs [`Chain::unlock`] first.
+    pub async fn new(
+        connection: &'a Connection,
+        dest: &'a Dest,
+        chain: Chain,
+        options: &'a Options,
+    ) -> Result<Self, Error> {
+        let mut notes = chain.warnings();
+        let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
+        let job = opened.map_err(nothing_applied)?;
+        match &options.keys {
+            Keys::All => Box::pin(Self::full(job, notes)).await,
+            Keys::Missing => Box::pin(Self::prefix(job, notes, KeyRange::all(), "")).await,
+            Keys::Prefix { range, text } => {
+                Box::pin(Self::prefix(job, notes, range.clone(), text)).await
+            }
+            Keys::None => {
+                let setup = Setup::plan(&job, &mut notes).await?;
+                let change = format!("restore no keys of {}{}", job.description, setup.text());
+                Ok(Self { change, needs_consent: true, notes, job, work: Work::Setup(setup) })
+            }
+        }
+    }
+
+    /// Leaves the verification, which can take long, until after a refusal or a prompt.
+    async fn full(job: Job<'a>, mut notes: Vec<String>) -> Result<Self, Error> {
+        let target = Target::inspect(&job, job.options.force).await?;
+        target.check(&job).await?;
+        if target.has_marker() {
+            let note = "note: this takes over from a restore that is running or was interrupted";
+            notes.push(note.to_owned());
+        }
+        let setup = Setup::plan(&job, &mut notes).await?;
+        let keys = target.keys();
+        let delete = (keys > 0).then(|| format!("delete all {} and ", keys_text(keys)));
+        let change =
+            format!("{}restore {}{}", delete.unwrap_or_default(), job.description, setup.text());
+        let needs_consent = keys > 0 || job.options.access || job.options.settings;
+        Ok(Self { change, needs_consent, notes, job, work: Work::Full(target, setup) })
+    }
+
+    async fn prefix(
+        job: Job<'a>,
+        notes: Vec<String>,
+        range: KeyRange,
+        text: &str,
+    ) -> Result<Self, Error> {
+        let comparison = Comparison::read(&job, range, text).await?;
+        let Counts { restored, overwritten, .. } = comparison.counts;
+        let change = format!(
+            "create {} and overwrite {overwritten} with prefix {text:?} from {}",
+            keys_text(restored),
+            job.description
+        );
+        let needs_consent = job.options.force;
+        Ok(Self { change, needs_consent, notes, job, work: Work::Prefix(comparison) })
+    }
+
+    /// Restores the backup. A dry run only completes its verification.
+    pub async fn run(self) -> Result<Report, Error> {
+        let job = self.job;
+        let (steps, counts) = match self.work {
+            Work::Full(target, setup) => {
+                Box::pin(replace_all(&job, target, &setup)).await?;
+                (setup.steps, None)
+            }
+            Work::Prefix(comparison) => (Vec::new(), Some(Box::pin(comparison.apply(&job)).await?)),
+            Work::Setup(setup) => {
+                if !job.options.dry_run {
+                    job.change("run it again", Box::pin(setup.apply(&job))).await?;
+                }
+                (setup.steps, None)
+            }
+        };
+        Ok(Report { backup: job.chain.summary(), description: job.description, steps, counts })
+    }
+}
+
+async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<(), Error> {
+    reader::verify_records(job.dest, &job.chain).await?;
+    if job.options.dry_run {
+        return Ok(());
+    }
+    let may_delete = job.options.force && (job.options.preapproved || before.keys() > 0);
+    let target = before.refresh(job, may_delete).await?;
+    let work = async {
+        setup.apply(job).await?;
+        let marked = target.mark(job).await;
+        let marker = if setup.is_empty() { marked? } else { marked.map_err(partly_applied)? };
+        target.replace(job, marker).await.map_err(partly_applied)
+    };
+    job.change("run it again with --force", Box::pin(work)).await
+}

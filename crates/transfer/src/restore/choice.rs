@@ -1,0 +1,198 @@
+//! Decides whether the latest backup may be restored without `--id`.
+//!
+//! A scheduled backup keeps running through a disaster, so the latest backup can show the damage instead of the data:
+//! an emptied cluster, a replacement before its restore, or a part of a restore. `backup` refuses a cluster that has
+//! the restore marker, but a restore by release 0.1.3 writes none.
+//!
+//! Invariant: a doubt is an error that lists the candidates. An earlier backup is never chosen silently.
+
+use std::collections::BTreeSet;
+
+use annulus_client::Error;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use crate::backup::catalog;
+use crate::backup::dest::{Dest, damage};
+use crate::backup::manifest::{BackupId, Manifest, REVISION_JUMP};
+use crate::errors::is_denied;
+
+const CONCURRENT_READS: usize = 8;
+const MAX_LISTED: usize = 5;
+
+/// The facts about a complete backup that the choice depends on.
+#[derive(Clone, Debug)]
+pub struct Candidate {
+    pub id: BackupId,
+    cluster: String,
+    created_ms: u64,
+    keys: u64,
+    /// Whether a restore had advanced the revisions of all shards.
+    was_restored: bool,
+}
+
+impl Candidate {
+    pub fn of(manifest: &Manifest) -> Self {
+        Self {
+            id: manifest.id.clone(),
+            cluster: manifest.cluster.clone(),
+            created_ms: manifest.created_ms,
+            keys: manifest.contents.keys,
+            was_restored: manifest.shards.iter().all(|shard| shard.revision >= REVISION_JUMP),
+        }
+    }
+
+    /// For example `3 hours old, from this cluster 5c1e..., 100 keys`.
+    pub fn facts(&self, cluster: &str, now_ms: u64) -> String {
+        let age = match now_ms.saturating_sub(self.created_ms) / 1_000 {
+            seconds @ ..120 => counted(seconds, "second"),
+            seconds @ ..7_200 => counted(seconds / 60, "minute"),
+            seconds @ ..172_800 => counted(seconds / 3_600, "hour"),
+            seconds => counted(seconds / 86_400, "day"),
+        };
+        let which = if self.cluster == cluster { "this" } else { "another" };
+        format!("{age} old, from {which} cluster {}, {}", self.cluster, keys_text(self.keys))
+    }
+}
+
+pub fn keys_text(keys: u64) -> String {
+    counted(keys, "key")
+}
+
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The backups before the latest one.
+#[derive(Debug, Default)]
+pub struct Earlier {
+    /// Those with keys, newest first.
+    backups: Vec<Candidate>,
+    has_unreadable: bool,
+}
+
+pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> {
+    let ids = dest.ids().await?.into_iter().rev().filter(|id| *id < latest.id);
+    let load = |id| async move {
+        match catalog::load(dest, &id).await {
+            Ok(manifest) => Ok((manifest.as_ref().map(Candidate::of), false)),
+            Err(error) if damage(&error).is_some() => Ok((None, true)),
+            // An older backup may belong to another user, or be in an archive's storage class.
+            Err(error) if is_denied(&error) => Ok((None, true)),
+            Err(error) => Err(error),
+        }
+    };
+    let mut loaded = stream::iter(ids).map(load).buffered(CONCURRENT_READS);
+    let mut earlier = Earlier::default();
+    while let Some((backup, is_unreadable)) = loaded.try_next().await? {
+        earlier.backups.extend(backup.filter(|backup| backup.keys > 0));
+        earlier.has_unreadable |= is_unreadable;
+    }
+    Ok(earlier)
+}
+
+/// Fails if `latest` may not be the backup that the user means. Otherwise returns a warning, if there is one.
+/// `no_keys` says that only the policy or the settings are restored.
+pub fn check(
+    latest: &Candidate,
+    earlier: &Earlier,
+    cluster: &str,
+    no_keys: bool,
+    now_ms: u64,
+) -> Result<Option<String>, Error> {
+    let backups = &earlier.backups;
+    let show = |it: &Candidate| format!("--id {} ({})", it.id.number, it.facts(cluster, now_ms));
+    let is_own = |backup: &&Candidate| backup.cluster == latest.cluster;
+    let predecessor = backups.iter().find(|backup| !is_own(backup));
+    // A restore was complete if any later backup had the keys, even if they have been deleted since.
+    let peak = backups.iter().take_while(is_own).map(|it| it.keys).fold(latest.keys, u64::max);
+    let doubt = match predecessor {
+        _ if latest.keys == 0 && (!backups.is_empty() || earlier.has_unreadable) => "is empty",
+        Some(_) if !latest.was_restored => {
+            "is from a cluster that was never restored into, and earlier ones are from another"
+        }
+        Some(other) if peak < other.keys.div_ceil(2) => {
+            "has far fewer keys than that of the cluster before it, as after an interrupted restore"
+        }
+        Some(_) if latest.cluster != cluster && backups.iter().any(|it| it.cluster == cluster) => {
+            "is from another cluster, but this cluster has backups there too"
+        }
+        Some(_) if no_keys && latest.cluster == cluster => {
+            "has this cluster's own policy and settings, and earlier ones are from another cluster"
+        }
+        _ => {
+            let larger = backups.iter().find(|it| latest.keys < it.keys.div_ceil(2));
+            return Ok(larger.map(|other| {
+                format!(
+                    "warning: the latest backup has only {}; if it was taken after a loss or during a \
+                     restore, use an earlier one, such as {}",
+                    keys_text(latest.keys),
+                    show(other)
+                )
+            }));
+        }
+    };
+    let mut clusters = BTreeSet::new();
+    let newest_of_each = backups
+        .iter()
+        .filter(|backup| (latest.keys == 0 || !is_own(backup)) && clusters.insert(&backup.cluster));
+    let listed: Vec<_> = newest_of_each.take(MAX_LISTED).chain([latest]).map(show).collect();
+    let message = format!(
+        "the latest backup {doubt}; choose one with {}; `kvctl backup list` shows all",
+        listed.join(" or ")
+    );
+    Err(Error::bad_request("id", message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `history` lists backups as a cluster and a key count, oldest first. A `+` says that it had been restored into.
+    fn outcome(history: &str, cluster: &str, no_keys: bool) -> String {
+        let candidate = |(word, number): (&str, u64)| {
+            let keys = word[1..].trim_start_matches('+').parse().unwrap();
+            Candidate {
+                id: BackupId::new(number, 0, 0),
+                cluster: word[..1].to_owned(),
+                created_ms: number * 3_600_000,
+                keys,
+                was_restored: word.contains('+'),
+            }
+        };
+        let mut backups: Vec<_> = history.split(' ').zip(1..).map(candidate).collect();
+        let latest = backups.pop().unwrap();
+        let backups = backups.into_iter().rev().filter(|backup| backup.keys > 0).collect();
+        let earlier = Earlier { backups, has_unreadable: false };
+        match check(&latest, &earlier, cluster, no_keys, 36_000_000) {
+            Ok(warning) => warning.unwrap_or_else(|| "fine".to_owned()),
+            Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn latest_backup_is_not_trusted_at_any_stage_of_a_disaster() {
+        let listed = "--id 2 (8 hours old, from another cluster a, 100 keys) or \
+                      --id 4 (6 hours old, from this cluster b, 0 keys)";
+        for (history, cluster, expected) in [
+            ("a0", "b", "fine"),
+            ("a0 a0", "a", "fine"),
+            ("a100 a60", "b", "fine"),
+            ("b0 a100", "b", "fine"),
+            ("a100 a0", "a", "is empty"),
+            ("a90 a100 b0 b0", "b", listed),
+            ("a100 a3 a3", "a", "use an earlier one, such as --id 1"),
+            ("a100 b1", "b", "never restored into"),
+            ("a+100 b500 b500", "c", "never restored into"),
+            ("a100 b1 b+20 b+20", "b", "interrupted restore"),
+            ("a100 b+80 b+80", "b", "fine"),
+            ("a100 b0 b+100", "c", "fine"),
+            ("a100 b+100 b+70", "c", "fine"),
+            ("a100 b+100 b+20", "c", "use an earlier one, such as --id 2"),
+            ("a100 b+100", "a", "this cluster has backups there too"),
+        ] {
+            let outcome = outcome(history, cluster, false);
+            assert!(outcome.contains(expected), "{history}: {outcome}");
+        }
+        assert!(outcome("a100 b+100", "b", true).contains("own policy"));
+    }
+}

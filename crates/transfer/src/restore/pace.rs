@@ -1,0 +1,116 @@
+//! Runs the calls of a restore no faster than the cluster and the caller's rate limit allow.
+//!
+//! Invariant: only a call that was not applied is repeated, so no write of a restore arrives after the restore ends.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use annulus_client::{Error, ErrorKind};
+use annulus_types::limits::MAX_DEADLINE;
+use futures_util::{TryStreamExt, stream};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep};
+
+use crate::backup::reader::Reader;
+use crate::backup::record::{RESTORE_MARKER, Record};
+use crate::errors::is_unavailable;
+
+const MIN_CALLS_IN_FLIGHT: usize = 16;
+const MAX_CALLS_IN_FLIGHT: usize = 2_048;
+/// The limit on the values in flight. It must exceed the largest value.
+const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
+/// The client retries within `--timeout`. Further attempts carry a long restore through a longer outage.
+const MAX_ATTEMPTS: u32 = 3;
+/// How long one call may be refused as overloaded.
+const MAX_OVERLOAD: Duration = Duration::from_secs(600);
+
+/// Repeats `call` while the cluster is overloaded or briefly unavailable. Its argument is the deadline for each of its
+/// requests: `limit`, or a longer one under a rate limit, where the requests wait for each other.
+pub async fn retry<T, F>(limit: Duration, mut call: impl FnMut(Duration) -> F) -> Result<T, Error>
+where
+    F: IntoFuture<Output = Result<T, Error>>,
+{
+    let (started, mut deadline, mut attempts) = (Instant::now(), limit, 1);
+    loop {
+        let error = match call(deadline).await {
+            Err(error) if is_unavailable(&error) => error,
+            done => return done,
+        };
+        if error.kind == ErrorKind::Overloaded && started.elapsed() < MAX_OVERLOAD {
+            deadline = MAX_DEADLINE;
+        } else if attempts < MAX_ATTEMPTS {
+            attempts += 1;
+        } else {
+            return Err(error);
+        }
+        sleep(Duration::from_millis(error.retry_after_ms.clamp(20, 1_000).into())).await;
+    }
+}
+
+/// Calls `work` for each record with `prefix`, except the restore marker. Fewer calls run at once while they are slow
+/// compared with `limit`, so that they do not time out in a queue of their own making.
+pub async fn for_each<F>(
+    reader: Reader<'_>,
+    prefix: &[u8],
+    limit: Duration,
+    work: impl Fn(Record) -> F,
+) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>>,
+{
+    let bytes = &Semaphore::new(MAX_BYTES_IN_FLIGHT);
+    let calls = &Semaphore::new(MIN_CALLS_IN_FLIGHT);
+    let (window, work) = (&AtomicUsize::new(MIN_CALLS_IN_FLIGHT), &work);
+    let records = stream::try_unfold(reader, |mut reader| async move {
+        while let Some(record) = reader.next().await? {
+            if record.key.starts_with(prefix) && record.key != RESTORE_MARKER {
+                let size = record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
+                // The semaphores are never closed.
+                let permits =
+                    (bytes.acquire_many(size as u32).await.ok(), calls.acquire().await.ok());
+                return Ok(Some(((record, permits), reader)));
+            }
+        }
+        Ok(None)
+    });
+    let done = records.try_for_each_concurrent(None, |(record, (memory, call))| async move {
+        let started = Instant::now();
+        work(record).await?;
+        let is_fast = started.elapsed() < limit.min(MAX_DEADLINE) / 8;
+        if is_fast && window.load(Relaxed) < MAX_CALLS_IN_FLIGHT {
+            window.fetch_add(1, Relaxed);
+            calls.add_permits(1);
+        } else if let Some(call) =
+            call.filter(|_| !is_fast && window.load(Relaxed) > MIN_CALLS_IN_FLIGHT)
+        {
+            window.fetch_sub(1, Relaxed);
+            call.forget();
+        }
+        drop(memory);
+        Ok(())
+    });
+    done.await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn attempts(error: Error) -> usize {
+        let mut attempts = 0;
+        let _ = retry(Duration::from_secs(1), |_| {
+            attempts += 1;
+            std::future::ready(if attempts < 6 { Err(error.clone()) } else { Ok(()) })
+        })
+        .await;
+        attempts
+    }
+
+    #[tokio::test]
+    async fn rate_limit_is_waited_out_and_an_unknown_outcome_is_not_repeated() {
+        assert_eq!(attempts(Error::refused(ErrorKind::Overloaded)).await, 6);
+        assert_eq!(attempts(Error::refused(ErrorKind::NoQuorum)).await, 3);
+        assert_eq!(attempts(Error::refused(ErrorKind::Forbidden)).await, 1);
+        assert_eq!(attempts(Error::unknown(ErrorKind::Overloaded)).await, 1);
+    }
+}

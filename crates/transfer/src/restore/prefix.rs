@@ -1,0 +1,173 @@
+//! Puts the missing keys of one prefix back into a live cluster.
+//!
+//! A first pass verifies the backup and compares it with the cluster, and a second one writes.
+//!
+//! Invariants:
+//! - Every write is conditional, and no key is deleted.
+//! - `--force` overwrites a key only if it has no lease, and has not been written since the first pass began.
+//! - A key expires when it would have expired had it never been deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use annulus_client::{Error, ErrorKind, KeyRange, Revision};
+use annulus_runtime::Clock;
+use annulus_types::ShardId;
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use serde::Serialize;
+
+use super::job::Job;
+use super::pace::{self, retry};
+use crate::backup::reader::Reader;
+use crate::backup::record::Record;
+use crate::connection::may_write;
+use crate::errors::{nothing_applied, partly_applied};
+use crate::observer::Stage;
+
+/// The backup's keys with the prefix, by outcome. The fields are part of the JSON output of `kvctl`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Counts {
+    /// Keys that were missing.
+    pub restored: u64,
+    pub overwritten: u64,
+    pub equal: u64,
+    /// Keys that differ from the backup and were not overwritten.
+    pub kept: u64,
+    /// Keys whose TTL has run out since the backup.
+    pub expired: u64,
+}
+
+/// The result of the first pass.
+pub struct Comparison {
+    range: KeyRange,
+    replaceable: Replaceable,
+    pub counts: Counts,
+}
+
+impl Comparison {
+    /// Fails if the backup has no key in `range`, which `text` names.
+    pub async fn read(job: &Job<'_>, range: KeyRange, text: &str) -> Result<Self, Error> {
+        check_access(job, range.key_prefix()).await?;
+        let mut replaceable = Replaceable::default();
+        if job.options.force {
+            let read = |deadline| Replaceable::read(job, &range, deadline);
+            replaceable = retry(job.connection.timeout, read).await.map_err(nothing_applied)?;
+        }
+        let counts = pass(job, &range, &replaceable, false).await.map_err(nothing_applied)?;
+        if counts == Counts::default() {
+            let pattern = if text.ends_with('*') { " (a prefix is not a pattern)" } else { "" };
+            let message = format!(
+                "{} has no key with prefix {text:?}{pattern}; if it was taken after the keys were deleted, \
+                 choose an earlier one with --id",
+                job.description
+            );
+            return Err(Error::bad_request("prefix", message));
+        }
+        Ok(Self { range, replaceable, counts })
+    }
+
+    /// Runs the second pass, if there is anything to write.
+    pub async fn apply(self, job: &Job<'_>) -> Result<Counts, Error> {
+        let Self { range, replaceable, counts } = self;
+        if job.options.dry_run || counts.restored + counts.overwritten == 0 {
+            return Ok(counts);
+        }
+        let write = async { pass(job, &range, &replaceable, true).await.map_err(partly_applied) };
+        job.change("run it again", Box::pin(write)).await
+    }
+}
+
+/// Fails before the backup is read, and in a dry run too, if the caller may not read and write the whole prefix.
+async fn check_access(job: &Job<'_>, prefix: &[u8]) -> Result<(), Error> {
+    let caller = super::setup::caller(job).await?;
+    if caller.enabled && !may_write(&caller.grants, prefix, true) {
+        return Err(Error::refused(ErrorKind::Forbidden));
+    }
+    Ok(())
+}
+
+/// The existing keys that may be overwritten. The default has none.
+#[derive(Default)]
+struct Replaceable {
+    /// The revision of each shard before `leased` was read. A later write may have attached a lease.
+    position: BTreeMap<ShardId, Revision>,
+    leased: BTreeSet<Bytes>,
+}
+
+impl Replaceable {
+    async fn read(job: &Job<'_>, range: &KeyRange, deadline: Duration) -> Result<Self, Error> {
+        let receipts =
+            job.connection.client.count(range.clone()).deadline(deadline).await?.receipts;
+        let position = receipts.iter().map(|receipt| (receipt.shard, receipt.revision)).collect();
+        let entries = job
+            .connection
+            .client
+            .scan(range.clone())
+            .unordered()
+            .keys_only()
+            .deadline(deadline)
+            .stream();
+        let leased = entries.try_filter_map(|entry| {
+            // A copy, because the key shares the memory of its whole page.
+            std::future::ready(Ok(entry.has_lease.then(|| Bytes::copy_from_slice(&entry.key))))
+        });
+        Ok(Self { position, leased: leased.try_collect().await? })
+    }
+}
+
+/// Reads the whole backup, and counts the outcome of each key in `range`. Changes the cluster only if `writes` is set.
+async fn pass(
+    job: &Job<'_>,
+    range: &KeyRange,
+    replaceable: &Replaceable,
+    writes: bool,
+) -> Result<Counts, Error> {
+    let limit = job.connection.timeout;
+    let (counts, clock) = (<[AtomicU64; 5]>::default(), Clock::real());
+    let [restored, overwritten, equal, kept, expired] = &counts;
+    let stage = if writes { Stage::Restoring } else { Stage::Verifying };
+    let reader = Reader::open(job.dest, &job.chain, stage).await?;
+    let visit = |Record { key, value, ttl_ms, .. }| {
+        let value = value.unwrap_or_default();
+        let age_ms = clock.wall_ms().saturating_sub(job.chain.backup.created_ms);
+        let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms.saturating_sub(age_ms)));
+        async move {
+            let count = loop {
+                if ttl == Some(Duration::ZERO) {
+                    break expired;
+                }
+                let found = retry(limit, |_| job.connection.client.get(key.clone())).await?;
+                let is_older =
+                    replaceable.position.get(&found.receipt.shard) >= Some(&found.version);
+                let (expected, count) = match found.value {
+                    None => (None, restored),
+                    Some(live) if live == value && found.expires_in.is_some() == ttl.is_some() => {
+                        break equal;
+                    }
+                    Some(_) if is_older && !replaceable.leased.contains(&key) => {
+                        (Some(found.version), overwritten)
+                    }
+                    Some(_) => break kept,
+                };
+                if !writes {
+                    break count;
+                }
+                let cas = job.connection.client.cas(key.clone(), expected, value.clone());
+                let cas = if let Some(ttl) = ttl { cas.ttl(ttl) } else { cas };
+                match retry(limit, |_| cas.clone()).await {
+                    Ok(_) => break count,
+                    Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            };
+            count.fetch_add(1, Relaxed);
+            Ok(())
+        }
+    };
+    pace::for_each(reader, range.key_prefix(), limit, visit).await?;
+    let [restored, overwritten, equal, kept, expired] = counts.map(AtomicU64::into_inner);
+    Ok(Counts { restored, overwritten, equal, kept, expired })
+}

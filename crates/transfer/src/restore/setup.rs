@@ -1,0 +1,347 @@
+//! Restores a backup's access policy and settings on request, and otherwise says what is left out.
+//!
+//! Invariant: [`Setup::plan`] changes nothing, and fails if the cluster would refuse any change. Every change is
+//! idempotent.
+
+use std::time::Duration;
+
+use annulus_auth::ADMIN;
+use annulus_client::{Admin, Error, ErrorKind};
+use annulus_proto::v1;
+use annulus_proto::v1::auth_change::Change;
+use annulus_runtime::Clock;
+use annulus_text::table::commas;
+use annulus_text::units::ByteSize;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::access::{self, Stages};
+use super::choice::counted;
+use super::job::Job;
+use super::pace::retry;
+use crate::backup::configuration::{Configuration, Policy, Settings, read_policy};
+use crate::backup::reader;
+use crate::errors::{nothing_applied, partly_applied};
+
+/// Each change of the policy waits for a round of heartbeats.
+const CONCURRENT_CHANGES: usize = 32;
+const MAX_LISTED: usize = 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The changes to the policy and the settings.
+#[derive(Default)]
+pub struct Setup {
+    stages: Stages,
+    settings: Vec<Setting>,
+    /// Describes the changes.
+    pub steps: Vec<String>,
+    notes: Vec<String>,
+}
+
+/// The caller's identity and rights. Without TLS there are neither.
+pub async fn caller(job: &Job<'_>) -> Result<v1::WhoAmIReply, Error> {
+    if !job.connection.uses_tls {
+        return Ok(v1::WhoAmIReply::default());
+    }
+    match retry(job.connection.timeout, |_| job.connection.client.who_am_i()).await {
+        Err(error) if error.kind == ErrorKind::Unimplemented => Ok(v1::WhoAmIReply::default()),
+        caller => caller,
+    }
+}
+
+fn is_admin(caller: &v1::WhoAmIReply) -> bool {
+    caller.roles.iter().any(|role| role == ADMIN)
+}
+
+impl Setup {
+    /// Plans what the options ask for, and adds `notes` about the rest.
+    pub async fn plan(job: &Job<'_>, notes: &mut Vec<String>) -> Result<Self, Error> {
+        let mut setup = Self::default();
+        Box::pin(setup.fill(job)).await.map_err(nothing_applied)?;
+        notes.extend(setup.notes.iter().map(|note| note.replace(char::is_control, " ")));
+        Ok(setup)
+    }
+
+    async fn fill(&mut self, job: &Job<'_>) -> Result<(), Error> {
+        let (options, id) = (job.options, &job.chain.backup.id);
+        let absent = |why| Configuration { omitted: vec![why], ..Configuration::default() };
+        let saved = match reader::configuration(job.dest, &job.chain).await? {
+            Some(bytes) => Configuration::decode(&bytes)
+                .unwrap_or_else(|problem| absent(format!("its configuration {problem}"))),
+            None => absent("an older kvctl took it".to_owned()),
+        };
+        let lacks = |field, part| {
+            let why = saved.omitted.join(", and ");
+            let message = format!("backup {id} holds no {part}: {why}; restore without --{field}");
+            Error::bad_request(field, message)
+        };
+        let caller = caller(job).await?;
+        match &saved.policy {
+            Some(policy) if options.access => {
+                self.plan_access(job, policy, saved.access_control == Some(true), &caller).await?;
+            }
+            None if options.access => return Err(lacks("access", "access policy")),
+            _ => self.note_access(job, &saved, &caller).await,
+        }
+        match saved.settings {
+            Some(settings) if options.settings => self.plan_settings(job, settings).await?,
+            None if options.settings => return Err(lacks("settings", "settings")),
+            // A refusal would be audited, and a failure is no reason to stop the restore.
+            Some(settings) if !caller.enabled || is_admin(&caller) => {
+                let current = Settings::read(&job.connection.client.admin()).await;
+                if current.is_ok_and(|current| !setting_changes(settings, current).is_empty()) {
+                    let remedy = remedy(job, "settings");
+                    self.notes
+                        .push(format!("note: the backup has other cluster settings; {remedy}"));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn plan_access(
+        &mut self,
+        job: &Job<'_>,
+        wanted: &Policy,
+        was_enabled: bool,
+        caller: &v1::WhoAmIReply,
+    ) -> Result<(), Error> {
+        let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
+        let current = retry(limit, |_| read_policy(admin)).await?;
+        // This fails on a cluster that has not finished its upgrade.
+        let probe = |_| admin.change_auth(Change::Enable(current.enabled), true);
+        let nodes = retry(limit, probe).await?.nodes;
+        let enables = was_enabled && !current.enabled;
+        let unfit = nodes.iter().find(|node| !node.requires_tls || node.policy_version.is_none());
+        let obstacle = match unfit {
+            Some(node) => Some(format!("node {} is not up with --tls-mode require", node.node)),
+            None => (!is_admin(caller)).then(|| {
+                "you would lock yourself out without an admin's certificate or token".to_owned()
+            }),
+        };
+        if let Some(obstacle) = obstacle.filter(|_| enables) {
+            let message =
+                format!("the backup had access control, which cannot be enabled: {obstacle}");
+            return Err(Error::bad_request("access", message));
+        }
+        let now_s = Clock::real().wall_ms() / 1_000;
+        self.stages = access::plan(wanted, enables, &current, &caller.user, now_s)?;
+        let tokens =
+            wanted.tokens.iter().filter(|it| it.expires_at_s == 0 || it.expires_at_s > now_s);
+        let revoked =
+            if wanted.users.is_empty() { "" } else { ", even if revoked since the backup" };
+        self.steps.push(format!(
+            "restore {}, {} and {}{revoked}",
+            counted(wanted.users.len() as u64, "user"),
+            counted(wanted.roles.len() as u64, "role"),
+            counted(tokens.count() as u64, "unexpired API token"),
+        ));
+        self.steps.extend(enables.then(|| "enable access control".to_owned()));
+        if !was_enabled && !current.enabled {
+            self.notes.push("note: access control stays off, as it was at the backup".to_owned());
+        }
+        let current = Policy::from(current);
+        let is_new = |name: &&String| wanted.users.iter().all(|it| it.name != **name);
+        if let Some(users) = listed(current.users.iter().map(|it| &it.name).filter(is_new)) {
+            self.notes.push(format!(
+                "warning: users that are not in the backup keep their access: {users}"
+            ));
+        }
+        let is_new = |id: &&String| wanted.tokens.iter().all(|it| it.id != **id);
+        if let Some(tokens) = listed(current.tokens.iter().map(|it| &it.id).filter(is_new)) {
+            self.notes.push(format!(
+                "warning: API tokens that are not in the backup stay valid: {tokens}"
+            ));
+        }
+        let own = |policy: &Policy| policy.users.iter().find(|it| it.name == caller.user).cloned();
+        if let Some(saved) = own(wanted) {
+            let (roles, rate_limit) =
+                own(&current).map(|it| (it.roles, it.rate_limit)).unwrap_or_default();
+            if rate_limit != saved.rate_limit || roles.iter().any(|it| !saved.roles.contains(it)) {
+                let name = saved.name;
+                self.notes.push(format!(
+                    "warning: your own user {name:?} keeps its roles and rate limit"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn note_access(
+        &mut self,
+        job: &Job<'_>,
+        saved: &Configuration,
+        caller: &v1::WhoAmIReply,
+    ) {
+        let remedy = match saved.policy {
+            Some(_) => remedy(job, "access"),
+            None => "the backup holds no access policy, so set it up with `kvctl auth`".to_owned(),
+        };
+        if !caller.enabled && saved.access_control == Some(true) {
+            self.notes.push(format!(
+                "warning: the backed-up cluster had access control, but it is off in this one, so every \
+                 client can read and write all keys; {remedy}"
+            ));
+            return;
+        }
+        let Some(policy) = &saved.policy else {
+            if !caller.enabled || saved.access_control == Some(true) {
+                let state = if caller.enabled { "on" } else { "off" };
+                self.notes.push(format!(
+                    "note: the backup holds no access policy (users and roles), and access control is \
+                     {state} in this cluster"
+                ));
+            }
+            return;
+        };
+        if *policy == Policy::default() {
+            return;
+        }
+        let current = match !caller.enabled || is_admin(caller) {
+            true => read_policy(&job.connection.client.admin()).await.ok(),
+            false => None,
+        };
+        let now_s = Clock::real().wall_ms() / 1_000;
+        let changes =
+            current.and_then(|it| access::plan(policy, false, &it, &caller.user, now_s).ok());
+        if changes != Some(Stages::default()) {
+            let users = counted(policy.users.len() as u64, "user");
+            self.notes.push(format!(
+                "warning: the backup's access policy with {users} is not restored; {remedy}"
+            ));
+        }
+    }
+
+    async fn plan_settings(&mut self, job: &Job<'_>, wanted: Settings) -> Result<(), Error> {
+        let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
+        let current = retry(limit, |_| Settings::read(admin)).await?;
+        self.settings = setting_changes(wanted, current);
+        for change in &self.settings {
+            retry(limit, |_| change.submit(admin, true)).await?;
+            self.steps.push(change.text());
+        }
+        if self.settings.is_empty() {
+            self.steps.push("keep the settings, which match the backup".to_owned());
+        }
+        if wanted.paused && !current.paused {
+            self.notes
+                .push("note: moves were paused at the backup, and are not paused here".to_owned());
+        }
+        Ok(())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.settings.is_empty() && self.stages.iter().all(Vec::is_empty)
+    }
+
+    /// Continues a prompt.
+    pub fn text(&self) -> String {
+        self.steps.iter().flat_map(|step| ["; ", step]).collect()
+    }
+
+    pub async fn apply(&self, job: &Job<'_>) -> Result<(), Error> {
+        let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
+        for stage in &self.stages {
+            let submit = |change: Change| async move {
+                let call = |_| async {
+                    admin.change_auth(change.clone(), false).await.map_err(nothing_applied)
+                };
+                retry(limit, call).await.map(drop)
+            };
+            let changes = stream::iter(stage.clone()).map(Ok);
+            changes
+                .try_for_each_concurrent(CONCURRENT_CHANGES, submit)
+                .await
+                .map_err(partly_applied)?;
+        }
+        if self.stages.iter().any(|stage| !stage.is_empty()) {
+            retry(limit, |deadline| wait_for_nodes(job, deadline)).await.map_err(partly_applied)?;
+        }
+        for change in &self.settings {
+            retry(limit, |_| change.submit(admin, false)).await.map_err(partly_applied)?;
+        }
+        Ok(())
+    }
+}
+
+/// Waits until every responding node enforces the policy, so that none serves the restored keys without it.
+async fn wait_for_nodes(job: &Job<'_>, deadline: Duration) -> Result<(), Error> {
+    let started = tokio::time::Instant::now();
+    loop {
+        let status = job.connection.client.admin().auth().await?;
+        let version = status.policy.map_or(0, |policy| policy.version);
+        let is_behind = |node: &&v1::NodeAuth| node.policy_version.is_some_and(|it| it < version);
+        match status.nodes.iter().find(is_behind) {
+            None => return Ok(()),
+            Some(_) if started.elapsed() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Some(v1::NodeAuth { node, .. }) => {
+                let reason = format!("node {node} does not have the policy yet");
+                return Err(Error::refused(ErrorKind::NotReady { reason }));
+            }
+        }
+    }
+}
+
+/// A setting with its value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setting {
+    DownAfterMs(u64),
+    RebalanceManual(bool),
+    MaxGroupBytes(u64),
+    Growth(bool),
+}
+
+impl Setting {
+    async fn submit(self, admin: &Admin, dry_run: bool) -> Result<v1::ChangeReply, Error> {
+        let mut settings = v1::SettingsChange::default();
+        let mut growth = v1::GrowthChange::default();
+        match self {
+            Self::DownAfterMs(ms) => settings.down_after_ms = Some(ms),
+            Self::RebalanceManual(manual) => settings.rebalance_manual = Some(manual),
+            Self::MaxGroupBytes(bytes) => growth.max_group_bytes = Some(bytes),
+            Self::Growth(enabled) => growth.enabled = Some(enabled),
+        }
+        if growth == v1::GrowthChange::default() {
+            admin.change_settings(settings, dry_run).await
+        } else {
+            admin.change_growth(growth, dry_run).await
+        }
+    }
+
+    fn text(self) -> String {
+        match self {
+            Self::DownAfterMs(ms) => format!("set down_after_ms to {ms}"),
+            Self::RebalanceManual(true) => "set rebalance to manual".to_owned(),
+            Self::RebalanceManual(false) => "set rebalance to auto".to_owned(),
+            Self::MaxGroupBytes(bytes) => format!("set max_group_bytes to {}", ByteSize(bytes)),
+            Self::Growth(true) => "set growth to on".to_owned(),
+            Self::Growth(false) => "set growth to off".to_owned(),
+        }
+    }
+}
+
+/// Leaves out `paused`, which belongs to maintenance of the old cluster and would stop repairs in this one.
+fn setting_changes(wanted: Settings, current: Settings) -> Vec<Setting> {
+    let [wanted, current] = [wanted, current].map(|it| {
+        [
+            Some(Setting::DownAfterMs(it.down_after_ms)),
+            Some(Setting::RebalanceManual(it.rebalance_manual)),
+            it.max_group_bytes.map(Setting::MaxGroupBytes),
+            it.growth.map(Setting::Growth),
+        ]
+    });
+    wanted.into_iter().filter(|setting| !current.contains(setting)).flatten().collect()
+}
+
+fn remedy(job: &Job<'_>, flag: &str) -> String {
+    format!("to restore that too, use --id {} --{flag} --no-keys", job.chain.backup.id.number)
+}
+
+/// Quotes the first names, and counts the others. Returns `None` if there are none.
+fn listed<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<String> {
+    let first: Vec<_> = names.by_ref().take(MAX_LISTED).map(|name| format!("{name:?}")).collect();
+    match names.count() {
+        0 => (!first.is_empty()).then(|| commas(first)),
+        more => Some(format!("{} and {more} more", commas(first))),
+    }
+}
