@@ -44,8 +44,8 @@ use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 use crate::command::splits::{MIN_VERSION, hosted_by, publish};
 use crate::plan::FIRST_COUNTER;
 use crate::state::{
-    DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, manager_group, members_on, new_node,
-    order_members, reported_members,
+    DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, is_settled, manager_group,
+    members_on, new_node, order_members, reported_members,
 };
 
 mod report;
@@ -289,9 +289,7 @@ fn groups_of(
             .iter()
             .flat_map(|survey| &survey.heartbeat.groups)
             .filter(move |report| report.group == id)
-            .filter(|report| {
-                report.membership_committed && !report.joint && !report.seats.is_empty()
-            })
+            .filter(|report| is_settled(report) && !report.seats.is_empty())
     };
     let route = |id: u64| {
         let routes = tables

@@ -15,8 +15,7 @@ use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_runtime::OnEnd;
-use annulus_types::limits::DECODE_BYTES;
-use annulus_types::{Error, ErrorKind, NodeId};
+use annulus_types::{Error, ErrorKind};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
@@ -24,8 +23,6 @@ use crate::manager::Manager;
 use crate::node_command::{NodeCommand, Response};
 use crate::state::{StateExt as _, id_of, is_up};
 
-/// The connect timeout, unless twice `timing.lease` is longer.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delays before a failed routing table push is retried: `(node is up, node is down)`.
 const PUSH_RETRY_MS: (u64, u64) = (500, 5_000);
@@ -52,80 +49,50 @@ pub(crate) struct Issuer {
     pub term: u64,
 }
 
-/// Cached connections and the state of the table pushes to each node.
-#[derive(Default)]
+/// Makes the calls that the driver decides on, and tracks the table pushes to each node.
 pub(crate) struct Dispatcher {
-    channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
+    manager: Arc<Manager>,
     pushed: Mutex<BTreeMap<NodeIncarnation, PushState>>,
 }
 
-impl Manager {
+impl Dispatcher {
+    pub(crate) fn new(manager: Arc<Manager>) -> Self {
+        Self { manager, pushed: Mutex::default() }
+    }
+
     /// Resets the push state, because a new term must not trust the versions reported to an earlier one.
     pub(crate) fn forget_pushes(&self) {
-        let mut pushed = self.dispatcher.pushed.lock();
+        let mut pushed = self.pushed.lock();
         pushed.retain(|_, pushed| pushed.is_busy);
         for pushed in pushed.values_mut() {
             pushed.held = 0;
         }
     }
 
-    async fn client(&self, node: u32) -> Result<PeerClient<Channel>, Error> {
-        let id = NodeId(node);
-        let Some(info) = self.host.address_book().find(id) else {
-            return Err(Error::not_ready(format!("the address of node {node} is unknown")));
-        };
-        let addr = info.peer_addr;
-        let known = self.dispatcher.channels.lock().get(&id).cloned();
-        let channel = match known {
-            Some((at, channel)) if at == addr => channel,
-            _ => {
-                let connecting = annulus_peers::channel(&self.env, &addr);
-                // Connecting with TLS takes three round trips, each of up to half a lease.
-                let limit = CONNECT_TIMEOUT.max(self.host.options().own.timing.lease * 2);
-                let channel = match tokio::time::timeout(limit, connecting).await {
-                    Ok(Ok(channel)) => channel,
-                    Ok(Err(_)) | Err(_) => {
-                        return Err(Error::not_ready(format!("no node answers at {addr}")));
-                    }
-                };
-                self.dispatcher.channels.lock().insert(id, (addr, channel.clone()));
-                channel
-            }
-        };
-        Ok(PeerClient::new(channel)
-            .max_encoding_message_size(DECODE_BYTES)
-            .max_decoding_message_size(DECODE_BYTES))
-    }
-
-    /// Drops the cached connection, so that the next call reconnects.
-    fn disconnect(&self, node: u32) {
-        self.dispatcher.channels.lock().remove(&NodeId(node));
-    }
-
     /// Sends a command, unless too many are in flight.
     pub(crate) fn send(self: &Arc<Self>, request: NodeCommand, by: Issuer) {
         let key = request.key();
         {
-            let Ok((mut leader_state, now)) = self.leader_state(by.term) else { return };
+            let Ok((mut leader_state, now)) = self.manager.leader_state(by.term) else { return };
             if leader_state.observations.busy() >= MAX_COMMANDS_IN_FLIGHT {
                 return;
             }
             leader_state.observations.sent(key, now.mono_ms);
         }
-        let manager = Arc::clone(self);
-        self.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
-            let extension = || match manager.leader_state(by.term) {
+        let this = Arc::clone(self);
+        self.manager.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
+            let extension = || match this.manager.leader_state(by.term) {
                 Ok((leader_state, now)) => leader_state.observations.extension(&key, now.mono_ms),
                 Err(_) => Duration::ZERO,
             };
-            let call = manager.call(&request, by);
+            let call = this.call(&request, by);
             let result = await_reply(key.kind.timeout(), extension, call).await;
             if let Err(error) = &result {
-                manager.disconnect(request.node);
+                this.manager.channels.disconnect(request.node);
                 let (node, group) = (request.node, request.group);
                 tracing::info!(node, group, act = ?key.kind, %error, "a command to a node failed");
             }
-            if let Ok((mut leader_state, now)) = manager.leader_state(by.term) {
+            if let Ok((mut leader_state, now)) = this.manager.leader_state(by.term) {
                 leader_state.observations.record_response(
                     key,
                     Response::from(&result),
@@ -133,6 +100,10 @@ impl Manager {
                 );
             }
         });
+    }
+
+    async fn client(&self, node: u32) -> Result<PeerClient<Channel>, Error> {
+        self.manager.channels.client(&self.manager.env, &self.manager.host, node).await
     }
 
     async fn call(&self, target: &NodeCommand, by: Issuer) -> Result<v1::CommandReply, Error> {
@@ -163,7 +134,7 @@ impl Manager {
     ) {
         let listed = |node: &&v1::NodeRecord| node.state() != v1::NodeState::Removed;
         let incarnations: Vec<NodeIncarnation> = state.nodes.iter().map(incarnation_of).collect();
-        let mut pushed = self.dispatcher.pushed.lock();
+        let mut pushed = self.pushed.lock();
         pushed.retain(|target, pushed| pushed.is_busy || incarnations.contains(target));
         for node in state.nodes.iter().filter(listed) {
             let (id, incarnation) = incarnation_of(node);
@@ -182,10 +153,10 @@ impl Manager {
             }
             known.is_busy = true;
             let request = push_of(state, node, term);
-            let manager = Arc::clone(self);
-            self.env.tasks.spawn("table push", OnEnd::Ignore, async move {
-                let result = manager.push(request).await;
-                manager.pushed((id, incarnation), term, result);
+            let this = Arc::clone(self);
+            self.manager.env.tasks.spawn("table push", OnEnd::Ignore, async move {
+                let result = this.push(request).await;
+                this.pushed((id, incarnation), term, result);
             });
         }
     }
@@ -204,11 +175,11 @@ impl Manager {
 
     fn pushed(&self, target: NodeIncarnation, term: u64, result: Result<u64, Error>) {
         if let Err(error) = &result {
-            self.disconnect(target.0);
+            self.manager.channels.disconnect(target.0);
             tracing::info!(node = target.0, %error, "cannot push the routing table to a node");
         }
-        let now_ms = self.env.clock.monotonic_us() / 1_000;
-        let mut pushed = self.dispatcher.pushed.lock();
+        let now_ms = self.manager.env.clock.monotonic_us() / 1_000;
+        let mut pushed = self.pushed.lock();
         let known = pushed.entry(target).or_default();
         known.is_busy = false;
         match result {
@@ -250,10 +221,21 @@ fn push_of(state: &v1::ManagerState, node: &v1::NodeRecord, term: u64) -> v1::Pu
         term,
         node: id,
         incarnation,
-        table: Some(Manager::table_for(state, node)),
+        table: Some(table_for(state, node)),
         admitted: state.admitted(),
         manager_incarnation: state.incarnation,
     }
+}
+
+/// The table to send to one node. It omits that node's lost replicas, which must not be recreated under their old
+/// ids (N1).
+fn table_for(state: &v1::ManagerState, node: &v1::NodeRecord) -> v1::RoutingTable {
+    let own = id_of(node);
+    let mut table = v1::RoutingTable::from(&state.table());
+    for group in &mut table.groups {
+        group.members.retain(|member| member.node != own || !node.lost.contains(&member.replica));
+    }
+    table
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, ErrorKind};
 
 use crate::command::splits::{child_of, stored};
-use crate::dispatcher::Issuer;
+use crate::dispatcher::{Dispatcher, Issuer};
 use crate::executor::{self, Action, Now};
 use crate::growth::{self, Splitter};
 use crate::machine::ManagerMachine;
@@ -39,6 +39,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Runs the manager's reconciliation loop while this node leads group 0.
 pub struct Driver {
     manager: Arc<Manager>,
+    dispatcher: Arc<Dispatcher>,
     /// The initial state of a new or rebuilt manager, if this node received it.
     first: Option<Bootstrap>,
 }
@@ -69,7 +70,8 @@ impl Driver {
         machine: Arc<ManagerMachine>,
         first: Option<Bootstrap>,
     ) -> Self {
-        Self { manager: Arc::new(Manager::new(env, host, group, machine)), first }
+        let manager = Arc::new(Manager::new(env, host, group, machine));
+        Self { dispatcher: Arc::new(Dispatcher::new(Arc::clone(&manager))), manager, first }
     }
 
     /// The handle through which this node's gRPC services call the manager.
@@ -93,7 +95,7 @@ impl Driver {
                 }
                 led_in = term;
                 splitter = Splitter::default();
-                self.manager.forget_pushes();
+                self.dispatcher.forget_pushes();
             }
             match self.manager.machine.state() {
                 None => self.bootstrap().await,
@@ -122,7 +124,7 @@ impl Driver {
 
     async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, splitter: &mut Splitter) {
         let Ok(round_work) = self.evaluate(state, term, splitter) else { return };
-        self.manager.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
+        self.dispatcher.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
             Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
         let mut skipped = BTreeSet::new();
@@ -132,7 +134,7 @@ impl Driver {
                 continue;
             }
             match action {
-                Action::NodeCommand(request) => self.manager.send(request, by),
+                Action::NodeCommand(request) => self.dispatcher.send(request, by),
                 Action::Propose(command) => match self.propose(command).await {
                     Ok(()) => {}
                     Err(error) if is_rejection(&error) => skipped.extend(group),

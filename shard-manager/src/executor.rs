@@ -67,6 +67,8 @@
 //! - A removal without replacement keeps as many live voters as the group should have, so a group shrinks only when
 //!   there are too few nodes. The manager's own group may be drained to fewer (H9), but keeps a majority.
 //!
+//! `view` answers questions about the inputs, and `round` collects the actions.
+//!
 //! `replace` and `leadership` implement the states, `health` classifies replicas, and `undo` rolls back. `orphans`
 //! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
 //! `slow_disks` chooses the successors of a leader whose disk is slow.
@@ -75,64 +77,34 @@ mod health;
 mod leadership;
 mod orphans;
 mod replace;
+mod round;
 mod slow_disks;
 mod undo;
 mod unproven;
+mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, MoveState};
 
-use crate::node_command::NodeCommand;
-use crate::observed::{CommandStatus, ObservedState, ReplicaObservation};
-use crate::state::{StateExt, find_member, is_up, members_on, order_members, reported_members};
-use health::Removable;
+use self::health::Removable;
+pub use self::round::Action;
+use self::round::Round;
+pub use self::view::{MOVE_TIMEOUT_MS, Now, STALL_TIMEOUT_MS};
+use self::view::{TargetNode, View};
+use crate::observed::ObservedState;
+use crate::state::{StateExt, is_settled, is_up, order_members, reported_members};
 
 /// Maximum number of concurrent replica replacements per node, incoming and outgoing.
 pub const MAX_REPLACEMENTS_PER_NODE: usize = 2;
-/// How long a move waits for a node that is down, a group leader or a failing command before it gives up. Planning also
-/// stops waiting for a blocked move after this time.
-pub const MOVE_TIMEOUT_MS: u64 = 60_000;
-/// How long a learner may make no progress before its move is rolled back. Its node may be silent for
-/// [`MOVE_TIMEOUT_MS`] of this time.
-pub const STALL_TIMEOUT_MS: u64 = 2 * MOVE_TIMEOUT_MS;
-/// How long a snapshot transfer may show no progress. Leaders of release 0.1.2 report none, so a learner with no log
-/// entries yet may still be receiving a snapshot.
-const COPY_TIMEOUT_MS: u64 = 600_000;
-/// A replica that lags by at most this many log entries counts as caught up.
-const MAX_LAG: u64 = 256;
-/// The delay before a failed command is resent.
-const RETRY_INTERVAL_MS: u64 = 1_000;
-/// How long a successful reply stays valid, such as a leader's confirmation that a replica is not a member.
-const CONFIRMATION_TTL_MS: u64 = 3_000;
-
-/// An action for the driver to perform.
-#[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "a round has few actions, and drops them at its end")]
-pub enum Action {
-    /// Propose a command to group 0. Proposals must keep their order.
-    Propose(v1::ManagerCommand),
-    NodeCommand(NodeCommand),
-}
-
-/// The current time on the leader's monotonic clock and on the group's replicated clock.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Now {
-    /// The leader's monotonic clock, used by [`ObservedState`].
-    pub mono_ms: u64,
-    /// The group's replicated clock, used by the stored state.
-    pub group_ms: u64,
-}
 
 /// Returns the actions that are due now. The same inputs give the same actions.
 #[must_use]
 pub fn next(state: &v1::ManagerState, observations: &ObservedState, now: Now) -> Vec<Action> {
-    let groups = state.all_groups().map(|group| (group.id, group)).collect();
-    let leaders = observations.leaders(state, now.mono_ms);
-    let mut round = Round { state, groups, leaders, observations, now, actions: Vec::new() };
+    let view = View::new(state, observations, now);
+    let mut round = Round::new(&view);
     let observed = round.observe();
     for step in state.running().filter(|step| !observed.contains(&step.group)) {
         round.resume(step);
@@ -140,40 +112,10 @@ pub fn next(state: &v1::ManagerState, observations: &ObservedState, now: Now) ->
     round.begin(&observed);
     round.return_leadership_home();
     round.clean_up(&observed);
-    round.report_unproven(&observed);
-    round.note_slow_disks();
-    round.actions
-}
-
-struct Round<'a> {
-    state: &'a v1::ManagerState,
-    /// All groups by id, including the manager's own.
-    groups: BTreeMap<u64, &'a v1::GroupRecord>,
-    /// The leader's latest report, by group id.
-    leaders: BTreeMap<u64, &'a ReplicaObservation>,
-    observations: &'a ObservedState,
-    now: Now,
-    actions: Vec<Action>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TargetNode {
-    /// The move has no target node.
-    NotNeeded,
-    Up,
-    /// Down for less than [`MOVE_TIMEOUT_MS`].
-    Silent,
-    /// The node was removed, has a new data directory, or has been down for too long.
-    Gone,
-}
-
-/// The status of a command, as returned by [`Round::send_or_poll`].
-enum CallStatus<'a> {
-    Done(&'a v1::CommandReply),
-    Failed,
-    /// The command has been failing for [`MOVE_TIMEOUT_MS`]. Only [`Round::attempt`] returns this.
-    TimedOut,
-    Waiting,
+    for note in view.unproven_notes(&observed).into_iter().chain(view.slow_disk_notes()) {
+        round.propose(Change::Note(note));
+    }
+    round.into_actions()
 }
 
 impl<'a> Round<'a> {
@@ -181,10 +123,10 @@ impl<'a> Round<'a> {
     fn observe(&mut self) -> BTreeSet<u64> {
         let mut groups = Vec::new();
         let mut observed = BTreeSet::new();
-        for record in self.state.all_groups() {
-            let Some(leader) = self.leader(record.id) else { continue };
+        for record in self.view.state.all_groups() {
+            let Some(leader) = self.view.leader(record.id) else { continue };
             let report = &leader.report;
-            if report.joint || !report.membership_committed {
+            if !is_settled(report) {
                 continue;
             }
             let is_newer = report.membership_index > record.membership_index;
@@ -203,7 +145,7 @@ impl<'a> Round<'a> {
     }
 
     fn resume(&mut self, step: &v1::Move) {
-        let Some(record) = self.group(step.group) else { return };
+        let Some(record) = self.view.group(step.group) else { return };
         match (step.kind(), step.state()) {
             (_, MoveState::Planned | MoveState::Done | MoveState::Cancelled) => {}
             (MoveKind::Transfer | MoveKind::Rehome, _) => self.transfer_or_rehome(step, record),
@@ -221,18 +163,20 @@ impl<'a> Round<'a> {
     /// Starts planned moves, most urgent first, one per group and in plan order. A move needs a committed, non-joint
     /// membership that the manager has stored, so groups in `observed` wait for the next round.
     fn begin(&mut self, observed: &BTreeSet<u64>) {
-        if self.state.settings().paused {
+        if self.view.state.settings().paused {
             return;
         }
-        let mut busy_groups: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
+        let mut busy_groups: BTreeSet<u64> =
+            self.view.state.running().map(|step| step.group).collect();
         let mut load: BTreeMap<u32, usize> = BTreeMap::new();
-        for step in self.state.running().filter(|step| self.leader(step.group).is_some()) {
+        for step in self.view.state.running().filter(|step| self.view.leader(step.group).is_some())
+        {
             for node in self.loaded_nodes(step) {
                 *load.entry(node).or_default() += 1;
             }
         }
         let planned = |step: &&v1::Move| step.state() == MoveState::Planned;
-        let mut planned: Vec<&'a v1::Move> = self.state.unfinished().filter(planned).collect();
+        let mut planned: Vec<&'a v1::Move> = self.view.state.unfinished().filter(planned).collect();
         planned.sort_by_key(|step| (step.priority, step.id));
         for step in planned {
             if !busy_groups.insert(step.group) || observed.contains(&step.group) {
@@ -259,20 +203,18 @@ impl<'a> Round<'a> {
 
     /// Whether a planned move's group and nodes are ready. If not, records what the move waits for, or cancels it.
     fn is_ready(&mut self, step: &v1::Move) -> bool {
-        let waits = match self.check_preconditions(step) {
+        let waits = match self.view.check_preconditions(step) {
             Err(why) => {
                 self.advance(step, MoveState::Cancelled, &why);
                 return false;
             }
-            Ok(()) if self.target_node(step) == TargetNode::Silent => {
+            Ok(()) if self.view.target_node(step) == TargetNode::Silent => {
                 "the target node to come back"
             }
-            Ok(()) => match self.leader(step.group).map(|leader| &leader.report) {
+            Ok(()) => match self.view.leader(step.group).map(|leader| &leader.report) {
                 None => "a group leader",
-                Some(report) if report.joint || !report.membership_committed => {
-                    "a membership change to finish"
-                }
-                Some(report) => match self.can_remove(step, report) {
+                Some(report) if !is_settled(report) => "a membership change to finish",
+                Some(report) => match self.view.can_remove(step, report) {
                     Removable::Yes => return true,
                     Removable::Unknown => "heartbeats from the other voters",
                     Removable::No(why) => {
@@ -286,189 +228,9 @@ impl<'a> Round<'a> {
         false
     }
 
-    /// Checks that a planned move is still valid.
-    fn check_preconditions(&self, step: &v1::Move) -> Result<(), String> {
-        let Some(record) = self.group(step.group) else {
-            return Err("the group no longer exists".to_owned());
-        };
-        if self.target_node(step) == TargetNode::Gone {
-            return Err("the target node is unavailable".to_owned());
-        }
-        let voters = record.members.iter().filter(|member| !member.learner).count();
-        match (step.kind(), step.from, step.to) {
-            (MoveKind::Transfer | MoveKind::Rehome, _, Some(to)) => {
-                let votes = |member: v1::MemberRoute| {
-                    !member.learner && !self.state.is_lost(member.replica)
-                };
-                if members_on(record, to.node).any(votes) {
-                    return Ok(());
-                }
-                Err(format!("node {} is not a voter in the group", to.node))
-            }
-            (MoveKind::Transfer | MoveKind::Rehome, _, None) | (_, None, None) => {
-                Err("the move has no target".to_owned())
-            }
-            (MoveKind::Reseat, Some(from), _) if find_member(record, from.replica).is_none() => {
-                Err(format!("replica {} has already left the group", from.replica))
-            }
-            (MoveKind::Reseat, Some(_), None) if voters < 2 => {
-                Err("the move would remove the last member".to_owned())
-            }
-            (MoveKind::Reseat, from, Some(to)) => {
-                let in_place = from.is_some_and(|from| from.node == to.node);
-                if !in_place && members_on(record, to.node).next().is_some() {
-                    return Err(format!("node {} is already a member", to.node));
-                }
-                Ok(())
-            }
-            (MoveKind::Reseat, Some(_), None) => Ok(()),
-        }
-    }
-
-    fn target_node(&self, step: &v1::Move) -> TargetNode {
-        let Some(to) = step.to else { return TargetNode::NotNeeded };
-        let Some(node) = self.state.node(to.node) else { return TargetNode::Gone };
-        if to.replica != 0 && self.state.is_lost(to.replica) {
-            return TargetNode::Gone;
-        }
-        match node.state() {
-            v1::NodeState::Up => TargetNode::Up,
-            v1::NodeState::Removed => TargetNode::Gone,
-            v1::NodeState::Down => {
-                let down_ms = self.now.group_ms.saturating_sub(node.down_since_ms);
-                if down_ms >= MOVE_TIMEOUT_MS { TargetNode::Gone } else { TargetNode::Silent }
-            }
-        }
-    }
-
     /// The nodes on which this move counts against [`MAX_REPLACEMENTS_PER_NODE`]. Nodes that are down are excluded.
     fn loaded_nodes(&self, step: &v1::Move) -> Vec<u32> {
-        involved_nodes(step).filter(|node| self.state.node(*node).is_some_and(is_up)).collect()
-    }
-
-    /// Whether the group has lacked a leader with a committed, non-joint membership for [`MOVE_TIMEOUT_MS`].
-    fn is_unsettled(&self, group: u64) -> bool {
-        self.observations.unsettled_ms(group, self.now.mono_ms) >= MOVE_TIMEOUT_MS
-    }
-
-    fn in_state_ms(&self, step: &v1::Move) -> u64 {
-        self.now.group_ms.saturating_sub(self.state.entered_ms(step))
-    }
-
-    /// Whether a learner has stopped receiving both log entries and snapshots.
-    fn has_stalled(&self, group: u64, member: v1::SeatReport) -> bool {
-        let timeout_ms = if member.matched == 0 { COPY_TIMEOUT_MS } else { STALL_TIMEOUT_MS };
-        let (observations, now_ms) = (self.observations, self.now.mono_ms);
-        let stalled_ms = observations.stalled_ms(group, member.replica, now_ms);
-        stalled_ms.min(observations.copy_idle_ms(group, member.replica, now_ms)) >= timeout_ms
-    }
-
-    fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {
-        self.leaders.get(&group).copied()
-    }
-
-    fn group(&self, id: u64) -> Option<&'a v1::GroupRecord> {
-        self.groups.get(&id).copied()
-    }
-
-    /// Returns the group's leader if its membership is committed and not joint. Otherwise records what the move waits
-    /// for, or aborts the move after the timeout.
-    fn settled(&mut self, step: &v1::Move) -> Option<&'a ReplicaObservation> {
-        let leader = self.leader(step.group);
-        let is_settled =
-            |seen: &&ReplicaObservation| !seen.report.joint && seen.report.membership_committed;
-        let settled = leader.filter(is_settled);
-        if settled.is_some() {
-            return settled;
-        }
-        if self.is_unsettled(step.group) {
-            self.abort(step, "the group has no leader, or a membership change does not finish");
-        } else if leader.is_none() {
-            self.wait(step, "a group leader");
-        } else {
-            self.wait(step, "a membership change to finish");
-        }
-        None
-    }
-
-    /// Rolls a move back if it adds a replica, and cancels it otherwise. The new replica must not be a voter.
-    fn abort(&mut self, step: &v1::Move, why: &str) {
-        let adds = step.kind() == MoveKind::Reseat && step.to.is_some();
-        let next = if adds { MoveState::Undo } else { MoveState::Cancelled };
-        self.advance(step, next, why);
-    }
-
-    fn propose(&mut self, change: Change) {
-        self.actions.push(Action::Propose(v1::ManagerCommand { command: Some(change) }));
-    }
-
-    fn advance(&mut self, step: &v1::Move, next: MoveState, why: &str) {
-        self.propose(Change::Advance(v1::AdvanceMove {
-            id: step.id,
-            expected: step.state().into(),
-            next: next.into(),
-            why: why.to_owned(),
-            waiting: String::new(),
-            bytes_done: 0,
-        }));
-    }
-
-    /// Records what a move is waiting for, if that has changed.
-    fn wait(&mut self, step: &v1::Move, what: &str) {
-        if step.waiting != what {
-            self.propose(Change::Advance(v1::AdvanceMove {
-                id: step.id,
-                expected: step.state,
-                next: step.state,
-                why: String::new(),
-                waiting: what.to_owned(),
-                bytes_done: 0,
-            }));
-        }
-    }
-
-    /// Addresses a command to the node and its admitted data directory id. Returns `None` if the node is not up.
-    fn request(
-        &self,
-        node: u32,
-        record: &v1::GroupRecord,
-        command: Command,
-    ) -> Option<NodeCommand> {
-        let known = self.state.node(node).filter(|node| is_up(node))?;
-        let (group, generation) = (record.id, record.generation);
-        Some(NodeCommand { node, incarnation: known.incarnation, group, generation, command })
-    }
-
-    /// Returns the status of a command. Sends the command if it is new or its last result is too old.
-    fn send_or_poll(&mut self, request: Option<NodeCommand>, retry_ms: u64) -> CallStatus<'a> {
-        let Some(request) = request else { return CallStatus::Waiting };
-        let is_older = |at_ms: u64, ms: u64| self.now.mono_ms.saturating_sub(at_ms) >= ms;
-        let due = |at_ms: u64| is_older(at_ms, retry_ms);
-        // Keep a successful reply for longer than a slow round takes, or it would expire before any round reads it.
-        let is_old = |at_ms: u64| is_older(at_ms, retry_ms.max(CONFIRMATION_TTL_MS));
-        let (should_send, status) = match self.observations.command_status(&request.key()) {
-            CommandStatus::New => (true, CallStatus::Waiting),
-            CommandStatus::Busy => (false, CallStatus::Waiting),
-            CommandStatus::Done(at_ms, _) if is_old(at_ms) => (true, CallStatus::Waiting),
-            CommandStatus::Done(_, reply) => (false, CallStatus::Done(reply)),
-            CommandStatus::Failed { at_ms, .. } => (due(at_ms), CallStatus::Failed),
-        };
-        if should_send {
-            self.actions.push(Action::NodeCommand(request));
-        }
-        status
-    }
-
-    /// Like [`Round::send_or_poll`], but times out once the command has been failing for [`MOVE_TIMEOUT_MS`].
-    fn attempt(&mut self, request: Option<NodeCommand>) -> CallStatus<'a> {
-        let command_status =
-            request.as_ref().map(|request| self.observations.command_status(&request.key()));
-        if let Some(CommandStatus::Failed { since_ms, .. }) = command_status
-            && self.now.mono_ms.saturating_sub(since_ms) >= MOVE_TIMEOUT_MS
-        {
-            return CallStatus::TimedOut;
-        }
-        self.send_or_poll(request, RETRY_INTERVAL_MS)
+        involved_nodes(step).filter(|node| self.view.state.node(*node).is_some_and(is_up)).collect()
     }
 }
 
@@ -493,15 +255,6 @@ fn observation_of(record: &v1::GroupRecord, report: &v1::GroupReport) -> v1::Gro
 /// Whether a group's size changed enough to be worth a log entry: by more than an eighth and more than 64 KiB.
 fn differs(known: u64, seen: u64) -> bool {
     known.abs_diff(seen) > (known / 8).max(64 * 1024)
-}
-
-fn reported_member(report: &v1::GroupReport, replica: u64) -> Option<v1::SeatReport> {
-    report.seats.iter().find(|member| member.replica == replica).copied()
-}
-
-/// Whether a member is within [`MAX_LAG`] entries of its leader.
-fn is_caught_up(report: &v1::GroupReport, member: v1::SeatReport) -> bool {
-    member.matched > 0 && report.last_index.saturating_sub(member.matched) <= MAX_LAG
 }
 
 #[cfg(test)]

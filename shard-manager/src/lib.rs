@@ -17,6 +17,7 @@
 pub mod adopt;
 mod auth;
 mod backoff;
+mod channels;
 pub mod command;
 mod dispatcher;
 pub mod driver;
@@ -43,28 +44,4 @@ pub mod what_if;
 pub use driver::{Bootstrap, Driver};
 pub use machine::ManagerMachine;
 pub use manager::Manager;
-pub use plan::{PlanError, add_policy, table_of};
-
-use annulus_types::ids::allocated_id;
-use annulus_types::{GroupId, NodeId, ReplicaId};
-
-/// The number of voters in the manager's group, given the number of nodes with the manager role.
-#[must_use]
-pub fn voter_count(nodes: usize) -> usize {
-    match nodes {
-        0..=2 => nodes.min(1),
-        3..=8 => 3,
-        _ => 5,
-    }
-}
-
-/// The initial replicas of the manager's group (H5). Their ids are numbered from 1, in the order of the node ids.
-#[must_use]
-pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
-    let mut nodes = managers.to_vec();
-    nodes.sort_unstable();
-    nodes.truncate(voter_count(nodes.len()));
-    (1u32..).map(|n| ReplicaId(allocated_id(incarnation, n))).zip(nodes).collect()
-}
-
-pub const GROUP: GroupId = GroupId::MANAGER;
+pub use plan::{PlanError, add_policy, initial_replicas, table_of, voter_count};

@@ -20,9 +20,9 @@ use annulus_types::{Error, ErrorKind, NodeId, Role, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::adopt::held_replicas;
+use crate::channels::Channels;
 use crate::command::Outcome;
 use crate::command::nodes::{Admission, admission, outdated};
-use crate::dispatcher::Dispatcher;
 use crate::executor::Now;
 use crate::machine::{ManagerMachine, operation_of, outcome_of};
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
@@ -38,7 +38,7 @@ pub struct Manager {
     pub(crate) host: Arc<Host>,
     pub(crate) group: Arc<Group>,
     pub(crate) machine: Arc<ManagerMachine>,
-    pub(crate) dispatcher: Dispatcher,
+    pub(crate) channels: Channels,
     leader_state: Mutex<LeaderState>,
 }
 
@@ -71,8 +71,8 @@ impl Manager {
         group: Arc<Group>,
         machine: Arc<ManagerMachine>,
     ) -> Self {
-        let dispatcher = Dispatcher::default();
-        Self { env, host, group, machine, dispatcher, leader_state: Mutex::default() }
+        let channels = Channels::default();
+        Self { env, host, group, machine, channels, leader_state: Mutex::default() }
     }
 
     /// The term in which this node leads group 0, or `NotLeader`.
@@ -219,18 +219,5 @@ impl Manager {
             }
         }
         Ok(reply)
-    }
-
-    /// The table to send to one node. It omits that node's lost replicas, which must not be recreated under their old
-    /// ids (N1).
-    pub(crate) fn table_for(state: &v1::ManagerState, node: &v1::NodeRecord) -> v1::RoutingTable {
-        let own = crate::state::id_of(node);
-        let mut table = v1::RoutingTable::from(&state.table());
-        for group in &mut table.groups {
-            group
-                .members
-                .retain(|member| member.node != own || !node.lost.contains(&member.replica));
-        }
-        table
     }
 }

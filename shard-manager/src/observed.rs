@@ -20,7 +20,7 @@ use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_proto::v1;
 
 use crate::node_command::{CommandKey, CommandKind, Response};
-use crate::state::{StateExt, id_of, is_up, members_on};
+use crate::state::{StateExt, id_of, is_settled, is_up, members_on};
 use copies::Copies;
 
 /// A node without a heartbeat for this long is marked down.
@@ -427,7 +427,7 @@ fn note_group(
 ) {
     let (report, now_ms) = (&seen.report, seen.at_ms);
     let (group, term) = (report.group, report.term);
-    if report.membership_committed && !report.joint {
+    if is_settled(report) {
         settled.insert(group, now_ms);
     }
     let is_learner =

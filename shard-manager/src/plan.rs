@@ -9,7 +9,7 @@ use annulus_proto::v1;
 use annulus_ring::{PlacementError, PlacementNode, Settings, place};
 use annulus_types::ids::allocated_id;
 use annulus_types::{
-    Epoch, GroupId, GroupRoute, MemberRole, MemberRoute, NodeInfo, ReplicaId, RoutingTable,
+    Epoch, GroupId, GroupRoute, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId, RoutingTable,
     ShardId, ShardRoute, TableVersion,
 };
 
@@ -98,6 +98,25 @@ pub fn table_of(plan: &v1::Plan) -> Result<RoutingTable, PlanError> {
         groups,
         nodes,
     })
+}
+
+/// The number of voters in the manager's group, given the number of nodes with the manager role.
+#[must_use]
+pub fn voter_count(nodes: usize) -> usize {
+    match nodes {
+        0..=2 => nodes.min(1),
+        3..=8 => 3,
+        _ => 5,
+    }
+}
+
+/// The initial replicas of the manager's group (H5). Their ids are numbered from 1, in the order of the node ids.
+#[must_use]
+pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId, NodeId)> {
+    let mut nodes = managers.to_vec();
+    nodes.sort_unstable();
+    nodes.truncate(voter_count(nodes.len()));
+    (1u32..).map(|n| ReplicaId(allocated_id(incarnation, n))).zip(nodes).collect()
 }
 
 #[cfg(test)]

@@ -19,8 +19,7 @@ use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
 };
 
-use crate::initial_replicas;
-use crate::plan::{FIRST_COUNTER, PlanError, nodes_of, table_of};
+use crate::plan::{FIRST_COUNTER, PlanError, initial_replicas, nodes_of, table_of};
 
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =
     v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: false, paused: false };
@@ -133,6 +132,11 @@ pub fn id_of(node: &v1::NodeRecord) -> u32 {
 #[must_use]
 pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
+}
+
+/// Whether the reported membership is committed and not joint.
+pub(crate) fn is_settled(report: &v1::GroupReport) -> bool {
+    report.membership_committed && !report.joint
 }
 
 /// The members that a replica reports.

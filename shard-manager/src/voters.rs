@@ -18,9 +18,9 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::backoff::Backoff;
+use crate::plan::voter_count;
 use crate::planning::is_dead;
 use crate::state::{StateExt, id_of, is_up, members_on};
-use crate::voter_count;
 
 /// While a draining node still holds data, at least this many voters are kept, capped by the replication factor.
 const MIN_VOTERS: usize = 3;

@@ -5,7 +5,8 @@
 
 use annulus_proto::v1;
 
-use super::{Change, Rejection, Subject, moves};
+use super::change::{Change, Rejection, Subject};
+use super::moves;
 use crate::state::{StateExt, is_up, members_on, order_members};
 
 pub(super) fn observe(change: &mut Change, observed: &v1::ObserveGroups) {

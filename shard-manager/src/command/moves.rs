@@ -30,7 +30,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::{MoveKind, MoveState};
 use annulus_types::ids::allocated_id;
 
-use super::{Change, Rejection, Subject};
+use super::change::{Change, Rejection, Subject};
 use crate::state::{StateExt, find_member, is_ended, main_node, order_members};
 
 /// Maximum number of unfinished moves. Further steps of a plan are dropped: any prefix of a plan is safe, and the next

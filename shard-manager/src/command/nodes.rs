@@ -11,7 +11,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change as Wanted;
 use annulus_ring::placement::MAX_WEIGHT;
 
-use super::{Change, Rejection, Subject};
+use super::change::{Change, Rejection, Subject};
 use crate::state::{StateExt, id_of, is_up, may_rejoin, members_on, new_node};
 
 const MAX_ZONE_BYTES: usize = 64;

@@ -10,7 +10,8 @@ use annulus_proto::v1::RecoveryPhase;
 use annulus_proto::v1::recovery_command::Command;
 use annulus_types::ids::allocated_id;
 
-use super::{Change, Rejection, Subject, splits};
+use super::change::{Change, Rejection, Subject};
+use super::splits;
 use crate::state::{StateExt, is_up};
 
 const REASON: &str = "an operator started a recovery";

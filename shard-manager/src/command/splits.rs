@@ -12,7 +12,7 @@ use annulus_proto::v1::SplitState;
 use annulus_proto::v1::growth_command::Command;
 use annulus_types::ids::allocated_id;
 
-use super::{Change, Rejection, Subject};
+use super::change::{Change, Rejection, Subject};
 use crate::state::{StateExt, is_ended, main_node, order_members, reported_members};
 
 /// The state machine version that introduced splits and recoveries.

@@ -12,7 +12,7 @@
 
 use annulus_proto::v1;
 
-use super::Round;
+use super::view::View;
 use crate::observed::REPORT_TTL_MS;
 use crate::planning::is_dead;
 use crate::state::{StateExt, is_up};
@@ -36,7 +36,7 @@ pub(super) enum Removable {
     No(&'static str),
 }
 
-impl Round<'_> {
+impl View<'_> {
     pub(super) fn health(&self, node: u32, replica: u64) -> Health {
         let Some(known) = self.state.node(node).filter(|known| is_up(known)) else {
             return Health::Broken;

@@ -15,7 +15,8 @@ use annulus_proto::v1::MoveState;
 use annulus_proto::v1::command_request::Command;
 
 use super::health::Removable;
-use super::{MOVE_TIMEOUT_MS, Round, TargetNode, is_caught_up, reported_member};
+use super::round::Round;
+use super::view::{MOVE_TIMEOUT_MS, TargetNode, View, is_caught_up, reported_member};
 use crate::observed::ReplicaObservation;
 use crate::state::{StateExt, is_up, members_on};
 
@@ -37,12 +38,12 @@ const MAX_HEARTBEAT_AGE_MS: u64 = 1_200;
 impl Round<'_> {
     pub(super) fn transfer_or_rehome(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
         let Some(to) = step.to else { return };
-        let target_node = self.target_node(step);
+        let target_node = self.view.target_node(step);
         if target_node == TargetNode::Gone {
             return self.advance(step, MoveState::Cancelled, "the target node is unavailable");
         }
-        let Some(leader) = self.leader(step.group) else {
-            if self.is_unsettled(step.group) {
+        let Some(leader) = self.view.leader(step.group) else {
+            if self.view.is_unsettled(step.group) {
                 return self.advance(step, MoveState::Cancelled, "the group has no leader");
             }
             return self.wait(step, "a group leader");
@@ -51,12 +52,12 @@ impl Round<'_> {
             return self.advance(step, MoveState::Done, "the target node is the leader");
         }
         let votes = |member: &v1::SeatReport| {
-            member.voter && member.node == to.node && !self.state.is_lost(member.replica)
+            member.voter && member.node == to.node && !self.view.state.is_lost(member.replica)
         };
         if !leader.report.joint && !leader.report.seats.iter().any(votes) {
             return self.advance(step, MoveState::Cancelled, "the target node is not a voter");
         }
-        if self.tried_ms(step, leader) >= MOVE_TIMEOUT_MS {
+        if self.view.tried_ms(step, leader) >= MOVE_TIMEOUT_MS {
             return self.advance(
                 step,
                 MoveState::Cancelled,
@@ -70,20 +71,8 @@ impl Round<'_> {
         self.wait(step, "the leadership transfer");
     }
 
-    /// How long the transfer has been tried: the shorter of the move's time in its state and the leader's tenure. After
-    /// [`FLAPPING_TIMEOUT_MS`], only the time in the state counts.
-    pub(super) fn tried_ms(&self, step: &v1::Move, leader: &ReplicaObservation) -> u64 {
-        let in_state_ms = self.in_state_ms(step);
-        if in_state_ms >= FLAPPING_TIMEOUT_MS {
-            return in_state_ms;
-        }
-        let now_ms = self.now.mono_ms;
-        let tenure_ms = leader.leads_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
-        in_state_ms.min(tenure_ms)
-    }
-
     pub(super) fn transfer_off_outgoing(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
-        if self.target_node(step) == TargetNode::Gone {
+        if self.view.target_node(step) == TargetNode::Gone {
             return self.advance(step, MoveState::Undo, "the new replica's node is unavailable");
         }
         let Some(leader) = self.settled(step) else { return };
@@ -93,7 +82,7 @@ impl Round<'_> {
         {
             return self.advance(step, MoveState::Undo, "the learner is not in the group");
         }
-        match self.can_remove(step, report) {
+        match self.view.can_remove(step, report) {
             Removable::Yes => {}
             Removable::Unknown => return self.wait(step, "heartbeats from the other voters"),
             Removable::No(why) => return self.advance(step, MoveState::Cancelled, why),
@@ -112,11 +101,11 @@ impl Round<'_> {
             }
             return self.advance(step, MoveState::Swap, "the outgoing member is the only voter");
         }
-        let tried_ms = self.tried_ms(step, leader);
+        let tried_ms = self.view.tried_ms(step, leader);
         if tried_ms >= MOVE_TIMEOUT_MS {
             return self.abort(step, "no other voter accepted leadership");
         }
-        match self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS) {
+        match self.view.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS) {
             Some(node) => {
                 self.transfer(leader, record, node);
                 self.wait(step, "the outgoing member to transfer leadership");
@@ -133,8 +122,55 @@ impl Round<'_> {
         to: u32,
     ) {
         let command = Command::Transfer(v1::TransferLeadership { to });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         self.send_or_poll(request, TRANSFER_RETRY_MS);
+    }
+
+    /// Transfers the leadership of at most one group to the node that should have it.
+    pub(super) fn return_leadership_home(&mut self) {
+        let now_ms = self.view.now.mono_ms;
+        let since =
+            |at_ms: Option<u64>| at_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
+        if self.view.state.settings().paused {
+            return;
+        }
+        let moving: BTreeSet<u64> = self.view.state.running().map(|step| step.group).collect();
+        // The manager's group comes last, because its next leader starts without observations.
+        let groups = self.view.state.groups.iter().chain(&self.view.state.manager);
+        let free = groups.filter(|group| !moving.contains(&group.id));
+        let mut tried: Vec<(Option<u64>, &v1::GroupRecord)> =
+            free.map(|group| (self.view.observations.last_transfer_ms(group.id), group)).collect();
+        if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {
+            return;
+        }
+        // Least recently tried first, so that a node that always refuses leadership does not starve the other groups.
+        tried.sort_by_key(|(at_ms, _)| *at_ms);
+        for (at_ms, record) in tried {
+            if since(at_ms) < HOME_RETRY_MS {
+                continue;
+            }
+            let Some(leader) = self.view.leader(record.id) else { continue };
+            if since(leader.leads_since_ms) < MIN_LEADER_AGE_MS || leader.report.joint {
+                continue;
+            }
+            if let Some(to) = self.view.wanted(leader, record) {
+                return self.transfer(leader, record, to);
+            }
+        }
+    }
+}
+
+impl View<'_> {
+    /// How long the transfer has been tried: the shorter of the move's time in its state and the leader's tenure. After
+    /// [`FLAPPING_TIMEOUT_MS`], only the time in the state counts.
+    pub(super) fn tried_ms(&self, step: &v1::Move, leader: &ReplicaObservation) -> u64 {
+        let in_state_ms = self.in_state_ms(step);
+        if in_state_ms >= FLAPPING_TIMEOUT_MS {
+            return in_state_ms;
+        }
+        let now_ms = self.now.mono_ms;
+        let tenure_ms = leader.leads_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+        in_state_ms.min(tenure_ms)
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
@@ -170,39 +206,6 @@ impl Round<'_> {
         let count = u64::try_from(able.len()).unwrap_or(1).max(1);
         let place = usize::try_from(attempts % count).unwrap_or(0);
         able.get(place).map(|member| member.node)
-    }
-
-    /// Transfers the leadership of at most one group to the node that should have it.
-    pub(super) fn return_leadership_home(&mut self) {
-        let now_ms = self.now.mono_ms;
-        let since =
-            |at_ms: Option<u64>| at_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
-        if self.state.settings().paused {
-            return;
-        }
-        let moving: BTreeSet<u64> = self.state.running().map(|step| step.group).collect();
-        // The manager's group comes last, because its next leader starts without observations.
-        let groups = self.state.groups.iter().chain(&self.state.manager);
-        let free = groups.filter(|group| !moving.contains(&group.id));
-        let mut tried: Vec<(Option<u64>, &v1::GroupRecord)> =
-            free.map(|group| (self.observations.last_transfer_ms(group.id), group)).collect();
-        if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {
-            return;
-        }
-        // Least recently tried first, so that a node that always refuses leadership does not starve the other groups.
-        tried.sort_by_key(|(at_ms, _)| *at_ms);
-        for (at_ms, record) in tried {
-            if since(at_ms) < HOME_RETRY_MS {
-                continue;
-            }
-            let Some(leader) = self.leader(record.id) else { continue };
-            if since(leader.leads_since_ms) < MIN_LEADER_AGE_MS || leader.report.joint {
-                continue;
-            }
-            if let Some(to) = self.wanted(leader, record) {
-                return self.transfer(leader, record, to);
-            }
-        }
     }
 
     /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless its disk

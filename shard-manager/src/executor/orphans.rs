@@ -48,10 +48,11 @@ use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
 
 use super::leadership::TRANSFER_ATTEMPT_MS;
-use super::{CallStatus, RETRY_INTERVAL_MS, Round, reported_member};
+use super::round::{CallStatus, RETRY_INTERVAL_MS, Round};
+use super::view::reported_member;
 use crate::observed::ReplicaObservation;
 use crate::planning::is_dead;
-use crate::state::{StateExt, find_member};
+use crate::state::{StateExt, find_member, is_settled};
 
 const CLEANUP_RETRY_MS: u64 = 5_000;
 
@@ -59,25 +60,25 @@ impl Round<'_> {
     /// Cleans up all groups except those in `observed`, whose stored membership is about to change.
     pub(super) fn clean_up(&mut self, observed: &BTreeSet<u64>) {
         let expected: BTreeSet<u64> = self
+            .view
             .state
             .unfinished()
             .flat_map(|step| [step.from, step.to])
             .flatten()
             .map(|member| member.replica)
             .collect();
-        for record in self.state.all_groups().filter(|group| !observed.contains(&group.id)) {
-            if let Some(leader) = self.leader(record.id) {
+        for record in self.view.state.all_groups().filter(|group| !observed.contains(&group.id)) {
+            if let Some(leader) = self.view.leader(record.id) {
                 self.finish_joint(record, leader);
                 self.remove_learners(record, leader, &expected);
             }
         }
-        let (state, observations, now_ms) = (self.state, self.observations, self.now.mono_ms);
-        for seen in observations.fresh(state, now_ms) {
+        for seen in self.view.observations.fresh(self.view.state, self.view.now.mono_ms) {
             let (group, replica) = (seen.report.group, seen.report.replica);
             if expected.contains(&replica) || observed.contains(&group) {
                 continue;
             }
-            match self.group(group) {
+            match self.view.group(group) {
                 Some(record) if find_member(record, replica).is_some() => {}
                 Some(record) => self.clean_up_orphan(record, seen),
                 None => self.note(seen, "the manager knows no such group"),
@@ -90,14 +91,14 @@ impl Round<'_> {
         if !report.joint {
             return;
         }
-        let leaves = self.state.running().any(|step| {
+        let leaves = self.view.state.running().any(|step| {
             step.group == record.id
                 && step.state() == v1::MoveState::Swap
                 && step.from.is_some_and(|from| from.replica == report.replica)
         });
-        let attempts =
-            self.observations.unsettled_ms(record.id, self.now.mono_ms) / TRANSFER_ATTEMPT_MS;
-        let successor = self.successor(leader, record, attempts);
+        let attempts = self.view.observations.unsettled_ms(record.id, self.view.now.mono_ms)
+            / TRANSFER_ATTEMPT_MS;
+        let successor = self.view.successor(leader, record, attempts);
         if let Some(node) = successor.filter(|_| leaves) {
             return self.transfer(leader, record, node);
         }
@@ -108,7 +109,7 @@ impl Round<'_> {
             add_learner: Some(own),
             ..Default::default()
         });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         let CallStatus::Failed = self.send_or_poll(request, RETRY_INTERVAL_MS) else { return };
         // The leader may be the member that is being removed, and its report does not show that. Transfer leadership.
         if let Some(node) = successor {
@@ -122,7 +123,7 @@ impl Round<'_> {
         leader: &ReplicaObservation,
         expected: &BTreeSet<u64>,
     ) {
-        if leader.report.joint || !leader.report.membership_committed {
+        if !is_settled(&leader.report) {
             return;
         }
         let mut learners = leader.report.seats.iter().filter(|member| !member.voter);
@@ -134,38 +135,37 @@ impl Round<'_> {
             remove: Some(v1::Seat { replica: member.replica, node: member.node }),
             ..Default::default()
         });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         self.send_or_poll(request, CLEANUP_RETRY_MS);
     }
 
     fn clean_up_orphan(&mut self, record: &v1::GroupRecord, seen: &ReplicaObservation) {
-        let Some(leader) = self.leader(record.id) else {
+        let Some(leader) = self.view.leader(record.id) else {
             return self
                 .note(seen, "its group has no leader that could say whether it is a member");
         };
         let report = &leader.report;
         let replica = seen.report.replica;
-        if report.joint
-            || !report.membership_committed
-            || reported_member(report, replica).is_some()
-        {
+        if !is_settled(report) || reported_member(report, replica).is_some() {
             return;
         }
-        let is_own = self.state.allocated(replica);
+        let is_own = self.view.state.allocated(replica);
         let membership_index = if is_own { record.membership_index } else { 0 };
         let command = Command::Retire(v1::RetireReplica { replica, membership_index });
-        let request = self.request(seen.node, record, command);
+        let request = self.view.request(seen.node, record, command);
         let CallStatus::Failed = self.send_or_poll(request, CLEANUP_RETRY_MS) else { return };
         // The node has no proof of removal, so the replica may never have been a member. Do not wait for dead voters,
         // which may never report. At worst, one of them executes a previous manager's command and adds the replica as a
         // learner, which is then removed.
         let is_gone = |node: u32| {
-            let known = self.state.node(node);
-            known.is_none_or(|known| is_dead(self.state, known, self.now.group_ms))
+            let known = self.view.state.node(node);
+            known.is_none_or(|known| is_dead(self.view.state, known, self.view.now.group_ms))
         };
         let mut voters = report.seats.iter().filter(|member| member.voter && !is_gone(member.node));
         if !is_own
-            && !voters.all(|member| self.observations.has_accepted_epoch(self.state, member.node))
+            && !voters.all(|member| {
+                self.view.observations.has_accepted_epoch(self.view.state, member.node)
+            })
         {
             let why = "its group does not have it, its node has no proof of that, and a voter may obey \
                        a former manager";
@@ -174,7 +174,7 @@ impl Round<'_> {
         let member = v1::MemberRoute { node: seen.node, replica, learner: false };
         if self.confirm_removed(member, record, leader) {
             let command = Command::Cancel(v1::CancelReplica { replica });
-            let request = self.request(seen.node, record, command);
+            let request = self.view.request(seen.node, record, command);
             let is_closed = seen.absent || !seen.report.halted.is_empty();
             if let CallStatus::Failed = self.send_or_poll(request, CLEANUP_RETRY_MS)
                 && is_closed
@@ -195,7 +195,7 @@ impl Round<'_> {
     fn note(&mut self, seen: &ReplicaObservation, why: &str) {
         let (group, replica, node) = (seen.report.group, seen.report.replica, seen.node);
         let what = format!("node {node} holds replica {replica} of group {group}; it stays");
-        if self.state.history.iter().any(|known| known.what == what && known.why == why) {
+        if self.view.state.history.iter().any(|known| known.what == what && known.why == why) {
             return;
         }
         self.propose(Change::Note(v1::Decision {

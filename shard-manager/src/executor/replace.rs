@@ -7,9 +7,8 @@ use annulus_proto::v1::manager_command::Command as Change;
 
 use super::health::{Health, Removable};
 use super::leadership::TRANSFER_ATTEMPT_MS;
-use super::{
-    COPY_TIMEOUT_MS, CallStatus, MOVE_TIMEOUT_MS, Round, TargetNode, is_caught_up, reported_member,
-};
+use super::round::{CallStatus, Round};
+use super::view::{COPY_TIMEOUT_MS, MOVE_TIMEOUT_MS, TargetNode, is_caught_up, reported_member};
 use crate::observed::ReplicaObservation;
 use crate::state::{StateExt, is_up, members_on};
 
@@ -22,7 +21,7 @@ const PROGRESS_STEPS: u64 = 50;
 impl Round<'_> {
     /// Whether the new replica's node is up. Rolls the move back if the node is gone.
     fn target_is_up(&mut self, step: &v1::Move) -> bool {
-        match self.target_node(step) {
+        match self.view.target_node(step) {
             TargetNode::Up => true,
             TargetNode::NotNeeded => false,
             TargetNode::Silent => {
@@ -39,7 +38,7 @@ impl Round<'_> {
     /// Cancels a move whose group has been leaderless for too long. Use it only before any membership change was
     /// requested. The new replica is cleaned up once the group has a leader to confirm that it is not a member.
     fn cancel_if_leaderless(&mut self, step: &v1::Move) -> bool {
-        let ends = self.is_unsettled(step.group);
+        let ends = self.view.is_unsettled(step.group);
         if ends {
             self.advance(step, MoveState::Cancelled, "the group has no leader");
         }
@@ -52,11 +51,11 @@ impl Round<'_> {
         }
         let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
         // The new replica erases a failed one on its node, which a recovery needs if the group has lost its majority.
-        if members_on(record, to.node).next().is_some() && self.leader(step.group).is_none() {
+        if members_on(record, to.node).next().is_some() && self.view.leader(step.group).is_none() {
             return self.wait(step, "a group leader");
         }
         let command = Command::Create(v1::CreateReplica { replica: to.replica });
-        let request = self.request(to.node, record, command);
+        let request = self.view.request(to.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(_) => {
                 self.advance(step, MoveState::Seed, "the empty replica was created")
@@ -72,14 +71,15 @@ impl Round<'_> {
             return;
         }
         let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
-        let Some(leader) = self.leader(step.group) else {
+        let Some(leader) = self.view.leader(step.group) else {
             return self.wait(step, "a group leader");
         };
         let to = v1::Seat { replica: to.replica, node: to.node };
-        let idle_ms = self.observations.copy_idle_ms(step.group, to.replica, self.now.mono_ms);
-        let has_stalled = idle_ms.min(self.in_state_ms(step)) >= SEED_TIMEOUT_MS;
+        let idle_ms =
+            self.view.observations.copy_idle_ms(step.group, to.replica, self.view.now.mono_ms);
+        let has_stalled = idle_ms.min(self.view.in_state_ms(step)) >= SEED_TIMEOUT_MS;
         let command = Command::Seed(v1::SeedReplica { to: Some(to) });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(reply) => self.propose(Change::Advance(v1::AdvanceMove {
                 id: step.id,
@@ -100,7 +100,7 @@ impl Round<'_> {
     /// Whether a move has been in its state for so long that it must say what it waits for. Other groups are then
     /// planned without it, so a long copy delays no repair.
     fn is_slow(&self, step: &v1::Move) -> bool {
-        self.in_state_ms(step) >= MOVE_TIMEOUT_MS
+        self.view.in_state_ms(step) >= MOVE_TIMEOUT_MS
     }
 
     /// Stores the progress of a move in SEED, and that it `waits` for the copy.
@@ -136,7 +136,7 @@ impl Round<'_> {
                 add_learner: Some(add),
                 ..Default::default()
             });
-            let request = self.request(leader.node, record, command);
+            let request = self.view.request(leader.node, record, command);
             return match self.attempt(request) {
                 CallStatus::Failed => self.wait(step, "the leader to add the learner"),
                 CallStatus::TimedOut => self.abort(step, "the group failed to add the learner"),
@@ -146,7 +146,7 @@ impl Round<'_> {
         let target_index = leader.previous_index;
         if target_index > 0 && member.matched >= target_index && is_caught_up(report, member) {
             self.advance(step, MoveState::Verify, "the learner has caught up");
-        } else if self.has_stalled(step.group, member) {
+        } else if self.view.has_stalled(step.group, member) {
             self.abort(step, "the learner has stalled");
         } else {
             self.wait(step, "the learner to catch up");
@@ -161,7 +161,7 @@ impl Round<'_> {
         }
         let member = v1::Seat { replica: to.replica, node: to.node };
         let command = Command::Verify(v1::VerifyReplica { seat: Some(member) });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(reply) if reply.equal => {
                 self.advance(
@@ -207,8 +207,8 @@ impl Round<'_> {
         let leads = leaving.is_some_and(|member| member.replica == report.replica);
         if leads {
             // Leadership returned to the outgoing member, or no other voter could take it.
-            let tried_ms = self.tried_ms(step, leader);
-            let successor = self.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS);
+            let tried_ms = self.view.tried_ms(step, leader);
+            let successor = self.view.successor(leader, record, tried_ms / TRANSFER_ATTEMPT_MS);
             if tried_ms >= MOVE_TIMEOUT_MS && (successor.is_some() || promote.is_none()) {
                 return self.advance(step, abort_state, "no other voter accepted leadership");
             }
@@ -220,7 +220,7 @@ impl Round<'_> {
                 return self.wait(step, "a voter that can lead");
             }
         }
-        match self.can_remove(step, report) {
+        match self.view.can_remove(step, report) {
             Removable::Yes => {}
             Removable::Unknown => return self.wait(step, "heartbeats from the other voters"),
             Removable::No(why) => return self.advance(step, abort_state, why),
@@ -233,7 +233,7 @@ impl Round<'_> {
             promote,
             remove,
         });
-        let request = self.request(leader.node, record, command);
+        let request = self.view.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Failed => self.wait(step, "the leader to change the membership"),
             CallStatus::TimedOut => self.advance(step, abort_state, "the membership change failed"),
@@ -250,7 +250,7 @@ impl Round<'_> {
         votes: bool,
     ) -> bool {
         let Some(to) = step.to else { return true };
-        if votes && self.target_node(step) == TargetNode::Gone {
+        if votes && self.view.target_node(step) == TargetNode::Gone {
             let why = "the new replica's node is unavailable; the outgoing member stays";
             self.advance(step, MoveState::Cancelled, why);
             return false;
@@ -259,9 +259,9 @@ impl Round<'_> {
         if !self.target_is_up(step) {
             return false;
         }
-        match self.health(to.node, to.replica) {
+        match self.view.health(to.node, to.replica) {
             Health::Healthy => {}
-            Health::Broken if self.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
+            Health::Broken if self.view.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
                 let why = "the new replica is halted or missing";
                 let abort_state = if votes { MoveState::Cancelled } else { MoveState::Undo };
                 self.advance(step, abort_state, why);
@@ -277,7 +277,7 @@ impl Round<'_> {
         }
         match reported_member(&leader.report, to.replica) {
             Some(member) if is_caught_up(&leader.report, member) => return true,
-            Some(member) if self.has_stalled(step.group, member) => {
+            Some(member) if self.view.has_stalled(step.group, member) => {
                 self.abort(step, "the learner has stalled");
             }
             Some(_) => self.wait(step, "the learner to catch up"),
@@ -290,13 +290,13 @@ impl Round<'_> {
         let Some(from) = step.from else {
             return self.advance(step, MoveState::Done, "there is no old replica to destroy");
         };
-        if !self.state.node(from.node).is_some_and(is_up) {
+        if !self.view.state.node(from.node).is_some_and(is_up) {
             // The replica is cleaned up as an orphan when its node returns.
             return self.advance(step, MoveState::Done, "the old replica's node is not up");
         }
         let (replica, membership_index) = (from.replica, record.membership_index);
         let command = Command::Retire(v1::RetireReplica { replica, membership_index });
-        let request = self.request(from.node, record, command);
+        let request = self.view.request(from.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(_) => {
                 self.advance(step, MoveState::Done, "the old replica was destroyed")

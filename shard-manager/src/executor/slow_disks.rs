@@ -6,9 +6,8 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
-use annulus_proto::v1::manager_command::Command as Change;
 
-use super::Round;
+use super::view::View;
 use crate::observed::ReplicaObservation;
 use crate::state::id_of;
 
@@ -17,7 +16,7 @@ use crate::state::id_of;
 const SLOW: &str = "avoids leadership because its disk is slow";
 const RECOVERED: &str = "accepts leadership again";
 
-impl Round<'_> {
+impl View<'_> {
     /// The voters that can take over from a leader with a slow disk, those that lead the fewest groups first.
     pub(super) fn faster_voters(
         &self,
@@ -33,8 +32,8 @@ impl Round<'_> {
         nodes
     }
 
-    /// Records a note for each node whose report differs from its last note.
-    pub(super) fn note_slow_disks(&mut self) {
+    /// Returns a note for each node whose report differs from its last note.
+    pub(super) fn slow_disk_notes(&self) -> Vec<v1::Decision> {
         let state = self.state;
         let mut noted = BTreeSet::new();
         for note in &state.history {
@@ -44,6 +43,7 @@ impl Round<'_> {
                 noted.remove(&note.node);
             }
         }
+        let mut notes = Vec::new();
         for record in &state.nodes {
             let node = id_of(record);
             let is_slow = self.observations.has_slow_disk(node);
@@ -58,7 +58,8 @@ impl Round<'_> {
                 (RECOVERED, "it no longer reports a slow disk")
             };
             let (what, why) = (format!("node {node} {what}"), why.to_owned());
-            self.propose(Change::Note(v1::Decision { what, why, node, ..Default::default() }));
+            notes.push(v1::Decision { what, why, node, ..Default::default() });
         }
+        notes
     }
 }

@@ -10,7 +10,8 @@ mod timeouts;
 mod world;
 
 use super::*;
-use crate::node_command::CommandKind;
+use crate::node_command::{CommandKind, NodeCommand};
+use crate::state::members_on;
 use crate::testing::put;
 use world::World;
 

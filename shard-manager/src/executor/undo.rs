@@ -20,7 +20,10 @@ use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
 use annulus_proto::v1::command_request::Command;
 
-use super::{CallStatus, MOVE_TIMEOUT_MS, RETRY_INTERVAL_MS, Round, TargetNode, reported_member};
+use super::round::{CONFIRMATION_TTL_MS, CallStatus, RETRY_INTERVAL_MS, Round};
+use super::view::{MOVE_TIMEOUT_MS, TargetNode, reported_member};
+use crate::observed::ReplicaObservation;
+use crate::state::is_settled;
 
 /// `Ok` holds the next state and the reason; `Err` holds what the rollback is waiting for.
 type UndoProgress = Result<(MoveState, &'static str), &'static str>;
@@ -29,7 +32,7 @@ impl Round<'_> {
     pub(super) fn undo(&mut self, step: &v1::Move, record: &v1::GroupRecord) {
         match self.undo_step(step, record) {
             Ok((next, why)) => self.advance(step, next, why),
-            Err(what) if self.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
+            Err(what) if self.view.in_state_ms(step) >= MOVE_TIMEOUT_MS => {
                 let why =
                     format!("timed out waiting for {what}; cleanup continues in the background");
                 self.advance(step, MoveState::Cancelled, &why);
@@ -42,9 +45,9 @@ impl Round<'_> {
         let Some(to) = step.to.filter(|to| to.replica != 0) else {
             return Ok((MoveState::Cancelled, "no replica was created"));
         };
-        let Some(leader) = self.leader(step.group) else { return Err("a group leader") };
+        let Some(leader) = self.view.leader(step.group) else { return Err("a group leader") };
         let report = &leader.report;
-        if report.joint || !report.membership_committed {
+        if !is_settled(report) {
             return Err("a membership change to finish");
         }
         if reported_member(report, to.replica).is_some_and(|member| member.voter) {
@@ -53,14 +56,14 @@ impl Round<'_> {
         if !self.confirm_removed(to, record, leader) {
             return Err("the group to remove the new replica");
         }
-        if self.target_node(step) != TargetNode::Up {
+        if self.view.target_node(step) != TargetNode::Up {
             let why = "the new replica's node is not up; cleanup continues when it returns";
             return Ok((MoveState::Cancelled, why));
         }
         let destroyed = Ok((MoveState::Cancelled, "the new replica was destroyed"));
         let waiting = Err("the new replica to be destroyed");
         let command = Command::Cancel(v1::CancelReplica { replica: to.replica });
-        let request = self.request(to.node, record, command);
+        let request = self.view.request(to.node, record, command);
         match self.send_or_poll(request, RETRY_INTERVAL_MS) {
             CallStatus::Done(_) => return destroyed,
             CallStatus::Waiting => return waiting,
@@ -69,7 +72,7 @@ impl Round<'_> {
         // The replica was a learner or has lost its log. Retire it with the index of a membership that excludes it.
         let (replica, membership_index) = (to.replica, record.membership_index);
         let command = Command::Retire(v1::RetireReplica { replica, membership_index });
-        let request = self.request(to.node, record, command);
+        let request = self.view.request(to.node, record, command);
         match self.send_or_poll(request, RETRY_INTERVAL_MS) {
             CallStatus::Done(_) => destroyed,
             CallStatus::Waiting | CallStatus::Failed | CallStatus::TimedOut => waiting,
@@ -81,7 +84,7 @@ impl Round<'_> {
         &mut self,
         replica: v1::MemberRoute,
         record: &v1::GroupRecord,
-        leader: &crate::observed::ReplicaObservation,
+        leader: &ReplicaObservation,
     ) -> bool {
         let member = v1::Seat { replica: replica.replica, node: replica.node };
         let command = Command::Change(v1::ChangeMembership {
@@ -89,14 +92,12 @@ impl Round<'_> {
             remove: Some(member),
             ..Default::default()
         });
-        let request = self.request(leader.node, record, command);
-        let CallStatus::Done(reply) = self.send_or_poll(request, super::CONFIRMATION_TTL_MS) else {
+        let request = self.view.request(leader.node, record, command);
+        let CallStatus::Done(reply) = self.send_or_poll(request, CONFIRMATION_TTL_MS) else {
             return false;
         };
         let without = |report: &v1::GroupReport| {
-            report.membership_committed
-                && !report.joint
-                && reported_member(report, replica.replica).is_none()
+            is_settled(report) && reported_member(report, replica.replica).is_none()
         };
         reported_member(&leader.report, replica.replica).is_none()
             && reply.report.as_ref().is_some_and(without)

@@ -11,24 +11,24 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 use annulus_proto::v1::command_request::Command;
-use annulus_proto::v1::manager_command::Command as Change;
 
-use super::{MOVE_TIMEOUT_MS, Round, reported_member};
+use super::view::{MOVE_TIMEOUT_MS, View, reported_member};
 use crate::observed::{CommandStatus, ReplicaObservation};
 
-impl Round<'_> {
-    /// Records a note for each orphan replica that cannot be destroyed yet. Skips the groups in `observed`.
-    pub(super) fn report_unproven(&mut self, observed: &BTreeSet<u64>) {
-        let (state, observations, now_ms) = (self.state, self.observations, self.now.mono_ms);
-        for seen in observations.fresh(state, now_ms) {
+impl View<'_> {
+    /// Returns a note for each orphan replica that cannot be destroyed yet. Skips the groups in `observed`.
+    pub(super) fn unproven_notes(&self, observed: &BTreeSet<u64>) -> Vec<v1::Decision> {
+        let mut notes = Vec::new();
+        for seen in self.observations.fresh(self.state, self.now.mono_ms) {
             let Some(record) = self.group(seen.report.group) else { continue };
             if record.membership_index == 0
                 && !observed.contains(&record.id)
                 && self.is_unproven(record, seen)
             {
-                self.note_unproven(seen);
+                notes.extend(self.unproven_note(seen));
             }
         }
+        notes
     }
 
     /// Whether the command to destroy this orphan replica has been failing for [`MOVE_TIMEOUT_MS`].
@@ -45,7 +45,7 @@ impl Round<'_> {
         self.now.mono_ms.saturating_sub(since_ms) >= MOVE_TIMEOUT_MS
     }
 
-    fn note_unproven(&mut self, seen: &ReplicaObservation) {
+    fn unproven_note(&self, seen: &ReplicaObservation) -> Option<v1::Decision> {
         let (group, replica, node) = (seen.report.group, seen.report.replica, seen.node);
         // The exact text of `what` is part of the stored state and must never change: it identifies a note that any
         // release may have recorded.
@@ -53,16 +53,16 @@ impl Round<'_> {
             "node {node} keeps replica {replica} of group {group}, which is not its member"
         );
         if self.state.history.iter().any(|known| known.what == what) {
-            return;
+            return None;
         }
         let why = "the replica's log is lost and its group has never changed its membership; the replica is destroyed \
             after the first change";
-        self.propose(Change::Note(v1::Decision {
+        Some(v1::Decision {
             what,
             why: why.to_owned(),
             node,
             group: Some(group),
             ..Default::default()
-        }));
+        })
     }
 }

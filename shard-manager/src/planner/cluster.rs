@@ -14,8 +14,8 @@ use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
 use super::flow::Cost;
+use super::model::{NodeState, PlanGroup, PlanNode, Rules};
 use super::quotas::{Quotas, Zone, zones};
-use super::{NodeState, PlanGroup, PlanNode, Rules};
 
 /// Positions in a shard's walk count from 0 and are capped at this value, so all later nodes cost the same.
 const MAX_POSITION: i64 = 3;

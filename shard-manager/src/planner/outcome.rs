@@ -6,8 +6,10 @@ use annulus_types::NodeId;
 
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
+use super::model::{
+    Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Share, Step, StepKind,
+};
 use super::steps::Drafts;
-use super::{Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Share, Step, StepKind};
 
 pub(super) fn assemble(
     cluster: &Cluster<'_>,

@@ -17,7 +17,8 @@ use annulus_types::NodeId;
 
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
-use super::{NodeState, Priority, Rule, Step, StepKind};
+use super::model::{NodeState, Priority, Step, StepKind};
+use super::rule::Rule;
 
 /// The steps of all groups, and the members that cannot be replaced.
 #[derive(Debug, Default)]

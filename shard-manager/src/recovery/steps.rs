@@ -45,7 +45,7 @@ pub(super) fn progress(survey: Survey<'_>, lease: Duration) -> Progress {
     // An adoption may have lost the record of a recovery whose frozen replicas are still there.
     let unrecorded = v1::Recovery::default();
     let recovery = survey.state.recovery.as_ref().unwrap_or(&unrecorded);
-    let mut round = Round { survey, recovery, progress: Progress::default() };
+    let mut round = RecoveryRound { survey, recovery, progress: Progress::default() };
     if recovery.phase() == v1::RecoveryPhase::Idle {
         round.discard();
     } else {
@@ -58,13 +58,13 @@ fn freeze_command(replica: u64) -> Command {
     Command::Freeze(v1::FreezeReplica { replica, ..Default::default() })
 }
 
-struct Round<'a> {
+struct RecoveryRound<'a> {
     survey: Survey<'a>,
     recovery: &'a v1::Recovery,
     progress: Progress,
 }
 
-impl<'a> Round<'a> {
+impl<'a> RecoveryRound<'a> {
     /// Executes the stored choice. Returns what it waits for, or `None` if no rebuild is pending.
     fn rebuild(&mut self) -> Option<String> {
         let (survey, mut waiting) = (self.survey, None);
