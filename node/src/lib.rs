@@ -12,6 +12,12 @@
 //! `services` forwards operator requests to the manager's leader. If the manager loses its state, one node creates a
 //! new one (`bootstrap::adoption`), and all nodes remove their replicas of the previous one (`control::manager_epoch`).
 //!
+//! # Components
+//!
+//! Each component owns its state and holds handles to the components that it uses; `wiring` connects them. Most build
+//! on `local` (settings and data directory), `view` (what the node knows of its cluster) and `store` (engine and
+//! shards). No component refers to [`Node`], which is the handle for the program that runs the node.
+//!
 //! # Failure
 //!
 //! If a peer rejects the data directory as outdated (N1), the node marks the directory dead and stops.
@@ -25,6 +31,8 @@ mod control;
 mod data_dir;
 mod file_check;
 mod forward;
+mod join;
+mod local;
 mod log;
 mod machines;
 mod memory;
@@ -38,13 +46,15 @@ mod sizes;
 mod space;
 mod start;
 mod state;
+mod store;
+mod view;
+mod wiring;
 
 pub use annulus_health::memory_shortage;
 pub use data_dir::identity::{DataDir, Identity, IdentityError};
 pub use file_check::check_data_dir;
 pub use log::{LogDriver, LogThread};
 pub use memory::{MemoryBudget, memory_limit_bytes};
-pub(crate) use node::ManagerLeader;
 pub use node::Node;
 pub use options::Options;
 pub use process::export_dropped_log_lines;

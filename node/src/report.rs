@@ -9,7 +9,7 @@ mod hot;
 pub(crate) mod monitor;
 pub(crate) mod replicas;
 pub(crate) mod scrub;
-mod setup;
+pub(crate) mod setup;
 mod startup;
 pub(crate) mod status;
 pub(crate) mod verify;

@@ -6,21 +6,22 @@ mod guard;
 mod handshakes;
 pub(crate) mod http;
 mod incoming;
-mod metrics;
+pub(crate) mod metrics;
 pub(crate) mod peer;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::Authority;
 use annulus_proto::v1::admin_server::AdminServer;
 use annulus_proto::v1::backup_server::BackupServer;
 use annulus_proto::v1::kv_server::KvServer;
 use annulus_proto::v1::peer_server::PeerServer;
 use annulus_proto::v1::routes_server::RoutesServer;
 use annulus_proto::v1::watch_server::WatchServer;
-use annulus_runtime::{Listener, OnEnd};
-use annulus_server::backup::Dial;
-use annulus_server::kv::{ReplyBudget, Unsent};
+use annulus_runtime::{Env, Listener, OnEnd};
+use annulus_server::backup::{Copies, Dial};
+use annulus_server::kv::{Observer, ReplyBudget, Unsent};
 use annulus_server::watch::Chunks;
 use annulus_server::{BackupService, KvService, RoutesService, WatchService};
 use annulus_tls::Port;
@@ -36,11 +37,18 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::layer::layer_fn;
 use tower::util::MapResponseLayer;
 
+use self::admin::AdminService;
 use self::date::Dates;
 use self::guard::Guard;
+use self::http::HttpServer;
 use self::incoming::Acceptor;
-use crate::Node;
-use crate::relay::{reject_non_nodes, resolve};
+use self::peer::PeerService;
+use crate::connections::Connections;
+use crate::local::Local;
+use crate::relay::reject_non_nodes;
+use crate::report::history::Recorder;
+use crate::state::plain_text::PlainTextClients;
+use crate::view::ClusterView;
 
 /// The HTTP/2 receive window of a client stream. It fits the largest message.
 const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
@@ -55,38 +63,53 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// A ping can queue behind a slow reply, so this timeout plus the ping interval equals the maximum request deadline.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(40);
 
-impl Node {
+/// Everything that the three ports serve.
+pub(crate) struct Servers {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) observer: Arc<Observer>,
+    pub(crate) backups: Arc<Copies>,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) plain_text: Arc<PlainTextClients>,
+    pub(crate) client_connections: Connections,
+    pub(crate) peer_connections: Connections,
+    pub(crate) admin: AdminService,
+    pub(crate) peer: PeerService,
+    pub(crate) http: HttpServer,
+}
+
+impl Servers {
     /// Starts the client, peer and HTTP servers.
     pub(crate) fn serve(
-        self: &Arc<Self>,
+        self,
         client: Arc<dyn Listener>,
         peer: Arc<dyn Listener>,
         http: Arc<dyn Listener>,
         health: HealthServer<impl Health>,
         registry: prometheus::Registry,
     ) -> anyhow::Result<()> {
-        let reply_bytes = self.options.memory.replies;
+        let Local { env, options, .. } = &*self.view.local;
+        let reply_bytes = options.memory.replies;
         let observer = Arc::clone(&self.observer);
         let kv =
-            KvService::new(Arc::clone(&self.serving), self.env.blocking, reply_bytes, observer);
+            KvService::new(Arc::clone(&self.view.serving), env.blocking, reply_bytes, observer);
         let console_kv = kv.clone();
         let kv = KvServer::new(kv)
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
-        let (serving, watch_bytes) = (Arc::clone(&self.serving), self.options.memory.watches);
-        let watch = WatchService::new(serving, self.env.blocking, watch_bytes, &registry)?;
+        let (serving, watch_bytes) = (Arc::clone(&self.view.serving), options.memory.watches);
+        let watch = WatchService::new(serving, env.blocking, watch_bytes, &registry)?;
         let watch = WatchServer::new(watch).accept_compressed(Gzip);
-        let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.serving)))
+        let routes = RoutesServer::new(RoutesService::new(Arc::clone(&self.view.serving)))
             .accept_compressed(Gzip);
-        let admin = AdminServer::new(admin::AdminService(Arc::clone(self)))
+        let admin = AdminServer::new(self.admin)
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
-        let own = Arc::clone(self);
-        let copies = Arc::clone(&self.backups);
+        let (recorder, dial) = (self.recorder, dial(Arc::clone(&self.view)));
         let backup =
-            BackupService::new(Arc::clone(&self.serving), copies, self.dial(), move || {
-                own.record_backup();
+            BackupService::new(Arc::clone(&self.view.serving), self.backups, dial, move || {
+                recorder.record_backup();
             });
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let reflected = || {
@@ -94,14 +117,14 @@ impl Node {
                 .register_encoded_file_descriptor_set(annulus_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let peers = PeerServer::new(peer::PeerService(Arc::clone(self)))
+        let peers = PeerServer::new(self.peer)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
-        let dates = Dates::new(self.env.clock.clone());
+        let dates = Dates::new(env.clock.clone());
         // Both ports have the same limits, because the peer port serves forwarded calls.
         let server = |port| {
             let (dates, authority) = (dates.clone(), Arc::clone(&self.authority));
-            let plain_text = Arc::clone(&self.setup.plain_text);
+            let plain_text = Arc::clone(&self.plain_text);
             let guard = move |services: tonic::service::Routes| Guard {
                 services,
                 authority: Arc::clone(&authority),
@@ -121,7 +144,7 @@ impl Node {
                 .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
                 .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
         };
-        let acceptor = |listener, port| Acceptor::new(listener, port, self.options.tls.clone());
+        let acceptor = |listener, port| Acceptor::new(listener, port, options.tls.clone());
         let clients = server(Port::Client)
             .add_service(kv.clone())
             .add_service(watch.clone())
@@ -134,8 +157,8 @@ impl Node {
             .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
         let clients_in = acceptor(client, Port::Client)
             .incoming(ReplyBudget::new(reply_bytes), &self.client_connections);
-        let served = clients.serve_with_incoming_shutdown(clients_in, self.stopping());
-        self.run_server("client server", served);
+        let served = clients.serve_with_incoming_shutdown(clients_in, stopping(env));
+        run_server(env, "client server", served);
         let peers = server(Port::Peer)
             .add_service(InterceptedService::new(kv, reject_non_nodes))
             .add_service(InterceptedService::new(watch, reject_non_nodes))
@@ -146,43 +169,36 @@ impl Node {
         // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
         let peers_in = acceptor(peer, Port::Peer)
             .incoming(ReplyBudget::new(reply_bytes), &self.peer_connections);
-        let served = peers.serve_with_incoming_shutdown(peers_in, self.stopping());
-        self.run_server("peer server", served);
-        let page = http::run(Arc::clone(self), registry, console_kv, acceptor(http, Port::Http));
-        self.env.tasks.spawn("http server", OnEnd::StopNode, page);
-        let monitor = crate::report::monitor::run(Arc::clone(self));
-        self.env.tasks.spawn_until_stop("health monitor", monitor);
+        let served = peers.serve_with_incoming_shutdown(peers_in, stopping(env));
+        run_server(env, "peer server", served);
+        let page = self.http.run(console_kv, acceptor(http, Port::Http));
+        env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
     }
+}
 
-    /// Connects to the address at which another node serves relayed requests.
-    fn dial(self: &Arc<Self>) -> Dial {
-        let own = Arc::clone(self);
-        Box::new(move |node| {
-            let own = Arc::clone(&own);
-            Box::pin(async move {
-                let addr = Box::pin(resolve(&own.env, &*own.opening_host()?, node)).await?;
-                annulus_peers::channel(&own.env, &addr).await.ok()
-            })
-        })
-    }
+fn dial(view: Arc<ClusterView>) -> Dial {
+    Box::new(move |node| {
+        let view = Arc::clone(&view);
+        Box::pin(async move { view.connect(node).await })
+    })
+}
 
-    fn stopping(&self) -> impl Future<Output = ()> + Send + 'static {
-        let tasks = self.env.tasks.clone();
-        async move { drop(tasks.stop_requested().await) }
-    }
+fn stopping(env: &Env) -> impl Future<Output = ()> + Send + use<> {
+    let tasks = env.tasks.clone();
+    async move { drop(tasks.stop_requested().await) }
+}
 
-    fn run_server(
-        &self,
-        name: &'static str,
-        served: impl Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
-    ) {
-        self.env.tasks.spawn(name, OnEnd::StopNode, async move {
-            if let Err(error) = served.await {
-                tracing::error!(name, %error, "server failed");
-            }
-        });
-    }
+fn run_server(
+    env: &Env,
+    name: &'static str,
+    served: impl Future<Output = Result<(), tonic::transport::Error>> + Send + 'static,
+) {
+    env.tasks.spawn(name, OnEnd::StopNode, async move {
+        if let Err(error) = served.await {
+            tracing::error!(name, %error, "server failed");
+        }
+    });
 }
 
 /// Counts a reply against the reply memory budget until the transport has written it.

@@ -10,7 +10,9 @@ use std::time::Duration;
 use annulus_raft::{DiskSpace, Host};
 use annulus_runtime::Env;
 
-use crate::{Node, Options};
+use crate::Options;
+use crate::local::Local;
+use crate::store::Store;
 
 /// The interval between free space checks, short enough for a disk that fills at a few hundred megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -64,16 +66,18 @@ impl ReclaimSchedule {
 }
 
 /// Monitors the disk until the node stops.
-pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
+pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
     let (mut level, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
     // The replicas are still opening, so the size of the live data is not known yet.
     tokio::time::sleep(CHECK_INTERVAL).await;
-    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
-    while !node.env.tasks.is_stopping() {
+    let mut ticker = local.env.clock.interval(CHECK_INTERVAL);
+    while !local.env.tasks.is_stopping() {
         ticker.tick().await;
-        let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
-        let Ok(Ok(space)) = node.env.blocking.run(move || disk.space(&dir)).await else { continue };
-        let now = classify(level, space.free, reserve(&node.options, space.total));
+        let (disk, dir) = (Arc::clone(&local.env.disk), local.options.data_dir.clone());
+        let Ok(Ok(space)) = local.env.blocking.run(move || disk.space(&dir)).await else {
+            continue;
+        };
+        let now = classify(level, space.free, reserve(&local.options, space.total));
         host.set_disk_space(now);
         if now != level && now.min(level) <= DiskSpace::Reserve {
             log_level_change(now, space.free);
@@ -83,11 +87,11 @@ pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
             schedule = ReclaimSchedule::default();
             continue;
         }
-        let live = live_bytes(&node).await;
-        let now_us = node.env.clock.monotonic_us();
+        let live = live_bytes(&local.env, &store).await;
+        let now_us = local.env.clock.monotonic_us();
         if schedule.is_due(live, space.free, now_us) {
             schedule.last = Some((live, now_us));
-            reclaim(&node.env, &node).await;
+            reclaim(&local.env, &store).await;
         }
     }
 }
@@ -108,17 +112,17 @@ fn log_level_change(level: DiskSpace, free_bytes: u64) {
 }
 
 /// Returns the total size of all keys and values on this node.
-async fn live_bytes(node: &Node) -> u64 {
-    let shards = Arc::clone(&node.shards);
+async fn live_bytes(env: &Env, store: &Store) -> u64 {
+    let shards = Arc::clone(&store.shards);
     let sum = move || {
         let heads = shards.all().into_iter().filter_map(|shard| shards.head(&shard).ok().flatten());
         heads.map(|head| head.bytes).sum()
     };
-    node.env.blocking.run(sum).await.unwrap_or(u64::MAX)
+    env.blocking.run(sum).await.unwrap_or(u64::MAX)
 }
 
-async fn reclaim(env: &Env, node: &Node) {
-    let engine = Arc::clone(&node.engine);
+async fn reclaim(env: &Env, store: &Store) {
+    let engine = Arc::clone(&store.engine);
     match env.blocking.run(move || engine.reclaim_space()).await {
         Ok(Ok(())) => tracing::info!("the engine reclaimed the space of deleted data"),
         Ok(Err(error)) => {

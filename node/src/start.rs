@@ -3,36 +3,27 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_peers::{AddressBook, OnDead};
-use annulus_raft::Host;
+use annulus_peers::AddressBook;
 use annulus_runtime::{Env, OnEnd};
-use annulus_server::kv::{Observer, Serving, ServingCell};
-use annulus_server::leases::{self, Leases};
 use annulus_server::{Shards, Tables};
-use annulus_types::{ClusterId, NodeId, NodeInfo, RoutingTable};
+use annulus_types::{NodeId, NodeInfo, RoutingTable};
 use anyhow::Context as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::bootstrap::{self, adoption};
-use crate::connections::Connections;
+use crate::bootstrap::discovery::discover;
 use crate::control::fences::Fences;
-use crate::control::replicas::{create_shards, watch_children};
-use crate::control::{manager_epoch, policy};
+use crate::control::policy;
 use crate::data_dir::identity::IdentityError;
-use crate::data_dir::last_backup::LastBackup;
 use crate::data_dir::stores;
-use crate::forward::Forwarder;
-use crate::machines::Machines;
+use crate::local::Local;
 use crate::node::Node;
-use crate::report::{health, heartbeat, history, scrub};
-use crate::sizes::Sizes;
-use crate::state::setup::Setup;
-use crate::state::startup::Startup;
-use crate::{DataDir, Options, space};
+use crate::report::scrub;
+use crate::store::Store;
+use crate::wiring::{Components, Opened, wire};
+use crate::{DataDir, Options};
 
 /// The time that a stopping node allows for transferring its leaderships.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(800);
@@ -42,8 +33,6 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Replaces `SHUTDOWN_TIMEOUT` after a component has failed, when nothing can be served any more.
 const SHUTDOWN_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(200);
-/// The interval between sweeps for unreferenced data.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
     /// Opens the data directory and starts serving, until [`Node::stop`] is called or a critical task exits.
@@ -109,47 +98,19 @@ impl Node {
         }
         book.record_self_reported(info.clone());
         let (health, health_service) = tonic_health::server::health_reporter();
-        let (serving, registry) = (Arc::<ServingCell>::default(), prometheus::Registry::new());
-        let observer = Observer::register(Arc::clone(&serving), options.observer, &registry)?;
-        let node = Arc::new(Self {
-            last_backup: LastBackup::open(&env, &dir),
-            startup: Startup::open(&*env.disk, &dir),
-            setup: Setup::new(env.clock.clone()),
-            env,
-            options,
-            commit,
-            info,
-            data_dir: Mutex::new(data_dir),
-            tables,
-            shards,
-            engine,
-            book,
-            serving,
-            backups: Arc::default(),
-            history: Mutex::default(),
-            authority,
-            health,
-            log: Mutex::new(Some(log)),
-            change_lock: tokio::sync::Mutex::new(()),
-            fences,
-            running: Arc::default(),
-            sizes: Sizes::default(),
-            observer: Arc::new(observer),
-            client_connections: Connections::default(),
-            peer_connections: Connections::default(),
-            started_us,
-            last_manager_leader: Mutex::new(None),
-            machines: Machines::default(),
-            monitor: crate::state::monitor::Monitor::default(),
-            has_opened_replicas: AtomicBool::new(false),
-            is_leaving: AtomicBool::new(false),
-            has_slow_disk: AtomicBool::new(false),
-        });
-        health::publish(&node).await;
-        node.serve(client, peer, http, health_service, registry)?;
+        let registry = prometheus::Registry::new();
+        let data_dir = Mutex::new(data_dir);
+        let local = Arc::new(Local { env, options, info, data_dir, commit, started_us });
+        let opened =
+            Opened { store: Store { engine, shards }, log, tables, book, fences, authority };
+        let Components { node, servers, monitor, heartbeat, recorder } =
+            wire(&local, opened, health, &registry)?;
+        let tasks = &local.env.tasks;
+        node.readiness.publish().await;
+        servers.serve(client, peer, http, health_service, registry)?;
+        tasks.spawn_until_stop("health monitor", monitor.run());
         if !identity.cluster.is_unset() {
-            let _change_guard = node.change_lock.lock().await;
-            node.start_host(identity.cluster).await?;
+            node.starter.rejoin(identity.cluster).await?;
         }
         tracing::info!(
             folder_ms = data_dir_ms,
@@ -159,104 +120,31 @@ impl Node {
             replicas_ms = lap_ms(),
             "opened"
         );
-        node.env.tasks.spawn("discovery", OnEnd::StopNode, bootstrap::discover(Arc::clone(&node)));
-        node.env.tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat::run(Arc::clone(&node)));
-        node.env.tasks.spawn_until_stop("history", history::run(Arc::clone(&node)));
-        if let Some(interval) = node.options.verify_interval {
-            node.env.tasks.spawn_until_stop("scrubber", scrub::run(Arc::clone(&node), interval));
+        let discovery = discover(Arc::clone(&local), Arc::clone(&node.view));
+        tasks.spawn("discovery", OnEnd::StopNode, discovery);
+        tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat.run());
+        tasks.spawn_until_stop("history", recorder.run());
+        if let Some(interval) = local.options.verify_interval {
+            let scrubber = scrub::run(local.env.clone(), Arc::clone(&node.view), interval);
+            tasks.spawn_until_stop("scrubber", scrubber);
         }
-        Ok(node)
-    }
-
-    /// Starts the Raft host as a member of `cluster`. The caller must hold `change_lock`. Idempotent.
-    pub(crate) async fn start_host(self: &Arc<Self>, cluster: ClusterId) -> anyhow::Result<()> {
-        let Some((wal, writer)) = self.log.lock().take() else { return Ok(()) };
-        let identity = self.data_dir.lock().identity();
-        let node = Arc::downgrade(self);
-        let on_dead = OnDead::new(move |reason| {
-            if let Some(node) = node.upgrade() {
-                node.mark_dead_and_stop(reason);
-            }
-        });
-        let own = annulus_peers::Options::new(
-            cluster,
-            self.info.clone(),
-            identity.incarnation,
-            (identity.boot_counter, identity.boot_id),
-            self.options.timing,
-            self.options.data_dir.clone(),
-            on_dead,
-        )
-        .with_manager_epoch(self.fences.epoch());
-        let options = annulus_raft::Options {
-            own,
-            slow_apply: self.options.slow_apply,
-            machine_goal: self.options.target_machine_version,
-            log_budget: self.options.log_budget,
-            snapshot_rate: self.options.snapshot_rate,
-            backlog_bytes: self.options.memory.backlog,
-            queue_bytes: self.options.memory.queues,
-        };
-        self.options.log_driver.drive(&self.env, &wal, writer)?;
-        let host =
-            Host::start(&self.env, options, Arc::clone(&self.engine), wal, Arc::clone(&self.book))?;
-        // The host has deleted the shard records of any replica whose destruction a crash interrupted.
-        self.shards.find_orphans()?;
-        if let Err(error) = Box::pin(self.remove_previous_managers(&host)).await {
-            tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
-        }
-        self.backups.inherit(&self.env.tasks, &host).await;
-        // Start serving before any replica opens, so that an elected leader can always serve its group.
-        let serving = Arc::new(Serving {
-            env: self.env.clone(),
-            host: Arc::clone(&host),
-            shards: Arc::clone(&self.shards),
-            tables: Arc::clone(&self.tables),
-            node: self.info.id,
-            forward: Arc::new(Forwarder::new(
-                &self.env,
-                &host,
-                &self.tables,
-                self.options.memory.queues,
-            )),
-            authority: Arc::clone(&self.authority),
-            leases: Leases::default(),
-        });
-        self.serving.set(Arc::clone(&serving));
-        self.env.tasks.spawn_until_stop("leases", leases::run(serving));
-        self.env.tasks.spawn("health", OnEnd::StopNode, health::watch(Arc::clone(self)));
-        let monitor = space::watch(Arc::clone(self), Arc::clone(&host));
-        self.env.tasks.spawn("disk space monitor", OnEnd::StopNode, monitor);
-        self.open_stored_replicas(&host).await?;
-        self.open_children(&host).await;
-        self.has_opened_replicas.store(true, Ordering::Relaxed);
-        let children = watch_children(Arc::clone(self), Arc::clone(&host));
-        self.env.tasks.spawn_until_stop("child opener", children);
-        let watching = manager_epoch::watch(Arc::clone(self), host);
-        self.env.tasks.spawn("eras", OnEnd::StopNode, watching);
-        self.env.tasks.spawn("shard creator", OnEnd::StopNode, create_shards(Arc::clone(self)));
-        let sweeping = sweep(self.env.clone(), Arc::clone(&self.shards));
-        self.env.tasks.spawn("prefix sweeper", OnEnd::StopNode, sweeping);
-        bootstrap::resume(self).await?;
-        adoption::resume(self);
-        Ok(())
+        Ok(Arc::new(node))
     }
 
     /// Shuts down gracefully: reports the node as not ready, transfers leaderships, rejects new requests, revokes
     /// leader leases, stops the groups and flushes the log.
     pub async fn stop(&self, reason: &str) {
-        let has_failed = self.env.tasks.is_stopping();
-        self.is_leaving.store(true, Ordering::Relaxed);
-        health::publish(self).await;
-        if let Some(host) = self.opening_host().filter(|_| !has_failed) {
-            host.transfer_leaderships(self.with_latency(LEADER_TRANSFER_TIMEOUT)).await;
+        let has_failed = self.local.env.tasks.is_stopping();
+        self.readiness.leave().await;
+        if let Some(host) = self.view.opening_host().filter(|_| !has_failed) {
+            host.transfer_leaderships(self.view.with_latency(LEADER_TRANSFER_TIMEOUT)).await;
         }
-        self.env.tasks.request_stop(reason);
-        if let Some(host) = self.opening_host() {
+        self.local.env.tasks.request_stop(reason);
+        if let Some(host) = self.view.opening_host() {
             host.shut_down().await;
         }
         let limit = if has_failed { SHUTDOWN_TIMEOUT_AFTER_FAILURE } else { SHUTDOWN_TIMEOUT };
-        self.env.tasks.wind_down(limit).await;
+        self.local.env.tasks.wind_down(limit).await;
     }
 }
 
@@ -340,22 +228,5 @@ fn sibling_addr(advertised_addr: &str, bound: SocketAddr) -> String {
     match advertised_addr.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
         _ => bound.to_string(),
-    }
-}
-
-/// Periodically deletes data left behind by replaced shard copies and interrupted snapshot installations (E3, E6).
-async fn sweep(env: Env, shards: Arc<Shards>) {
-    let mut ticker = env.clock.interval(SWEEP_INTERVAL);
-    while !env.tasks.is_stopping() {
-        ticker.tick().await;
-        let shards = Arc::clone(&shards);
-        match env.blocking.run(move || shards.sweep()).await {
-            Ok(Ok(0)) => {}
-            Ok(Ok(prefixes)) => tracing::info!(prefixes, "deleted unreferenced data"),
-            Ok(Err(error)) => tracing::warn!(%error, "failed to delete unreferenced data"),
-            Err(error) => {
-                tracing::warn!(%error, "the deletion of unreferenced data was interrupted")
-            }
-        }
     }
 }

@@ -6,14 +6,14 @@
 //!
 //! Invariant: a call that asks for access control succeeds only if it is on, and never advances a plan without it.
 
-use annulus_auth::{ADMIN, Caller};
+use annulus_auth::{ADMIN, Authority, Caller};
 use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_shard_manager::growth::MIN_VERSION;
-use annulus_types::Error;
+use annulus_types::{Error, NodeId};
 
-use crate::Node;
 use crate::control::policy;
+use crate::local::Local;
 
 /// Adds an enabled policy to the plan, with the caller as its only user.
 pub(super) fn secure(plan: &mut v1::Plan, admin: &Caller) -> Result<(), Error> {
@@ -35,7 +35,7 @@ pub(super) fn secure(plan: &mut v1::Plan, admin: &Caller) -> Result<(), Error> {
 }
 
 /// Checks that a node can enforce a policy from the start. `requires_tls` is that of its `DescribeReply`.
-pub(super) fn check_node(id: u32, requires_tls: Option<bool>) -> Result<(), Error> {
+pub(crate) fn check_node(id: u32, requires_tls: Option<bool>) -> Result<(), Error> {
     let problem = match requires_tls {
         Some(true) => return Ok(()),
         Some(false) => "accepts plain text; start every node with TLS and --tls-mode require",
@@ -45,12 +45,11 @@ pub(super) fn check_node(id: u32, requires_tls: Option<bool>) -> Result<(), Erro
 }
 
 /// Checks that access control is on in the cluster that this node belongs to.
-pub(super) fn check_enabled(node: &Node) -> Result<(), Error> {
-    if node.authority.is_waiting() {
-        let id = node.info.id;
+pub(super) fn check_enabled(id: NodeId, authority: &Authority) -> Result<(), Error> {
+    if authority.is_waiting() {
         return Err(Error::not_ready(format!("node {id} has not received the access policy yet")));
     }
-    if !node.authority.is_enabled() {
+    if !authority.is_enabled() {
         return Err(Error::bad_request("auth", "the cluster exists, and access control is off"));
     }
     Ok(())
@@ -67,13 +66,17 @@ pub(super) fn check_plan(plan: &v1::Plan) -> Result<(), Error> {
 }
 
 /// Stores and enforces the first policy, unless the node already has one.
-pub(super) async fn install(node: &Node, first: &v1::AuthPolicy) -> Result<(), Error> {
-    if node.authority.is_waiting() {
-        policy::store(node, first).await.map_err(|error| {
-            let id = node.info.id;
+pub(crate) async fn install(
+    local: &Local,
+    authority: &Authority,
+    first: &v1::AuthPolicy,
+) -> Result<(), Error> {
+    if authority.is_waiting() {
+        policy::store(local, first).await.map_err(|error| {
+            let id = local.info.id;
             Error::not_ready(format!("node {id} cannot store the access policy: {error}"))
         })?;
-        node.authority.install(first.clone());
+        authority.install(first.clone());
     }
     Ok(())
 }

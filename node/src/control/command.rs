@@ -34,8 +34,11 @@ use annulus_shard_manager::node_command::{CommandKind, IN_PROGRESS_PREFIX};
 use annulus_types::{Error, GroupId, NodeId, ReplicaId};
 use parking_lot::Mutex;
 
-use super::fences::{Fence, FenceError};
-use crate::Node;
+use super::fences::Fence;
+use super::replicas::Replicas;
+use crate::local::Local;
+use crate::report::replicas::ReplicaReporter;
+use crate::view::ClusterView;
 
 /// The maximum time that a leadership transfer may block proposals, excluding network latency.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1);
@@ -77,146 +80,191 @@ struct Outcome {
     frozen: Option<v1::FrozenReplica>,
 }
 
-/// Executes a command. `timeout` is the time left until the caller's deadline, if it set one. Not cancel-safe.
-pub(crate) async fn run(
-    node: &Arc<Node>,
-    request: v1::CommandRequest,
-    limit: Option<Duration>,
-) -> Result<v1::CommandReply, Error> {
-    let Some(host) = node.host() else {
-        return Err(Error::not_ready("this node is starting, or belongs to no cluster yet"));
-    };
-    node.data_dir.lock().check_incarnation(request.node, Some(request.incarnation))?;
-    let Some(command) = request.command else {
-        return Err(Error::bad_request("command", "is missing"));
-    };
-    let id = GroupId(request.group);
-    let v1::CommandRequest { era, manager_incarnation, term, generation, .. } = request;
-    let fence =
-        Fence { epoch: ManagerEpoch { era, incarnation: manager_incarnation }, term, generation };
-    accept(node, id, fence).await?;
-    let kind = CommandKind::from(&command);
-    let Some(_slot) = node.running.begin(id, kind) else {
-        if request.knows_under_way {
-            return Ok(v1::CommandReply { under_way: true, ..Default::default() });
-        }
-        let reason = format!("{IN_PROGRESS_PREFIX}: {kind} of group {id} is already in progress");
-        return Err(Error::not_ready(reason));
-    };
-    node.fences.check(id, fence).map_err(|error| rejection(&error))?;
-    let limit = limit.unwrap_or_else(|| kind.timeout());
-    let outcome = Box::pin(execute(node, &host, (id, fence), command, limit)).await?;
-    tracing::info!(group = %id, act = %kind, era, term, generation, "executed a manager command");
-    let Outcome { membership, equal, bytes, frozen } = outcome;
-    let report = host.group(id).map(|group| {
-        let membership = membership.unwrap_or_else(|| group.membership());
-        node.report(&group, membership)
-    });
-    Ok(v1::CommandReply { report, equal, bytes, frozen, under_way: false })
+pub(crate) struct Commands {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    replicas: Arc<Replicas>,
+    reporter: Arc<ReplicaReporter>,
+    running: Arc<RunningCommands>,
 }
 
-async fn accept(node: &Node, group: GroupId, received: Fence) -> Result<(), Error> {
-    let fences = Arc::clone(&node.fences);
-    let accepted = node.env.blocking.run(move || fences.accept(group, received)).await;
-    match accepted {
-        Ok(accepted) => accepted.map_err(|error| rejection(&error)),
-        Err(error) => Err(Error::not_ready(error.to_string())),
+impl Commands {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        replicas: Arc<Replicas>,
+        reporter: Arc<ReplicaReporter>,
+    ) -> Self {
+        Self { local, view, replicas, reporter, running: Arc::default() }
     }
-}
 
-/// Converts a fencing error into the error returned to the manager.
-pub(crate) fn rejection(error: &FenceError) -> Error {
-    match error.field() {
-        Some(field) => Error::bad_request(field, error.to_string()),
-        None => Error::not_ready(error.to_string()),
+    /// Executes a command. `timeout` is the time left until the caller's deadline, if it set one. Not cancel-safe.
+    pub(crate) async fn run(
+        &self,
+        request: v1::CommandRequest,
+        limit: Option<Duration>,
+    ) -> Result<v1::CommandReply, Error> {
+        let Some(host) = self.view.host() else {
+            return Err(Error::not_ready("this node is starting, or belongs to no cluster yet"));
+        };
+        self.local.data_dir.lock().check_incarnation(request.node, Some(request.incarnation))?;
+        let Some(command) = request.command else {
+            return Err(Error::bad_request("command", "is missing"));
+        };
+        let id = GroupId(request.group);
+        let v1::CommandRequest { era, manager_incarnation, term, generation, .. } = request;
+        let fence = Fence {
+            epoch: ManagerEpoch { era, incarnation: manager_incarnation },
+            term,
+            generation,
+        };
+        self.accept(id, fence).await?;
+        let kind = CommandKind::from(&command);
+        let Some(_slot) = self.running.begin(id, kind) else {
+            if request.knows_under_way {
+                return Ok(v1::CommandReply { under_way: true, ..Default::default() });
+            }
+            let reason =
+                format!("{IN_PROGRESS_PREFIX}: {kind} of group {id} is already in progress");
+            return Err(Error::not_ready(reason));
+        };
+        self.replicas.fences.check(id, fence)?;
+        let limit = limit.unwrap_or_else(|| kind.timeout());
+        let outcome = Box::pin(self.execute(&host, (id, fence), command, limit)).await?;
+        tracing::info!(group = %id, act = %kind, era, term, generation, "executed a manager command");
+        let Outcome { membership, equal, bytes, frozen } = outcome;
+        let report = host.group(id).map(|group| {
+            let membership = membership.unwrap_or_else(|| group.membership());
+            self.reporter.report(&group, membership)
+        });
+        Ok(v1::CommandReply { report, equal, bytes, frozen, under_way: false })
+    }
+
+    async fn accept(&self, group: GroupId, received: Fence) -> Result<(), Error> {
+        let fences = Arc::clone(&self.replicas.fences);
+        let accepted = self.local.env.blocking.run(move || fences.accept(group, received)).await;
+        match accepted {
+            Ok(accepted) => Ok(accepted?),
+            Err(error) => Err(Error::not_ready(error.to_string())),
+        }
+    }
+
+    async fn execute(
+        &self,
+        host: &Arc<Host>,
+        (id, fence): (GroupId, Fence),
+        command: Command,
+        limit: Duration,
+    ) -> Result<Outcome, Error> {
+        let group = || {
+            let reason =
+                || Error::not_ready(format!("this node has no open replica of group {id}"));
+            host.group(id).ok_or_else(reason)
+        };
+        let mut outcome = Outcome::default();
+        match command {
+            Command::Create(wanted) => {
+                self.create(host, (id, fence), ReplicaId(wanted.replica), limit).await?;
+            }
+            Command::Seed(wanted) => {
+                let to = member_of(wanted.to, "to")?;
+                outcome.bytes = Box::pin(group()?.seed(to, limit.min(COPY_STALL_TIMEOUT))).await?;
+            }
+            Command::Change(wanted) => {
+                let index = wanted.membership_index;
+                let change = change_of(&wanted)?;
+                let changed = Box::pin(group()?.change_membership(index, change, limit)).await?;
+                outcome.membership = Some(changed);
+            }
+            Command::Verify(wanted) => {
+                let member = member_of(wanted.seat, "seat")?;
+                let limit = limit.min(COPY_STALL_TIMEOUT);
+                outcome.equal = Box::pin(group()?.verify(member, limit)).await?;
+            }
+            Command::Transfer(wanted) => {
+                let group = group()?;
+                transfer_leadership(
+                    &group,
+                    NodeId(wanted.to),
+                    limit.min(self.view.with_latency(MAX_TRANSFER_TIME)),
+                )
+                .await?;
+            }
+            Command::Retire(wanted) => {
+                let replica = ReplicaId(wanted.replica);
+                if host.stored_replicas().contains(&(id, replica)) {
+                    let also = self.likely_members(id);
+                    let floor = wanted.membership_index;
+                    Box::pin(host.retirement().retire(id, replica, &also, floor, limit)).await?;
+                } else {
+                    // The replica was lost with an old data directory or never existed, so no safety check is needed.
+                    Box::pin(host.retirement().cancel(id, replica)).await?;
+                }
+                self.replicas.forget(host, id);
+            }
+            Command::Cancel(wanted) => {
+                Box::pin(host.retirement().cancel(id, ReplicaId(wanted.replica))).await?;
+                self.replicas.forget(host, id);
+            }
+            Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
+            Command::Freeze(wanted) => {
+                let frozen = Box::pin(self.replicas.freeze(host, id, wanted)).await?;
+                outcome.frozen = Some(frozen);
+            }
+            Command::Rebuild(wanted) => Box::pin(self.replicas.rebuild(host, id, &wanted)).await?,
+            Command::Discard(wanted) => {
+                Box::pin(self.replicas.discard(host, id, ReplicaId(wanted.replica))).await?;
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Returns nodes to ask for a group's membership, in addition to those that the local replica knows.
+    fn likely_members(&self, id: GroupId) -> Vec<NodeId> {
+        let table = self.view.tables.current();
+        match table.as_ref().and_then(|table| table.group(id)) {
+            Some(route) => route.members.iter().map(|member| member.node).collect(),
+            // The routing table does not list the manager group.
+            None => {
+                let known = self.view.book.all().into_iter();
+                known.filter(|info| info.manager).map(|info| info.id).collect()
+            }
+        }
+    }
+
+    /// Creates an empty replica, unless it is already open. Another replica of the same group is closed if it has
+    /// failed; if it is healthy, the command fails.
+    async fn create(
+        &self,
+        host: &Arc<Host>,
+        (id, fence): (GroupId, Fence),
+        replica: ReplicaId,
+        limit: Duration,
+    ) -> Result<(), Error> {
+        if replica.0 == 0 {
+            return Err(Error::bad_request("replica", "is missing"));
+        }
+        // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.
+        let change_lock = tokio::time::timeout(limit, self.replicas.change_lock.lock()).await;
+        let _change_guard =
+            change_lock.map_err(|_| Error::not_ready("the node is busy with other changes"))?;
+        // A newer manager may have taken over while this command waited.
+        self.replicas.fences.check(id, fence)?;
+        // Close a failed replica that the new one replaces. A healthy replica is never closed.
+        Box::pin(host.close_failed_replica(id, replica))
+            .await
+            .map_err(|error| Error::not_ready(error.to_string()))?;
+        // Drop the cached state machine, which belongs to the closed replica.
+        self.replicas.forget(host, id);
+        let spec = GroupSpec { group: id, replica, initial_members: BTreeMap::new() };
+        let opened = Box::pin(self.replicas.open_replica(host, spec)).await;
+        opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
     }
 }
 
 fn member_of(member: Option<v1::Seat>, field: &str) -> Result<(ReplicaId, NodeId), Error> {
     let member = member.ok_or_else(|| Error::bad_request(field, "is missing"))?;
     Ok((ReplicaId(member.replica), NodeId(member.node)))
-}
-
-async fn execute(
-    node: &Arc<Node>,
-    host: &Arc<Host>,
-    (id, fence): (GroupId, Fence),
-    command: Command,
-    limit: Duration,
-) -> Result<Outcome, Error> {
-    let group = || {
-        let reason = || Error::not_ready(format!("this node has no open replica of group {id}"));
-        host.group(id).ok_or_else(reason)
-    };
-    let mut outcome = Outcome::default();
-    match command {
-        Command::Create(wanted) => {
-            create(node, host, (id, fence), ReplicaId(wanted.replica), limit).await?;
-        }
-        Command::Seed(wanted) => {
-            let to = member_of(wanted.to, "to")?;
-            outcome.bytes = Box::pin(group()?.seed(to, limit.min(COPY_STALL_TIMEOUT))).await?;
-        }
-        Command::Change(wanted) => {
-            let index = wanted.membership_index;
-            let change = change_of(&wanted)?;
-            let changed = Box::pin(group()?.change_membership(index, change, limit)).await?;
-            outcome.membership = Some(changed);
-        }
-        Command::Verify(wanted) => {
-            let member = member_of(wanted.seat, "seat")?;
-            let limit = limit.min(COPY_STALL_TIMEOUT);
-            outcome.equal = Box::pin(group()?.verify(member, limit)).await?;
-        }
-        Command::Transfer(wanted) => {
-            let group = group()?;
-            transfer_leadership(
-                &group,
-                NodeId(wanted.to),
-                limit.min(node.with_latency(MAX_TRANSFER_TIME)),
-            )
-            .await?;
-        }
-        Command::Retire(wanted) => {
-            let replica = ReplicaId(wanted.replica);
-            if host.stored_replicas().contains(&(id, replica)) {
-                let also = likely_members(node, id);
-                let floor = wanted.membership_index;
-                Box::pin(host.retire(id, replica, &also, floor, limit)).await?;
-            } else {
-                // The replica was lost with an old data directory or never existed, so no safety check is needed.
-                Box::pin(host.cancel(id, replica)).await?;
-            }
-            node.forget(host, id);
-        }
-        Command::Cancel(wanted) => {
-            Box::pin(host.cancel(id, ReplicaId(wanted.replica))).await?;
-            node.forget(host, id);
-        }
-        Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
-        Command::Freeze(wanted) => {
-            let frozen = Box::pin(node.freeze(host, id, wanted)).await?;
-            outcome.frozen = Some(frozen);
-        }
-        Command::Rebuild(wanted) => Box::pin(node.rebuild(host, id, &wanted)).await?,
-        Command::Discard(wanted) => {
-            Box::pin(node.discard(host, id, ReplicaId(wanted.replica))).await?;
-        }
-    }
-    Ok(outcome)
-}
-
-/// Returns nodes to ask for a group's membership, in addition to those that the local replica knows.
-fn likely_members(node: &Node, id: GroupId) -> Vec<NodeId> {
-    let table = node.tables.current();
-    match table.as_ref().and_then(|table| table.group(id)) {
-        Some(route) => route.members.iter().map(|member| member.node).collect(),
-        // The routing table does not list the manager group.
-        None => {
-            let known = node.book.all().into_iter();
-            known.filter(|info| info.manager).map(|info| info.id).collect()
-        }
-    }
 }
 
 /// Transfers leadership to `to`, unless that node is already the leader.
@@ -240,45 +288,6 @@ fn change_of(wanted: &v1::ChangeMembership) -> Result<Change, Error> {
         return Err(Error::bad_request("change", "must add, promote or remove a member"));
     }
     Ok(change)
-}
-
-/// Creates an empty replica, unless it is already open. Another replica of the same group is closed if it has failed;
-/// if it is healthy, the command fails.
-async fn create(
-    node: &Arc<Node>,
-    host: &Arc<Host>,
-    (id, fence): (GroupId, Fence),
-    replica: ReplicaId,
-    limit: Duration,
-) -> Result<(), Error> {
-    if replica.0 == 0 {
-        return Err(Error::bad_request("replica", "is missing"));
-    }
-    // Only the wait for the lock has a timeout, because opening a replica must not be cancelled.
-    let change_lock = tokio::time::timeout(limit, node.change_lock.lock()).await;
-    let _change_guard =
-        change_lock.map_err(|_| Error::not_ready("the node is busy with other changes"))?;
-    // A newer manager may have taken over while this command waited.
-    node.fences.check(id, fence).map_err(|error| rejection(&error))?;
-    // Close a failed replica that the new one replaces. A healthy replica is never closed.
-    Box::pin(host.close_failed_replica(id, replica))
-        .await
-        .map_err(|error| Error::not_ready(error.to_string()))?;
-    // Drop the cached state machine, which belongs to the closed replica.
-    node.forget(host, id);
-    let spec = GroupSpec { group: id, replica, initial_members: BTreeMap::new() };
-    let opened = Box::pin(node.open_replica(host, spec)).await;
-    opened.map(drop).map_err(|error| Error::not_ready(error.to_string()))
-}
-
-impl Node {
-    /// Drops the state machine of `group`, unless the group has an open replica.
-    pub(crate) fn forget(&self, host: &Host, group: GroupId) {
-        if host.group(group).is_some() {
-            return;
-        }
-        self.machines.forget(group);
-    }
 }
 
 #[cfg(test)]
@@ -314,7 +323,7 @@ mod tests {
         fences.accept_epoch(epoch).unwrap();
         fences.accept(GroupId(7), fence(5, 3)).unwrap();
         let field =
-            |received| match rejection(&fences.accept(GroupId(7), received).unwrap_err()).kind {
+            |received| match Error::from(fences.accept(GroupId(7), received).unwrap_err()).kind {
                 ErrorKind::BadRequest { field, message } => (field, message),
                 other => panic!("{other:?}"),
             };

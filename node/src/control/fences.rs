@@ -35,7 +35,7 @@ use std::sync::Arc;
 use annulus_peers::{ManagerEpoch, UNKNOWN_INCARNATION};
 use annulus_runtime::Disk;
 use annulus_runtime::disk::{read_file, replace_file};
-use annulus_types::GroupId;
+use annulus_types::{Error, GroupId};
 use parking_lot::Mutex;
 
 const COPIES: [&str; 2] = ["fences.0", "fences.1"];
@@ -80,6 +80,15 @@ pub enum FenceError {
     Unreadable(PathBuf),
     #[error("cannot access the fence files: {0}")]
     Io(#[from] io::Error),
+}
+
+impl From<FenceError> for Error {
+    fn from(error: FenceError) -> Self {
+        match error.field() {
+            Some(field) => Self::bad_request(field, error.to_string()),
+            None => Self::not_ready(error.to_string()),
+        }
+    }
 }
 
 impl FenceError {

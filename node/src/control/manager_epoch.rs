@@ -31,15 +31,40 @@ use annulus_runtime::disk::replace_file;
 use annulus_types::{Error, GroupId};
 use prost::Message as _;
 
-use super::command;
-use crate::Node;
+use super::replicas::Replicas;
+use crate::local::Local;
 
 /// The interval between checks for leftover replicas of previous managers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Node {
-    /// Like [`Node::enter_epoch`], but acquires `change_lock` first. Not cancel-safe.
-    pub(crate) async fn observe_epoch(self: &Arc<Self>, epoch: ManagerEpoch) -> Result<(), Error> {
+impl Replicas {
+    /// Until the node stops, enters any later manager epoch that peers report and removes previous managers' replicas.
+    pub(crate) async fn watch_epoch(self: Arc<Self>, host: Arc<Host>) {
+        let mut peer_epoch = host.options().own.watch_peer_epoch();
+        let mut ticker = self.local.env.clock.interval(CHECK_INTERVAL);
+        while !self.local.env.tasks.is_stopping() {
+            tokio::select! {
+                changed = peer_epoch.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                }
+                _ = ticker.tick() => {}
+                _ = self.local.env.tasks.stop_requested() => return,
+            }
+            let (received, known) = (*peer_epoch.borrow_and_update(), self.fences.epoch());
+            let epoch = received.max(known);
+            if epoch == known && host.deposed().is_empty() {
+                continue;
+            }
+            if let Err(error) = Box::pin(self.observe_epoch(epoch)).await {
+                tracing::warn!(%error, era = epoch.era, "failed to remove a previous manager; retrying");
+            }
+        }
+    }
+
+    /// Like [`Self::enter_epoch`], but acquires `change_lock` first. Not cancel-safe.
+    pub(crate) async fn observe_epoch(&self, epoch: ManagerEpoch) -> Result<(), Error> {
         let _change_guard = self.change_lock.lock().await;
         Box::pin(self.enter_epoch(epoch)).await
     }
@@ -49,31 +74,27 @@ impl Node {
     ///
     /// # Errors
     /// Returns `BadRequest` on `era` for an earlier epoch, or `NotReady` if a step failed and will be retried.
-    pub(crate) async fn enter_epoch(self: &Arc<Self>, epoch: ManagerEpoch) -> Result<(), Error> {
+    pub(crate) async fn enter_epoch(&self, epoch: ManagerEpoch) -> Result<(), Error> {
         if epoch != self.fences.epoch() {
             let fences = Arc::clone(&self.fences);
-            let stored = self.env.blocking.run(move || fences.accept_epoch(epoch)).await;
-            let stored = stored.map_err(|error| Error::not_ready(error.to_string()))?;
-            stored.map_err(|error| command::rejection(&error))?;
+            let stored = self.local.env.blocking.run(move || fences.accept_epoch(epoch)).await;
+            stored.map_err(|error| Error::not_ready(error.to_string()))??;
             tracing::info!(
                 era = epoch.era,
                 incarnation = epoch.incarnation,
                 "entered a new manager epoch"
             );
         }
-        let Some(host) = self.host() else { return Ok(()) };
+        let Some(host) = self.view.host() else { return Ok(()) };
         host.enter_manager_epoch(self.fences.epoch());
         self.remove_previous_managers(&host).await
     }
 
     /// Backs up and destroys the replicas of previous managers. The caller must hold `change_lock`. Not cancel-safe.
-    pub(crate) async fn remove_previous_managers(
-        self: &Arc<Self>,
-        host: &Arc<Host>,
-    ) -> Result<(), Error> {
+    pub(crate) async fn remove_previous_managers(&self, host: &Arc<Host>) -> Result<(), Error> {
         for replica in host.deposed() {
             self.back_up_manager_state().await?;
-            Box::pin(host.depose(replica)).await?;
+            Box::pin(host.retirement().depose(replica)).await?;
             self.forget(host, GroupId::MANAGER);
             tracing::warn!(%replica, era = host.manager_epoch().era, "removed a replica of a previous manager");
         }
@@ -81,8 +102,8 @@ impl Node {
     }
 
     /// Backs up the state of the previous manager, if there is one.
-    async fn back_up_manager_state(self: &Arc<Self>) -> Result<(), Error> {
-        let state = match self.machines.state(self.engine.as_ref()) {
+    async fn back_up_manager_state(&self) -> Result<(), Error> {
+        let state = match self.machines.state(self.store.engine.as_ref()) {
             Ok(Some(state)) => state,
             Ok(None) => return Ok(()),
             Err(error) => {
@@ -90,45 +111,20 @@ impl Node {
                 return Ok(());
             }
         };
-        let node = Arc::clone(self);
-        let written = self.env.blocking.run(move || node.write_backup(&state)).await;
+        let local = Arc::clone(&self.local);
+        let written = self.local.env.blocking.run(move || write_backup(&local, &state)).await;
         let written = written.map_err(|error| Error::not_ready(error.to_string()))?;
         written.map_err(|error| {
             Error::not_ready(format!("cannot back up the previous manager's state: {error}"))
         })
     }
-
-    /// Writes the backup file. Blocking.
-    fn write_backup(&self, state: &v1::ManagerState) -> std::io::Result<()> {
-        let (name, dir) = (format!("manager-era-{}.bak", state.era), &self.options.data_dir);
-        replace_file(self.env.disk.as_ref(), dir, &name, &state.encode_to_vec())?;
-        let file = dir.join(&name);
-        tracing::warn!(file = %file.display(), "backed up the previous manager's state");
-        Ok(())
-    }
 }
 
-/// Until the node stops, enters any later manager epoch that peers report and removes previous managers' replicas.
-pub(crate) async fn watch(node: Arc<Node>, host: Arc<Host>) {
-    let mut peer_epoch = host.options().own.watch_peer_epoch();
-    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
-    while !node.env.tasks.is_stopping() {
-        tokio::select! {
-            changed = peer_epoch.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            _ = ticker.tick() => {}
-            _ = node.env.tasks.stop_requested() => return,
-        }
-        let (received, known) = (*peer_epoch.borrow_and_update(), node.fences.epoch());
-        let epoch = received.max(known);
-        if epoch == known && host.deposed().is_empty() {
-            continue;
-        }
-        if let Err(error) = Box::pin(node.observe_epoch(epoch)).await {
-            tracing::warn!(%error, era = epoch.era, "failed to remove a previous manager; retrying");
-        }
-    }
+/// Writes the backup file. Blocking.
+fn write_backup(local: &Local, state: &v1::ManagerState) -> std::io::Result<()> {
+    let (name, dir) = (format!("manager-era-{}.bak", state.era), &local.options.data_dir);
+    replace_file(local.env.disk.as_ref(), dir, &name, &state.encode_to_vec())?;
+    let file = dir.join(&name);
+    tracing::warn!(file = %file.display(), "backed up the previous manager's state");
+    Ok(())
 }

@@ -15,8 +15,9 @@ use annulus_proto::v1;
 use annulus_runtime::{Disk, Env};
 use anyhow::{Context as _, ensure};
 
+use crate::Options;
 use crate::data_dir::records;
-use crate::{Node, Options};
+use crate::local::Local;
 
 const FILE: &str = "policy";
 const NEEDS_TLS: &str = "access control is enabled in this cluster, so the node must run with TLS and --tls-mode \
@@ -49,41 +50,46 @@ pub(crate) fn read(disk: &dyn Disk, options: &Options) -> anyhow::Result<Option<
 }
 
 /// Applies heartbeat replies. The heartbeat task owns it, so updates never overlap.
-#[derive(Default)]
 pub(crate) struct PolicyUpdater {
+    local: Arc<Local>,
+    authority: Arc<Authority>,
     /// Whether the installed policy is missing from the disk.
     is_unsaved: bool,
 }
 
 impl PolicyUpdater {
+    pub(crate) fn new(local: Arc<Local>, authority: Arc<Authority>) -> Self {
+        Self { local, authority, is_unsaved: false }
+    }
+
     /// Returns whether it installed a new policy. The manager sends one only if it is newer than the node's.
-    pub(crate) async fn update(&mut self, node: &Node, reply: &mut v1::HeartbeatReply) -> bool {
-        let is_empty = reply.admitted && node.authority.is_waiting();
+    pub(crate) async fn update(&mut self, reply: &mut v1::HeartbeatReply) -> bool {
+        let is_empty = reply.admitted && self.authority.is_waiting();
         let new = reply.policy.take().or_else(|| is_empty.then(v1::AuthPolicy::default));
         let Some(policy) = new else {
-            if let Some(policy) = node.authority.policy().filter(|_| self.is_unsaved) {
-                self.is_unsaved = store(node, &policy).await.is_err();
+            if let Some(policy) = self.authority.policy().filter(|_| self.is_unsaved) {
+                self.is_unsaved = store(&self.local, &policy).await.is_err();
             }
             return false;
         };
-        let stored = store(node, &policy).await;
+        let stored = store(&self.local, &policy).await;
         self.is_unsaved = stored.is_err();
         if let Err(error) = stored {
             tracing::error!(%error, "cannot store the access policy, so a restart would lose it; retrying");
         }
         let (version, enabled) = (policy.version, policy.enabled);
-        node.authority.install(policy);
+        self.authority.install(policy);
         tracing::info!(version, enabled, "installed the access policy");
-        if enabled && !node.options.auth.requires_tls {
+        if enabled && !self.local.options.auth.requires_tls {
             tracing::error!("{NEEDS_TLS}");
-            node.env.tasks.request_stop("access control needs --tls-mode require");
+            self.local.env.tasks.request_stop("access control needs --tls-mode require");
         }
         true
     }
 }
 
-pub(crate) async fn store(node: &Node, policy: &v1::AuthPolicy) -> io::Result<()> {
+pub(crate) async fn store(local: &Local, policy: &v1::AuthPolicy) -> io::Result<()> {
     let (disk, dir, policy) =
-        (Arc::clone(&node.env.disk), node.options.data_dir.clone(), policy.clone());
-    node.env.blocking.run_io(move || records::write(&*disk, &dir, FILE, &policy)).await
+        (Arc::clone(&local.env.disk), local.options.data_dir.clone(), policy.clone());
+    local.env.blocking.run_io(move || records::write(&*disk, &dir, FILE, &policy)).await
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use annulus_engine::Batch;
 use annulus_proto::v1;
-use annulus_raft::{EntryId, Host, HostError, Machine};
+use annulus_raft::{EntryId, Host, HostError, Machine as _};
 use annulus_runtime::blocking::in_place;
 use annulus_types::{Error, GroupId, ReplicaId};
 
-use crate::Node;
+use super::replicas::Replicas;
 
 fn failed(error: impl Into<HostError>) -> Error {
     Error::not_ready(error.into().to_string())
@@ -21,11 +21,11 @@ fn check_storage_group(group: GroupId) -> Result<(), Error> {
     Ok(())
 }
 
-impl Node {
+impl Replicas {
     /// Permanently stops a replica, applies its whole log and returns its final state. That has no shards if the
     /// replica has no state here. Not cancel-safe.
     pub(super) async fn freeze(
-        self: &Arc<Self>,
+        &self,
         host: &Arc<Host>,
         group: GroupId,
         wanted: v1::FreezeReplica,
@@ -40,13 +40,14 @@ impl Node {
         };
         // The end of the log may have held a split.
         self.open_children(host).await;
-        let noted = host.note_rebuild(group, wanted.rebuild_epoch, wanted.highest_revision);
+        let noted =
+            host.recovery().note_rebuild(group, wanted.rebuild_epoch, wanted.highest_revision);
         let record = Box::pin(noted).await.map_err(failed)?;
         Ok(v1::FrozenReplica {
             term,
             leader: leader.0,
             index,
-            shards: self.shard_epochs(group),
+            shards: self.store.shard_epochs(group),
             rebuild_epoch: record.rebuild_epoch,
             highest_revision: record.highest_revision,
         })
@@ -58,22 +59,22 @@ impl Node {
         group: GroupId,
         replica: ReplicaId,
     ) -> Result<Option<EntryId>, HostError> {
-        if !host.freeze(group, replica).await? {
+        if !host.recovery().freeze(group, replica).await? {
             return Ok(None);
         }
         // A machine that has failed to apply an entry may be ahead of the engine.
         let reload = || {
             self.forget(host, group);
-            self.machines.shard_machine(group, &self.shards)
+            self.machines.shard_machine(group, &self.store.shards)
         };
-        let last = host.apply_frozen(group, reload()?).await?;
+        let last = host.recovery().apply_frozen(group, reload()?).await?;
         reload()?;
         Ok(Some(last))
     }
 
     /// Creates and opens `group` with this node as its only voter. Not cancel-safe.
     pub(super) async fn rebuild(
-        self: &Arc<Self>,
+        &self,
         host: &Arc<Host>,
         group: GroupId,
         wanted: &v1::RebuildGroup,
@@ -88,8 +89,8 @@ impl Node {
         if host.stored_replicas().contains(&new) {
             // A retry. The source may be gone by now.
         } else if wanted.source_group == 0 {
-            let fill = |batch: &mut Batch| self.shards.recreate(group, wanted, batch);
-            in_place(|| host.rebuild(new, None, fill)).map_err(failed)?;
+            let fill = |batch: &mut Batch| self.store.shards.recreate(group, wanted, batch);
+            in_place(|| host.recovery().rebuild(new, None, fill)).map_err(failed)?;
         } else {
             // An engine without checkpoints may have lost the freeze in a restart.
             let replica = ReplicaId(wanted.source_replica);
@@ -97,9 +98,10 @@ impl Node {
                 Box::pin(self.freeze_locked(host, source, replica)).await.map_err(failed)?;
             frozen
                 .ok_or_else(|| Error::not_ready(format!("replica {replica} has no state here")))?;
-            let machine = self.machines.shard_machine(source, &self.shards).map_err(failed)?;
+            let machine =
+                self.machines.shard_machine(source, &self.store.shards).map_err(failed)?;
             let fill = |batch: &mut Batch| machine.recover_into(group, wanted, batch);
-            in_place(|| host.rebuild(new, Some(source), fill)).map_err(failed)?;
+            in_place(|| host.recovery().rebuild(new, Some(source), fill)).map_err(failed)?;
         }
         self.open_children(host).await;
         match host.group(group) {
@@ -121,9 +123,9 @@ impl Node {
         if is_open || !host.stored_replicas().contains(&(group, replica)) {
             return Ok(());
         }
-        let has_state = Box::pin(host.freeze(group, replica)).await.map_err(failed)?;
-        let machine = self.machines.shard_machine(group, &self.shards).map_err(failed)?;
-        Box::pin(host.discard(group, replica)).await?;
+        let has_state = Box::pin(host.recovery().freeze(group, replica)).await.map_err(failed)?;
+        let machine = self.machines.shard_machine(group, &self.store.shards).map_err(failed)?;
+        Box::pin(host.retirement().discard(group, replica)).await?;
         if has_state {
             machine.destroy(&mut Batch::default());
         }

@@ -16,20 +16,43 @@ use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, ReplicaId, RoutingTable, ShardRoute,
 };
 
-use crate::Node;
+use super::fences::Fences;
+use crate::local::Local;
+use crate::machines::Machines;
+use crate::store::Store;
+use crate::view::ClusterView;
 
-impl Node {
+/// Opens, closes and destroys the replicas of this node.
+pub(crate) struct Replicas {
+    pub(super) local: Arc<Local>,
+    pub(super) view: Arc<ClusterView>,
+    pub(super) store: Store,
+    pub(super) machines: Arc<Machines>,
+    /// The highest fencing tokens accepted from the manager, used to reject stale commands.
+    pub(crate) fences: Arc<Fences>,
+    /// Serializes bootstrap, adoption, replica creation and routing table updates.
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
+}
+
+impl Replicas {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        store: Store,
+        machines: Arc<Machines>,
+        fences: Arc<Fences>,
+    ) -> Self {
+        Self { local, view, store, machines, fences, change_lock: tokio::sync::Mutex::default() }
+    }
+
     /// Opens all stored replicas. A corrupt replica is logged and stays closed, while the others serve. Within a group
     /// the newest replica is opened first, because it replaces the older ones.
-    pub(crate) async fn open_stored_replicas(
-        self: &Arc<Self>,
-        host: &Arc<Host>,
-    ) -> anyhow::Result<()> {
-        let table = self.tables.current();
+    pub(crate) async fn open_stored_replicas(&self, host: &Arc<Host>) -> anyhow::Result<()> {
+        let table = self.view.tables.current();
         for (group, replica) in host.stored_replicas().into_iter().rev() {
             let initial_members = table
                 .as_ref()
-                .map(|table| initial_members_if_home(table, group, self.info.id, replica))
+                .map(|table| initial_members_if_home(table, group, self.local.info.id, replica))
                 .unwrap_or_default();
             let spec = GroupSpec { group, replica, initial_members };
             match self.open_replica(host, spec).await {
@@ -53,19 +76,19 @@ impl Node {
     /// Opens a replica with its state machine. If the replica is already open, initialises its group if that is still
     /// pending. The state machine is registered first, so that a partially failed open can be retried. Not cancel-safe.
     pub(crate) async fn open_replica(
-        self: &Arc<Self>,
+        &self,
         host: &Arc<Host>,
         spec: GroupSpec,
     ) -> Result<Arc<Group>, HostError> {
         if spec.group == GroupId::MANAGER {
             return self.open_manager(host, spec).await;
         }
-        let machine = self.machines.shard_machine(spec.group, &self.shards)?;
+        let machine = self.machines.shard_machine(spec.group, &self.store.shards)?;
         host.open_group(spec, machine).await
     }
 
     /// Opens the replicas of the groups that splits and recoveries have created. The caller must hold `change_lock`.
-    pub(crate) async fn open_children(self: &Arc<Self>, host: &Arc<Host>) {
+    pub(crate) async fn open_children(&self, host: &Arc<Host>) {
         for (group, replica) in host.claim_children() {
             // A cached state machine was loaded before the child had its shards.
             self.forget(host, group);
@@ -76,12 +99,72 @@ impl Node {
         }
     }
 
+    /// Drops the state machine of `group`, unless the group has an open replica.
+    pub(crate) fn forget(&self, host: &Host, group: GroupId) {
+        if host.group(group).is_some() {
+            return;
+        }
+        self.machines.forget(group);
+    }
+
+    /// Opens each child as soon as a split has created it.
+    pub(crate) async fn watch_children(self: Arc<Self>, host: Arc<Host>) {
+        loop {
+            host.wait_for_children().await;
+            let change_guard = self.change_lock.lock().await;
+            self.open_children(&host).await;
+            drop(change_guard);
+            if !host.pending_children().is_empty() {
+                // Do not spin on a replica that fails to open.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+
+    /// Proposes the missing shards of the groups that this node leads, including those that an earlier leader did not
+    /// get to. A duplicate creation is rejected at apply time. Only a leader with a valid lease proposes: it has
+    /// applied everything that earlier leaders committed, so a locally missing shard does not exist in the group.
+    pub(crate) async fn create_shards(self: Arc<Self>) {
+        let mut pause = Duration::from_millis(20);
+        while !self.local.env.tasks.is_stopping() {
+            tokio::time::sleep(pause).await;
+            let (Some(table), Some(host)) = (self.view.tables.current(), self.view.host()) else {
+                continue;
+            };
+            let machines = self.machines.all();
+            let mut all_exist = !machines.is_empty();
+            for (id, machine) in machines {
+                // A group splits only once it has all of its shards, and the table may not show the split yet (S7).
+                if table.group(id).is_none() || host.group(id).is_some_and(|it| it.last_split() > 0)
+                {
+                    continue;
+                }
+                // Listing the hosted shards can block while a log entry is being applied to disk.
+                let hosted = in_place(|| machine.hosted());
+                let planned = table.shards.iter().filter(|shard| shard.group == id);
+                let missing: Vec<&ShardRoute> =
+                    planned.filter(|shard| !hosted.contains(&shard.id)).collect();
+                if missing.is_empty() {
+                    continue;
+                }
+                all_exist = false;
+                let Some(group) = host.group(id).filter(|group| group.status().lease_valid) else {
+                    continue;
+                };
+                propose_shards(&table, &missing, &group).await;
+            }
+            if all_exist {
+                pause = Duration::from_millis(500);
+            }
+        }
+    }
+
     async fn open_manager(
-        self: &Arc<Self>,
+        &self,
         host: &Arc<Host>,
         spec: GroupSpec,
     ) -> Result<Arc<Group>, HostError> {
-        let machine = self.machines.manager_machine(self.engine.as_ref())?;
+        let machine = self.machines.manager_machine(self.store.engine.as_ref())?;
         let group = host.open_group(spec, Arc::clone(&machine) as Arc<dyn Machine>).await?;
         self.start_manager(host, &group, machine);
         Ok(group)
@@ -89,19 +172,14 @@ impl Node {
 
     /// Starts the manager on a replica of the manager group, at most once per replica. The driver of a destroyed
     /// replica keeps running but is idle, because that replica never becomes leader again.
-    fn start_manager(
-        self: &Arc<Self>,
-        host: &Arc<Host>,
-        group: &Arc<Group>,
-        machine: Arc<ManagerMachine>,
-    ) {
+    fn start_manager(&self, host: &Arc<Host>, group: &Arc<Group>, machine: Arc<ManagerMachine>) {
         let replica = group.replica();
         self.machines.start_manager(replica, || {
             let first = self.initial_manager_state(replica, &machine);
             let (host, group) = (Arc::clone(host), Arc::clone(group));
-            let driver = Driver::new(self.env.clone(), host, group, machine, first);
+            let driver = Driver::new(self.local.env.clone(), host, group, machine, first);
             let manager = driver.manager();
-            self.env.tasks.spawn("manager driver", OnEnd::StopNode, driver.run());
+            self.local.env.tasks.spawn("manager driver", OnEnd::StopNode, driver.run());
             manager
         });
     }
@@ -117,12 +195,12 @@ impl Node {
             return None;
         }
         let is_own = |era, incarnation| ManagerEpoch { era, incarnation }.admits(replica);
-        let adopted = self.data_dir.lock().adoption();
+        let adopted = self.local.data_dir.lock().adoption();
         let adopted = adopted.filter(|it| is_own(it.era, it.incarnation)).and_then(|it| it.state);
         if let Some(state) = adopted {
             return Some(Bootstrap { state, machine_version: MIN_MACHINE_VERSION });
         }
-        let plan = self.data_dir.lock().plan();
+        let plan = self.local.data_dir.lock().plan();
         let plan = plan.filter(|plan| is_own(plan.era, plan.incarnation))?;
         match from_plan(&plan) {
             Ok(state) => {
@@ -134,20 +212,6 @@ impl Node {
                 tracing::error!(%error, "the stored bootstrap plan is invalid");
                 None
             }
-        }
-    }
-}
-
-/// Opens each child as soon as a split has created it.
-pub(crate) async fn watch_children(node: Arc<Node>, host: Arc<Host>) {
-    loop {
-        host.wait_for_children().await;
-        let change_guard = node.change_lock.lock().await;
-        node.open_children(&host).await;
-        drop(change_guard);
-        if !host.pending_children().is_empty() {
-            // Do not spin on a replica that fails to open.
-            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 }
@@ -181,41 +245,6 @@ pub(crate) fn initial_members_if_home(
     });
     let Some(route) = initial_route else { return BTreeMap::new() };
     route.members.iter().map(|member| (member.replica, member.node)).collect()
-}
-
-/// Proposes the missing shards of the groups that this node leads, including those that an earlier leader did not get
-/// to. A duplicate creation is rejected at apply time. Only a leader with a valid lease proposes: it has applied
-/// everything that earlier leaders committed, so a locally missing shard does not exist in the group.
-pub(crate) async fn create_shards(node: Arc<Node>) {
-    let mut pause = Duration::from_millis(20);
-    while !node.env.tasks.is_stopping() {
-        tokio::time::sleep(pause).await;
-        let (Some(table), Some(host)) = (node.tables.current(), node.host()) else { continue };
-        let machines = node.machines.all();
-        let mut all_exist = !machines.is_empty();
-        for (id, machine) in machines {
-            // A group splits only once it has all of its shards, and the table may not show the split yet (S7).
-            if table.group(id).is_none() || host.group(id).is_some_and(|it| it.last_split() > 0) {
-                continue;
-            }
-            // Listing the hosted shards can block while a log entry is being applied to disk.
-            let hosted = in_place(|| machine.hosted());
-            let planned = table.shards.iter().filter(|shard| shard.group == id);
-            let missing: Vec<&ShardRoute> =
-                planned.filter(|shard| !hosted.contains(&shard.id)).collect();
-            if missing.is_empty() {
-                continue;
-            }
-            all_exist = false;
-            let Some(group) = host.group(id).filter(|group| group.status().lease_valid) else {
-                continue;
-            };
-            propose_shards(&table, &missing, &group).await;
-        }
-        if all_exist {
-            pause = Duration::from_millis(500);
-        }
-    }
 }
 
 async fn propose_shards(table: &RoutingTable, missing: &[&ShardRoute], group: &Group) {

@@ -7,86 +7,126 @@
 //! Invariant: another node's failure never makes a ready node unready.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use annulus_auth::Authority;
 use annulus_proto::v1::kv_server::SERVICE_NAME;
 use annulus_raft::Host;
 use annulus_types::GroupId;
 use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
 use super::startup::StartupCheck;
-use crate::Node;
+use crate::local::Local;
+use crate::state::startup::Startup;
+use crate::store::Store;
+use crate::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the reason why the node is not ready, or `None` if it is ready.
-pub(crate) fn not_ready(node: &Node) -> Option<String> {
-    if node.is_leaving.load(Ordering::Relaxed) || node.env.tasks.is_stopping() {
-        return Some("is stopping".to_owned());
+pub(crate) struct Readiness {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    authority: Arc<Authority>,
+    health: HealthReporter,
+    /// The reasons for which a starting node is not ready yet.
+    pub(super) startup: Startup,
+    /// Whether a graceful shutdown has started.
+    is_leaving: AtomicBool,
+}
+
+impl Readiness {
+    /// Blocking.
+    pub(crate) fn open(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        authority: Arc<Authority>,
+        health: HealthReporter,
+    ) -> Self {
+        let startup = Startup::open(&*local.env.disk, &local.options.data_dir);
+        Self { local, view, authority, health, startup, is_leaving: AtomicBool::new(false) }
     }
-    if let Some(tls) = &node.options.tls
-        && tls.is_expired(node.env.clock.wall_ms())
-    {
-        return Some("its certificate chain has expired; renew it".to_owned());
+
+    /// Reports the node as not ready from now on.
+    pub(crate) async fn leave(&self) {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        self.publish().await;
     }
-    if let Some(reason) = node.startup.rebuilding() {
-        return Some(reason);
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::Relaxed)
     }
-    let Some(host) = node.opening_host() else {
-        return Some(node.startup.explain("belongs to no cluster yet"));
-    };
-    if node.startup.0.lock().is_refused {
-        return Some(node.startup.explain("the manager does not admit it"));
+
+    /// Returns the reason why the node is not ready, or `None` if it is ready.
+    pub(crate) fn not_ready(&self) -> Option<String> {
+        if self.is_leaving() || self.local.env.tasks.is_stopping() {
+            return Some("is stopping".to_owned());
+        }
+        if let Some(tls) = &self.local.options.tls
+            && tls.is_expired(self.local.env.clock.wall_ms())
+        {
+            return Some("its certificate chain has expired; renew it".to_owned());
+        }
+        if let Some(reason) = self.startup.rebuilding() {
+            return Some(reason);
+        }
+        let Some(host) = self.view.opening_host() else {
+            return Some(self.startup.explain("belongs to no cluster yet"));
+        };
+        if self.startup.0.lock().is_refused {
+            return Some(self.startup.explain("the manager does not admit it"));
+        }
+        if self.view.tables.current().is_none() {
+            return Some(self.startup.explain("has not received a routing table yet"));
+        }
+        if self.authority.is_waiting() {
+            return Some(self.startup.explain("has not received the access policy yet"));
+        }
+        if let Some(reason) = self.startup.waiting_for() {
+            return Some(reason);
+        }
+        is_out_of_service(&host).then(|| "all of its replicas are closed or halted".to_owned())
     }
-    if node.tables.current().is_none() {
-        return Some(node.startup.explain("has not received a routing table yet"));
+
+    /// Updates the gRPC health status of the whole server and of the `Kv` service.
+    pub(crate) async fn publish(&self) {
+        self.set_status(self.not_ready().is_none()).await;
     }
-    if node.authority.is_waiting() {
-        return Some(node.startup.explain("has not received the access policy yet"));
+
+    async fn set_status(&self, is_ready: bool) {
+        let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
+        for service in ["", SERVICE_NAME] {
+            self.health.set_service_status(service, status).await;
+        }
     }
-    if let Some(reason) = node.startup.waiting_for() {
-        return Some(reason);
+
+    /// Keeps the health status up to date until the node stops.
+    pub(crate) async fn watch(self: Arc<Self>, store: Store) {
+        let mut published = None;
+        let mut startup = StartupCheck::default();
+        let mut ticker = self.local.env.clock.interval(CHECK_INTERVAL);
+        while !self.local.env.tasks.is_stopping() {
+            startup.run(&self.startup, &self.view, &store);
+            let is_ready = self.not_ready().is_none();
+            // Publish only changes, because health watchers are notified of every update.
+            if published.replace(is_ready) != Some(is_ready) {
+                self.set_status(is_ready).await;
+            }
+            ticker.tick().await;
+        }
     }
-    is_out_of_service(&host).then(|| "all of its replicas are closed or halted".to_owned())
 }
 
 /// Returns whether the node has replicas, and all of them are closed or halted.
 fn is_out_of_service(host: &Host) -> bool {
     let open = host.groups().into_iter().map(|it| (it.id(), it.status().halted.is_none()));
-    let closed = host.absent().into_iter().filter(|(group, id, _)| !host.is_frozen(*group, *id));
+    let closed =
+        host.absent().into_iter().filter(|(group, id, _)| !host.recovery().is_frozen(*group, *id));
     let mut replicas: Vec<_> = open.chain(closed.map(|(group, ..)| (group, false))).collect();
     if replicas.iter().any(|(group, _)| *group != GroupId::MANAGER) {
         // The manager group serves no client data.
         replicas.retain(|(group, _)| *group != GroupId::MANAGER);
     }
     !replicas.is_empty() && !replicas.iter().any(|(_, is_running)| *is_running)
-}
-
-/// Updates the gRPC health status of the whole server and of the `Kv` service.
-pub(crate) async fn publish(node: &Node) {
-    set_status(node, not_ready(node).is_none()).await;
-}
-
-async fn set_status(node: &Node, is_ready: bool) {
-    let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
-    for service in ["", SERVICE_NAME] {
-        node.health.set_service_status(service, status).await;
-    }
-}
-
-/// Keeps the health status up to date until the node stops.
-pub(crate) async fn watch(node: Arc<Node>) {
-    let mut published = None;
-    let mut startup = StartupCheck::default();
-    let mut ticker = node.env.clock.interval(CHECK_INTERVAL);
-    while !node.env.tasks.is_stopping() {
-        startup.run(&node);
-        let is_ready = not_ready(&node).is_none();
-        // Publish only changes, because health watchers are notified of every update.
-        if published.replace(is_ready) != Some(is_ready) {
-            set_status(&node, is_ready).await;
-        }
-        ticker.tick().await;
-    }
 }

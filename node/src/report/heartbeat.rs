@@ -23,7 +23,6 @@
 mod slow_disk;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use annulus_peers::ManagerEpoch;
@@ -35,9 +34,16 @@ use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
 use self::slow_disk::SlowDisk;
+use super::diagnostics::Diagnostics;
+use super::health::Readiness;
+use super::replicas::ReplicaReporter;
 use super::startup;
+use crate::bootstrap::discovery;
 use crate::control::policy::PolicyUpdater;
-use crate::{Node, bootstrap};
+use crate::control::replicas::Replicas;
+use crate::join::HostStarter;
+use crate::local::Local;
+use crate::view::ClusterView;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for connecting, and again for the call, unless `timing.election-min` is longer.
@@ -105,35 +111,15 @@ impl LeaderSearch {
     }
 }
 
-/// Sends heartbeats until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    let mut sender = HeartbeatSender {
-        node,
-        search: LeaderSearch::default(),
-        connection: None,
-        logged_reason: None,
-        join_failures: 0,
-        policy: PolicyUpdater::default(),
-        disk: SlowDisk::default(),
-    };
-    while !sender.node.env.tasks.is_stopping() {
-        let pause = Box::pin(sender.round()).await;
-        *sender.node.last_manager_leader.lock() = sender.search.known;
-        // A probe waits for at most one interval, so it does not delay the next heartbeat.
-        let probe = async {
-            if sender.disk.needs_probe() && pause == HEARTBEAT_INTERVAL {
-                Box::pin(sender.node.probe_disk()).await;
-            }
-        };
-        tokio::select! {
-            _ = async { tokio::join!(tokio::time::sleep(pause), probe) } => {}
-            _ = sender.node.env.tasks.stop_requested() => {}
-        }
-    }
-}
-
-struct HeartbeatSender {
-    node: Arc<Node>,
+pub(crate) struct HeartbeatSender {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    replicas: Arc<Replicas>,
+    reporter: Arc<ReplicaReporter>,
+    readiness: Arc<Readiness>,
+    diagnostics: Arc<Diagnostics>,
+    starter: Arc<HostStarter>,
+    policy: PolicyUpdater,
     search: LeaderSearch,
     /// The cached connection to the last target, with its address.
     connection: Option<(NodeId, String, Channel)>,
@@ -141,26 +127,69 @@ struct HeartbeatSender {
     logged_reason: Option<String>,
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
-    policy: PolicyUpdater,
     disk: SlowDisk,
 }
 
 impl HeartbeatSender {
+    pub(crate) fn new(
+        view: Arc<ClusterView>,
+        replicas: Arc<Replicas>,
+        reporter: Arc<ReplicaReporter>,
+        readiness: Arc<Readiness>,
+        diagnostics: Arc<Diagnostics>,
+        starter: Arc<HostStarter>,
+        policy: PolicyUpdater,
+    ) -> Self {
+        Self {
+            local: Arc::clone(&view.local),
+            view,
+            replicas,
+            reporter,
+            readiness,
+            diagnostics,
+            starter,
+            policy,
+            search: LeaderSearch::default(),
+            connection: None,
+            logged_reason: None,
+            join_failures: 0,
+            disk: SlowDisk::default(),
+        }
+    }
+
+    /// Sends heartbeats until the node stops.
+    pub(crate) async fn run(mut self) {
+        while !self.local.env.tasks.is_stopping() {
+            let pause = Box::pin(self.round()).await;
+            self.view.set_last_manager_leader(self.search.known);
+            // A probe waits for at most one interval, so it does not delay the next heartbeat.
+            let probe = async {
+                if self.disk.needs_probe() && pause == HEARTBEAT_INTERVAL {
+                    Box::pin(self.diagnostics.probe_disk()).await;
+                }
+            };
+            tokio::select! {
+                _ = async { tokio::join!(tokio::time::sleep(pause), probe) } => {}
+                _ = self.local.env.tasks.stop_requested() => {}
+            }
+        }
+    }
+
     /// Sends one heartbeat, and returns the delay before the next one.
     async fn round(&mut self) -> Duration {
-        let request = match self.node.host() {
+        let request = match self.view.host() {
             Some(host) => {
-                let request = self.node.heartbeat(&host).await;
+                let request = self.reporter.heartbeat(&host).await;
                 let sync_us = slow_disk::sync_us(&host.sync_latency());
                 v1::HeartbeatRequest { sync_us, has_slow_disk: self.disk.is_slow(), ..request }
             }
             None => match self.find_cluster_to_join().await {
-                Some(cluster) => self.node.empty_heartbeat(cluster),
+                Some(cluster) => self.reporter.empty_heartbeat(cluster),
                 None => return HEARTBEAT_INTERVAL,
             },
         };
         let Some(target) = self.search.next(&self.managers()) else {
-            self.node.startup.set_obstacle(NO_MANAGER);
+            self.readiness.startup.set_obstacle(NO_MANAGER);
             return HEARTBEAT_INTERVAL;
         };
         let (mut has_new_policy, sync_us) = (false, request.sync_us);
@@ -169,8 +198,7 @@ impl HeartbeatSender {
                 self.handle_reply(cluster, &reply).await;
                 self.compare_disks(sync_us, reply.peer_sync_us);
                 // A policy belongs to a cluster, so it is stored only after the node has joined.
-                has_new_policy =
-                    self.node.host().is_some() && self.policy.update(&self.node, &mut reply).await;
+                has_new_policy = self.view.host().is_some() && self.policy.update(&mut reply).await;
                 Attempt::Answered
             }
             Err(Error { kind: ErrorKind::NotLeader { leader }, .. }) => Attempt::Redirected(leader),
@@ -180,7 +208,7 @@ impl HeartbeatSender {
             }
         };
         if attempt != Attempt::Answered && self.search.failures > MAX_IMMEDIATE_REDIRECTS {
-            self.node.startup.set_obstacle(NO_MANAGER);
+            self.readiness.startup.set_obstacle(NO_MANAGER);
         }
         if attempt == Attempt::Failed {
             self.connection = None;
@@ -192,10 +220,10 @@ impl HeartbeatSender {
 
     /// Updates whether the node asks not to lead.
     fn compare_disks(&mut self, sync_us: Option<u64>, peer_sync_us: Option<u64>) {
-        if !self.disk.record(sync_us, peer_sync_us, self.node.env.clock.monotonic_us() / 1_000) {
+        if !self.disk.record(sync_us, peer_sync_us, self.local.env.clock.monotonic_us() / 1_000) {
             return;
         }
-        self.node.has_slow_disk.store(self.disk.is_slow(), Ordering::Relaxed);
+        self.diagnostics.set_slow_disk(self.disk.is_slow());
         if self.disk.is_slow() {
             tracing::warn!(sync_us, peer_sync_us, "the disk is slow; handing over leaderships");
         } else {
@@ -205,17 +233,19 @@ impl HeartbeatSender {
 
     /// Finds the cluster to join. Warns once per outage if no node in the join list responds.
     async fn find_cluster_to_join(&mut self) -> Option<ClusterId> {
-        match bootstrap::find_cluster_to_join(&self.node).await {
+        match discovery::find_cluster_to_join(&self.local, &self.view.book).await {
             Ok(cluster) => {
                 self.join_failures = 0;
-                if cluster.is_none() && self.node.opening_host().is_none() {
-                    self.node.startup.set_obstacle("run `annulus init`, or check the join list");
+                if cluster.is_none() && self.view.opening_host().is_none() {
+                    self.readiness
+                        .startup
+                        .set_obstacle("run `annulus init`, or check the join list");
                 }
                 cluster
             }
             Err(reasons) => {
                 self.join_failures += 1;
-                self.node.startup.set_obstacle("no node in the join list responds");
+                self.readiness.startup.set_obstacle("no node in the join list responds");
                 if self.join_failures == JOIN_FAILURES_BEFORE_WARNING {
                     tracing::warn!(
                         reasons,
@@ -229,9 +259,9 @@ impl HeartbeatSender {
 
     /// Returns the nodes that could be the manager's leader, sorted by id.
     fn managers(&self) -> Vec<NodeId> {
-        let own = self.node.info.id;
-        let has_local_manager = self.node.manager().is_some();
-        let known = self.node.book.all().into_iter();
+        let own = self.local.info.id;
+        let has_local_manager = self.view.manager().is_some();
+        let known = self.view.book.all().into_iter();
         let managers = known.filter(|info| info.manager && (info.id != own || has_local_manager));
         managers.map(|info| info.id).collect()
     }
@@ -242,18 +272,18 @@ impl HeartbeatSender {
         request: v1::HeartbeatRequest,
     ) -> Result<(ClusterId, v1::HeartbeatReply), Error> {
         let cluster = cluster_of(&request.cluster_id)?;
-        let Some(info) = self.node.book.find(target) else {
+        let Some(info) = self.view.book.find(target) else {
             return Err(Error::not_ready(format!("no address of node {target} is known")));
         };
         let addr = info.peer_addr;
-        let limit = HEARTBEAT_TIMEOUT.max(self.node.options.timing.election_min);
+        let limit = HEARTBEAT_TIMEOUT.max(self.local.options.timing.election_min);
         let silent = || Error::not_ready(format!("no response from the node at {addr}"));
         let channel = match self.connection.take() {
             Some((id, at, channel)) if id == target && at == addr => channel,
             _ => {
-                let connecting = annulus_peers::channel(&self.node.env, &addr);
+                let connecting = annulus_peers::channel(&self.local.env, &addr);
                 // Connecting with TLS takes three round trips instead of one.
-                let round_trips = if self.node.options.tls.is_some() { 3 } else { 1 };
+                let round_trips = if self.local.options.tls.is_some() { 3 } else { 1 };
                 tokio::time::timeout(limit * round_trips, connecting)
                     .await
                     .ok()
@@ -264,8 +294,8 @@ impl HeartbeatSender {
         self.connection = Some((target, addr.clone(), channel.clone()));
         let mut client = PeerClient::new(channel).max_encoding_message_size(DECODE_BYTES);
         // A joining node gets a longer timeout: its admission needs a Raft commit, and it has no latency estimate yet.
-        let is_joining = self.node.opening_host().is_none();
-        let limit = if is_joining { limit * 4 } else { self.node.with_latency(limit) };
+        let is_joining = self.view.opening_host().is_none();
+        let limit = if is_joining { limit * 4 } else { self.view.with_latency(limit) };
         let response = tokio::time::timeout(limit, client.heartbeat(request)).await;
         let response = response.map_err(|_| silent())?.map_err(|status| error_of(&status))?;
         Ok((cluster, response.into_inner()))
@@ -274,17 +304,17 @@ impl HeartbeatSender {
     /// Handles a heartbeat reply. The sender belongs to `cluster`, because other clusters reject the heartbeat.
     async fn handle_reply(&mut self, cluster: ClusterId, reply: &v1::HeartbeatReply) {
         if reply.dead {
-            let (node, reason) = (Arc::clone(&self.node), reply.reason.clone());
-            let blocking = node.env.blocking;
+            let (local, reason) = (Arc::clone(&self.local), reply.reason.clone());
+            let blocking = local.env.blocking;
             // Writing the marker blocks on disk I/O.
-            let marked = blocking.run(move || node.mark_dead_and_stop(&reason));
+            let marked = blocking.run(move || local.mark_dead_and_stop(&reason));
             if let Err(error) = marked.await {
                 tracing::error!(%error, "failed to mark the data directory as dead");
             }
             return;
         }
         if !reply.admitted {
-            self.node.startup.record_refusal(&reply.reason);
+            self.readiness.startup.record_refusal(&reply.reason);
             if self.logged_reason.as_ref() != Some(&reply.reason) {
                 tracing::warn!(reason = reply.reason, "the manager does not admit this node");
                 self.logged_reason = Some(reply.reason.clone());
@@ -294,20 +324,20 @@ impl HeartbeatSender {
         if self.logged_reason.take().is_some() {
             tracing::info!("the manager has admitted this node");
         }
-        Box::pin(startup::record_reply(&self.node, reply)).await;
-        if self.node.host().is_none()
-            && let Err(error) = Box::pin(bootstrap::join(&self.node, cluster)).await
+        Box::pin(startup::record_reply(&self.local, &self.readiness.startup, reply)).await;
+        if self.view.host().is_none()
+            && let Err(error) = Box::pin(self.starter.join(cluster)).await
         {
             tracing::error!(%cluster, %error, "failed to join the cluster");
-            self.node.env.tasks.request_stop("failed to join the cluster");
+            self.local.env.tasks.request_stop("failed to join the cluster");
             return;
         }
-        if let Some(host) = self.node.host() {
+        if let Some(host) = self.view.host() {
             host.upgrade_groups(reply.machine_version);
         }
         let epoch = ManagerEpoch { era: reply.era, incarnation: reply.manager_incarnation };
-        if epoch > self.node.fences.epoch()
-            && let Err(error) = Box::pin(self.node.observe_epoch(epoch)).await
+        if epoch > self.replicas.fences.epoch()
+            && let Err(error) = Box::pin(self.replicas.observe_epoch(epoch)).await
         {
             tracing::warn!(%error, "failed to enter the manager's new epoch");
         }

@@ -13,45 +13,67 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_server::kv::Observer;
 use annulus_types::GroupId;
+use parking_lot::Mutex;
 
 pub(crate) use self::events::keep_latest;
-use super::diagnostics::Collected;
-use crate::state::history::{Reading, STEP_MS};
-use crate::{Node, process};
+use crate::data_dir::last_backup::LastBackup;
+use crate::local::Local;
+use crate::process;
+use crate::relay::Collected;
+use crate::state::history::{History, Reading, STEP_MS};
+use crate::view::ClusterView;
 
 /// How often the manager's clock is read, which is the precision of its events.
 const TICK: Duration = Duration::from_secs(1);
 const MAX_BACKUPS: usize = 100;
 
-/// Records until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
-    let mut ticker = node.env.clock.interval(TICK);
-    let mut due_ms = 0;
-    loop {
-        ticker.tick().await;
-        node.read_manager_clock();
-        if node.boot_ms() >= due_ms {
-            let reading = node.read_counters();
-            // Half a tick early, so that jitter does not postpone a reading by a whole tick.
-            due_ms = reading.at_ms + STEP_MS - TICK.as_millis() as u64 / 2;
-            node.history.lock().record(reading);
-        }
-    }
+pub(crate) struct Recorder {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    observer: Arc<Observer>,
+    last_backup: Arc<LastBackup>,
+    history: Mutex<History>,
 }
 
-impl Node {
+impl Recorder {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        observer: Arc<Observer>,
+        last_backup: Arc<LastBackup>,
+    ) -> Self {
+        Self { local, view, observer, last_backup, history: Mutex::default() }
+    }
+
+    /// Records until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut ticker = self.local.env.clock.interval(TICK);
+        let mut due_ms = 0;
+        loop {
+            ticker.tick().await;
+            self.read_manager_clock();
+            if self.boot_ms() >= due_ms {
+                let reading = self.read_counters();
+                // Half a tick early, so that jitter does not postpone a reading by a whole tick.
+                due_ms = reading.at_ms + STEP_MS - TICK.as_millis() as u64 / 2;
+                self.history.lock().record(reading);
+            }
+        }
+    }
+
     /// Handles the `History` call.
     pub(crate) fn own_history(&self) -> v1::HistoryReply {
         let now = self.read_counters();
         let buckets = now.totals.iter().flat_map(|[reads, _]| &reads.latency);
         let intervals = self.history.lock().intervals_until(&now);
         v1::HistoryReply {
-            node: self.info.id.0,
+            node: self.local.info.id.0,
             latency_bounds_us: buckets.map(|bucket| bucket.max_us).collect(),
             intervals,
             events: self.past_events(),
-            has_manager_events: self.manager().is_some_and(|manager| manager.state().is_ok()),
+            has_manager_events: self.view.manager().is_some_and(|manager| manager.state().is_ok()),
         }
     }
 
@@ -61,7 +83,7 @@ impl Node {
         let ask = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.history(v1::HistoryRequest::default()).await
         };
-        let mut all = self.collect(false, ask).await;
+        let mut all = self.view.collect(false, ask).await;
         all.replies.push(own);
         all.replies.sort_by_key(|reply| reply.node);
         all
@@ -76,20 +98,21 @@ impl Node {
     }
 
     fn boot_ms(&self) -> u64 {
-        self.env.clock.boot().0 / 1_000
+        self.local.env.clock.boot().0 / 1_000
     }
 
     fn read_counters(&self) -> Reading {
         Reading {
             at_ms: self.boot_ms(),
-            totals: self.options.observer.has_metrics.then(|| self.observer.totals()),
+            totals: self.local.options.observer.has_metrics.then(|| self.observer.totals()),
             cpu_us: process::cpu_us(),
             resident_bytes: process::resident_bytes(),
         }
     }
 
     fn read_manager_clock(&self) {
-        if let Some(group) = self.opening_host().and_then(|host| host.group(GroupId::MANAGER)) {
+        if let Some(group) = self.view.opening_host().and_then(|host| host.group(GroupId::MANAGER))
+        {
             self.history.lock().manager_clock.observe(group.group_time_ms(), self.boot_ms());
         }
     }

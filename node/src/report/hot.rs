@@ -6,13 +6,13 @@ use annulus_auth::Caller;
 use annulus_proto::v1;
 use annulus_types::Error;
 
-use super::diagnostics::Collected;
-use crate::Node;
+use super::diagnostics::Diagnostics;
+use crate::relay::Collected;
 
 const DEFAULT_LIMIT: u32 = 10;
 const MAX_LIMIT: u32 = 100;
 
-impl Node {
+impl Diagnostics {
     /// Handles the `Hot` call.
     pub(crate) async fn hot(
         &self,
@@ -29,9 +29,9 @@ impl Node {
                 ));
             }
         };
-        self.check_in_cluster()?;
+        self.view.check_in_cluster()?;
         // Several replicas may serve the reads of a key, so it can rank higher overall than on any of them.
-        let others = self.collect(request.local, |mut admin| async move {
+        let others = self.view.collect(request.local, |mut admin| async move {
             admin.hot(v1::HotRequest { header: None, local: true, limit: MAX_LIMIT }).await
         });
         let Collected { mut replies, silent, outdated } = others.await;

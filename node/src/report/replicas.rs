@@ -1,4 +1,4 @@
-//! Builds the replica reports for heartbeats and command replies.
+//! Builds the replica reports for heartbeats, command replies and the survey of an adoption.
 //!
 //! Sizes are only used for planning, so they are cached for a few seconds. All other values are current.
 //!
@@ -8,20 +8,48 @@
 //! incarnation of the data directory, is replaced like a corrupt one. The replica of a child is not missing while a
 //! split can still create it (S9).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use annulus_auth::Authority;
 use annulus_peers::{Capabilities, ManagerEpoch, lease_ms};
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_raft::{Group, Host, MembershipView};
-use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable, ShardRoute};
+use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable};
 use annulus_wal::StreamId;
 
-use crate::Node;
+use crate::control::fences::Fences;
 use crate::control::replicas;
+use crate::local::Local;
+use crate::sizes::Sizes;
+use crate::store::Store;
+use crate::view::ClusterView;
 
-impl Node {
+/// A leader that cannot confirm its leadership in time is assumed to have no majority. Must be below `SURVEY_TIMEOUT`.
+const LEADER_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) struct ReplicaReporter {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    store: Store,
+    fences: Arc<Fences>,
+    authority: Arc<Authority>,
+    sizes: Sizes,
+}
+
+impl ReplicaReporter {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        store: Store,
+        fences: Arc<Fences>,
+        authority: Arc<Authority>,
+    ) -> Self {
+        Self { local, view, store, fences, authority, sizes: Sizes::default() }
+    }
+
     /// Builds the report of a replica, using the given `membership`.
     pub(crate) fn report(&self, group: &Group, membership: MembershipView) -> v1::GroupReport {
         let status = group.status();
@@ -33,7 +61,7 @@ impl Node {
         });
         // Only a recovery needs the time, so the log is read only while the group is out of touch with a leader.
         let is_cut_off = group.staleness_bound_us().is_none_or(|age_us| age_us > 1_000_000);
-        let shards = self.shard_epochs(status.group);
+        let shards = self.store.shard_epochs(status.group);
         v1::GroupReport {
             last_write_ms: is_cut_off.then(|| group.last_entry_wall_ms()).flatten().unwrap_or(0),
             group: status.group.0,
@@ -57,76 +85,63 @@ impl Node {
         }
     }
 
-    /// The shards that a group has on this node.
-    pub(crate) fn shard_epochs(&self, group: GroupId) -> Vec<v1::ShardEpoch> {
-        let hosted = self.shards.all().into_iter().filter(|shard| shard.group == group);
-        hosted.map(|shard| v1::ShardEpoch { shard: shard.id.0, epoch: shard.epoch.0 }).collect()
-    }
-
-    /// The groups of `table` whose shards are still in a healthy local replica of another group.
-    pub(super) fn unsplit_children(&self, host: &Host, table: &RoutingTable) -> BTreeSet<GroupId> {
-        let working = host.groups().into_iter().filter(|group| group.status().halted.is_none());
-        let working: BTreeSet<GroupId> = working.map(|group| group.id()).collect();
-        let local = self.shards.all().into_iter().filter(|shard| working.contains(&shard.group));
-        let epochs: BTreeMap<_, _> = local.map(|shard| (shard.id, shard.epoch)).collect();
-        let is_behind =
-            |route: &&ShardRoute| epochs.get(&route.id).is_some_and(|it| *it < route.epoch);
-        table.shards.iter().filter(is_behind).map(|route| route.group).collect()
-    }
-
     /// Builds a heartbeat without replica reports, as sent by a node that has not joined yet.
     pub(crate) fn empty_heartbeat(&self, cluster: ClusterId) -> v1::HeartbeatRequest {
-        let identity = self.data_dir.lock().identity();
+        let identity = self.local.data_dir.lock().identity();
         let ManagerEpoch { era, incarnation } = self.fences.epoch();
         let policy = self.authority.policy();
         v1::HeartbeatRequest {
             cluster_id: cluster_bytes(cluster),
-            info: Some((&self.info).into()),
+            info: Some((&self.local.info).into()),
             incarnation: identity.incarnation,
             boot_counter: identity.boot_counter,
-            table_version: self.tables.version().0,
+            table_version: self.view.tables.version().0,
             groups: Vec::new(),
             absent: Vec::new(),
             era,
             manager_incarnation: incarnation,
             machine_version: Capabilities::OWN.machine_version.into(),
             features: Capabilities::OWN.features,
-            lease_ms: Some(lease_ms(self.options.timing.lease)),
-            can_split: self.engine.is_crash_safe(),
+            lease_ms: Some(lease_ms(self.local.options.timing.lease)),
+            can_split: self.store.engine.is_crash_safe(),
             policy_version: policy.as_ref().map(|policy| policy.version),
             policy_era: policy.map_or(0, |policy| policy.era),
-            requires_tls: self.options.auth.requires_tls,
+            requires_tls: self.local.options.auth.requires_tls,
             sync_us: None,
             has_slow_disk: false,
-            highest_revision: self.shards.highest_revision(),
+            highest_revision: self.store.shards.highest_revision(),
         }
     }
 
     /// Builds the heartbeat that is sent to the manager every half second.
-    pub(crate) async fn heartbeat(self: &Arc<Self>, host: &Host) -> v1::HeartbeatRequest {
+    pub(crate) async fn heartbeat(&self, host: &Host) -> v1::HeartbeatRequest {
         let groups = host.groups();
-        self.sizes.measure(&self.env, &self.shards, &groups).await;
+        self.sizes.measure(&self.local.env, &self.store.shards, &groups).await;
         let reports = groups.iter().map(|group| self.report(group, group.membership()));
         let closed = host.absent();
         let mut missing = Vec::new();
-        if let Some(table) = self.tables.current() {
+        if let Some(table) = self.view.tables.current() {
             // A child is first in its parent, then pending, then in the log. Looking in that order cannot miss it.
-            let unsplit = self.unsplit_children(host, &table);
-            missing =
-                missing_replicas(&table, self.info.id, &streams(host), self.fences.epoch().era);
+            let unsplit = self.store.unsplit_children(host, &table);
+            missing = missing_replicas(
+                &table,
+                self.local.info.id,
+                &streams(host),
+                self.fences.epoch().era,
+            );
             missing.retain(|(group, _)| !unsplit.contains(group));
         }
         let why = "the routing table assigns this replica to the node, but it never existed there";
         let missing = missing.into_iter().map(|(group, replica)| (group, replica, why.to_owned()));
         let absent = closed.into_iter().chain(missing).map(|(group, replica, halted)| {
             // After an engine error the manager asks with a freeze, as it does for older releases.
-            let record = host.frozen_record(group, replica).ok().flatten();
+            let record = host.recovery().frozen_record(group, replica).ok().flatten();
             v1::GroupReport {
                 group: group.0,
                 replica: replica.0,
                 halted,
                 frozen: record.is_some(),
-                shards: record.map(|_| self.shard_epochs(group)).unwrap_or_default(),
+                shards: record.map(|_| self.store.shard_epochs(group)).unwrap_or_default(),
                 last_write_ms: record.map_or(0, |record| record.last_write_ms),
                 ..Default::default()
             }
@@ -135,6 +150,37 @@ impl Node {
             groups: reports.collect(),
             absent: absent.collect(),
             ..self.empty_heartbeat(host.options().own.cluster)
+        }
+    }
+
+    /// Reports this node's view of the cluster to the coordinator of an adoption.
+    pub(crate) async fn survey(&self) -> v1::SurveyReply {
+        let Some(host) = self.view.host() else {
+            let heartbeat = Some(self.empty_heartbeat(ClusterId::default()));
+            return v1::SurveyReply { heartbeat, ..Default::default() };
+        };
+        let leads_era = self.leads_era().await;
+        let incarnations = host.peer_incarnations().into_iter();
+        let incarnations =
+            incarnations.map(|(node, incarnation)| v1::AdmittedLife { node: node.0, incarnation });
+        v1::SurveyReply {
+            heartbeat: Some(self.heartbeat(&host).await),
+            table: self.view.tables.current().map(|table| v1::RoutingTable::from(table.as_ref())),
+            book: self.view.book.all().iter().map(v1::NodeInfo::from).collect(),
+            admitted: incarnations.collect(),
+            leads_era,
+            policy: self.authority.policy().as_deref().cloned(),
+        }
+    }
+
+    /// Returns the manager's era if this node leads the manager group and still has a majority, and 0 otherwise.
+    async fn leads_era(&self) -> u64 {
+        let Some(manager) = self.view.manager().filter(|manager| manager.leading().is_ok()) else {
+            return 0;
+        };
+        match tokio::time::timeout(LEADER_CHECK_TIMEOUT, Box::pin(manager.overview())).await {
+            Ok(Ok(overview)) => overview.era,
+            Ok(Err(_)) | Err(_) => 0,
         }
     }
 }

@@ -11,38 +11,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_raft::Group;
+use annulus_runtime::Env;
 
-use crate::Node;
+use crate::view::ClusterView;
 
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 /// The sleep after each check, as a multiple of its duration.
 const SLEEP_FACTOR: u32 = 20;
 
 /// Scrubs the log and all groups, waiting `interval` before each pass, until the node stops.
-pub(crate) async fn run(node: Arc<Node>, interval: Duration) {
+pub(crate) async fn run(env: Env, view: Arc<ClusterView>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
-        let Some(host) = node.host() else { continue };
+        let Some(host) = view.host() else { continue };
         for number in host.wal().full_segments() {
             let log = host.wal().clone();
-            throttled(&node, node.env.blocking.run(move || log.scrub(number))).await;
+            throttled(&env, env.blocking.run(move || log.scrub(number))).await;
         }
         if !host.engine().is_crash_safe() {
             for group in host.groups() {
-                throttled(&node, host.verify_checkpoint(&group)).await;
+                throttled(&env, host.verify_checkpoint(&group)).await;
             }
         }
         for group in host.groups().into_iter().filter(|group| group.status().lease_valid) {
-            throttled(&node, compare(&group)).await;
+            throttled(&env, compare(&group)).await;
         }
     }
 }
 
 /// Runs `work`, which logs its own outcome, and then sleeps in proportion to its duration.
-async fn throttled(node: &Node, work: impl Future) {
-    let started_us = node.env.clock.monotonic_us();
+async fn throttled(env: &Env, work: impl Future) {
+    let started_us = env.clock.monotonic_us();
     work.await;
-    let took_us = node.env.clock.monotonic_us().saturating_sub(started_us);
+    let took_us = env.clock.monotonic_us().saturating_sub(started_us);
     tokio::time::sleep(Duration::from_micros(took_us) * SLEEP_FACTOR).await;
 }
 

@@ -6,73 +6,116 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::Authority;
 use annulus_proto::v1;
 use annulus_tls::NodeTls;
+use parking_lot::Mutex;
 
 use crate::data_dir::identity::Identity;
 use crate::data_dir::stores;
-use crate::{Node, memory_limit_bytes};
+use crate::local::Local;
+use crate::memory_limit_bytes;
+use crate::state::plain_text::PlainTextClients;
+use crate::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_PROBLEMS: usize = 16;
+const MAX_PROBLEM_CHARS: usize = 1_024;
 
-impl Node {
-    /// Reports the machine's memory and the result of `check_files` from now on. `check_files` may block.
-    pub fn watch_setup(
-        self: &Arc<Self>,
+pub(crate) struct Setup {
+    local: Arc<Local>,
+    view: Arc<ClusterView>,
+    authority: Arc<Authority>,
+    plain_text: Arc<PlainTextClients>,
+    file_problems: Mutex<Vec<v1::FileProblem>>,
+    memory_limit_bytes: Mutex<Option<u64>>,
+}
+
+impl Setup {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: Arc<ClusterView>,
+        authority: Arc<Authority>,
+        plain_text: Arc<PlainTextClients>,
+    ) -> Self {
+        Self {
+            local,
+            view,
+            authority,
+            plain_text,
+            file_problems: Mutex::default(),
+            memory_limit_bytes: Mutex::default(),
+        }
+    }
+
+    /// Keeps reading the machine's memory limit and running `check_files`. `check_files` may block.
+    pub(crate) async fn watch(
+        self: Arc<Self>,
         mut check_files: Box<dyn FnMut() -> Vec<v1::FileProblem> + Send>,
     ) {
-        let node = Arc::clone(self);
-        self.env.tasks.spawn_until_stop("setup check", async move {
-            let report = |failure: &str, action: &str| {
-                let problem = format!("reading the files that a start needs {failure}");
-                let problem =
-                    v1::FileProblem { problem, blocks_start: true, action: action.into() };
-                node.setup.set_problems(vec![problem]);
+        let report = |failure: &str, action: &str| {
+            let problem = format!("reading the files that a start needs {failure}");
+            let problem = v1::FileProblem { problem, blocks_start: true, action: action.into() };
+            self.set_problems(vec![problem]);
+        };
+        loop {
+            let own = Arc::clone(&self);
+            let check = move || {
+                own.stop_if_data_dir_is_gone();
+                (check_files(), memory_limit_bytes(), check_files)
             };
-            loop {
-                let own = Arc::clone(&node);
-                let check = move || {
-                    own.stop_if_data_dir_is_gone();
-                    (check_files(), memory_limit_bytes(), check_files)
-                };
-                let mut check = std::pin::pin!(node.env.blocking.run(check));
-                let checked = match tokio::time::timeout(CHECK_TIMEOUT, &mut check).await {
-                    Ok(checked) => checked,
-                    Err(_) => {
-                        report("hangs", "Check the mounts of the files in the node's settings.");
-                        check.await
-                    }
-                };
-                let Ok((problems, limit_bytes, returned)) = checked else {
-                    return report(
-                        "has panicked",
-                        "Read the node's log, and report this as a bug.",
-                    );
-                };
-                check_files = returned;
-                node.setup.set_problems(problems);
-                *node.setup.memory_limit_bytes.lock() = limit_bytes;
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        });
+            let mut check = std::pin::pin!(self.local.env.blocking.run(check));
+            let checked = match tokio::time::timeout(CHECK_TIMEOUT, &mut check).await {
+                Ok(checked) => checked,
+                Err(_) => {
+                    report("hangs", "Check the mounts of the files in the node's settings.");
+                    check.await
+                }
+            };
+            let Ok((problems, limit_bytes, returned)) = checked else {
+                return report("has panicked", "Read the node's log, and report this as a bug.");
+            };
+            check_files = returned;
+            self.set_problems(problems);
+            *self.memory_limit_bytes.lock() = limit_bytes;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Replaces the problems, and logs the new ones.
+    fn set_problems(&self, mut problems: Vec<v1::FileProblem>) {
+        problems.truncate(MAX_PROBLEMS);
+        for it in &mut problems {
+            // A parser's further lines quote the file.
+            let text = it.problem.chars().take_while(|c| *c != '\n').filter(|c| !c.is_control());
+            it.problem = text.take(MAX_PROBLEM_CHARS).collect();
+        }
+        let before = std::mem::replace(&mut *self.file_problems.lock(), problems.clone());
+        for it in problems.iter().filter(|it| !before.contains(it)) {
+            tracing::warn!(
+                problem = it.problem,
+                blocks_start = it.blocks_start,
+                "a file is unusable"
+            );
+        }
     }
 
     /// The node would otherwise acknowledge writes to files that no start can find. Blocking.
     fn stop_if_data_dir_is_gone(&self) {
-        let (dir, disk) = (&self.options.data_dir, &*self.env.disk);
-        if self.host().is_some()
+        let (dir, disk) = (&self.local.options.data_dir, &*self.local.env.disk);
+        if self.view.host().is_some()
             && (matches!(Identity::read(disk, dir), Ok(None))
-                || stores::is_one_gone(disk, &self.options))
+                || stores::is_one_gone(disk, &self.local.options))
         {
             tracing::error!(folder = %dir.display(), "the data directory, or its identity, log or engine, was removed");
-            self.env.tasks.request_stop("the data directory is gone");
+            self.local.env.tasks.request_stop("the data directory is gone");
         }
     }
 
-    pub(super) fn setup_facts(&self) -> v1::NodeSetup {
-        let tls = self.options.tls.as_ref();
-        let mut file_problems = self.setup.file_problems.lock().clone();
+    pub(super) fn facts(&self) -> v1::NodeSetup {
+        let tls = self.local.options.tls.as_ref();
+        let mut file_problems = self.file_problems.lock().clone();
         // The files that block a start are already listed.
         let rejected = tls.and_then(NodeTls::rejected_files).filter(|it| !it.blocks_start);
         file_problems.extend(rejected.map(|rejected| v1::FileProblem {
@@ -90,9 +133,9 @@ impl Node {
         v1::NodeSetup {
             file_problems,
             security: security.collect(),
-            memory_budget_bytes: self.options.memory.total,
-            memory_limit_bytes: *self.setup.memory_limit_bytes.lock(),
-            plain_text_clients: self.setup.plain_text.report(),
+            memory_budget_bytes: self.local.options.memory.total,
+            memory_limit_bytes: *self.memory_limit_bytes.lock(),
+            plain_text_clients: self.plain_text.report(),
             expiring_certificate: tls
                 .map(|it| it.earliest_expiry().certificate)
                 .unwrap_or_default(),

@@ -14,19 +14,21 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_raft::Host;
-use annulus_types::{GroupId, GroupRoute, MemberRole, Role, RoutingTable};
+use annulus_types::{GroupId, GroupRoute, MemberRole, NodeId, Role, RoutingTable};
 
 use super::catch_up::CatchUp;
-use crate::Node;
 use crate::data_dir::records;
-use crate::state::startup::{FILE, OPENING};
+use crate::local::Local;
+use crate::state::startup::{FILE, OPENING, Startup};
+use crate::store::Store;
+use crate::view::ClusterView;
 
 /// Handles the reply to the heartbeat of an admitted node. Must not be called concurrently.
-pub(super) async fn record_reply(node: &Node, reply: &v1::HeartbeatReply) {
-    node.startup.set_obstacle(&reply.rebuild_obstacle);
+pub(super) async fn record_reply(local: &Local, startup: &Startup, reply: &v1::HeartbeatReply) {
+    startup.set_obstacle(&reply.rebuild_obstacle);
     let missing = reply.missing_replicas;
     let before = {
-        let mut state = node.startup.0.lock();
+        let mut state = startup.0.lock();
         if state.is_complete {
             return;
         }
@@ -36,8 +38,8 @@ pub(super) async fn record_reply(node: &Node, reply: &v1::HeartbeatReply) {
     if (before == 0) == (missing == 0) {
         return;
     }
-    let (disk, dir) = (Arc::clone(&node.env.disk), node.options.data_dir.clone());
-    let stored = node.env.blocking.run_io(move || match missing {
+    let (disk, dir) = (Arc::clone(&local.env.disk), local.options.data_dir.clone());
+    let stored = local.env.blocking.run_io(move || match missing {
         0 => disk.remove_file(&dir.join(FILE)).and_then(|()| disk.sync_dir(&dir)),
         _ => records::write(&*disk, &dir, FILE, &missing),
     });
@@ -57,26 +59,31 @@ pub(super) struct StartupCheck {
 }
 
 impl StartupCheck {
-    pub(super) fn run(&mut self, node: &Node) {
-        let waiting_for = self.waiting_for(node);
+    pub(super) fn run(&mut self, startup: &Startup, view: &ClusterView, store: &Store) {
+        let waiting_for = self.waiting_for(startup, view, store);
         self.has_passed |= waiting_for.is_none();
-        node.startup.0.lock().waiting_for = waiting_for;
+        startup.0.lock().waiting_for = waiting_for;
     }
 
-    fn waiting_for(&mut self, node: &Node) -> Option<String> {
-        let (Some(host), Some(table)) = (node.host(), node.tables.current()) else {
+    fn waiting_for(
+        &mut self,
+        startup: &Startup,
+        view: &ClusterView,
+        store: &Store,
+    ) -> Option<String> {
+        let (Some(host), Some(table)) = (view.host(), view.tables.current()) else {
             return Some(OPENING.to_owned());
         };
-        if node.startup.0.lock().missing > 0 {
+        if startup.0.lock().missing > 0 {
             *self = Self::default();
             return Some(OPENING.to_owned());
         }
         if !self.has_passed
-            && let Some(group) = broken_voter(node, &host, &table)
+            && let Some(group) = broken_voter(view.local.info.id, store, &host, &table)
         {
             self.catch_up = None;
             return Some(
-                node.startup.explain(&format!("its replica of group {group} is not rebuilt yet")),
+                startup.explain(&format!("its replica of group {group} is not rebuilt yet")),
             );
         }
         if self.catch_up.get_or_insert_with(|| CatchUp::new(&host)).is_pending(&host) {
@@ -97,16 +104,16 @@ impl StartupCheck {
 }
 
 /// Returns a group in which this node's voter is not running, and which has other voters to rebuild it from.
-fn broken_voter(node: &Node, host: &Host, table: &RoutingTable) -> Option<GroupId> {
-    let unsplit = node.unsplit_children(host, table);
+fn broken_voter(node: NodeId, store: &Store, host: &Host, table: &RoutingTable) -> Option<GroupId> {
+    let unsplit = store.unsplit_children(host, table);
     let is_broken = |route: &&GroupRoute| {
         let voters = || route.members.iter().filter(|it| it.role == MemberRole::Voter);
         let running = host.group(route.id).filter(|it| it.status().halted.is_none());
         let running = running.map(|group| group.replica());
-        let mut own = voters().filter(|it| it.node == node.info.id).map(|it| it.replica);
+        let mut own = voters().filter(|it| it.node == node).map(|it| it.replica);
         // Frozen replicas never serve again (H8).
         voters().count() > 1
-            && own.any(|own| running != Some(own) && !host.is_frozen(route.id, own))
+            && own.any(|own| running != Some(own) && !host.recovery().is_frozen(route.id, own))
     };
     table.groups.iter().filter(|route| !unsplit.contains(&route.id)).find(is_broken).map(|it| it.id)
 }

@@ -6,7 +6,7 @@
 //! A node reports all of its stored replicas. A closed replica (corrupt, missing its state, or being destroyed) has
 //! only its ids and a reason in `halted`, because it has no role and serves nothing.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_health::RESTORE_MARKER;
@@ -18,8 +18,11 @@ use annulus_server::shards::Shard;
 use annulus_types::token::token_of;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NamespaceId, NodeInfo, ReplicaId};
 
+use super::health::Readiness;
+use crate::local::Local;
 use crate::relay::forwarded_request;
-use crate::{ManagerLeader, Node};
+use crate::store::Store;
+use crate::view::{ClusterView, ManagerLeader};
 
 /// The timeout for a node's status, excluding network latency.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,25 +31,29 @@ const OVERVIEW_TIMEOUT: Duration = Duration::from_millis(300);
 /// The reason reported for a closed replica that has no recorded reason.
 const CLOSED: &str = "the replica is closed";
 
-impl Node {
+pub(crate) struct StatusReporter {
+    pub(crate) local: Arc<Local>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) store: Store,
+    pub(crate) readiness: Arc<Readiness>,
+}
+
+impl StatusReporter {
     /// Handles the `Status` call. If `local` is set, no other node is queried.
-    pub(crate) async fn status(&self, local: bool) -> Result<v1::StatusReply, Error> {
-        let Some(host) = self.host() else {
-            let reason = "this node belongs to no cluster yet".to_owned();
-            return Err(Error::not_ready(reason));
-        };
+    pub(crate) async fn collect(&self, local: bool) -> Result<v1::StatusReply, Error> {
+        let host = self.view.joined_host()?;
         let mut own = in_place(|| self.own_status());
-        if self.is_leaving.load(Ordering::Relaxed) {
+        if self.readiness.is_leaving() {
             // Report no leaders, so that `kvctl can-stop` does not count this stopping node's replicas as available.
             own.replicas.iter_mut().for_each(|replica| replica.leader = None);
         }
         let mut nodes = vec![own];
-        let table = self.tables.annotated(&host);
+        let table = self.view.tables.annotated(&host);
         let mut overview = None;
         if !local {
             let known = table.as_ref().map(|table| table.nodes.clone()).unwrap_or_default();
-            let others = known.iter().filter(|info| info.id != self.info.id);
-            let others: Vec<_> = others.filter_map(|info| self.book.find(info.id)).collect();
+            let others = known.iter().filter(|info| info.id != self.local.info.id);
+            let others: Vec<_> = others.filter_map(|info| self.view.book.find(info.id)).collect();
             let fetch = others.iter().map(|info| self.fetch_status(info));
             let responses = futures_util::future::join_all(fetch);
             let (responses, manager_view) = tokio::join!(responses, self.fetch_overview());
@@ -54,9 +61,9 @@ impl Node {
             nodes.sort_by_key(|node| node.info.as_ref().map_or(0, |info| info.id));
             overview = manager_view;
         }
-        let manager_leader = match (&overview, self.manager_leader()) {
+        let manager_leader = match (&overview, self.view.manager_leader()) {
             (Some(overview), _) => Some(overview.leader),
-            (None, ManagerLeader::Here(_)) => Some(self.info.id.0),
+            (None, ManagerLeader::Here(_)) => Some(self.local.info.id.0),
             (None, ManagerLeader::At(node)) => Some(node.0),
             (None, ManagerLeader::Unknown) => None,
         };
@@ -80,7 +87,7 @@ impl Node {
 
     /// The versions that the nodes advertise on their peer links, for when the manager cannot report them.
     pub(crate) fn upgrade_status_from_links(&self) -> Option<v1::UpgradeStatus> {
-        let (host, table) = (self.host()?, self.tables.current()?);
+        let (host, table) = (self.view.host()?, self.view.tables.current()?);
         let nodes = table.nodes.iter().map(|info| v1::NodeVersion {
             node: info.id.0,
             supported_version: host.capabilities(info.id).map(|it| it.machine_version.into()),
@@ -95,20 +102,20 @@ impl Node {
 
     async fn fetch_status(&self, info: &NodeInfo) -> Option<v1::NodeStatus> {
         let fetch = async {
-            let mut client = self.connect_admin(info.id).await?;
+            let mut client = self.view.connect_admin(info.id).await?;
             let request = v1::StatusRequest { header: None, local: true };
             client.status(request).await.ok()?.into_inner().nodes.into_iter().next()
         };
-        tokio::time::timeout(self.with_latency(STATUS_TIMEOUT), fetch).await.ok().flatten()
+        tokio::time::timeout(self.view.with_latency(STATUS_TIMEOUT), fetch).await.ok().flatten()
     }
 
     async fn fetch_overview(&self) -> Option<v1::OverviewReply> {
-        let limit = self.with_latency(OVERVIEW_TIMEOUT);
+        let limit = self.view.with_latency(OVERVIEW_TIMEOUT);
         let fetch = async {
-            match self.manager_leader() {
+            match self.view.manager_leader() {
                 ManagerLeader::Here(manager) => manager.overview().await.ok(),
                 ManagerLeader::At(leader) => {
-                    let mut client = self.connect_admin(leader).await?;
+                    let mut client = self.view.connect_admin(leader).await?;
                     let request = forwarded_request(v1::OverviewRequest::default(), limit);
                     Some(client.overview(request).await.ok()?.into_inner())
                 }
@@ -118,15 +125,16 @@ impl Node {
         tokio::time::timeout(limit, fetch).await.ok().flatten()
     }
 
-    pub(crate) fn own_status(&self) -> v1::NodeStatus {
-        let host = self.host();
+    fn own_status(&self) -> v1::NodeStatus {
+        let host = self.view.host();
         let replicas = host.as_ref().map(|host| replicas(host)).unwrap_or_default();
         let shards = self
+            .store
             .shards
             .all()
             .iter()
             .filter_map(|shard| {
-                let head = self.shards.head(shard).ok().flatten()?;
+                let head = self.store.shards.head(shard).ok().flatten()?;
                 Some(v1::ShardStatus {
                     shard: shard.id.0,
                     group: shard.group.0,
@@ -138,15 +146,15 @@ impl Node {
                 })
             })
             .collect();
-        let space = self.env.disk.space(&self.options.data_dir);
+        let space = self.local.env.disk.space(&self.local.options.data_dir);
         v1::NodeStatus {
-            info: Some((&self.info).into()),
+            info: Some((&self.local.info).into()),
             replicas,
             shards,
-            engine_bytes: self.engine.stats().bytes,
+            engine_bytes: self.store.engine.stats().bytes,
             disk_free_bytes: space.map_or(0, |space| space.free),
             is_disk_full: host.as_deref().map(Host::is_short_of_disk),
-            wanted_voters: self.manager().and_then(|manager| manager.wanted_voters()),
+            wanted_voters: self.view.manager().and_then(|manager| manager.wanted_voters()),
             wal_bytes: host.map_or(0, |host| host.wal().stats().bytes_on_disk),
         }
     }
@@ -156,7 +164,8 @@ impl Node {
         if !shard.owns(token_of(RESTORE_MARKER)) {
             return None;
         }
-        let found = self.shards.read(shard, NamespaceId::default(), RESTORE_MARKER).ok()??;
+        let found =
+            self.store.shards.read(shard, NamespaceId::default(), RESTORE_MARKER).ok()??;
         Some(found.value.is_some())
     }
 }

@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use annulus_raft::{ComparedReplica, Comparison, Group, Verdict};
 use annulus_types::{Error, GroupId, NodeId};
 
-use crate::{ManagerLeader, Node};
+use crate::view::{ClusterView, ManagerLeader};
 
 /// The location of a group's leader, as far as this node knows.
 pub(crate) enum Leader {
@@ -19,16 +19,13 @@ pub(crate) enum Leader {
     Unknown,
 }
 
-impl Node {
+impl ClusterView {
     /// Locates the leader of a group.
     ///
     /// # Errors
     /// Returns `NotReady` if the node has no cluster yet, or `BadRequest` if the group does not exist.
     pub(crate) fn leader_of(&self, id: GroupId) -> Result<Leader, Error> {
-        let Some(host) = self.host() else {
-            let reason = "this node belongs to no cluster yet".to_owned();
-            return Err(Error::not_ready(reason));
-        };
+        let host = self.joined_host()?;
         let own = host.group(id);
         let mut likely_leader = None;
         if let Some(group) = &own {
@@ -47,7 +44,7 @@ impl Node {
                 (None, _) => None,
             };
         }
-        match likely_leader.filter(|node| *node != self.info.id) {
+        match likely_leader.filter(|node| *node != self.local.info.id) {
             Some(node) => Ok(Leader::At(node)),
             None if own.is_some() || route.is_some() || id == GroupId::MANAGER => {
                 Ok(Leader::Unknown)

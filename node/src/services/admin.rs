@@ -13,7 +13,7 @@ mod access;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_auth::Caller;
+use annulus_auth::{Authority, Caller};
 use annulus_proto::convert::{error_of, header_of, status_of};
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::admin_server::Admin;
@@ -27,12 +27,24 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use self::access::Permit;
-use crate::bootstrap::{self, adoption};
+use crate::bootstrap::Bootstrapper;
+use crate::bootstrap::adoption::Adopter;
 use crate::relay::{forwarded_request, is_forwarded};
+use crate::report::diagnostics::Diagnostics;
+use crate::report::history::Recorder;
+use crate::report::status::StatusReporter;
 use crate::report::verify;
-use crate::{ManagerLeader, Node};
+use crate::view::{ClusterView, ManagerLeader};
 
-pub(crate) struct AdminService(pub(crate) Arc<Node>);
+pub(crate) struct AdminService {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) bootstrap: Arc<Bootstrapper>,
+    pub(crate) adoption: Arc<Adopter>,
+    pub(crate) status: Arc<StatusReporter>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) recorder: Arc<Recorder>,
+}
 
 fn to_status(error: Error) -> Status {
     status_of(&error)
@@ -73,7 +85,7 @@ impl AdminService {
         let was_forwarded = is_forwarded(&request);
         let message = request.into_inner();
         let header = header_of(message.header()).map_err(to_status)?;
-        self.0.serving.get(&header).map_err(to_status)?;
+        self.view.serving.get(&header).map_err(to_status)?;
         Ok(ParsedRequest { message, limit, was_forwarded, permit })
     }
 
@@ -89,7 +101,7 @@ impl AdminService {
         let parsed = self.open(method, request)?;
         let permit = Arc::clone(&parsed.permit);
         let work = async {
-            match self.0.manager_leader() {
+            match self.view.manager_leader() {
                 ManagerLeader::Here(manager) => {
                     let reply = local(manager, parsed.message, permit.caller.clone()).await;
                     reply.map(Response::new).map_err(to_status)
@@ -118,10 +130,10 @@ impl AdminService {
         let header = message.header().cloned().unwrap_or_default();
         message
             .set_header(v1::RequestHeader { on_behalf_of: permit.caller.forwarded_as(), ..header });
-        let Some(info) = self.0.book.find(leader) else { return Err(not_leader(Some(leader))) };
-        let clock = &self.0.env.clock;
+        let Some(info) = self.view.book.find(leader) else { return Err(not_leader(Some(leader))) };
+        let clock = &self.view.local.env.clock;
         let started_us = clock.monotonic_us();
-        let Ok(Some(client)) = tokio::time::timeout(limit, self.0.connect_admin(leader)).await
+        let Ok(Some(client)) = tokio::time::timeout(limit, self.view.connect_admin(leader)).await
         else {
             let addr = info.peer_addr;
             let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
@@ -167,7 +179,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitReply>, Status> {
         let permit = Permit::check("Init", &request, None)?;
         let request = request.get_ref();
-        let work = async { bootstrap::init(&self.0, request, None).await.map_err(to_status) };
+        let work = async { self.bootstrap.init(request, None).await.map_err(to_status) };
         permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
     }
 
@@ -177,7 +189,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::InitReply>, Status> {
         let permit = Permit::check("InitWithAuth", &request, None)?;
         let (request, admin) = (request.get_ref(), Some(&permit.caller));
-        let work = async { bootstrap::init(&self.0, request, admin).await.map_err(to_status) };
+        let work = async { self.bootstrap.init(request, admin).await.map_err(to_status) };
         permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
     }
 
@@ -190,7 +202,7 @@ impl Admin for AdminService {
         let (limit, request) = (working_limit(timeout), request.into_inner());
         let v1::AdoptNodesRequest { dry_run, force, from, .. } = &request;
         let detail = format!("dry_run={dry_run} force={force} from_export={}", !from.is_empty());
-        let adopting = Box::pin(adoption::adopt_nodes(&self.0, request, limit));
+        let adopting = Box::pin(self.adoption.adopt_nodes(request, limit));
         permit.audit(detail, async { adopting.await.map_err(to_status) }).await.map(Response::new)
     }
 
@@ -201,8 +213,8 @@ impl Admin for AdminService {
         Permit::check("Status", &request, request.get_ref().header.as_ref())?;
         let request = request.get_ref();
         let header = header_of(request.header.as_ref()).map_err(to_status)?;
-        self.0.serving.get(&header).map_err(to_status)?;
-        let reply = Box::pin(self.0.status(request.local)).await;
+        self.view.serving.get(&header).map_err(to_status)?;
+        let reply = Box::pin(self.status.collect(request.local)).await;
         reply.map(Response::new).map_err(to_status)
     }
 
@@ -211,7 +223,10 @@ impl Admin for AdminService {
         request: Request<v1::DiagnosticsRequest>,
     ) -> Result<Response<v1::DiagnosticsReply>, Status> {
         let parsed = self.open("Diagnostics", request)?;
-        Box::pin(self.0.diagnostics(&parsed.message)).await.map(Response::new).map_err(to_status)
+        Box::pin(self.diagnostics.collect(&parsed.message))
+            .await
+            .map(Response::new)
+            .map_err(to_status)
     }
 
     async fn hot(
@@ -219,7 +234,7 @@ impl Admin for AdminService {
         request: Request<v1::HotRequest>,
     ) -> Result<Response<v1::HotReply>, Status> {
         let parsed = self.open("Hot", request)?;
-        let reply = Box::pin(self.0.hot(&parsed.message, &parsed.permit.caller)).await;
+        let reply = Box::pin(self.diagnostics.hot(&parsed.message, &parsed.permit.caller)).await;
         reply.map(Response::new).map_err(to_status)
     }
 
@@ -228,7 +243,7 @@ impl Admin for AdminService {
         request: Request<v1::HistoryRequest>,
     ) -> Result<Response<v1::HistoryReply>, Status> {
         self.open("History", request)?;
-        Ok(Response::new(self.0.own_history()))
+        Ok(Response::new(self.recorder.own_history()))
     }
 
     manager_methods! {
@@ -289,7 +304,7 @@ impl Admin for AdminService {
             |mut admin, parsed| Box::pin(async move { admin.get_auth(parsed).await }),
         );
         let mut reply = from_manager.await?;
-        self.0.authority.add_privileged_names(reply.get_mut());
+        self.authority.add_privileged_names(reply.get_mut());
         Ok(reply)
     }
 
@@ -313,7 +328,7 @@ impl Admin for AdminService {
             |mut admin, parsed| Box::pin(async move { admin.change_auth(parsed).await });
         let mut reply =
             self.on_manager_leader(("ChangeAuth", detail), request, local, remote).await?;
-        self.0.authority.add_privileged_names(reply.get_mut());
+        self.authority.add_privileged_names(reply.get_mut());
         Ok(reply)
     }
 
@@ -343,7 +358,7 @@ impl Admin for AdminService {
         match from_manager.await {
             // The manager's leader still runs an older release.
             Err(status) if status.code() == Code::Unimplemented => {
-                self.0.upgrade_status_from_links().map(Response::new).ok_or(status)
+                self.status.upgrade_status_from_links().map(Response::new).ok_or(status)
             }
             reply => reply,
         }
@@ -366,7 +381,7 @@ impl AdminService {
         parsed: ParsedRequest<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyReply>, Status> {
         let id = GroupId(parsed.message.group);
-        match self.0.leader_of(id).map_err(to_status)? {
+        match self.view.leader_of(id).map_err(to_status)? {
             verify::Leader::Here(group) => {
                 let compared = Box::pin(group.verify_voters(parsed.limit)).await;
                 let compared = compared.map_err(to_status)?;

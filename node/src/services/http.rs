@@ -1,12 +1,12 @@
 //! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests), `/metrics` (Prometheus) and the
 //! web console at `/`. Only `/metrics` and the console's data need a credential.
 
-mod console;
+pub(crate) mod console;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_auth::Caller;
+use annulus_auth::{Authority, Caller};
 use annulus_runtime::OnEnd;
 use annulus_server::KvService;
 use annulus_types::{Error, ErrorKind};
@@ -19,70 +19,78 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use prometheus::{Registry, TEXT_FORMAT};
+use prometheus::TEXT_FORMAT;
 use tower::util::MapRequest;
 
 use super::guard::authenticate;
+use super::http::console::Console;
 use super::incoming::{Accepted, Acceptor};
-use super::metrics;
-use crate::Node;
-use crate::report::health;
+use super::metrics::Metrics;
+use crate::local::Local;
+use crate::report::health::Readiness;
+use crate::state::plain_text::PlainTextClients;
 
 /// Limits both the time to send a request header and the time that a connection may be idle.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves until the node stops. Connections come from the node's `Env`, which rules out `axum::serve`.
-pub(super) async fn run(
-    node: Arc<Node>,
-    registry: Registry,
-    kv: KvService,
-    mut acceptor: Acceptor,
-) {
-    // Load balancers probe with HEAD and OPTIONS too, so every method is accepted.
-    let router = Router::new()
-        .route("/healthz", any(async || "alive\n"))
-        .route("/readyz", any(readiness))
-        .route("/metrics", any(scrape))
-        .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
-        .with_state((Arc::clone(&node), registry))
-        .merge(console::routes(&node, kv));
-    loop {
-        let Accepted { stream, connection, permit } = tokio::select! {
-            accepted = acceptor.next() => accepted,
-            _ = node.env.tasks.stop_requested() => return,
-        };
-        let authority = Arc::clone(&node.authority);
-        let (connection, plain_text) = (Arc::new(connection), Arc::clone(&node.setup.plain_text));
-        let service = MapRequest::new(router.clone(), move |mut request: Request<Incoming>| {
-            plain_text.record(&connection, &request);
-            let caller = authenticate(&authority, &connection, &request);
-            request.extensions_mut().insert(caller);
-            request
-        });
-        let (service, tasks) = (TowerToHyperService::new(service), node.env.tasks.clone());
-        node.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
-            let _permit = permit;
-            let connection = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEADER_TIMEOUT)
-                .serve_connection(TokioIo::new(stream), service);
-            let mut connection = std::pin::pin!(connection);
-            let result = tokio::select! {
-                result = connection.as_mut() => result,
-                _ = tasks.stop_requested() => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.await
-                }
+pub(crate) struct HttpServer {
+    pub(crate) local: Arc<Local>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) plain_text: Arc<PlainTextClients>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) metrics: Metrics,
+    pub(crate) console: Console,
+}
+
+impl HttpServer {
+    /// Serves until the node stops. Connections come from the node's `Env`, which rules out `axum::serve`.
+    pub(super) async fn run(self, kv: KvService, mut acceptor: Acceptor) {
+        // Load balancers probe with HEAD and OPTIONS too, so every method is accepted.
+        let router = Router::new()
+            .route("/healthz", any(async || "alive\n"))
+            .route("/readyz", any(readiness).with_state(self.readiness))
+            .route("/metrics", any(scrape).with_state(Arc::new(self.metrics)))
+            .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
+            .merge(self.console.routes(kv));
+        loop {
+            let Accepted { stream, connection, permit } = tokio::select! {
+                accepted = acceptor.next() => accepted,
+                _ = self.local.env.tasks.stop_requested() => return,
             };
-            if let Err(error) = result {
-                tracing::debug!(%error, "HTTP connection failed");
-            }
-        });
+            let authority = Arc::clone(&self.authority);
+            let (connection, plain_text) = (Arc::new(connection), Arc::clone(&self.plain_text));
+            let service = MapRequest::new(router.clone(), move |mut request: Request<Incoming>| {
+                plain_text.record(&connection, &request);
+                let caller = authenticate(&authority, &connection, &request);
+                request.extensions_mut().insert(caller);
+                request
+            });
+            let (service, tasks) =
+                (TowerToHyperService::new(service), self.local.env.tasks.clone());
+            self.local.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
+                let _permit = permit;
+                let connection = hyper::server::conn::http1::Builder::new()
+                    .timer(TokioTimer::new())
+                    .header_read_timeout(HEADER_TIMEOUT)
+                    .serve_connection(TokioIo::new(stream), service);
+                let mut connection = std::pin::pin!(connection);
+                let result = tokio::select! {
+                    result = connection.as_mut() => result,
+                    _ = tasks.stop_requested() => {
+                        connection.as_mut().graceful_shutdown();
+                        connection.await
+                    }
+                };
+                if let Err(error) = result {
+                    tracing::debug!(%error, "HTTP connection failed");
+                }
+            });
+        }
     }
 }
 
-async fn readiness(State((node, _)): State<(Arc<Node>, Registry)>) -> (StatusCode, String) {
-    match health::not_ready(&node) {
+async fn readiness(State(readiness): State<Arc<Readiness>>) -> (StatusCode, String) {
+    match readiness.not_ready() {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
@@ -110,14 +118,13 @@ fn refusal_with(error: &Error, message: &str) -> Response {
 }
 
 async fn scrape(
-    State((node, registry)): State<(Arc<Node>, Registry)>,
+    State(metrics): State<Arc<Metrics>>,
     Extension(caller): Extension<Caller>,
 ) -> Response {
     if let Some(denial) = deny(&caller, "/metrics") {
         return denial;
     }
-    let assessment = node.recent_assessment().await;
-    match metrics::render(&node, &registry, assessment.as_deref()) {
+    match metrics.render().await {
         Ok(text) => ([(header::CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }

@@ -1,37 +1,59 @@
 //! The metrics page. Request metrics accumulate in a registry; everything else is sampled at each scrape.
 
+use std::sync::Arc;
+
+use annulus_auth::Authority;
 use annulus_health::Verdict;
 use annulus_proto::v1;
 use annulus_raft::Host;
+use annulus_runtime::Env;
 use annulus_runtime::blocking::in_place;
-use annulus_types::Role;
+use annulus_types::{NodeInfo, Role};
 use prometheus::{
     Counter, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result, TextEncoder,
 };
 
-use crate::report::health;
-use crate::state::monitor::Assessment;
-use crate::{ManagerLeader, Node, process, space};
+use crate::connections::Connections;
+use crate::local::Local;
+use crate::report::diagnostics::Diagnostics;
+use crate::report::health::Readiness;
+use crate::report::monitor::{Assessment, Monitor};
+use crate::store::Store;
+use crate::view::{ClusterView, ManagerLeader};
+use crate::{Options, process, space};
 
-/// Renders the metrics in `registry` and the node's current state in the Prometheus text format.
-pub(super) fn render(
-    node: &Node,
-    registry: &Registry,
-    assessment: Option<&Assessment>,
-) -> Result<String> {
-    let samples = Samples(Registry::new());
-    let own = in_place(|| node.own_diagnostics());
-    samples.node(node, &own)?;
-    samples.storage(node, &own)?;
-    samples.process(&own)?;
-    samples.security(node)?;
-    samples.manager(node)?;
-    assessment.map_or(Ok(()), |assessment| samples.health(node, assessment))?;
-    if let Some(host) = node.opening_host() {
-        samples.replication(&host)?;
-        samples.groups(&host)?;
+/// The sources of the metrics page.
+pub(crate) struct Metrics {
+    pub(crate) local: Arc<Local>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) store: Store,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) peer_connections: Connections,
+    pub(crate) registry: Registry,
+}
+
+impl Metrics {
+    /// Renders the metrics in the registry and the node's current state in the Prometheus text format.
+    pub(super) async fn render(&self) -> Result<String> {
+        let Self { local, view, .. } = self;
+        let assessment = self.monitor.recent_assessment().await;
+        let samples = Samples(Registry::new());
+        let own = in_place(|| self.diagnostics.own());
+        samples.node(&local.info, &self.readiness, &self.peer_connections, &own)?;
+        samples.storage(&local.options, view, &self.store, &own)?;
+        samples.process(&own)?;
+        samples.security(&local.options, &self.authority)?;
+        samples.manager(view)?;
+        assessment.map_or(Ok(()), |assessment| samples.health(&local.env, &assessment))?;
+        if let Some(host) = view.opening_host() {
+            samples.replication(&host)?;
+            samples.groups(&host)?;
+        }
+        TextEncoder::new().encode_to_string(&[samples.0.gather(), self.registry.gather()].concat())
     }
-    TextEncoder::new().encode_to_string(&[samples.0.gather(), registry.gather()].concat())
 }
 
 struct Samples(Registry);
@@ -60,21 +82,22 @@ impl Samples {
         Ok(())
     }
 
-    fn node(&self, node: &Node, own: &v1::NodeDiagnostics) -> Result<()> {
+    fn node(
+        &self,
+        info: &NodeInfo,
+        readiness: &Readiness,
+        peer_connections: &Connections,
+        own: &v1::NodeDiagnostics,
+    ) -> Result<()> {
         let labels = ["node", "zone", "release", "commit"];
         self.family("annulus_node_info", "Always 1.", &labels)?
-            .with_label_values(&[
-                &node.info.id.to_string(),
-                &node.info.zone,
-                &own.release,
-                &own.commit,
-            ])
+            .with_label_values(&[&info.id.to_string(), &info.zone, &own.release, &own.commit])
             .set(1.0);
-        let is_ready = health::not_ready(node).is_none();
+        let is_ready = readiness.not_ready().is_none();
         self.gauge("annulus_node_ready", "1 if the node can serve requests.", is_ready.into())?;
         let open = self.family("annulus_connections", "Open incoming connections.", &["port"])?;
         open.with_label_values(&["client"]).set(own.client_connections as f64);
-        open.with_label_values(&["peer"]).set(node.peer_connections.count() as f64);
+        open.with_label_values(&["peer"]).set(peer_connections.count() as f64);
         let help = "Client connections that the limit on open files allows.";
         self.gauge("annulus_max_client_connections", help, own.max_client_connections)?;
         let up = self.family("annulus_link_up", "1 if the link to a peer is up.", &["peer"])?;
@@ -90,7 +113,7 @@ impl Samples {
         Ok(())
     }
 
-    fn health(&self, node: &Node, Assessment { report, at, .. }: &Assessment) -> Result<()> {
+    fn health(&self, env: &Env, Assessment { report, at, .. }: &Assessment) -> Result<()> {
         let help = "Problems in the cluster, by the name of the check and the affected node.";
         let findings =
             self.family("annulus_health_findings", help, &["check", "severity", "node"])?;
@@ -105,13 +128,13 @@ impl Samples {
         }
         let help = "Health checks that could not run.";
         self.gauge("annulus_health_skipped_checks", help, report.skipped.len() as u64)?;
-        let age_us = node.env.clock.boot().since(*at).as_micros() as u64;
+        let age_us = env.clock.boot().since(*at).as_micros() as u64;
         self.seconds("annulus_health_age_seconds", "Age of the findings.", age_us)
     }
 
     /// Covers nodes that cannot be scraped, and needs no reply from any of them.
-    fn manager(&self, node: &Node) -> Result<()> {
-        let ManagerLeader::Here(manager) = node.manager_leader() else { return Ok(()) };
+    fn manager(&self, view: &ClusterView) -> Result<()> {
+        let ManagerLeader::Here(manager) = view.manager_leader() else { return Ok(()) };
         let Ok(state) = manager.state() else { return Ok(()) };
         let help = "1 if the manager gets no heartbeats from a node. Only on the manager's leader.";
         let down = self.family("annulus_manager_node_down", help, &["node"])?;
@@ -122,16 +145,22 @@ impl Samples {
         Ok(())
     }
 
-    fn storage(&self, node: &Node, own: &v1::NodeDiagnostics) -> Result<()> {
-        let engine = node.engine.stats();
-        let wal_bytes = node.host().map_or(0, |host| host.wal().stats().bytes_on_disk);
+    fn storage(
+        &self,
+        options: &Options,
+        view: &ClusterView,
+        store: &Store,
+        own: &v1::NodeDiagnostics,
+    ) -> Result<()> {
+        let engine = store.engine.stats();
+        let wal_bytes = view.host().map_or(0, |host| host.wal().stats().bytes_on_disk);
         for (name, help, value) in [
             ("annulus_disk_free_bytes", "Free disk space.", own.disk_free_bytes),
             ("annulus_disk_size_bytes", "Size of the data disk.", own.disk_total_bytes),
             (
                 "annulus_disk_reserve_bytes",
                 "Free space below which the node accepts only deletions.",
-                space::reserve(&node.options, own.disk_total_bytes),
+                space::reserve(options, own.disk_total_bytes),
             ),
             (
                 "annulus_node_slow_disk",
@@ -143,7 +172,7 @@ impl Samples {
             (
                 "annulus_engine_write_buffer_bytes",
                 "Applied changes that the engine has yet to write.",
-                node.engine.backlog() as u64,
+                store.engine.backlog() as u64,
             ),
             (
                 "annulus_engine_compaction_backlog_runs",
@@ -187,11 +216,10 @@ impl Samples {
         self.counter("annulus_log_dropped_lines_total", help, process::dropped_log_lines())
     }
 
-    fn security(&self, node: &Node) -> Result<()> {
-        let authority = &node.authority;
+    fn security(&self, options: &Options, authority: &Authority) -> Result<()> {
         let help = "Audit records that went to the node's log because the audit log failed.";
         self.counter("annulus_audit_lost_records_total", help, authority.lost_audit_records())?;
-        let Some(tls) = &node.options.tls else { return Ok(()) };
+        let Some(tls) = &options.tls else { return Ok(()) };
         let help =
             "The first expiry in the node's certificate chain, in seconds since the Unix epoch.";
         self.gauge("annulus_tls_certificate_expiry_seconds", help, tls.expires_at_ms() / 1_000)?;
@@ -279,7 +307,7 @@ impl Samples {
             }
         }
         for (group, replica, _) in host.absent() {
-            if !host.is_frozen(group, replica) {
+            if !host.recovery().is_frozen(group, replica) {
                 halted.with_label_values(&[group.to_string(), replica.to_string()]).set(1.0);
             }
         }

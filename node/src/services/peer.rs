@@ -11,11 +11,27 @@ use annulus_server::deadline::{deadline_of, working_limit};
 use annulus_types::{Error, ErrorKind, NodeId};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::bootstrap::{self, adoption};
-use crate::control::{command, table};
-use crate::{ManagerLeader, Node};
+use crate::bootstrap::Bootstrapper;
+use crate::bootstrap::adoption::Adopter;
+use crate::control::command::Commands;
+use crate::control::replicas::Replicas;
+use crate::join::HostStarter;
+use crate::local::Local;
+use crate::report::replicas::ReplicaReporter;
+use crate::store::Store;
+use crate::view::{ClusterView, ManagerLeader, NO_CLUSTER};
 
-pub(crate) struct PeerService(pub(crate) Arc<Node>);
+pub(crate) struct PeerService {
+    pub(crate) local: Arc<Local>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) store: Store,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) commands: Arc<Commands>,
+    pub(crate) reporter: Arc<ReplicaReporter>,
+    pub(crate) starter: Arc<HostStarter>,
+    pub(crate) bootstrap: Arc<Bootstrapper>,
+    pub(crate) adoption: Arc<Adopter>,
+}
 
 fn to_status(error: Error) -> Status {
     status_of(&error)
@@ -29,10 +45,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        let host = self
-            .0
-            .opening_host()
-            .ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
+        let host = self.view.opening_host().ok_or_else(|| Status::unavailable(NO_CLUSTER))?;
         Ok(Response::new(host.accept_link(request.into_inner())))
     }
 
@@ -40,10 +53,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        let host = self
-            .0
-            .opening_host()
-            .ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
+        let host = self.view.opening_host().ok_or_else(|| Status::unavailable(NO_CLUSTER))?;
         host.accept_snapshot(request.into_inner()).await.map(Response::new)
     }
 
@@ -51,25 +61,25 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::AdoptRequest>,
     ) -> Result<Response<v1::AdoptReply>, Status> {
-        let node = Arc::clone(&self.0);
+        let starter = Arc::clone(&self.starter);
         let request = request.into_inner();
-        self.run_to_completion(async move { bootstrap::adopt(&node, &request).await }).await?;
-        Ok(Response::new(v1::AdoptReply { info: Some((&self.0.info).into()) }))
+        self.run_to_completion(async move { starter.adopt(&request).await }).await?;
+        Ok(Response::new(v1::AdoptReply { info: Some((&self.local.info).into()) }))
     }
 
     async fn describe(
         &self,
         _request: Request<v1::DescribeRequest>,
     ) -> Result<Response<v1::DescribeReply>, Status> {
-        let identity = self.0.data_dir.lock().identity();
+        let identity = self.local.data_dir.lock().identity();
         Ok(Response::new(v1::DescribeReply {
             cluster_id: cluster_bytes(identity.cluster),
-            info: Some((&self.0.info).into()),
+            info: Some((&self.local.info).into()),
             incarnation: identity.incarnation,
             features: annulus_peers::Capabilities::OWN.features,
             machine_version: annulus_peers::MAX_MACHINE_VERSION.into(),
-            can_split: self.0.engine.is_crash_safe(),
-            requires_tls: Some(self.0.options.auth.requires_tls),
+            can_split: self.store.engine.is_crash_safe(),
+            requires_tls: Some(self.local.options.auth.requires_tls),
         }))
     }
 
@@ -77,9 +87,9 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::FoundRequest>,
     ) -> Result<Response<v1::FoundReply>, Status> {
-        let node = Arc::clone(&self.0);
+        let bootstrap = Arc::clone(&self.bootstrap);
         let request = request.into_inner();
-        self.run_to_completion(async move { bootstrap::found(&node, request).await }).await?;
+        self.run_to_completion(async move { bootstrap.found(request).await }).await?;
         Ok(Response::new(v1::FoundReply {}))
     }
 
@@ -87,10 +97,9 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::PushRequest>,
     ) -> Result<Response<v1::PushReply>, Status> {
-        let node = Arc::clone(&self.0);
+        let replicas = Arc::clone(&self.replicas);
         let request = request.into_inner();
-        let handled =
-            self.run_to_completion(async move { table::handle_push(&node, request).await });
+        let handled = self.run_to_completion(async move { replicas.handle_push(request).await });
         handled.await.map(Response::new)
     }
 
@@ -99,7 +108,7 @@ impl Peer for PeerService {
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatReply>, Status> {
         let request = request.into_inner();
-        let manager = match self.0.manager_leader() {
+        let manager = match self.view.manager_leader() {
             ManagerLeader::Here(manager) => manager,
             ManagerLeader::At(node) => return Err(to_status(not_leader(Some(node)))),
             ManagerLeader::Unknown => return Err(to_status(not_leader(None))),
@@ -109,7 +118,7 @@ impl Peer for PeerService {
             && let Some(info) = request.info
         {
             // Record the node's address, which may be new, because the manager sends its commands there.
-            self.0.book.record_self_reported(info.into());
+            self.view.book.record_self_reported(info.into());
         }
         Ok(Response::new(reply))
     }
@@ -119,9 +128,9 @@ impl Peer for PeerService {
         request: Request<v1::CommandRequest>,
     ) -> Result<Response<v1::CommandReply>, Status> {
         let limit = deadline_of(request.metadata()).map(working_limit);
-        let node = Arc::clone(&self.0);
+        let commands = Arc::clone(&self.commands);
         let request = request.into_inner();
-        let done = self.run_to_completion(async move { command::run(&node, request, limit).await });
+        let done = self.run_to_completion(async move { commands.run(request, limit).await });
         done.await.map(Response::new)
     }
 
@@ -129,17 +138,16 @@ impl Peer for PeerService {
         &self,
         _request: Request<v1::SurveyRequest>,
     ) -> Result<Response<v1::SurveyReply>, Status> {
-        Ok(Response::new(Box::pin(self.0.survey()).await))
+        Ok(Response::new(Box::pin(self.reporter.survey()).await))
     }
 
     async fn begin_era(
         &self,
         request: Request<v1::BeginEraRequest>,
     ) -> Result<Response<v1::SurveyReply>, Status> {
-        let node = Arc::clone(&self.0);
+        let adoption = Arc::clone(&self.adoption);
         let request = request.into_inner();
-        let result =
-            self.run_to_completion(async move { adoption::begin_era(&node, &request).await });
+        let result = self.run_to_completion(async move { adoption.begin_era(&request).await });
         result.await.map(Response::new)
     }
 
@@ -147,9 +155,9 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::AppointRequest>,
     ) -> Result<Response<v1::AppointReply>, Status> {
-        let node = Arc::clone(&self.0);
+        let adoption = Arc::clone(&self.adoption);
         let request = request.into_inner();
-        self.run_to_completion(async move { adoption::appoint(&node, request).await }).await?;
+        self.run_to_completion(async move { adoption.appoint(request).await }).await?;
         Ok(Response::new(v1::AppointReply {}))
     }
 }
@@ -166,7 +174,7 @@ impl PeerService {
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
         let (done, finished) = tokio::sync::oneshot::channel();
-        self.0.env.tasks.spawn("peer command", OnEnd::Ignore, async move {
+        self.local.env.tasks.spawn("peer command", OnEnd::Ignore, async move {
             // Sending fails only if the caller has disconnected.
             let _ = done.send(command.await);
         });

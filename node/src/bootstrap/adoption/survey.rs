@@ -7,21 +7,21 @@
 //! checks whether enough nodes remain. Any other rejection aborts the survey.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_peers::ManagerEpoch;
+use annulus_peers::{AddressBook, ManagerEpoch};
 use annulus_proto::convert::{cluster_bytes, cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::peer_client::PeerClient;
+use annulus_runtime::Env;
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{Error, ErrorKind, NodeInfo};
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::Node;
+use crate::local::Local;
 
 /// A node that does not respond within this time is treated as unreachable.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,9 +35,9 @@ pub(super) enum CallError {
 }
 
 /// Resolves client addresses to peer addresses. Also returns an error message for each address that failed.
-pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<String>, Vec<String>) {
+pub(super) async fn resolve(env: &Env, endpoints: &[String]) -> (Vec<String>, Vec<String>) {
     let lookups = endpoints.iter().map(|addr| async move {
-        match tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(peer_addr_of(node, addr))).await {
+        match tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(peer_addr_of(env, addr))).await {
             Ok(Ok(peer)) => Ok(peer),
             Ok(Err(why)) => Err(format!("{addr}: {why}")),
             Err(_) => Err(format!("{addr}: the request timed out")),
@@ -53,8 +53,8 @@ pub(super) async fn resolve(node: &Arc<Node>, endpoints: &[String]) -> (Vec<Stri
     (peers, unknown)
 }
 
-async fn peer_addr_of(node: &Node, addr: &str) -> Result<String, String> {
-    let connecting = annulus_peers::channel(&node.env, addr).await;
+async fn peer_addr_of(env: &Env, addr: &str) -> Result<String, String> {
+    let connecting = annulus_peers::channel(env, addr).await;
     let channel = connecting.map_err(|_| "cannot connect".to_owned())?;
     let mut client = AdminClient::new(channel).max_decoding_message_size(DECODE_BYTES);
     let request = v1::StatusRequest { header: None, local: true };
@@ -69,13 +69,13 @@ pub(super) type Rpc<R> =
 
 /// Runs an RPC on a dedicated connection.
 pub(super) async fn call<R>(
-    node: &Node,
+    env: &Env,
     addr: &str,
     limit: Duration,
     rpc: Rpc<R>,
 ) -> Result<R, CallError> {
     let attempt = async {
-        let connecting = annulus_peers::channel(&node.env, addr);
+        let connecting = annulus_peers::channel(env, addr);
         let Ok(Ok(channel)) = tokio::time::timeout(SURVEY_TIMEOUT.min(limit), connecting).await
         else {
             return Err(CallError::Unreachable(format!("cannot connect to a node at {addr}")));
@@ -101,7 +101,7 @@ pub(super) async fn call<R>(
 
 /// Requests the state of one node. If a manager epoch is given, the node persists it before it replies.
 async fn survey_node(
-    node: &Node,
+    local: &Local,
     addr: &str,
     epoch: Option<ManagerEpoch>,
 ) -> Result<v1::SurveyReply, CallError> {
@@ -109,13 +109,13 @@ async fn survey_node(
         let rpc: Rpc<v1::SurveyReply> = Box::new(|mut client| {
             Box::pin(async move { client.survey(v1::SurveyRequest {}).await })
         });
-        return call(node, addr, SURVEY_TIMEOUT, rpc).await;
+        return call(&local.env, addr, SURVEY_TIMEOUT, rpc).await;
     };
-    let cluster_id = cluster_bytes(node.data_dir.lock().identity().cluster);
+    let cluster_id = cluster_bytes(local.data_dir.lock().identity().cluster);
     let request = v1::BeginEraRequest { cluster_id, era, manager_incarnation: incarnation };
     let rpc: Rpc<v1::SurveyReply> =
         Box::new(|mut client| Box::pin(async move { client.begin_era(request).await }));
-    call(node, addr, COMMAND_TIMEOUT, rpc).await
+    call(&local.env, addr, COMMAND_TIMEOUT, rpc).await
 }
 
 /// Surveys this node, the nodes at `peers`, and all nodes that they know, and returns the replies by node id. If an
@@ -125,13 +125,14 @@ async fn survey_node(
 /// # Errors
 /// Fails if a node rejects the request, or if two nodes have the same id.
 pub(super) async fn survey_all(
-    node: &Arc<Node>,
+    local: &Local,
+    book: &AddressBook,
     peers: &[String],
     epoch: Option<ManagerEpoch>,
 ) -> Result<BTreeMap<u32, v1::SurveyReply>, Error> {
-    let own = node.data_dir.lock().identity().cluster;
+    let own = local.data_dir.lock().identity().cluster;
     let mut known: BTreeSet<String> = peers.iter().cloned().collect();
-    known.extend(node.book.all().into_iter().map(|info| info.peer_addr));
+    known.extend(book.all().into_iter().map(|info| info.peer_addr));
     let mut visited: BTreeSet<String> = BTreeSet::new();
     let mut replies: BTreeMap<u32, v1::SurveyReply> = BTreeMap::new();
     loop {
@@ -140,7 +141,7 @@ pub(super) async fn survey_all(
             return Ok(replies);
         }
         visited.extend(next.iter().cloned());
-        let requests = next.iter().map(|addr| Box::pin(survey_node(node, addr, epoch)));
+        let requests = next.iter().map(|addr| Box::pin(survey_node(local, addr, epoch)));
         let results = futures_util::future::join_all(requests).await;
         for (addr, result) in next.iter().zip(results) {
             let is_requested = peers.contains(addr);
@@ -176,7 +177,7 @@ pub(super) async fn survey_all(
                 return Err(Error::bad_request("nodes", message));
             }
             known.extend(reply.book.iter().map(|info| info.peer_addr.clone()));
-            node.book.record_self_reported(NodeInfo::from(info));
+            book.record_self_reported(NodeInfo::from(info));
             replies.insert(id, reply);
         }
     }

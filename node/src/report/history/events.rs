@@ -9,27 +9,28 @@ use annulus_proto::v1::{self, EventKind};
 use annulus_raft::{LeaderChange, Succession};
 use annulus_types::{GroupId, NodeId};
 
-use crate::Node;
+use super::Recorder;
 
 /// Each kind has its own limit, so that many transfers do not displace a failover.
 const MAX_PER_KIND: usize = 200;
 
-impl Node {
+impl Recorder {
     /// Newest first.
     pub(super) fn past_events(&self) -> Vec<v1::PastEvent> {
-        let (id, clock) = (self.info.id, &self.env.clock);
-        let uptime_ms = clock.monotonic_us().saturating_sub(self.started_us) / 1_000;
+        let (id, clock) = (self.local.info.id, &self.local.env.clock);
+        let uptime_ms = self.local.uptime_ms();
         let release = format!("release {}", env!("CARGO_PKG_VERSION"));
         let started = event(EventKind::Node, format!("node {id} started"), release);
         let mut events = vec![v1::PastEvent { age_ms: uptime_ms, ..started }];
 
-        let changes = self.opening_host().map(|host| host.leader_changes()).unwrap_or_default();
+        let changes =
+            self.view.opening_host().map(|host| host.leader_changes()).unwrap_or_default();
         events.extend(changes.iter().map(|change| v1::PastEvent {
             age_ms: clock.boot().since(change.at).as_millis() as u64,
             ..leader_event(id, change)
         }));
 
-        let state = self.manager().and_then(|manager| manager.state().ok());
+        let state = self.view.manager().and_then(|manager| manager.state().ok());
         self.read_manager_clock();
         let (history, now_ms) = (self.history.lock(), self.boot_ms());
         let decided = state.iter().flat_map(|state| manager_events(state));

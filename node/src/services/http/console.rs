@@ -9,7 +9,7 @@
 mod cluster;
 mod history;
 mod keys;
-mod snapshot;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
 mod traffic;
@@ -38,8 +38,10 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use self::snapshot::Snapshot;
+use super::console::snapshot::Sources;
 use super::refusal;
-use crate::Node;
+use crate::local::Local;
+use crate::report::history::Recorder;
 
 /// A snapshot is served for this long after its collection has finished.
 const SNAPSHOT_REUSE: Duration = Duration::from_secs(1);
@@ -66,28 +68,48 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
-struct Console {
-    node: Arc<Node>,
+pub(crate) struct Console {
+    sources: Sources,
+    recorder: Arc<Recorder>,
     /// Locked during a collection, so that concurrent requests wait for it instead of starting their own.
     latest: Mutex<Option<Arc<Snapshot>>>,
     /// The JSON of the history, and when its collection finished. Locked like `latest`.
     history: Mutex<Option<(String, BootTime)>>,
 }
 
-pub(super) fn routes(node: &Arc<Node>, kv: KvService) -> Router {
-    let (latest, history) = Default::default();
-    let console = Arc::new(Console { node: Arc::clone(node), latest, history });
-    let mut router = Router::new()
-        .route("/api/cluster", get(show_cluster))
-        .route("/api/locate", get(locate))
-        .route("/api/history", get(show_history))
-        .with_state(console)
-        .merge(keys::routes(node, kv))
-        .route_layer(from_fn_with_state(Arc::clone(node), admit));
-    for (path, content_type, text) in FILES {
-        router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)));
+impl Console {
+    pub(crate) fn new(sources: Sources, recorder: Arc<Recorder>) -> Self {
+        Self { sources, recorder, latest: Mutex::default(), history: Mutex::default() }
     }
-    router.layer(map_response(protect))
+
+    pub(super) fn routes(self, kv: KvService) -> Router {
+        let local = Arc::clone(&self.sources.local);
+        let keys = keys::routes(&local.options, Arc::clone(&self.sources.authority), kv);
+        let mut router = Router::new()
+            .route("/api/cluster", get(show_cluster))
+            .route("/api/locate", get(locate))
+            .route("/api/history", get(show_history))
+            .with_state(Arc::new(self))
+            .merge(keys)
+            .route_layer(from_fn_with_state(local, admit));
+        for (path, content_type, text) in FILES {
+            router = router.route(path, get(([(header::CONTENT_TYPE, content_type)], text)));
+        }
+        router.layer(map_response(protect))
+    }
+
+    async fn snapshot(&self) -> Arc<Snapshot> {
+        let mut latest = self.latest.lock().await;
+        match &*latest {
+            Some(snapshot) if snapshot.age(&self.sources.local.env) < SNAPSHOT_REUSE => {
+                Arc::clone(snapshot)
+            }
+            previous => {
+                let next = Box::pin(Snapshot::collect(&self.sources, previous.as_deref())).await;
+                Arc::clone(latest.insert(Arc::new(next)))
+            }
+        }
+    }
 }
 
 async fn protect(mut response: Response) -> Response {
@@ -104,13 +126,14 @@ async fn protect(mut response: Response) -> Response {
 
 /// Guards the data endpoints.
 async fn admit(
-    State(node): State<Arc<Node>>,
+    State(local): State<Arc<Local>>,
     Extension(caller): Extension<Caller>,
     request: Request,
     next: Next,
 ) -> Response {
     let host = request.headers().get(header::HOST).map(HeaderValue::as_bytes);
-    if !node.options.auth.requires_tls && !host.is_some_and(|host| is_own_host(host, &node.info)) {
+    if !local.options.auth.requires_tls && !host.is_some_and(|host| is_own_host(host, &local.info))
+    {
         let text = "without TLS, open the console by IP address, as localhost, or by the host name that this node \
             advertises\n";
         return (StatusCode::MISDIRECTED_REQUEST, text).into_response();
@@ -145,27 +168,14 @@ async fn show_cluster(
 }
 
 async fn show_history(State(console): State<Arc<Console>>) -> Response {
-    let (mut latest, clock) = (console.history.lock().await, &console.node.env.clock);
+    let (mut latest, clock) = (console.history.lock().await, &console.sources.local.env.clock);
     match &*latest {
         Some((json, at)) if clock.boot().since(*at) < HISTORY_REUSE => reply(json.clone()),
         _ => {
             let at_ms = clock.wall_ms();
-            let all = Box::pin(console.node.collect_history()).await;
+            let all = Box::pin(console.recorder.collect_history()).await;
             let json = in_place(|| history::describe(&all, at_ms).to_string());
             reply(latest.insert((json, clock.boot())).0.clone())
-        }
-    }
-}
-
-impl Console {
-    async fn snapshot(&self) -> Arc<Snapshot> {
-        let mut latest = self.latest.lock().await;
-        match &*latest {
-            Some(snapshot) if snapshot.age(&self.node) < SNAPSHOT_REUSE => Arc::clone(snapshot),
-            previous => {
-                let next = Box::pin(Snapshot::collect(&self.node, previous.as_deref())).await;
-                Arc::clone(latest.insert(Arc::new(next)))
-            }
         }
     }
 }
@@ -188,7 +198,7 @@ async fn locate(State(console): State<Arc<Console>>, uri: Uri) -> Response {
         Ok(key) => key,
         Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
     };
-    let (token, table) = (token_of(&key), console.node.tables.current());
+    let (token, table) = (token_of(&key), console.sources.view.tables.current());
     let Some(shard) = table.as_ref().and_then(|table| table.shard_of(token)) else {
         return refusal(&Error::not_ready("this node has no routing table yet"));
     };

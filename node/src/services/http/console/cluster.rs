@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use serde::Serialize;
 
 use super::traffic::{Traffic, cpu_percent};
-use crate::state::monitor::Assessment;
+use crate::report::monitor::Assessment;
 
 #[derive(Serialize)]
 pub(super) struct Cluster {

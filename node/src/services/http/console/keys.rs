@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use annulus_auth::Caller;
+use annulus_auth::{Authority, Caller};
 use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_server::Kv as _;
@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{key_of, parameter, printable, refusal, reply};
-use crate::Node;
+use crate::Options;
 
 const PAGE_KEYS: u32 = 50;
 const PREVIEW_BYTES: usize = 4_096;
@@ -35,17 +35,19 @@ const MAX_TICKETS: u32 = 1_000;
 const LISTED_WAITERS: usize = 20;
 
 struct Browser {
-    node: Arc<Node>,
+    /// The `console-keys` setting.
+    setting: Option<bool>,
+    authority: Arc<Authority>,
     kv: KvService,
     budget: ReplyBudget,
 }
 
-pub(super) fn routes(node: &Arc<Node>, kv: KvService) -> Router {
-    let budget = ReplyBudget::new(node.options.memory.replies);
+pub(super) fn routes(options: &Options, authority: Arc<Authority>, kv: KvService) -> Router {
+    let budget = ReplyBudget::new(options.memory.replies);
     Router::new()
         .route("/api/keys", get(serve))
         .route("/api/key", get(serve))
-        .with_state(Arc::new(Browser { node: Arc::clone(node), kv, budget }))
+        .with_state(Arc::new(Browser { setting: options.console_keys, authority, kv, budget }))
 }
 
 /// Explains why the browser is off, if it is. Without access control, an HTTP port that was opened or proxied for
@@ -68,8 +70,7 @@ async fn serve(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Response {
-    let Node { options, authority, .. } = &*browser.node;
-    if let Some(reason) = why_off(options.console_keys, authority.is_enabled()) {
+    if let Some(reason) = why_off(browser.setting, browser.authority.is_enabled()) {
         return (StatusCode::NOT_FOUND, format!("{reason}\n")).into_response();
     }
     let (viewer, query) = (Viewer { browser: &browser, caller }, uri.query().unwrap_or_default());
@@ -161,7 +162,7 @@ impl Viewer<'_> {
 
     /// Also updates `found`, so that a lock's holder and fencing token belong to the lease that is shown.
     async fn lease_of(&self, key: &[u8], found: &mut v1::GetReply) -> Result<Value, Error> {
-        let Browser { node, kv, .. } = self.browser;
+        let Browser { authority, kv, .. } = self.browser;
         let get = v1::GetKeyLeaseRequest { header: None, key: key.to_vec().into() };
         let v1::GetKeyLeaseReply { lease, version, value, .. } =
             message_of(kv.get_key_lease(self.request(get)).await)?;
@@ -170,7 +171,7 @@ impl Viewer<'_> {
         }
         (found.version, found.value) = (version, value);
         // Other users may inspect only their own leases, and trying would fill the audit log with refusals.
-        if node.authority.is_enabled() && !self.caller.is_admin() {
+        if authority.is_enabled() && !self.caller.is_admin() {
             return Ok(json!({ "id": lease }));
         }
         let inspect = v1::InspectLeaseRequest { lease, ..Default::default() };

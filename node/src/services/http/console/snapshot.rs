@@ -1,16 +1,22 @@
 //! Collects everything that the console shows. All sources are queried concurrently and have timeouts, so a dead node
 //! or manager delays a snapshot by about a second and leaves its fields empty.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_auth::Authority;
 use annulus_proto::v1;
+use annulus_runtime::Env;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::traffic::Traffic;
+use crate::local::Local;
 use crate::relay::forwarded_request;
-use crate::report::health;
-use crate::{ManagerLeader, Node};
+use crate::report::diagnostics::Diagnostics;
+use crate::report::health::Readiness;
+use crate::report::monitor::Monitor;
+use crate::view::{ClusterView, ManagerLeader};
 
 /// The timeout for the manager's moves and splits, excluding network latency.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -20,6 +26,16 @@ const HOT_SHARDS: u32 = 100;
 const HOT_KEYS: usize = 8;
 /// The number of finished moves and splits that are listed after the unfinished ones.
 const FINISHED_CHANGES: usize = 5;
+
+/// The components that a snapshot is collected from.
+pub(crate) struct Sources {
+    pub(crate) local: Arc<Local>,
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) diagnostics: Arc<Diagnostics>,
+    pub(crate) monitor: Arc<Monitor>,
+}
 
 /// The cluster at one moment.
 #[derive(Default)]
@@ -34,23 +50,24 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    pub(super) fn age(&self, node: &Node) -> Duration {
-        Duration::from_micros(node.env.clock.monotonic_us().saturating_sub(self.finished_us))
+    pub(super) fn age(&self, env: &Env) -> Duration {
+        Duration::from_micros(env.clock.monotonic_us().saturating_sub(self.finished_us))
     }
 
-    pub(super) async fn collect(node: &Node, previous: Option<&Self>) -> Self {
-        let previous = previous.filter(|it| it.age(node) < MAX_COMPARED_AGE);
-        let itself = node.authority.node();
+    pub(super) async fn collect(sources: &Sources, previous: Option<&Self>) -> Self {
+        let Sources { local, authority, readiness, diagnostics, monitor, .. } = sources;
+        let previous = previous.filter(|it| it.age(&local.env) < MAX_COMPARED_AGE);
+        let itself = authority.node();
         let busiest = v1::HotRequest { limit: HOT_SHARDS, ..Default::default() };
         let (assessment, hot, plans) = tokio::join!(
-            Box::pin(node.assess()),
-            Box::pin(node.hot(&busiest, &itself)),
-            Box::pin(fetch_plans(node)),
+            Box::pin(monitor.assess()),
+            Box::pin(diagnostics.hot(&busiest, &itself)),
+            Box::pin(fetch_plans(&sources.view)),
         );
-        let (finished_us, at_ms) = (node.env.clock.monotonic_us(), node.env.clock.wall_ms());
-        let mut view = json!({ "node": node.info.id.0, "at_ms": at_ms });
+        let (finished_us, at_ms) = (local.env.clock.monotonic_us(), local.env.clock.wall_ms());
+        let mut view = json!({ "node": local.info.id.0, "at_ms": at_ms });
         let Some(assessment) = assessment else {
-            view["verdict"] = waiting(node);
+            view["verdict"] = waiting(local.info.id.0, readiness.not_ready());
             return Self { json: view.to_string(), finished_us, ..Self::default() };
         };
         let (measurements, mut hot) =
@@ -79,8 +96,7 @@ impl Snapshot {
 }
 
 /// Takes the place of the verdict while the node is not part of a running cluster.
-fn waiting(node: &Node) -> Value {
-    let (id, reason) = (node.info.id.0, health::not_ready(node));
+fn waiting(id: u32, reason: Option<String>) -> Value {
     let finding = json!({
         "check": "not-serving",
         "severity": "warning",
@@ -92,16 +108,16 @@ fn waiting(node: &Node) -> Value {
 }
 
 /// Asks the manager's leader for its moves and splits, including the finished ones.
-async fn fetch_plans(node: &Node) -> Option<(Vec<v1::Move>, v1::GrowthStatus)> {
-    let limit = node.with_latency(MANAGER_TIMEOUT);
+async fn fetch_plans(view: &ClusterView) -> Option<(Vec<v1::Move>, v1::GrowthStatus)> {
+    let limit = view.with_latency(MANAGER_TIMEOUT);
     let fetch = async {
         // A manager of an older release has moves but no splits.
-        match node.manager_leader() {
+        match view.manager_leader() {
             ManagerLeader::Here(manager) => {
                 Some((manager.moves(true).await.ok()?, manager.growth().await.unwrap_or_default()))
             }
             ManagerLeader::At(leader) => {
-                let mut admin = node.connect_admin(leader).await?;
+                let mut admin = view.connect_admin(leader).await?;
                 let request = v1::ListMovesRequest { header: None, ended: true };
                 let moves = admin.list_moves(forwarded_request(request, limit)).await.ok()?;
                 let request = forwarded_request(v1::GetGrowthRequest::default(), limit);
