@@ -225,7 +225,11 @@ impl Load {
         self.stop().await?;
         let (found, keys) = (self.read_back(client).await?, self.written_keys());
         let writes = self.stats().count(|_, op| op.is_write());
-        println!("operations: {}; writes among them: {writes}", self.total());
+        let reads = self.stats().count(|_, op| !op.is_write());
+        println!("operations: {}", self.total());
+        if reads.succeeded + reads.failed() > 0 {
+            println!("writes among them: {writes}");
+        }
         self.anomalies().ensure_none()?;
         println!(
             "{keys} keys read back, {found} found: no write was lost, duplicated or unexpected"

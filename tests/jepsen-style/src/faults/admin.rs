@@ -101,11 +101,17 @@ pub async fn pick_group(client: &Client, random: &Random) -> Result<GroupId> {
     Ok(pick(&client.routes().await?.groups, random).context("the routing table is empty")?.id)
 }
 
+/// Asks the nodes themselves, because the routing table of a node outside the group may name no leader.
+async fn leader_of(client: &Client, group: GroupId) -> Result<NodeId> {
+    let leaders = status::leaders(&client.status(false).await?);
+    Ok(NodeId(leaders.get(&group.0).context("the group has no leader")?.0))
+}
+
 /// Asks once for a random other voter to lead a group, and returns that node.
 pub async fn request_transfer(client: &Client, group: GroupId, random: &Random) -> Result<NodeId> {
     let table = client.routes().await?;
     let route = table.group(group).context("the group is not in the routing table")?;
-    let leader = route.leader.context("the group has no leader")?;
+    let leader = leader_of(client, group).await?;
     let voters = route.members.iter().filter(|member| member.role == MemberRole::Voter);
     let others: Vec<NodeId> = voters.map(|it| it.node).filter(|node| *node != leader).collect();
     let to = *pick(&others, random).context("the group has no other voter")?;
@@ -124,8 +130,7 @@ pub async fn transfer(
     let request = || request_transfer(client, group, random);
     let to = wait_for("the manager accepts the leadership transfer", limit, request).await?;
     wait_until("the new leader is known", limit, || async {
-        let table = client.routes().await;
-        table.is_ok_and(|table| table.group(group).is_some_and(|it| it.leader == Some(to)))
+        leader_of(client, group).await.is_ok_and(|leader| leader == to)
     })
     .await?;
     println!("leadership of group {group} was transferred to node {to}");

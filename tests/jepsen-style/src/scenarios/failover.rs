@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 
 use super::setup::{Seed, on_cluster, positive};
-use crate::cluster::Layout;
+use crate::cluster::{Cluster, Layout};
 use crate::faults::nodes::{self, Outage};
 use crate::load::{Load, Samples, Spec};
 use crate::program::Program;
