@@ -34,7 +34,8 @@ pub use self::copies::Copies;
 pub use self::peers::Dial;
 use self::peers::Peers;
 use crate::deadline::{deadline_of, working_limit};
-use crate::kv::{ReplyBudget, Serving, ServingCell, caller_of};
+use crate::kv::{ReplyBudget, caller_of};
+use crate::serving::{Serving, ServingCell};
 
 /// The memory for a page: a chunk of a file or one longer row, and the encoded reply.
 const PAGE_BYTES: usize = 2 * VALUE_BYTES;

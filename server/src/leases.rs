@@ -34,9 +34,9 @@ use tokio::time::Instant;
 
 pub use self::driver::run;
 use self::timers::{Now, Timers, Verdict};
-use crate::kv::{Serving, stale_route};
 use crate::lease_table::{Lease, LeaseKey, ShardLeases};
 use crate::operation::{EndLease, ExtendLease, Op};
+use crate::serving::{Serving, stale_route};
 use crate::shards::{ReadFrom, ReadResult, Shard};
 
 /// The first state machine version that has leases.

@@ -26,6 +26,8 @@ pub mod watch;
 pub mod writers;
 
 mod expiry;
+mod forwarder;
+mod serving;
 mod txn;
 mod weaken;
 

@@ -9,7 +9,8 @@ use annulus_proto::{metadata, v1};
 use annulus_types::Error;
 use tonic::{Request, Response, Status};
 
-use crate::kv::{Serving, ServingCell, caller_of};
+use crate::kv::caller_of;
+use crate::serving::{Serving, ServingCell};
 
 /// The implementation of the `Routes` gRPC service.
 #[derive(Clone)]

@@ -45,9 +45,11 @@ use tonic::{Request, Response, Status, Streaming};
 use self::cursor::Filter;
 use self::feed::Feeds;
 use self::memory::Memory;
-pub use self::memory::Reserve;
 pub use self::sender::Chunks;
-use crate::kv::{Serving, ServingCell, Updates, caller_of};
+pub use crate::forwarder::Reserve;
+use crate::forwarder::Updates;
+use crate::kv::caller_of;
+use crate::serving::{Serving, ServingCell};
 
 /// A node has room for one shard cursor per this much of its budget for events. A cursor takes a few hundred bytes.
 const BUDGET_BYTES_PER_CURSOR: usize = 32;

@@ -12,6 +12,7 @@ use annulus_types::{Error, ErrorKind, TableVersion, Token};
 
 use super::Inner;
 use super::exactly_once::OpIdGuard;
+use super::measure::Measurement;
 use crate::calls::{Call, Prepared};
 use crate::channels::{CallRequest, Deadline, Limits, late};
 use crate::retry::{Access, Failure, Retry, RetryBudget, Step, TimeBudget};
@@ -104,8 +105,11 @@ impl Inner {
                         self.counters.attempt(&mut state.sent);
                     }
                     let op = guard.as_mut().map(|guard| guard.op_id());
-                    let measurement =
-                        self.measure(&target, state.selector.is_balanced() && !C::MAY_BE_SLOW);
+                    let measurement = Measurement::start(
+                        self,
+                        &target,
+                        state.selector.is_balanced() && !C::MAY_BE_SLOW,
+                    );
                     let result = self.send_attempt(call, op, &target, limit, attempts).await;
                     measurement.finish(&result);
                     match result {

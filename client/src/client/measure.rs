@@ -24,18 +24,16 @@ impl Drop for InFlight<'_> {
 /// Measures one attempt, or does nothing.
 pub(super) struct Measurement<'a>(Option<InFlight<'a>>);
 
-impl Inner {
+impl<'a> Measurement<'a> {
     /// Starts measuring an attempt at `target`, if it `is_balanced` and goes there directly.
-    pub(super) fn measure(&self, target: &Target, is_balanced: bool) -> Measurement<'_> {
-        Measurement((is_balanced && !target.is_detour).then(|| {
-            let (node, sent_us) = (target.node, self.now_us());
-            self.cache.lock().balancer.start(node, sent_us);
-            InFlight { inner: self, node, sent_us, outcome: ReadOutcome::Inconclusive }
+    pub(super) fn start(inner: &'a Inner, target: &Target, is_balanced: bool) -> Self {
+        Self((is_balanced && !target.is_detour).then(|| {
+            let (node, sent_us) = (target.node, inner.now_us());
+            inner.cache.lock().balancer.start(node, sent_us);
+            InFlight { inner, node, sent_us, outcome: ReadOutcome::Inconclusive }
         }))
     }
-}
 
-impl Measurement<'_> {
     pub(super) fn finish<T>(self, result: &Result<T, Failure>) {
         let Some(mut read) = self.0 else { return };
         read.outcome = match result {

@@ -32,6 +32,7 @@ use futures_util::future::join_all;
 
 use self::round::Round;
 use super::drive::should_try_next_replica;
+use super::measure::Measurement;
 use super::{Client, Inner};
 use crate::calls::{Found, KeyError, MultiGet, expires_in};
 use crate::channels::Deadline;
@@ -314,7 +315,7 @@ impl Inner {
         let header = v1::RequestHeader::from(&call.header(self.header_for(target)));
         let to = self.cache.lock().destination(target);
         let bytes = keys.iter().map(Bytes::len).sum();
-        let measurement = self.measure(target, selector.is_balanced());
+        let measurement = Measurement::start(self, target, selector.is_balanced());
         let sent = self.channels.call(to, bytes, deadline.limits(limit), |channel, limit| {
             let (header, keys) = (Some(header.clone()), keys.clone());
             MultiGet::send(

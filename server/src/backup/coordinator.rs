@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::BackupService;
-use crate::kv::Serving;
+use crate::serving::Serving;
 
 /// How long a node may take to prepare or release, in addition to the time on the network.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);

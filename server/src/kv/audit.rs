@@ -8,7 +8,7 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits::KEY_BYTES;
 use annulus_types::{Error, KeyRange, LeaseId};
 
-use super::{Serving, should_forward};
+use crate::serving::{Serving, should_forward};
 use crate::shards::Shard;
 
 /// A write that may need a record.

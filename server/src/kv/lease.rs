@@ -4,9 +4,9 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::{Error, ErrorKind, LeaseId, Role, Token};
 
-use super::Serving;
 use super::admit::Context;
 use crate::leases::{self, Query, Requester};
+use crate::serving::Serving;
 
 /// The number of random tokens that are tried to find a shard that this node leads.
 const TOKEN_TRIES: usize = 16;

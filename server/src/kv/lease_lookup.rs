@@ -17,11 +17,12 @@ use annulus_raft::Group;
 use annulus_types::{Error, Owner, Receipt};
 use prost::Message as _;
 
+use super::KvService;
 use super::admit::Context;
 use super::budget::Charge;
-use super::{KvService, Serving, stale_route};
 use crate::leases::{self, Listed};
 use crate::operation::list_leases::{LeaseLookup, after_key, after_lease};
+use crate::serving::{Serving, stale_route};
 use crate::shards::{KeysRead, ReadFrom, ReadResult, Shard};
 
 /// With the longest owner names, a page has about 300 KiB.

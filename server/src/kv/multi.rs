@@ -25,12 +25,13 @@ use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::sync::Mutex;
 
+use super::KvService;
 use super::admit::Context;
 use super::budget::Charge;
 use super::fetch::ShardKeys;
 use super::read::{GroupRead, MissingResult, Proof, ProvenKeys, ReadScope, ShardValues};
-use super::{KvService, Serving};
 use crate::operation::get;
+use crate::serving::Serving;
 use crate::shards::Shard;
 use crate::stored::Value;
 

@@ -13,11 +13,11 @@ use bytes::Bytes;
 use prometheus::Registry;
 use tokio::time::Instant;
 
-use super::ServingCell;
 use super::hot::{self, HotKeys};
 use super::metrics::{RequestMetrics, Timer};
 use super::slow::SlowLog;
 use super::trace::TraceParent;
+use crate::serving::ServingCell;
 
 /// The settings of an [`Observer`].
 #[derive(Clone, Copy, Debug)]

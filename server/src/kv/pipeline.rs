@@ -43,12 +43,13 @@ use tonic::{Status, Streaming};
 use self::leases::{HeldWrite, LeaseJobs, LeaseResult};
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
+use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
 use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
-use super::{KvService, Serving};
+use crate::serving::Serving;
 
 /// The stream takes no new requests while its unsent replies exceed this size.
 const MAX_UNSENT_BYTES: usize = 4 * 1024 * 1024;

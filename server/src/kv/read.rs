@@ -43,7 +43,7 @@ use super::budget::Charge;
 use super::fetch::{Fetcher, ShardKeys};
 use super::freshness::{self, CatchUp, SessionState, Step};
 use super::readers::Readers;
-use super::{Serving, stale_route};
+use crate::serving::{Serving, stale_route};
 use crate::shards::{KeysRead, ReadResult};
 use crate::stored::Value;
 use crate::weaken::Weakened;

@@ -15,9 +15,10 @@ use super::admit::Context;
 use super::budget::Charge;
 use super::fetch::ShardKeys;
 use super::read::{GroupRead, MissingResult, ReadScope};
-use super::{KvService, freshness, stale_route};
+use super::{KvService, freshness};
 use crate::operation::Scan;
 use crate::operation::scan_slices::SliceScan;
+use crate::serving::stale_route;
 use crate::shards::Scanned;
 use crate::weaken::Weakened;
 

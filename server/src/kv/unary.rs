@@ -19,14 +19,16 @@ use super::access::Restricted;
 use super::admit::{self, Admitted, Context};
 use super::audit::describe_range;
 use super::budget::{Charge, ReplyBudget, Unsent};
-use super::forward::{Forward, forward, forward_missing};
+use super::forward::{forward, forward_missing};
 use super::metrics::Timer;
 use super::multi::reply_within;
 use super::trace::TraceParent;
 use super::write::Routed;
-use super::{KvService, budget_of, caller_of, should_forward};
+use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
+use crate::forwarder::Forward;
 use crate::operation::multi_get;
+use crate::serving::should_forward;
 
 /// The state of one unary RPC.
 struct Rpc {

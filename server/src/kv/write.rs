@@ -13,9 +13,10 @@ use annulus_types::{Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, Ser
 use bytes::Bytes;
 
 use super::admit::Write;
-use super::{Serving, audit, stale_route};
+use super::audit;
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
+use crate::serving::{Serving, stale_route};
 
 /// How long a client should wait before retrying when a shard cannot hold more writers, results or leases.
 const SHARD_FULL_RETRY_MS: u32 = 1_000;

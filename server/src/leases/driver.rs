@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use super::polls::{Job, Polls, Report};
 use super::timers::Timers;
 use super::{ask_home, local_ms};
-use crate::kv::Serving;
 use crate::lease_table::LeaseKey;
 use crate::operation::{EndLease, ExtendLease, Op, PurgeLease};
+use crate::serving::Serving;
 use crate::shards::{Shard, ShardLeases};
 
 const TICK: Duration = Duration::from_millis(100);

@@ -20,9 +20,10 @@ use tokio::time::Instant;
 
 use super::cursor::Filter;
 use super::listeners::{Interest, Listeners};
-use crate::kv::{Readers, Serving, stale_route};
+use crate::kv::Readers;
 use crate::operation::{Op, Subscribe};
 use crate::outcome::Outcome;
+use crate::serving::{Serving, stale_route};
 use crate::shards::{HistoryFeed, HistoryRead, ReadFrom, ReadResult, Shard, Shards};
 use crate::stored::ShardHead;
 

@@ -19,17 +19,15 @@ use std::time::Duration;
 use annulus_types::Error;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+
+use crate::forwarder::Reserve;
 
 /// Fits the largest update.
 const MIN_BUDGET_BYTES: usize = 4 * 1024 * 1024;
 /// A watcher counts as unread after it has taken nothing for this long.
 const MAX_STALL: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(5);
-
-/// Waits for a number of bytes of the budget for forwarded events.
-pub type Reserve = Arc<dyn Fn(usize) -> BoxFuture<'static, OwnedSemaphorePermit> + Send + Sync>;
 
 /// The memory of all watches of a node.
 pub(super) struct Memory {

@@ -22,8 +22,8 @@ use super::feed::{Feeds, GRANT_TIMEOUT, Listener};
 use super::listeners::{Interest, Signal};
 use super::outlet::{Control, Outlet, UPDATE_BYTES};
 use super::{Admitted, no_leader, stopping};
-use crate::kv::{should_forward, stale_route};
 use crate::operation::scan_slices::SliceScan;
+use crate::serving::{should_forward, stale_route};
 
 /// How often a part sends the cursors that moved without an event. It is far below the minimum age of the history.
 const CURSOR_INTERVAL: Duration = Duration::from_secs(5);

@@ -15,9 +15,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use crate::kv::Serving;
 use crate::kv::admit::{Context, Write};
 use crate::leases::Query;
+use crate::serving::Serving;
 
 /// A write that has been admitted but not proposed.
 pub(super) struct HeldWrite<T> {

@@ -19,13 +19,14 @@ use futures_util::FutureExt as _;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
+use crate::kv::KvService;
 use crate::kv::admit::Context;
 use crate::kv::budget::{ReplyBudget, Reservation};
 use crate::kv::multi::{Part, ShardResult, plan, read_part};
 use crate::kv::read::ReadScope;
 use crate::kv::readers::Readers;
-use crate::kv::{KvService, Serving};
 use crate::operation::{Scan, get};
+use crate::serving::Serving;
 
 const MAX_RUNNING: usize = 32;
 const MAX_JOB_BYTES: usize = 1024 * 1024;

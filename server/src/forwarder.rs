@@ -1,0 +1,70 @@
+//! The interface through which the services reach other nodes. The node implements it with the client library.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_proto::convert::Items;
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::Error;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+
+/// The replies of a forwarded watch.
+pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
+
+/// Waits for a number of bytes of the budget for forwarded events.
+pub type Reserve = Arc<dyn Fn(usize) -> BoxFuture<'static, OwnedSemaphorePermit> + Send + Sync>;
+
+/// Sends calls to the nodes that can serve them.
+pub trait Forward: Send + Sync {
+    /// Forwards a call and waits at most `limit` for the reply.
+    fn forward(&self, call: Call, limit: Duration) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// Reads keys within `limit`, those of each shard from one state. It stops once the values reach the request's
+    /// `max_reply_bytes`, but may return more.
+    fn multi_get(
+        &self,
+        request: v1::MultiGetRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Items, Error>>;
+
+    /// Collects one page of a scan from all shards, within `limit`.
+    fn scan(
+        &self,
+        request: v1::ScanRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::ScanReply, Error>>;
+
+    /// Counts keys in all shards, within `limit`.
+    fn count(
+        &self,
+        request: v1::CountRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::CountReply, Error>>;
+
+    /// Deletes a range from all shards, within `limit`.
+    fn delete_range(
+        &self,
+        request: v1::DeleteRangeRequest,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>>;
+
+    /// Runs a watch over all its shards. `progress` holds the caller's latest request for progress.
+    fn watch(
+        &self,
+        request: v1::WatchRequest,
+        progress: watch::Receiver<u64>,
+        reserve: Reserve,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchReply>, Error>>;
+
+    /// Relays a part of a watch to the leader of its shards.
+    fn watch_part(
+        &self,
+        part: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+        reserve: Reserve,
+    ) -> BoxFuture<'_, Result<Updates<v1::WatchUpdate>, Error>>;
+}
