@@ -37,3 +37,18 @@ jobs:
         with:
           tool: cargo-deny@0.19.0
       - run: cargo deny --locked check licenses
+
+  book:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: |
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge \
+            mdbook=0.5.2 lychee=0.23.0
+          PATH=$PATH:$RUNNER_TEMP/tools/bin cargo xtask book
+      - uses: actions/upload-artifact@v4
+        with:
+          name: manual
+          path: target/book

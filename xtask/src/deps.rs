@@ -33,7 +33,7 @@ impl Allowed {
     }
 }
 
-/// Mirrors the dependency table in `docs/architecture.md`.
+/// The layering of the workspace.
 const EDGES: &[(&str, Allowed)] = &[
     ("annulus-types", Allowed::Only(&[])),
     ("annulus-ring", Allowed::Only(&["annulus-types"])),
@@ -69,7 +69,7 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-tls",
         ]),
     ),
-    ("annulus-text", Allowed::Only(&[])),
+    ("annulus-text", Allowed::Only(&["annulus-types"])),
     ("annulus-load", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-client"])),
     (
         "annulus-transfer",
@@ -80,6 +80,7 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-client",
             "annulus-text",
             "annulus-auth",
+            "annulus-health",
         ]),
     ),
     ("annulus-server", Allowed::Only(ROLE)),

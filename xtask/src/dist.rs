@@ -56,14 +56,15 @@ const CA_BUNDLES: [&str; 3] = [
 /// Builds all artifacts. Returns `None` if the arguments are invalid.
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     match args {
-        [] => Some(build("dist")),
-        ["--profile", profile @ ("dist" | "release")] => Some(build(profile)),
+        [] => Some(build("dist").map(drop)),
+        ["--profile", profile @ ("dist" | "release")] => Some(build(profile).map(drop)),
         _ => None,
     }
 }
 
+/// Returns the directory of the binaries.
 #[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
-fn build(profile: &str) -> anyhow::Result<()> {
+pub fn build(profile: &str) -> anyhow::Result<PathBuf> {
     let root = step::root()?;
     let target = host(&root)?;
     anyhow::ensure!(target.contains("-linux-"), "release artifacts can be built only on Linux");
@@ -107,7 +108,7 @@ fn build(profile: &str) -> anyhow::Result<()> {
     eprintln!(
         "xtask: for the image, run: podman build -t localhost/annulus -f deploy/Containerfile {IMAGE}"
     );
-    Ok(())
+    Ok(built)
 }
 
 /// Reports each of [`VERSION_LINES`] that does not state `expected`.

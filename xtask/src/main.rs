@@ -5,11 +5,13 @@
 //! arguments print the usage and exit with code 2.
 
 mod bench;
+mod book;
 mod check;
 mod cycles;
 mod deps;
 mod dist;
 mod jepsen;
+mod nightly;
 mod python;
 mod sim;
 mod step;
@@ -32,6 +34,7 @@ usage: cargo xtask COMMAND
           cache: Zipfian reads with and without the near cache;
           overload [--seconds S]: five times more writes than the nodes can handle
           (with --program PATH, each measures that binary instead of building one)
+  book    build the manual in target/book, and check its links; needs mdbook and lychee
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
   dist    build the release artifacts and the image's build context: [--profile dist|release]
@@ -40,6 +43,8 @@ usage: cargo xtask COMMAND
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
   load    run a closed-loop workload on a dist build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
+  nightly run all scenarios and interoperability checks, or the named ones: --from OLD [NAME...],
+          where OLD is the annulus binary of an earlier release
   python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests
   sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
           then --seed N [--trace], or --seeds A..B
@@ -71,12 +76,14 @@ fn main() -> ExitCode {
 fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
     match args {
         ["bench", rest @ ..] => bench::run(rest),
+        ["book", rest @ ..] => book::run(rest),
         ["check"] => Some(check::run()),
         ["deps"] => Some(deps::run()),
         ["dist", rest @ ..] => dist::run(rest),
         ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
         ["load", rest @ ..] => Some(jepsen::load(rest)),
+        ["nightly", rest @ ..] => nightly::run(rest),
         ["python", rest @ ..] => python::run(rest),
         ["sim", rest @ ..] => sim::run(rest),
         ["test"] => Some(test::run()),

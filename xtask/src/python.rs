@@ -71,6 +71,13 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
     step::root().ok()?.join(&script).is_file().then(run)
 }
 
+/// Returns an interpreter with the packages of every interoperability check.
+pub fn with_playwright() -> anyhow::Result<PathBuf> {
+    let python = Python::install()?;
+    python.pip(&[PLAYWRIGHT])?;
+    Ok(python.program)
+}
+
 /// Builds the client's wheel into `directory`, which is relative to the workspace root.
 pub fn wheel(directory: &str) -> anyhow::Result<()> {
     let build = ["-m", "build", "--quiet", "--wheel", "--outdir", directory, "client/python"];
