@@ -1,6 +1,5 @@
 //! The client's near cache and replica selection, and the example of the consistency modes.
 
-mod network;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../examples/partition.rs"]
 mod partition;
@@ -13,6 +12,7 @@ use annulus_client::{
     Cache, Cached, Client, Consistency, Error, ErrorKind, NodeId, Revision, Source,
 };
 use annulus_harness::cluster::{Cluster, READY};
+use annulus_harness::network::FaultyNetwork;
 use annulus_harness::process::wait_until;
 use annulus_harness::proxy::Cut;
 use futures_util::future::{join_all, try_join_all};
@@ -20,14 +20,13 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::network::FaultyNetwork;
 use crate::support::program;
 
 /// A limit of age that no test reaches.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn connect(cluster: &Cluster) -> (Client, Arc<FaultyNetwork>) {
-    let network = FaultyNetwork::new();
+    let network = FaultyNetwork::with_relays(annulus_runtime::Env::real().unwrap().tasks);
     let builder = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
     (builder.network(network.clone()).connect().await.unwrap(), network)
 }
@@ -177,7 +176,7 @@ async fn slow_replica_loses_its_share(client: &Client, network: &FaultyNetwork, 
     };
     // While the machine is overloaded, every node is slow. A trial is therefore repeated, each time from a full share.
     let is_avoided_in_time = || async {
-        network.heal();
+        network.release();
         if !has_its_share().await {
             return false;
         }
@@ -188,7 +187,7 @@ async fn slow_replica_loses_its_share(client: &Client, network: &FaultyNetwork, 
         share.is_some_and(|share| share < 5.0)
     };
     wait_until("the slow node is avoided within 2 s", READY, is_avoided_in_time).await.unwrap();
-    network.heal();
+    network.release();
     wait_until("the node has its share again", READY, has_its_share).await.unwrap();
 }
 
@@ -205,7 +204,7 @@ async fn stale_values_outlast_an_outage_but_not_their_ttl(
     client.put("f/brief", "v").ttl(ttl).await.unwrap();
     tolerant.get("f/brief").await.unwrap();
 
-    network.cut();
+    network.hold();
     sleep(ttl + max_age).await;
     let patience = Duration::from_millis(1_500);
     let (stale, expired, too_old) = tokio::join!(
@@ -219,7 +218,7 @@ async fn stale_values_outlast_an_outage_but_not_their_ttl(
     assert_eq!(expired.ok().and_then(|answer| answer.unwrap().value), None);
     assert!(too_old.is_err(), "{too_old:?}");
 
-    network.heal();
+    network.release();
     wait_for(&tolerant, "f/lasting", Some("v"), Source::Cache).await;
     wait_for(&tolerant, "f/brief", None, Source::Cache).await;
 }
@@ -299,7 +298,7 @@ async fn inject_faults(
     wait_for_new_hits(histories, "while the old leader is isolated").await;
     cluster.proxy().unwrap().heal();
 
-    network.cut();
+    network.hold();
     let is_outdated = |history: &History, called, answer: &Cached| {
         answer.source == Source::Stale && answer.version < history.version(called, Duration::ZERO)
     };
@@ -308,7 +307,7 @@ async fn inject_faults(
         Box::pin(wait_for_answers(one, "the client serves an outdated value", is_outdated))
     });
     futures_util::future::select_all(outdated).await;
-    network.heal();
+    network.release();
     wait_for_new_hits(histories, "after the client was cut off").await;
 
     let node = cluster.leader_of(writer, "k/1").await.unwrap();

@@ -1,23 +1,23 @@
 //! Captures the gRPC messages on the simulated network.
 //!
-//! A [`Tap`] records both directions of every connection opened through it. [`http2`] extracts the gRPC messages, and
-//! [`describe`] renders them as text. A message is timestamped when the connecting side sends or receives it.
+//! A [`Tap`] records both directions of every connection opened through it. [`describe`] renders the gRPC
+//! messages as text. A message is timestamped when the connecting side sends or receives it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use annulus_harness::tapped::Tapped;
+use annulus_harness::network::http2::{Event, Parser};
+use annulus_harness::network::tap::{self, Direction, Tapped};
 use annulus_runtime::{Clock, Listener, Network, Stream};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 mod describe;
-mod http2;
 
 pub(crate) use describe::{Described, Party};
-use http2::Connection;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
@@ -39,13 +39,13 @@ pub(crate) struct Tap(Arc<Mutex<Capture>>);
 
 struct Capture {
     clock: Clock,
-    connections: Vec<Connection>,
+    connections: usize,
     messages: Vec<Message>,
 }
 
 impl Tap {
     pub(crate) fn new(clock: Clock) -> Self {
-        Self(Arc::new(Mutex::new(Capture { clock, connections: Vec::new(), messages: Vec::new() })))
+        Self(Arc::new(Mutex::new(Capture { clock, connections: 0, messages: Vec::new() })))
     }
 
     /// Wraps a network so that its outgoing connections are recorded.
@@ -66,22 +66,63 @@ impl Tap {
         calls.map(|it| (it.to, it.path.replace("/annulus.v1.", ""))).collect()
     }
 
-    fn connected(&self, caller: IpAddr, target: IpAddr) -> usize {
+    fn connected(&self, caller: IpAddr, target: IpAddr) -> Connection {
         let mut capture = self.0.lock();
-        capture.connections.push(Connection::new(caller, target));
-        capture.connections.len() - 1
-    }
-
-    fn feed(&self, connection: usize, is_request: bool, bytes: &[u8]) {
-        let mut capture = self.0.lock();
-        let Capture { clock, connections, messages } = &mut *capture;
-        let at_us = clock.monotonic_us();
-        let Some(ends) = connections.get_mut(connection) else { return };
-        let (from, to) = ends.ends(is_request);
-        for (stream, path, bytes) in ends.feed(is_request, bytes) {
-            let call = (connection, stream);
-            messages.push(Message { at_us, from, to, call, path, is_request, bytes });
+        capture.connections += 1;
+        Connection {
+            tap: self.clone(),
+            index: capture.connections - 1,
+            caller,
+            target,
+            parsers: Parser::pair(),
+            headers: loona_hpack::Decoder::new(),
+            paths: BTreeMap::new(),
         }
+    }
+}
+
+struct Connection {
+    tap: Tap,
+    index: usize,
+    caller: IpAddr,
+    target: IpAddr,
+    parsers: [Parser; 2],
+    headers: loona_hpack::Decoder<'static>,
+    /// The method path of each stream.
+    paths: BTreeMap<u32, String>,
+}
+
+impl tap::Tap for Connection {
+    fn pass(&mut self, direction: Direction, bytes: &[u8]) -> Option<usize> {
+        let is_request = direction == Direction::ToNode;
+        let (from, to) =
+            if is_request { (self.caller, self.target) } else { (self.target, self.caller) };
+        for event in self.parsers[direction as usize].feed(bytes) {
+            match event {
+                Event::Headers { stream, block } if is_request => {
+                    let headers = self.headers.decode(&block).unwrap_or_default();
+                    let path = headers.iter().find(|(name, _)| name == b":path");
+                    self.paths
+                        .extend(path.map(|(_, it)| (stream, String::from_utf8_lossy(it).into())));
+                }
+                Event::Message { stream, body: bytes } => {
+                    let path = self.paths.get(&stream).cloned().unwrap_or_default();
+                    let mut capture = self.tap.0.lock();
+                    let (at_us, call) = (capture.clock.monotonic_us(), (self.index, stream));
+                    capture.messages.push(Message {
+                        at_us,
+                        from,
+                        to,
+                        call,
+                        path,
+                        is_request,
+                        bytes,
+                    });
+                }
+                _ => {}
+            }
+        }
+        None
     }
 }
 
@@ -106,10 +147,7 @@ impl Network for TappedNetwork {
         Box::pin(async move {
             let inner = self.inner.connect(addr).await?;
             let target = addr.parse::<SocketAddr>().map_err(io::Error::other)?.ip();
-            let (connection, tap) = (self.tap.connected(self.host, target), self.tap.clone());
-            let feed =
-                move |is_written: bool, bytes: &[u8]| tap.feed(connection, is_written, bytes);
-            Ok(Box::new(Tapped::new(inner, feed)) as Stream)
+            Ok(Box::new(Tapped::new(inner, self.tap.connected(self.host, target))) as Stream)
         })
     }
 }
