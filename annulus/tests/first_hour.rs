@@ -13,22 +13,11 @@ use std::time::Duration;
 use annulus_harness::cluster::Cluster;
 use annulus_harness::process::wait_until;
 
-use crate::support::{KVCTL, program};
+use crate::support::{program, shell};
 
 const SESSION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/first_hour/session.txt");
 
 const MIN_COMMANDS: usize = 60;
-
-/// A file stands in for the terminal, so this wrapper selects table output unless the command uses a pipe or `-o`. The
-/// long timeout is for slow machines.
-const SHELL: &str = r#"
-kvctl() {
-    [ -p /dev/stdout ] || case " $* " in *" -o "*) ;; *) set -- -o table "$@" ;; esac
-    case " $* " in *" --timeout "*) ;; *) set -- --timeout 30s "$@" ;; esac
-    "$KVCTL" "$@"
-}
-annulus() { "$ANNULUS" "$@"; }
-"#;
 
 /// A shell in a temporary directory, and the cluster that it talks to.
 struct Terminal {
@@ -46,11 +35,8 @@ impl Terminal {
     /// Runs a command line, and returns its output and any non-zero exit code.
     fn run(&self, line: &str) -> String {
         let mut screen = tempfile::tempfile().unwrap();
-        let status = Command::new("sh")
-            .args(["-c", &format!("{SHELL}\n{line}")])
+        let status = shell(line)
             .current_dir(self.dir.path())
-            .env("KVCTL", KVCTL)
-            .env("ANNULUS", program())
             .env("ANNULUS_ENDPOINTS", self.cluster.endpoints().join(","))
             .env("CLIENT", self.cluster.endpoint(1))
             .env("PEER", self.peer(1))

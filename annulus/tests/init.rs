@@ -18,9 +18,8 @@ use annulus_tls::ClientTls;
 use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use annulus_types::KeyRange;
 use rustix::process::Signal;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
-use crate::support::{Finished, program, run, signal};
+use crate::support::{Finished, Supervisor, program, read_until, run, signal};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -76,19 +75,6 @@ async fn connect(dir: &Path, endpoint: &str, user: &str) -> Client {
     let tls = tls.identity_files(file("pem"), file("key")).unwrap();
     let builder = Client::builder().endpoints([endpoint]).tls(tls).deadline(READY);
     Box::pin(builder.connect()).await.unwrap()
-}
-
-/// Reads lines until one contains all of `words`, and returns the lines so far.
-async fn read_until(from: impl AsyncRead + Unpin, words: &[&str]) -> String {
-    let (mut lines, mut text) = (BufReader::new(from).lines(), String::new());
-    loop {
-        let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap();
-        let line = line.unwrap_or_else(|| panic!("no line has {words:?}: {text}"));
-        text = format!("{text}{line}\n");
-        if words.iter().all(|word| line.contains(word)) {
-            return text;
-        }
-    }
 }
 
 /// Waits until a log contains `text`, and returns the log.
@@ -246,15 +232,4 @@ async fn dev_cluster_starts_closed_and_accounts_for_every_setting() {
     assert_eq!(status.nodes[0].info.as_ref().unwrap().weight, 250);
     signal(&supervisor.0, Signal::TERM);
     assert!(tokio::time::timeout(TIMEOUT, supervisor.0.wait()).await.unwrap().unwrap().success());
-}
-
-/// Stops `annulus dev` with SIGTERM if a test fails, because SIGKILL would leave its nodes running.
-struct Supervisor(tokio::process::Child);
-
-impl Drop for Supervisor {
-    fn drop(&mut self) {
-        if self.0.id().is_some() {
-            signal(&self.0, Signal::TERM);
-        }
-    }
 }

@@ -45,6 +45,7 @@ mod smoke;
 mod stock_grpc;
 mod support;
 mod tls;
+mod tutorial;
 mod upgrade;
 mod usage;
 mod watch;

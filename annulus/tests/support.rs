@@ -10,6 +10,7 @@ use annulus_harness::process::wait_until;
 use annulus_runtime::Env;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 use tokio::process::Child;
 use tonic::transport::Channel;
 
@@ -109,4 +110,49 @@ pub async fn kvctl(cluster: &Cluster, line: &str) -> Finished {
 /// Like [`kvctl`], with the address of only one node.
 pub async fn kvctl_at(cluster: &Cluster, node: u16, line: &str) -> Finished {
     run(kvctl_command(&[cluster.endpoint(node)], line.split(' ')), READY).await
+}
+
+/// A file stands in for the terminal, so this wrapper selects table output unless the command uses a pipe or `-o`. The
+/// long timeout is for slow machines.
+const SHELL: &str = r#"
+kvctl() {
+    [ -p /dev/stdout ] || case " $* " in *" -o "*) ;; *) set -- -o table "$@" ;; esac
+    case " $* " in *" --timeout "*) ;; *) set -- --timeout 30s "$@" ;; esac
+    "$KVCTL" "$@"
+}
+annulus() { "$ANNULUS" "$@"; }
+"#;
+
+/// A shell command line in which `annulus` and `kvctl` are the binaries under test.
+pub fn shell(line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("{SHELL}\n{line}")]).env("KVCTL", KVCTL).env("ANNULUS", program());
+    command
+}
+
+/// Reads lines until one contains all of `words`, and returns the lines so far.
+pub async fn read_until(from: impl AsyncRead + Unpin, words: &[&str]) -> String {
+    let (mut lines, mut text) = (BufReader::new(from).lines(), String::new());
+    loop {
+        let line = tokio::time::timeout(Duration::from_secs(90), lines.next_line())
+            .await
+            .unwrap()
+            .unwrap();
+        let line = line.unwrap_or_else(|| panic!("no line has {words:?}: {text}"));
+        text = format!("{text}{line}\n");
+        if words.iter().all(|word| line.contains(word)) {
+            return text;
+        }
+    }
+}
+
+/// Stops `annulus dev` with SIGTERM if a test fails, because SIGKILL would leave its nodes running.
+pub struct Supervisor(pub Child);
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        if self.0.id().is_some() {
+            signal(&self.0, Signal::TERM);
+        }
+    }
 }

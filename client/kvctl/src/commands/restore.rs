@@ -74,7 +74,10 @@ impl Restore {
             [] => Keys::All,
             [text] => Keys::prefix(context.encoding.decode("prefix", text)?, text)?,
             _ => {
-                return Err(Error::bad_request("prefix", "is repeated; run one restore per prefix"));
+                return Err(Error::bad_request(
+                    "prefix",
+                    "is repeated; run one restore per prefix",
+                ));
             }
         };
         options.force = self.force;
