@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use crate::support::{Supervisor, program, read_until, run, shell, signal};
 
-const PAGE: &str = include_str!("../../docs/tutorial.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/tutorial.md");
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// Whether `printed` is `shown`, apart from spacing, with any text in place of each `…`.
@@ -24,7 +24,8 @@ fn matches(shown: &str, printed: &str) -> bool {
 #[tokio::test]
 async fn commands_print_what_the_page_shows() {
     assert!(matches("a … c", "a  b\nc") && !matches("1", "11") && !matches("a … c", "a b"));
-    let blocks = PAGE.split("```").skip(1).step_by(2);
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let blocks = page.split("```").skip(1).step_by(2);
     let steps = blocks.flat_map(|block| block.strip_prefix("console\n$ ").unwrap().split("\n$ "));
     let mut steps = steps.map(|step| step.split_once('\n').unwrap_or((step, "")));
 
