@@ -31,6 +31,7 @@ mod control;
 mod data_dir;
 mod file_check;
 mod forward;
+mod heartbeat;
 mod join;
 mod local;
 mod log;

@@ -3,13 +3,12 @@
 mod catch_up;
 pub(crate) mod diagnostics;
 pub(crate) mod health;
-pub(crate) mod heartbeat;
 pub(crate) mod history;
 mod hot;
 pub(crate) mod monitor;
 pub(crate) mod replicas;
 pub(crate) mod scrub;
 pub(crate) mod setup;
-mod startup;
+pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod verify;

@@ -57,7 +57,7 @@ impl Diagnostics {
         }
     }
 
-    pub(super) fn set_slow_disk(&self, is_slow: bool) {
+    pub(crate) fn set_slow_disk(&self, is_slow: bool) {
         self.has_slow_disk.store(is_slow, Ordering::Relaxed);
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Readiness {
     authority: Arc<Authority>,
     health: HealthReporter,
     /// The reasons for which a starting node is not ready yet.
-    pub(super) startup: Startup,
+    pub(crate) startup: Startup,
     /// Whether a graceful shutdown has started.
     is_leaving: AtomicBool,
 }
@@ -54,7 +54,7 @@ impl Readiness {
         self.publish().await;
     }
 
-    pub(super) fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         self.is_leaving.load(Ordering::Relaxed)
     }
 

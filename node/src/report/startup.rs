@@ -24,7 +24,7 @@ use crate::store::Store;
 use crate::view::ClusterView;
 
 /// Handles the reply to the heartbeat of an admitted node. Must not be called concurrently.
-pub(super) async fn record_reply(local: &Local, startup: &Startup, reply: &v1::HeartbeatReply) {
+pub(crate) async fn record_reply(local: &Local, startup: &Startup, reply: &v1::HeartbeatReply) {
     startup.set_obstacle(&reply.rebuild_obstacle);
     let missing = reply.missing_replicas;
     let before = {

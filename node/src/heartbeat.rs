@@ -34,15 +34,15 @@ use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
 use tonic::transport::Channel;
 
 use self::slow_disk::SlowDisk;
-use super::diagnostics::Diagnostics;
-use super::health::Readiness;
-use super::replicas::ReplicaReporter;
-use super::startup;
 use crate::bootstrap::discovery;
 use crate::control::policy::PolicyUpdater;
 use crate::control::replicas::Replicas;
 use crate::join::HostStarter;
 use crate::local::Local;
+use crate::report::diagnostics::Diagnostics;
+use crate::report::health::Readiness;
+use crate::report::replicas::ReplicaReporter;
+use crate::report::startup;
 use crate::view::ClusterView;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
