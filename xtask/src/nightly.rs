@@ -29,7 +29,11 @@ const RUNS: &[(&str, &str)] = &[
     ("kills", "kills --times 3"),
     ("managerless", "managerless --seconds 10"),
     ("moves", "moves --keys 10000"),
-    ("moves-kills", "moves --keys 1000 --clients 4 --lanes 1 --kills all --times 2"),
+    // Seven kills reach each state of a move. With one lane, the drained node would be no group's home.
+    ("moves-joining", "moves --keys 1000 --clients 4 --lanes 2 --kills joining --times 7"),
+    ("moves-leader", "moves --keys 1000 --clients 4 --lanes 2 --kills group-leader --times 7"),
+    ("moves-leaving", "moves --keys 1000 --clients 4 --lanes 2 --kills leaving --times 7"),
+    ("moves-manager", "moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     ("once", "once --increments 1000"),
     ("power", "power --kills 5 --cuts 5"),
     ("refill", "refill --puts 7000 --keys 500"),
