@@ -1,8 +1,8 @@
 //! Performs a rolling upgrade under load, and then grows the cluster.
 //!
 //! All nodes start with the old binary. Each in turn is stopped with SIGTERM, restarted with the new binary, and
-//! awaited as described in `docs/operations.md`. Leadership is transferred continuously, so that old nodes lead new
-//! ones and vice versa. After `kvctl upgrade finish`, growth is turned on and six nodes join.
+//! awaited as described in `docs/operations/upgrade.md`. Leadership is transferred continuously, so that old nodes lead
+//! new ones and vice versa. After `kvctl upgrade finish`, growth is turned on and six nodes join.
 //!
 //! Three kinds of clients run throughout:
 //!
