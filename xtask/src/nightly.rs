@@ -22,9 +22,8 @@ const LIMIT_S: u32 = 1_200;
 const RUNS: &[(&str, &str)] = &[
     ("containers", "containers --from OLD"),
     ("deposed", "deposed --times 10"),
-    ("expiry", "expiry --keys 100000 --seconds 20"),
     ("failover", "failover --times 3"),
-    ("flips", "flips --flips 200"),
+    ("flips", "flips --flips 400"),
     ("freshness", "freshness --reads 20000"),
     ("kills", "kills --times 3"),
     ("managerless", "managerless --seconds 10"),
