@@ -31,6 +31,7 @@ mod init;
 mod join;
 mod large_replies;
 mod leases;
+mod libraries;
 mod lock_admin;
 mod logging;
 mod metrics;

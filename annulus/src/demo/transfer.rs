@@ -9,7 +9,7 @@ use annulus_kvctl::progress_bars;
 use annulus_runtime::disk;
 use annulus_text::units::human_bytes;
 use annulus_transfer::backup::{self, Chain, Check, Contents, Dest, Identities, Location};
-use annulus_transfer::{Connection, import};
+use annulus_transfer::{Connection, StorageFailure, import};
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -49,7 +49,7 @@ impl Tour<'_> {
         let importing = Box::pin(import_files(self.cluster.layout(), root, list));
         state.files.clone_from(files);
         if let Ok(result) = tokio::time::timeout(MAX_IMPORT_TIME, importing).await {
-            result.context("cannot import the files")?;
+            result.map_err(with_advice).context("cannot import the files")?;
         } else {
             let keys = state.client.scan(KeyRange::all()).keys_only().stream();
             let keys: BTreeSet<Bytes> = keys.map_ok(|entry| entry.key).try_collect().await?;
@@ -79,9 +79,12 @@ impl Tour<'_> {
         let began_us = self.env.clock.monotonic_us();
         self.report.command(&format!("backup '{}'", dest.display()));
         let taken = Box::pin(take_backup(self.cluster.layout(), &dest)).await;
-        let taken = taken.context("cannot take a backup")?;
+        let taken = taken.map_err(with_advice).context("cannot take a backup")?;
         self.report.command(&format!("backup verify '{}'", dest.display()));
-        let verified = Box::pin(verify_backup(&dest)).await.context("cannot verify the backup")?;
+        let verified = Box::pin(verify_backup(&dest))
+            .await
+            .map_err(with_advice)
+            .context("cannot verify the backup")?;
         let us = self.env.clock.monotonic_us() - began_us;
 
         let keys = state.client.count(KeyRange::all()).await?.count;
@@ -102,6 +105,14 @@ impl Tour<'_> {
     }
 }
 
+/// Adds the remedy to a storage failure, such as a full disk.
+fn with_advice(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref().and_then(StorageFailure::of) {
+        Some((failure, message)) => anyhow::anyhow!("{message}; {}", failure.advice()),
+        None => error,
+    }
+}
+
 /// Each step has a client of its own, so that an import that is cut short leaves no calls in the tour's client.
 async fn connect(layout: &Layout) -> anyhow::Result<Connection> {
     let builder = Client::builder().endpoints(layout.endpoints()).deadline(REQUEST_TIMEOUT);
@@ -117,7 +128,7 @@ async fn import_files(layout: &Layout, root: &Path, list: PathBuf) -> anyhow::Re
     options.state_dir = Some(layout.dir.clone());
     let input = import::Input::open(source, progress_bars()).await?;
     let connection = connect(layout).await?;
-    import::run(&connection, &input, &options).await?;
+    import::run(&connection, &input, &options).await.map_err(|error| *error.cause)?;
     // Writers that are not closed expire.
     let _ = tokio::time::timeout(REQUEST_TIMEOUT, connection.client.close()).await;
     Ok(())

@@ -173,13 +173,15 @@ async fn validate(
     if_absent: bool,
 ) -> Result<(Summary, Resume), Error> {
     let (source, meter) = (Arc::clone(&input.source), input.observer.start(Stage::Validating, 0));
+    // Dropping this future closes the channel, which stops the reading thread.
+    let (caller, _waiting) = tokio::sync::oneshot::channel::<()>();
     reading(&input.source.path, move || {
         let (mut resume, mut is_forbidden) = (checkpoint.load(), false);
         let summary = source.read(|number, record| {
             meter.advance(1);
             resume.observe(number, &record);
             is_forbidden = grants.as_ref().is_some_and(|it| !may_write(it, &record.key, if_absent));
-            if is_forbidden { Err(String::new()) } else { Ok(()) }
+            if is_forbidden || caller.is_closed() { Err(String::new()) } else { Ok(()) }
         });
         if is_forbidden {
             return Err(Error::refused(ErrorKind::Forbidden).into());

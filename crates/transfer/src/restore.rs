@@ -74,6 +74,11 @@ impl<'a> Plan<'a> {
         chain: Chain,
         options: &'a Options,
     ) -> Result<Self, Error> {
+        let is_partial = matches!(options.keys, Keys::Missing | Keys::Prefix { .. });
+        if is_partial && (options.access || options.settings) {
+            let remedy = "restore the access policy and the settings with all keys or with none";
+            return Err(Error::bad_request("keys", remedy));
+        }
         let mut notes = chain.warnings();
         let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
         let job = opened.map_err(nothing_applied)?;

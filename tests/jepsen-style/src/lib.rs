@@ -30,7 +30,7 @@ mod event_log;
 mod faults;
 pub mod history;
 pub mod journal;
-mod load;
+pub mod load;
 mod metrics;
 pub mod nemesis;
 pub mod network;

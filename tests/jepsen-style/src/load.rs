@@ -1,7 +1,7 @@
 //! The load engine of all scenarios.
 //!
 //! A [`Spec`] describes the keys, the operation mix and the pacing. A [`Load`] runs it with one *caller* per client.
-//! Every reply goes through the [`model`], which knows the values that each key may hold, and into the [`Stats`]. At
+//! Every reply goes through the `model`, which knows the values that each key may hold, and into the [`Stats`]. At
 //! the end, every key is read back and checked against the same model.
 //!
 //! Wrong replies are collected, so that the first does not hide the others, and always fail the run. The scenario

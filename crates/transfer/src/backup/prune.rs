@@ -48,6 +48,9 @@ pub struct PrunePlan {
 impl PrunePlan {
     /// Chooses the backups, and changes nothing.
     pub async fn new(dest: &Dest, retention: &Retention) -> Result<Self, Error> {
+        if retention.keep.is_none() && retention.keep_within.is_none() {
+            return Err(Error::bad_request("retention", "set keep, keep_within or both"));
+        }
         let entries = list(dest).await?;
         if entries.is_empty() {
             return Err(dest.no_backup().await);

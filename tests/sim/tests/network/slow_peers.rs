@@ -1,4 +1,4 @@
-//! Slow links between nodes. The cluster works at the round-trip times that `docs/operations.md` promises.
+//! Slow links between nodes. The cluster works at the round-trip times that `docs/operations/setup.md` promises.
 
 use annulus_client::MayHaveApplied;
 
