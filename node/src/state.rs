@@ -1,4 +1,4 @@
-//! What a node remembers about its own condition. The tasks in `report` keep it current.
+//! A node's record of its own condition. The tasks in `report` keep it current.
 
 pub(crate) mod history;
 mod manager_clock;

@@ -1,4 +1,4 @@
-//! What a node knows of its cluster: the routing table, the addresses, its Raft host and the manager's leader.
+//! A node's view of its cluster: the routing table, the addresses, its Raft host and the manager's leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

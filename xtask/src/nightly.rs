@@ -18,7 +18,8 @@ const LOGS: &str = "target/nightly";
 const LIMIT_S: u32 = 1_200;
 
 /// The harness commands that do not just run once with their defaults, each with the name of its check. The long
-/// scenarios get less data or fewer faults. No bound is changed.
+/// scenarios get less data or fewer faults. No bound is changed. `OLD` stands for the previous release, and `DYNAMIC`
+/// for a dynamically linked build, because the static artifacts ignore the library that injects disk faults.
 const RUNS: &[(&str, &str)] = &[
     ("containers", "containers --from OLD"),
     ("deposed", "deposed --times 10"),
@@ -34,10 +35,10 @@ const RUNS: &[(&str, &str)] = &[
     ("moves-leaving", "moves --keys 1000 --clients 4 --lanes 2 --kills leaving --times 7"),
     ("moves-manager", "moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     ("once", "once --increments 1000"),
-    ("power", "power --kills 5 --cuts 5"),
+    ("power", "power --kills 5 --cuts 5 --program DYNAMIC"),
     ("refill", "refill --puts 7000 --keys 500"),
     ("restarts", "restarts --puts 8000 --keys 500 --kills 3"),
-    ("stuck", "stuck --times 1"),
+    ("stuck", "stuck --times 1 --program DYNAMIC"),
     ("upgrade", "upgrade --from OLD"),
 ];
 
@@ -64,10 +65,12 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
     let built = dist::build("release")?;
     let text = |path: &Path| path.display().to_string();
 
+    // Without `--target`, cargo puts a profile's directory one level higher.
+    let dynamic = text(&built.join("../../release/annulus"));
     let harness = built.join("annulus-harness");
     let help = Command::new(&harness).arg("--help").output().context("cannot run the harness")?;
     let mut checks =
-        scenarios(&String::from_utf8_lossy(&help.stdout), &text(&harness), &text(&path))?;
+        scenarios(&String::from_utf8_lossy(&help.stdout), &text(&harness), &text(&path), &dynamic)?;
     for entry in fs::read_dir(root.join("tests/interop"))? {
         let entry = entry?;
         if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(".py") {
@@ -81,11 +84,15 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
         }
     }
     checks.sort_by(|a, b| a.name.cmp(&b.name));
-    step::report(&failures(&root, &select(checks, names)?, LIMIT_S)?)
+    let checks = select(checks, names)?;
+    if checks.iter().any(|check| check.command.contains(&dynamic)) {
+        step::run_cargo(&root, &["build", "--locked", "--release", "--package", "annulus"], &[])?;
+    }
+    step::report(&failures(&root, &checks, LIMIT_S)?)
 }
 
 /// Returns at least one check for each command in the harness's help. `campaign` covers the command `run`.
-fn scenarios(help: &str, harness: &str, old: &str) -> Result<Vec<Check>> {
+fn scenarios(help: &str, harness: &str, old: &str, dynamic: &str) -> Result<Vec<Check>> {
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let listed: Vec<&str> = listed.map_while(|line| line.split_whitespace().next()).collect();
     ensure!(!listed.is_empty(), "`{harness} --help` lists no commands");
@@ -94,7 +101,11 @@ fn scenarios(help: &str, harness: &str, old: &str) -> Result<Vec<Check>> {
     let runs =
         listed.into_iter().filter(is_plain).map(|name| (name, name)).chain(RUNS.iter().copied());
     let check = |(name, line): (&str, &str)| {
-        let args = line.split(' ').map(|word| if word == "OLD" { old } else { word });
+        let args = line.split(' ').map(|word| match word {
+            "OLD" => old,
+            "DYNAMIC" => dynamic,
+            _ => word,
+        });
         Check {
             name: name.into(),
             command: [harness].into_iter().chain(args).map(Into::into).collect(),
@@ -155,12 +166,13 @@ mod tests {
     fn new_scenarios_are_found_and_unknown_names_are_refused() {
         let help =
             "Usage: h\n\nCommands:\n  new  Test\n  upgrade  Test\n  help  Print\n\nOptions:\n  -h";
-        let checks = |names| select(scenarios(help, "h", "an old one").unwrap(), names);
+        let checks = |names| select(scenarios(help, "h", "an old one", "d").unwrap(), names);
         assert_eq!(checks(&[]).unwrap().len(), RUNS.len() + 1);
         let chosen = checks(&["new", "upgrade"]).unwrap();
         assert_eq!(chosen[0].command, ["h", "new"]);
         assert_eq!(chosen[1].command, ["h", "upgrade", "--from", "an old one"]);
+        assert_eq!(checks(&["stuck"]).unwrap()[0].command[4..], ["--program", "d"]);
         assert!(checks(&["new", "help"]).is_err());
-        assert!(scenarios("", "h", "old").is_err());
+        assert!(scenarios("", "h", "old", "d").is_err());
     }
 }

@@ -60,6 +60,16 @@ impl Unsynced {
         ]
     }
 
+    /// Fails unless the started nodes have loaded the library. Without it, every fault would silently do nothing.
+    pub fn check_loaded(&self) -> Result<()> {
+        ensure!(
+            RealDisk.list(&self.dir)?.iter().any(|name| name.parse::<u64>().is_ok()),
+            "--program: the nodes did not load the library that injects disk faults; \
+             name a dynamically linked binary, such as the one from `cargo build --release -p annulus`"
+        );
+        Ok(())
+    }
+
     /// Turns a fault on or off: `hang` blocks engine writes, `fail` fails engine writes, and `stall` blocks all writes.
     pub fn set_fault(&self, fault: &str, is_on: bool) -> Result<()> {
         let path = self.dir.join(fault);
@@ -187,6 +197,20 @@ mod tests {
         let numbers = [offset, file_bytes, bytes.len() as u64];
         let header = numbers.iter().flat_map(|number| number.to_ne_bytes());
         header.chain(bytes.iter().copied()).collect()
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    fn library_counts_as_loaded_only_once_it_tracks_a_file() {
+        let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let unsynced = Unsynced::begin(dir.path()).unwrap();
+        let error = unsynced.check_loaded().unwrap_err().to_string();
+        assert!(error.contains("dynamically linked"), "{error}");
+        // This test binary stands in for a node: the next test writes a temporary file.
+        let mut writer = Command::new(std::env::current_exe().unwrap());
+        writer.arg("writes_are_undone_from_newest_to_oldest").env("TMPDIR", data.path());
+        assert!(writer.envs(unsynced.variables(data.path())).output().unwrap().status.success());
+        unsynced.check_loaded().unwrap();
     }
 
     #[test]

@@ -55,6 +55,7 @@ pub async fn run(options: &Options) -> Result<()> {
     layout.variables.extend(unsynced.variables(&std::env::temp_dir()));
     layout.engine.clone_from(&options.engine);
     on_cluster(&options.program, "power", layout, async |cluster| {
+        unsynced.check_loaded()?;
         crash_loop(cluster, &unsynced, options).await
     })
     .await

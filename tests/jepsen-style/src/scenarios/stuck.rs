@@ -46,6 +46,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let variables = unsynced.variables(&std::env::temp_dir());
     let layout = Layout { variables, ..Layout::default() };
     on_cluster(&options.program, "stuck", layout, async |cluster| {
+        unsynced.check_loaded()?;
         drive(cluster, &unsynced, options).await
     })
     .await
