@@ -85,7 +85,6 @@ struct State {
 #[derive(Default)]
 struct Faults {
     failing_syncs: u64,
-    writes_left: Option<u64>,
     changes_left: Option<u64>,
 }
 
@@ -100,13 +99,9 @@ impl State {
     /// Returns whether the disk operation succeeds under the injected faults, and counts it if so.
     fn passes(&mut self, step: Step) -> bool {
         let mut passes = take(&mut self.faults.changes_left);
-        match step {
-            Step::Write => passes &= take(&mut self.faults.writes_left),
-            Step::Sync if self.faults.failing_syncs > 0 => {
-                self.faults.failing_syncs -= 1;
-                passes = false;
-            }
-            Step::Sync | Step::Name => {}
+        if step == Step::Sync && self.faults.failing_syncs > 0 {
+            self.faults.failing_syncs -= 1;
+            passes = false;
         }
         if passes {
             match step {
@@ -202,11 +197,6 @@ impl SimDisk {
     /// Makes the next `count` file or directory syncs fail.
     pub fn fail_next_syncs(&self, count: u64) {
         self.state.lock().faults.failing_syncs = count;
-    }
-
-    /// Lets `count` more writes succeed, then fails all writes until the process ends.
-    pub fn fail_after_writes(&self, count: u64) {
-        self.state.lock().faults.writes_left = Some(count);
     }
 
     /// Lets `count` more mutating operations succeed, then fails all of them until the process ends. Followed by

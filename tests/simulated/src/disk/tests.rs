@@ -340,12 +340,11 @@ fn failed_write_stores_a_prefix_and_the_fault_ends_with_the_process() {
     for seed in 0..SEEDS {
         let disk = disk(seed);
         let open = create(&disk, file(), b"");
-        disk.fail_after_writes(2);
+        disk.fail_after_changes(2);
         open.write_all_at(b"a", 0).expect("the fault allows the first write");
         open.write_all_at(b"b", 1).expect("the fault allows the second write");
         assert!(open.write_all_at(&[7; 1534], 2).is_err());
-        parts.insert(open.len().expect("only writes fail"));
-        open.sync_data().expect("only writes fail");
+        parts.insert(open.len().expect("only changes fail"));
         disk.kill();
         let open = disk.open(file(), Open::Write).expect("file exists");
         open.write_all_at(b"z", 0).expect("injected faults end with the process");
