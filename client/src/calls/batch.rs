@@ -1,7 +1,7 @@
 //! Atomic batches over keys that share a routing key.
 //!
 //! Invariant (W6): a batch with different routing keys is rejected even if its keys currently share a shard, because it
-//! could not be applied after a shard split.
+//! would fail permanently after a restore into a cluster with more shards.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

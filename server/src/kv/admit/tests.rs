@@ -257,7 +257,7 @@ fn error_for_an_invalid_batch_names_the_field() {
     assert_eq!(bad(&|r| r.header = with_id(0, 1, 1)), "op.writer");
 }
 
-/// Keys that share a shard by chance could be separated by a split (W6).
+/// Keys that share a shard by chance could be separated by a restore into a cluster with more shards (W6).
 #[test]
 fn batch_requires_a_common_routing_key() {
     let mut request = good();
