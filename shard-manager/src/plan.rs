@@ -122,35 +122,11 @@ pub fn initial_replicas(incarnation: u32, managers: &[NodeId]) -> Vec<(ReplicaId
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn plan(nodes: u32) -> v1::Plan {
-        let node = |id| v1::PlannedNode {
-            info: Some(v1::NodeInfo {
-                id,
-                weight: 100,
-                storage: true,
-                manager: true,
-                ..Default::default()
-            }),
-            incarnation: 7,
-        };
-        v1::Plan {
-            cluster_id: vec![1; 16].into(),
-            era: 1,
-            incarnation: 5,
-            shards: 128,
-            lanes: 4,
-            replication: 3,
-            nodes: (1..=nodes).map(node).collect(),
-            machine_version: 0,
-            growth: false,
-            auth: None,
-        }
-    }
+    use crate::testing::plan_of;
 
     #[test]
     fn every_token_range_has_one_shard_and_no_id_is_used_twice() {
-        let table = table_of(&plan(5)).unwrap();
+        let table = table_of(&plan_of(5)).unwrap();
         let slices: Vec<u32> = table.shards.iter().map(|shard| shard.slice).collect();
         assert_eq!(slices, (0..128).collect::<Vec<_>>());
         let mut ids: Vec<u64> = table
@@ -165,14 +141,14 @@ mod tests {
         ids.dedup();
         assert_eq!((ids.len(), count), (20 * 4, 20 * 4));
         assert!(table.groups.iter().all(|g| g.members[0].node == g.home));
-        assert_eq!(table, table_of(&plan(5)).unwrap());
+        assert_eq!(table, table_of(&plan_of(5)).unwrap());
     }
 
     #[test]
     fn plan_with_a_policy_is_invalid_for_a_release_that_drops_the_policy() {
-        let mut secure = plan(3);
+        let mut secure = plan_of(3);
         add_policy(&mut secure, v1::AuthPolicy { enabled: true, ..Default::default() });
-        assert_eq!(table_of(&secure).unwrap(), table_of(&plan(3)).unwrap());
+        assert_eq!(table_of(&secure).unwrap(), table_of(&plan_of(3)).unwrap());
         let state = crate::state::from_plan(&secure).unwrap();
         assert_eq!(state.shards_total, 128);
         assert_eq!(state.auth.map(|policy| (policy.enabled, policy.era)), Some((true, 1)));
@@ -181,8 +157,8 @@ mod tests {
 
     #[test]
     fn invalid_plan_is_rejected_with_the_field_name() {
-        let wrong = v1::Plan { shards: 100, ..plan(3) };
+        let wrong = v1::Plan { shards: 100, ..plan_of(3) };
         assert!(table_of(&wrong).unwrap_err().to_string().contains("shards"));
-        assert!(table_of(&plan(0)).is_err());
+        assert!(table_of(&plan_of(0)).is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use annulus_types::{Error as NodeError, NodeId, TableVersion};
 
-use self::cluster::{Cluster, addr, table};
+use self::cluster::{Cluster, addr, started, table};
 use self::fake::{Action, not_leader};
 use super::*;
 
@@ -54,8 +54,7 @@ async fn mutation_without_op_id_is_not_retried_after_unknown_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn read_fails_over_from_a_hung_node() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
+    let (cluster, client) = started().await;
     cluster.script(2, [Action::Hang]);
     let found = client.get("k").await.unwrap();
     assert_eq!((found.attempts, found.receipt.node), (2, NodeId(3)));
@@ -64,8 +63,7 @@ async fn read_fails_over_from_a_hung_node() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_refuses_connections_is_skipped() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
+    let (cluster, client) = started().await;
     cluster.refuse_at(2);
     let written = client.put("k", "v").await.unwrap();
     assert_eq!((written.attempts, written.receipt.node), (2, NodeId(3)));

@@ -219,3 +219,10 @@ impl Cluster {
         [1, 2, 3].map(|id| self.node(id).state.lock().table_fetches)
     }
 }
+
+/// Starts a cluster led by node 2 and connects a client.
+pub(super) async fn started() -> (Cluster, Client) {
+    let cluster = Cluster::start(Some(table(1, Some(2))));
+    let client = cluster.client().await;
+    (cluster, client)
+}

@@ -5,16 +5,9 @@ use annulus_proto::convert::{IncrResult, OpState};
 use annulus_types::{Error as NodeError, NodeId, ShardId};
 
 use super::super::*;
-use super::cluster::{Cluster, table};
+use super::cluster::{Cluster, started};
 use super::fake::{Action, not_leader, unknown};
 use super::shard::Shard;
-
-/// Starts a cluster led by node 2 and connects a client.
-async fn started() -> (Cluster, Client) {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
-    (cluster, client)
-}
 
 /// The writer id, sequence number and attempt number of every mutation that any node received.
 fn op_ids(cluster: &Cluster) -> Vec<(u64, u64, u32)> {

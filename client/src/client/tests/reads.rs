@@ -3,7 +3,7 @@
 use annulus_types::{Mode, ShardId, token_of};
 use bytes::Bytes;
 
-use super::cluster::{Cluster, table, two_shards};
+use super::cluster::{Cluster, started, table, two_shards};
 use super::fake::not_leader;
 use super::*;
 
@@ -82,8 +82,7 @@ async fn session_resumes_from_its_token() {
 
 #[tokio::test(start_paused = true)]
 async fn read_that_fails_with_history_lost_is_not_retried() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
+    let (cluster, client) = started().await;
     let session = client.session();
     session.put("k", "new").await.unwrap();
     cluster.shard().revision = 1;
@@ -123,8 +122,7 @@ async fn bounded_read_finds_a_fresh_enough_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn node_that_is_not_ready_is_skipped() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
+    let (cluster, client) = started().await;
     let reason = "catching up".to_owned();
     let not_ready = Action::Reject(NodeError::not_ready(reason));
     cluster.script(1, std::iter::repeat_n(not_ready.clone(), 10));
@@ -222,8 +220,7 @@ async fn multi_get_error_names_the_failed_key() {
 
 #[tokio::test(start_paused = true)]
 async fn multi_get_counts_a_refused_connection_as_an_attempt() {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
+    let (cluster, client) = started().await;
     cluster.refuse_at(2);
     cluster.script(3, [not_leader(Some(1))]);
     let found = client.multi_get(["k"]).await.unwrap();

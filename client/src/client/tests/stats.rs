@@ -3,15 +3,8 @@
 use annulus_types::Error as NodeError;
 
 use super::super::*;
-use super::cluster::{Cluster, table};
+use super::cluster::started;
 use super::fake::{Action, not_leader};
-
-/// Starts a cluster led by node 2 and connects a client.
-async fn started() -> (Cluster, Client) {
-    let cluster = Cluster::start(Some(table(1, Some(2))));
-    let client = cluster.client().await;
-    (cluster, client)
-}
 
 #[tokio::test(start_paused = true)]
 async fn attempts_after_the_first_are_counted_as_retries() {

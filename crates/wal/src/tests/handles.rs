@@ -7,18 +7,11 @@ use std::sync::mpsc;
 use parking_lot::Mutex;
 
 use super::disk::TestDisk;
-use super::model::{counted, entry, id, ignored, observe, open, open_with, options, stream, vote};
+use super::model::{
+    begin, counted, entry, id, ignored, observe, open, open_with, options, stream, vote,
+};
 use crate::weaken::Weakened;
 use crate::{Completion, Entry, GroupLog, LogState, Options, Wal, WalError, Writer};
-
-fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
-    let disk = TestDisk::default();
-    let (wal, mut writer) = open(&disk);
-    wal.create(stream(1), ignored());
-    writer.step().unwrap();
-    let log = wal.log(stream(1)).unwrap();
-    (disk, wal, writer, log)
-}
 
 fn entries(term: u64, leader: u64, indexes: std::ops::Range<u64>, len: usize) -> Vec<Entry> {
     indexes.map(|index| entry(id(term, leader, index), len)).collect()

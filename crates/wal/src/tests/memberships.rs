@@ -1,20 +1,10 @@
 //! How the hard state tracks the latest membership entry (L6) across truncations, purges and resets.
 
 use super::disk::TestDisk;
-use super::model::{entry, id, ignored, mixed, open, open_with, options, stream, vote};
+use super::model::{begin, entry, id, ignored, mixed, open, open_with, options, stream, vote};
 use crate::format::file_name;
 use crate::weaken::Weakened;
-use crate::{Entry, EntryId, GroupLog, Options, Wal, Writer};
-
-/// Opens a log with one replica. Its first segment has room for a small batch and one [`fill`] batch.
-fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
-    let disk = TestDisk::default();
-    let (wal, mut writer) = open(&disk);
-    wal.create(stream(1), ignored());
-    writer.step().unwrap();
-    let log = wal.log(stream(1)).unwrap();
-    (disk, wal, writer, log)
-}
+use crate::{Entry, EntryId, GroupLog, Options, Writer};
 
 /// Appends log entries, of which every third is a membership change.
 fn append(log: &GroupLog, writer: &mut Writer, indexes: std::ops::Range<u64>) {
@@ -22,7 +12,8 @@ fn append(log: &GroupLog, writer: &mut Writer, indexes: std::ops::Range<u64>) {
     writer.step().unwrap();
 }
 
-/// Appends an ordinary entry whose batch takes three of a segment's six blocks.
+/// Appends an ordinary entry whose batch takes three of a segment's six blocks. After [`begin`], the first
+/// segment has room for a small batch and one of these.
 fn fill(log: &GroupLog, writer: &mut Writer, index: u64) {
     log.append(vec![entry(id(1, 7, index), 9_000)], ignored());
     writer.step().unwrap();

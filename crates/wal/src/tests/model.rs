@@ -12,7 +12,8 @@ use bytes::Bytes;
 use super::disk::TestDisk;
 use crate::weaken::Weakened;
 use crate::{
-    Completion, Entry, EntryId, LogState, Options, Position, StreamId, Vote, Wal, WalError, Writer,
+    Completion, Entry, EntryId, GroupLog, LogState, Options, Position, StreamId, Vote, Wal,
+    WalError, Writer,
 };
 
 pub(super) const DIR: &str = "/node/wal";
@@ -62,6 +63,16 @@ pub(super) fn open_with(
 
 pub(super) fn open(disk: &TestDisk) -> (Wal, Writer) {
     open_with(disk, &options(), Weakened::default()).unwrap()
+}
+
+/// Opens a log with one replica.
+pub(super) fn begin() -> (TestDisk, Wal, Writer, GroupLog) {
+    let disk = TestDisk::default();
+    let (wal, mut writer) = open(&disk);
+    wal.create(stream(1), ignored());
+    writer.step().unwrap();
+    let log = wal.log(stream(1)).unwrap();
+    (disk, wal, writer, log)
 }
 
 pub(super) fn counted(count: &Arc<AtomicUsize>) -> Completion {

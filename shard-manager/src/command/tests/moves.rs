@@ -85,18 +85,24 @@ fn progress_updates_add_no_history_and_never_lower_the_bytes_copied() {
     assert_eq!((state.moves[0].waiting.as_str(), state.history.len()), ("for something", decided));
 }
 
+/// Plans a replacement and advances it through `states`. Returns the state and the id of the move.
+fn move_through(states: &[MoveState]) -> (v1::ManagerState, u64) {
+    let mut state = movable();
+    let plan = add(&state, vec![replacement(&state, 0)]);
+    put(&mut state, plan, NOW).unwrap();
+    let id = state.moves[0].id;
+    for pair in states.windows(2) {
+        put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
+    }
+    (state, id)
+}
+
 #[test]
 fn operator_can_cancel_a_move_until_it_starts_to_change_the_voters() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Undo, Verify};
     let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
     for steps in 0..states_in_order.len() {
-        let mut state = movable();
-        let plan = add(&state, vec![replacement(&state, 0)]);
-        put(&mut state, plan, NOW).unwrap();
-        let id = state.moves[0].id;
-        for pair in states_in_order[..=steps].windows(2) {
-            put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
-        }
+        let (mut state, id) = move_through(&states_in_order[..=steps]);
         let cancelled = put(&mut state, Command::Cancel(v1::CancelMove { id }), NOW);
         let generation = state.groups[0].generation;
         match states_in_order[steps] {
@@ -163,13 +169,7 @@ fn move_ends_without_rollback_only_before_catch_up_or_during_the_voter_swap() {
     use MoveState::{Cancelled, CatchUp, Create, Lead, Planned, Seed, Swap, Verify};
     let states_in_order = [Planned, Create, Seed, CatchUp, Verify, Lead, Swap];
     for steps in 0..states_in_order.len() {
-        let mut state = movable();
-        let plan = add(&state, vec![replacement(&state, 0)]);
-        put(&mut state, plan, NOW).unwrap();
-        let id = state.moves[0].id;
-        for pair in states_in_order[..=steps].windows(2) {
-            put(&mut state, advance(id, pair[0], pair[1]), NOW).unwrap();
-        }
+        let (mut state, id) = move_through(&states_in_order[..=steps]);
         let before = state.groups[0].generation;
         let ended = put(&mut state, advance(id, states_in_order[steps], Cancelled), NOW);
         let may_cancel = matches!(states_in_order[steps], Planned | Create | Seed | Swap);

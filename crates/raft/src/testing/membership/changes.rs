@@ -137,12 +137,8 @@ fn config(nodes: [u32; 3]) -> BTreeSet<u64> {
     nodes.into_iter().map(|node| replica_of(node).0).collect()
 }
 
-#[tokio::test(start_paused = true)]
-async fn leftover_joint_membership_is_finished_before_the_next_change() {
-    let cluster = Box::pin(TestCluster::with_members(4, 3, 94, Weakened::default())).await;
-    cluster.open_again(4).await.expect("a new replica opens");
-    change(&cluster, 1, join_4()).await;
-    // Simulate a leader that died after logging the joint membership but before logging the final one.
+/// Simulates a leader that died after logging the joint membership but before logging the final one.
+async fn log_joint_membership(cluster: &TestCluster) {
     let members: BTreeMap<u64, MemberNode> =
         (1..=4).map(|node| (replica_of(node).0, MemberNode { node: NodeId(node) })).collect();
     let configs = vec![config([1, 2, 3]), config([1, 2, 4])];
@@ -150,11 +146,19 @@ async fn leftover_joint_membership_is_finished_before_the_next_change() {
     let group = cluster.group(1);
     let left = Box::pin(group.raft.append_membership(joint, Payload::Blank, Vec::new())).await;
     left.expect("all voters are reachable");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leftover_joint_membership_is_finished_before_the_next_change() {
+    let cluster = Box::pin(TestCluster::with_members(4, 3, 94, Weakened::default())).await;
+    cluster.open_again(4).await.expect("a new replica opens");
+    change(&cluster, 1, join_4()).await;
+    log_joint_membership(&cluster).await;
+    let group = cluster.group(1);
     let observed = group.membership();
     assert!(observed.joint && voters(&observed) == [1, 2, 3, 4], "{observed:?}");
 
-    let swap =
-        Change { promote: Some(replica_of(4)), remove: Some(replica_of(3)), ..Change::default() };
+    let swap = swap_4_for(3);
     let refused = group.change_membership(observed.index - 1, swap, TIMEOUT).await;
     assert!(is_membership_mismatch(&refused.expect_err("the membership is now joint")));
     let changed =
@@ -246,13 +250,7 @@ async fn joint_membership_is_finished_with_a_majority_of_both_old_and_new_voters
     let cluster = Box::pin(TestCluster::with_members(4, 3, 97, Weakened::default())).await;
     cluster.open_again(4).await.expect("a new replica opens");
     change(&cluster, 1, join_4()).await;
-    let members: BTreeMap<u64, MemberNode> =
-        (1..=4).map(|node| (replica_of(node).0, MemberNode { node: NodeId(node) })).collect();
-    let configs = vec![config([1, 2, 3]), config([1, 2, 4])];
-    let joint = Membership::new(configs, members).expect("every voter has a node");
-    let group = cluster.group(1);
-    let left = Box::pin(group.raft.append_membership(joint, Payload::Blank, Vec::new())).await;
-    left.expect("all voters are reachable");
+    log_joint_membership(&cluster).await;
     // Both the old and the new voter are unreachable.
     cluster.partition(1, 3);
     cluster.partition(1, 4);
