@@ -8,7 +8,7 @@
 //! replicas are created by a new cluster's first routing table or by manager commands, or reopened from the data
 //! directory. The routing table is stored on disk, so a restarted node can serve without the manager.
 //!
-//! The node receives routing tables and commands from the manager (`control`) and sends heartbeats to it (`report`).
+//! The node receives routing tables and commands from the manager (`control`) and sends heartbeats (`heartbeat`).
 //! `services` forwards operator requests to the manager's leader. If the manager loses its state, one node creates a
 //! new one (`bootstrap::adoption`), and all nodes remove their replicas of the previous one (`control::manager_epoch`).
 //!
