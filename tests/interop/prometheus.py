@@ -287,7 +287,6 @@ class Watcher:
 
 
 def check_load(cluster: Cluster) -> None:
-    wait_for("scraped nodes", lambda: len(cluster.query("annulus_node_ready == 1")), 3)
     wait_for("alerts of the idle cluster", cluster.alerts, set())
     started = time.monotonic()
     # The second call fails its condition, which gives the error counter a series.
@@ -372,9 +371,13 @@ def check(cluster: Cluster, processes: ExitStack) -> None:
     options = f"--config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:{port - 2}"
     prometheus_pid = processes.enter_context(background("prometheus", "prometheus", *options.split()))
 
+    # Nodes become ready shortly after their shards are writable, and HAProxy marks one down if its first check fails.
+    wait_for("ready nodes", lambda: len(cluster.query("annulus_node_ready == 1")), 3)
     servers = {f":74{n}0 port 74{n}2": f":{port + 10 * n} port {port + 10 * n + 2}" for n in range(3)}
     cluster.configure(ROOT / "deploy/haproxy.cfg", servers | {":7300": f":{port - 1}"})
     processes.enter_context(background("haproxy", "haproxy", "-db", "-f", "haproxy.cfg"))
+    with cluster.channel() as channel:
+        grpc.channel_ready_future(channel).result(TIMEOUT_S)
 
     check_load(cluster)
     check_kill(cluster, prometheus_pid)
