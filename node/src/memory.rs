@@ -7,6 +7,10 @@ mod limit;
 
 pub use self::limit::memory_limit_bytes;
 
+const MIB: usize = 1 << 20;
+/// The node keeps disk space free for its backlog, and has to write all of it for a checkpoint.
+const MAX_BACKLOG_BYTES: usize = 256 * MIB;
+
 /// The memory budget of each component, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
@@ -32,16 +36,18 @@ impl MemoryBudget {
     /// Divides a total budget of `bytes`.
     #[must_use]
     pub fn of(bytes: u64) -> Self {
-        let eighth = usize::try_from(bytes / 8).unwrap_or(usize::MAX);
+        let share = |divisor| usize::try_from(bytes / divisor).unwrap_or(usize::MAX);
+        // Longer queues add latency but no throughput, so above the default the key cache gets most of their share.
+        let queues = share(8).min(48 * MIB + share(32));
         Self {
             total: bytes,
-            engine: bytes / 4,
-            key_cache: eighth,
-            backlog: eighth,
-            log_tail: eighth,
-            queues: eighth,
-            replies: eighth,
-            watches: eighth / 2,
+            engine: bytes / 2,
+            key_cache: share(4) - queues,
+            backlog: share(32).clamp(8 * MIB, MAX_BACKLOG_BYTES),
+            log_tail: share(32).max(4 * MIB),
+            queues,
+            replies: share(8),
+            watches: share(16),
         }
     }
 

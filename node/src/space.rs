@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::FjallOptions;
 use annulus_raft::{DiskSpace, Host};
 use annulus_runtime::Env;
 
@@ -29,7 +30,7 @@ pub(crate) fn reserve(options: &Options, total: u64) -> u64 {
     let memory = options.memory;
     let needed = 2 * options.log.segment_bytes
         + memory.backlog as u64
-        + memory.engine / 2
+        + 4 * FjallOptions::within(memory.engine).memtable_bytes
         + COMPACTION_BYTES;
     needed.min(total / 4)
 }

@@ -34,6 +34,10 @@ use clap::Parser as _;
 
 use crate::args::{Action, Cli};
 
+/// The allocator of `kvctl bench`. The load generator shares the machine with the stores, so it must be cheap.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let done = match Cli::parse().action {
         Action::Compare(args) => host::prepare()

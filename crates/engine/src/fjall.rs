@@ -78,6 +78,8 @@ const MIN_JOURNAL_BYTES: u64 = 64 * 1024 * 1024;
 /// Smaller memtables produce too many tables; larger ones slow down startup.
 const MIN_MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// Two memtables, those that a compaction pins, and their overhead take about this many times the size of one.
+const RESIDENT_MEMTABLES: u64 = 5;
 /// Caps the table size, at most four memtables, because a compaction may hold a whole table in memory.
 const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
 /// The write buffer is written at a quarter of the memtable size, and at most at this size.
@@ -117,17 +119,19 @@ impl Default for FjallOptions {
 }
 
 impl FjallOptions {
-    /// Derives the sizes from a memory budget: half for the caches and an eighth per memtable (usually one or two
-    /// exist).
+    /// Derives the sizes from a memory budget: 3/16 for the block cache, 1/16 per memtable, and the rest, which is
+    /// usually half, for the row cache.
     ///
     /// With fjall's defaults (64 MiB memtable, 512 MiB of journals), a running node holds three times its live data on
     /// disk and a restart replays up to 512 MiB.
     #[must_use]
     pub fn within(memory_bytes: u64) -> Self {
-        let memtable_bytes = (memory_bytes / 8).clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
+        let memtable_bytes = (memory_bytes / 16).clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
+        let cache_bytes = memory_bytes / 16 * 3;
         Self {
-            cache_bytes: memory_bytes * 3 / 8,
-            row_cache_bytes: memory_bytes / 8,
+            cache_bytes,
+            row_cache_bytes: (memory_bytes - cache_bytes)
+                .saturating_sub(RESIDENT_MEMTABLES * memtable_bytes),
             memtable_bytes,
             max_journal_bytes: (8 * memtable_bytes).max(MIN_JOURNAL_BYTES),
         }
@@ -137,7 +141,7 @@ impl FjallOptions {
         (4 * self.memtable_bytes).min(MAX_TABLE_BYTES)
     }
 
-    /// With a node's budget, this is at most an eighth of the backlog at which apply pauses.
+    /// With a node's budget, this is at most a quarter of the backlog at which apply pauses.
     fn generation_bytes(self) -> usize {
         (self.memtable_bytes / 4).clamp(1, MAX_GENERATION_BYTES) as usize
     }
@@ -273,7 +277,7 @@ impl FjallEngine {
         let latest = self.shared.latest.read();
         if Arc::ptr_eq(&latest.tree, tree) {
             let cacheable = read.into_iter().filter(|(key, _)| !latest.buffer.is_closing(key));
-            cacheable.for_each(|(key, value)| self.shared.rows.cache_row(key, value));
+            cacheable.for_each(|(key, value)| self.shared.rows.cache_row(&key, value.as_deref()));
         }
     }
 }

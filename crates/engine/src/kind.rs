@@ -58,7 +58,7 @@ impl FromStr for EngineKind {
 }
 
 /// The default memory budget for an engine's caches and unflushed rows, in bytes.
-pub const DEFAULT_MEMORY_BYTES: u64 = 128 << 20;
+pub const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 
 /// Opens or creates the engine in `dir`, with a memory budget of about `memory_bytes`. The memory engine starts empty
 /// and ignores both `dir` and the budget.
@@ -74,7 +74,8 @@ pub fn open(
     Ok(match kind {
         EngineKind::Fjall => Arc::new(FjallEngine::open(dir, FjallOptions::within(memory_bytes))?),
         EngineKind::Sled => {
-            let options = SledOptions { cache_bytes: memory_bytes, ..SledOptions::default() };
+            // sled uses far more memory than the size of its cache.
+            let options = SledOptions { cache_bytes: memory_bytes / 2, ..SledOptions::default() };
             Arc::new(SledEngine::open(dir, options)?)
         }
         EngineKind::Memory => Arc::new(MemoryEngine::new()),
