@@ -192,7 +192,7 @@ fn run_node(flags: Flags) -> ExitCode {
         Ok(config) => config,
         Err(code) => return code,
     };
-    allocator::tune(config.memory.0);
+    allocator::tune(config.memory.budget().0);
     logs::init(config.log_format, NodeId(config.node_id));
     let code = traces::during(config.node_id, || block_on(start(config, flags)));
     stderr::flush();
@@ -234,6 +234,9 @@ fn can_start(config: &Config) -> std::io::Result<bool> {
     let problems = config.file_problems(&Env::real()?);
     for it in &problems {
         eprintln!("annulus: {}{}", if it.blocks_start { "" } else { "warning: " }, it.problem);
+    }
+    if let Some(note) = config.memory.explain() {
+        eprintln!("annulus: {note}");
     }
     if let Some(warning) = config.memory_warning() {
         eprintln!("annulus: warning: {warning}");
@@ -284,6 +287,9 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     if config.insecure && !config.requires_tls() {
         tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
+    }
+    if let Some(note) = config.memory.explain() {
+        tracing::info!(budget_bytes = config.memory.budget().0, "{note}");
     }
     if let Some(reason) = config.memory_warning() {
         tracing::warn!(reason, "the node may be killed under load; lower --memory");

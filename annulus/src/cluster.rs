@@ -32,11 +32,13 @@ use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 use tokio::process::Child;
 
+use crate::config::{ByteSize, Memory};
 use process::start_child;
 pub use process::{Process, Signals, StopOutcome, log_tail, stop_processes};
 pub use ready::{Ready, connect, wait_ready};
 pub use variables::{Variables, report_ignored, shared_settings};
 
+const MEMORY_VARIABLE: &str = "ANNULUS_MEMORY";
 /// Time after SIGTERM for a child to transfer its leaderships, flush its log and exit.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -126,7 +128,16 @@ impl Layout {
         if self.zones.iter().any(String::is_empty) {
             return refused("zone names must not be empty".to_owned());
         }
-        Ok(())
+        self.auto_memory().map(drop)
+    }
+
+    /// The budget of each node if `memory` is `auto`. Left to itself, each would take half of the machine.
+    pub(crate) fn auto_memory(&self) -> Result<Option<ByteSize>, UsageError> {
+        let setting = self.variables.get(MEMORY_VARIABLE).and_then(|text| text.parse().ok());
+        let Some(auto @ Memory::Auto(_)) = setting else { return Ok(None) };
+        let refused =
+            |why| UsageError(format!("{MEMORY_VARIABLE} for {} nodes: {why}", self.nodes));
+        auto.per_node(self.nodes).map(Some).map_err(refused)
     }
 
     fn port_number(&self, id: u32, port: Port) -> u32 {
@@ -231,6 +242,9 @@ impl Layout {
             );
         }
         let mut variables = self.variables.clone();
+        if let Some(size) = self.auto_memory()? {
+            variables.insert(MEMORY_VARIABLE.to_owned(), size.to_string());
+        }
         // Anyone who reaches the console of a local cluster also reaches its client port.
         variables.entry("ANNULUS_CONSOLE_KEYS".to_owned()).or_insert_with(|| "on".to_owned());
         start_child(disk, &self.program, &self.log(id), args, &variables, kill_on_drop)

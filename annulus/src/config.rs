@@ -15,6 +15,7 @@ mod checks;
 mod files;
 mod flags;
 mod listen;
+mod memory;
 mod options;
 mod problem;
 mod schema;
@@ -25,6 +26,7 @@ mod units;
 pub(crate) use self::files::RestartCheck;
 pub use self::flags::Flags;
 pub use self::listen::{ListenAddr, ListenAddrError};
+pub use self::memory::Memory;
 pub use self::problem::{ConfigErrors, Problem};
 pub(crate) use self::schema::DEFAULT_ADMIN;
 pub use self::schema::{Config, ConsoleKeys, LogFormat, Role, Timing, Wal};
@@ -34,7 +36,8 @@ impl Config {
     /// Renders the configuration as a TOML file that [`Config::load`] accepts.
     #[must_use]
     pub fn print(&self) -> String {
-        toml::to_string(self).expect("every setting serialises to TOML")
+        let comment = self.memory.explain().map(|it| format!("# {it}\n")).unwrap_or_default();
+        comment + &toml::to_string(self).expect("every setting serialises to TOML")
     }
 
     /// Whether [`Config::load`] reads an environment variable.

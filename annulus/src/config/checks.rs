@@ -34,8 +34,6 @@ const SEGMENTS: RangeInclusive<ByteSize> = ByteSize(1 << 20)..=ByteSize(128 << 2
 /// The range of `verify-every`. Corruption that goes undetected for more than a day may reach a second replica.
 const VERIFY_INTERVALS: RangeInclusive<Duration> =
     Duration::from_millis(0)..=Duration::from_millis(24 * 60 * 60_000);
-/// With less memory, the caches are almost useless and large values do not fit into the queues.
-const MEMORY: RangeInclusive<ByteSize> = ByteSize(64 << 20)..=ByteSize(1 << 40);
 /// At a lower rate, the sender pauses so long after a chunk of large values that the receiver times out.
 const MIN_SNAPSHOT_RATE: ByteSize = ByteSize(8 << 20);
 /// With fewer segments, the log would be purged while followers still need it to catch up.
@@ -105,7 +103,9 @@ impl Config {
             format!("must not contain commas, whitespace or control characters, got {zone:?}")
         });
         checks.within("weight", self.weight, &WEIGHTS);
-        checks.within("memory", self.memory, &MEMORY);
+        if let Err(reason) = self.memory.per_node(1) {
+            checks.0.push(Problem { setting: "memory".to_owned(), reason });
+        }
         checks.within("verify-every", self.verify_every, &VERIFY_INTERVALS);
         let rate = self.snapshot_rate;
         checks.require(rate.0 == 0 || rate >= MIN_SNAPSHOT_RATE, "snapshot-rate", || {

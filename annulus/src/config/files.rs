@@ -62,7 +62,7 @@ impl Config {
 
     /// Returns a warning if the machine has too little memory for the budget.
     pub(crate) fn memory_warning(&self) -> Option<String> {
-        annulus_node::memory_shortage(self.memory.0, annulus_node::memory_limit_bytes())
+        annulus_node::memory_shortage(self.memory.budget().0, annulus_node::memory_limit_bytes())
     }
 }
 

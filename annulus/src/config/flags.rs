@@ -6,6 +6,7 @@ use annulus_engine::EngineKind;
 use annulus_tls::TlsMode;
 
 use super::listen::ListenAddr;
+use super::memory::Memory;
 use super::schema::{Config, ConsoleKeys, LogFormat, Role};
 use super::units::{ByteSize, Duration, Weight};
 
@@ -51,9 +52,9 @@ pub struct Flags {
     /// Storage engine: fjall, sled or memory
     #[arg(long, value_name = "ENGINE")]
     pub engine: Option<EngineKind>,
-    /// Memory for caches, buffers and queues, such as 512MiB
+    /// Memory for caches, buffers and queues, such as 512MiB, or auto for about half of the machine's or cgroup's
     #[arg(long, value_name = "SIZE")]
-    pub memory: Option<ByteSize>,
+    pub memory: Option<Memory>,
     /// How often to verify the log and compare replicas, such as 10m; 0ms disables it
     #[arg(long, value_name = "TIME")]
     pub verify_every: Option<Duration>,

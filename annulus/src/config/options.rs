@@ -28,7 +28,7 @@ impl Config {
     /// Converts the settings. The caller sets `tls` from [`Config::open_tls`].
     #[must_use]
     pub fn node_options(&self) -> annulus_node::Options {
-        let memory = annulus_node::MemoryBudget::of(self.memory.0);
+        let memory = annulus_node::MemoryBudget::of(self.memory.budget().0);
         annulus_node::Options {
             node_id: NodeId(self.node_id),
             data_dir: self.data_dir.clone(),

@@ -8,6 +8,7 @@ use annulus_tls::TlsMode;
 use serde::{Deserialize, Serialize};
 
 use super::listen::ListenAddr;
+use super::memory::Memory;
 use super::units::{self, ByteSize, Duration, Weight};
 
 /// The name of the client certificate that has the admin role, unless `tls-admin-names` says otherwise.
@@ -90,17 +91,19 @@ settings! {
         #[serde(with = "units::text")]
         engine: EngineKind = EngineKind::Fjall,
         /// Total memory for caches, buffers and queues, in MiB or GiB, at least 64MiB. The process uses about 50% more
-        /// than this, and more still with many connections.
+        /// than this, and more still with many connections. `auto` is half of what remains of the machine's memory, or
+        /// of a lower cgroup limit, after 128MiB.
         #[serde(with = "units::text")]
-        memory: ByteSize = ByteSize(512 << 20),
+        memory: Memory = Memory::Fixed(ByteSize(512 << 20)),
         /// How often the node verifies its log and compares the replicas of the groups that it leads, as `kvctl verify`
         /// does. A duration in ms, s or m, at most 1440m; 0ms disables it. Verification uses at most 5% of the disk's
         /// time, so it takes longer with a lot of data.
         #[serde(with = "units::text")]
         verify_every: Duration = Duration::from_millis(10 * 60_000),
         /// Limit in bytes per second on creating, sending and installing snapshots, which moves and lagging nodes need.
-        /// A size in MiB or GiB, at least 8MiB; 0B means no limit. A step that takes more than a minute for one
-        /// snapshot continues at full speed.
+        /// A size in MiB or GiB, at least 8MiB; 0B means no limit. The limit is lifted only if a slow copy risks
+        /// filling the sender's disk or losing the log entries that the receiver needs next, and for a backup's export
+        /// after its first minute.
         #[serde(with = "units::text")]
         snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// Format of the log on standard error: `text` or `json`.

@@ -62,7 +62,7 @@ fn non_default() -> Config {
         zone: "zürich-1".to_owned(),
         weight: Weight(7),
         engine: EngineKind::Sled,
-        memory: ByteSize(96 << 20),
+        memory: Memory::Fixed(ByteSize(96 << 20)),
         verify_every: ms(2_000),
         slow_request: ms(250),
         request_metrics: false,
@@ -536,4 +536,19 @@ fn weights_are_parsed_and_printed_without_rounding() {
         let read: Weight = table["weight"].clone().try_into().unwrap();
         assert_eq!(read, Weight(hundredths), "{value}");
     }
+}
+
+#[test]
+fn memory_auto_is_accepted_from_every_source_and_printed_as_auto() {
+    let required = "--node-id 1 --data-dir data";
+    let config = load("memory = 'auto'", &[], required).unwrap();
+    assert_eq!(config.memory, Memory::Auto(annulus_node::MemoryBudget::limit()));
+    assert_eq!(config.node_options().memory.total, config.memory.per_node(1).unwrap().0);
+    assert_eq!(load("", &[("ANNULUS_MEMORY", "auto")], required).unwrap(), config);
+    assert_eq!(load("", &[], &format!("{required} --memory auto")).unwrap(), config);
+    assert!(config.print().starts_with("# memory auto is "));
+    assert_eq!(load(&config.print(), &[], "").unwrap(), config);
+    assert!(problems("memory = '50%'")[0].reason.contains("expected auto, or"));
+    let unknown = Config { memory: Memory::Auto(None), ..config };
+    assert_eq!(names(&unknown.validate().unwrap_err().problems), ["memory"]);
 }

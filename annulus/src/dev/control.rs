@@ -147,6 +147,11 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
     }
     let disk = env.disk.as_ref();
     report_ignored(&layout.variables, WHY_IGNORED);
+    if let Some(size) = layout.auto_memory()? {
+        eprintln!(
+            "memory auto is now {size} for each node; the others keep more until they restart"
+        );
+    }
     let (log, args) = (layout.log(id), layout.args(id));
     let (mut child, process) = layout.start(disk, id, args.clone(), false)?;
     state.nodes.push(NodeRecord { id, pid: Some(process.pid), args });

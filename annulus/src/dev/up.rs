@@ -60,6 +60,9 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
     }
     let layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
     report_variables(&layout);
+    if let Some(size) = layout.auto_memory()? {
+        eprintln!("memory auto is {size} for each node");
+    }
     layout
         .check_ports(env.network.as_ref())
         .await
@@ -457,6 +460,19 @@ mod tests {
         assert!(refused.is::<UsageError>() && refused.to_string().contains("5 nodes"), "{refused}");
         let default_layout = resolve_layout(&ClusterOptions::default(), None, dir).unwrap();
         assert_eq!((default_layout.nodes, default_layout.engine), (3, EngineKind::Fjall));
+    }
+
+    #[test]
+    fn only_auto_memory_is_divided_among_the_nodes() {
+        let share = |memory: &str, nodes| {
+            let layout = resolve_layout(&ClusterOptions::default(), None, Path::new("/d")).unwrap();
+            let variables = [("ANNULUS_MEMORY".to_owned(), memory.to_owned())].into();
+            Layout { nodes, variables, ..layout }.auto_memory()
+        };
+        assert_eq!(share("1GiB", 3).unwrap(), None);
+        let total_bytes = 3 * share("auto", 3).unwrap().unwrap().0;
+        assert!(total_bytes < annulus_node::memory_limit_bytes().unwrap() / 2);
+        assert!(share("auto", u32::MAX).is_err());
     }
 
     #[test]

@@ -6,32 +6,44 @@
 #[cfg(any(test, not(target_os = "macos")))]
 use std::path::Path;
 
-/// Returns `None` if the amount is unknown.
-#[cfg(not(target_os = "macos"))]
-#[must_use]
-pub fn memory_limit_bytes() -> Option<u64> {
-    // Reading procfs and cgroupfs never waits for a disk.
-    linux_limit(&|path| std::fs::read_to_string(path).unwrap_or_default())
-}
+use super::MemoryBudget;
+
+const MACHINE: &str = "the machine's memory";
 
 /// Returns `None` if the amount is unknown.
-#[cfg(target_os = "macos")]
 #[must_use]
 pub fn memory_limit_bytes() -> Option<u64> {
-    let mut system = sysinfo::System::new();
-    system.refresh_memory();
-    Some(system.total_memory()).filter(|bytes| *bytes > 0)
+    MemoryBudget::limit().map(|(bytes, _)| bytes)
+}
+
+impl MemoryBudget {
+    /// Returns the process's limit in bytes and the name of its source, or `None` if it is unknown.
+    #[cfg(not(target_os = "macos"))]
+    #[must_use]
+    pub fn limit() -> Option<(u64, &'static str)> {
+        // Reading procfs and cgroupfs never waits for a disk.
+        linux_limit(&|path| std::fs::read_to_string(path).unwrap_or_default())
+    }
+
+    /// Returns the process's limit in bytes and the name of its source, or `None` if it is unknown.
+    #[cfg(target_os = "macos")]
+    #[must_use]
+    pub fn limit() -> Option<(u64, &'static str)> {
+        let mut system = sysinfo::System::new();
+        system.refresh_memory();
+        Some((system.total_memory(), MACHINE)).filter(|(bytes, _)| *bytes > 0)
+    }
 }
 
 /// `read` returns an empty string for a missing file.
 #[cfg(any(test, not(target_os = "macos")))]
-fn linux_limit(read: &dyn Fn(&Path) -> String) -> Option<u64> {
+fn linux_limit(read: &dyn Fn(&Path) -> String) -> Option<(u64, &'static str)> {
     let number = |path: &Path, label: &str| -> Option<u64> {
         let text = read(path);
         text.lines().find_map(|it| it.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
     };
     let machine = number(Path::new("/proc/meminfo"), "MemTotal:").map(|kib| kib * 1024);
-    let mut limits = vec![machine];
+    let mut limits = vec![(machine, MACHINE)];
     let (cgroups, mounts) =
         (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
     for mount in mounts.lines() {
@@ -50,14 +62,18 @@ fn linux_limit(read: &dyn Fn(&Path) -> String) -> Option<u64> {
             continue;
         };
         for dir in own.ancestors().map(|dir| Path::new(point).join(dir)) {
-            limits.push(match controller {
-                "" => number(&dir.join("memory.max"), ""),
-                // This includes the ancestors that a container cannot see.
-                _ => number(&dir.join("memory.stat"), "hierarchical_memory_limit"),
-            });
+            if controller.is_empty() {
+                limits.push((number(&dir.join("memory.max"), ""), "the cgroup's memory.max"));
+                // Above this, the kernel throttles the process so much that it is as good as down.
+                limits.push((number(&dir.join("memory.high"), ""), "the cgroup's memory.high"));
+            } else {
+                // This includes the ancestors that a container cannot see. Almost 2^63 means no limit.
+                let bytes = number(&dir.join("memory.stat"), "hierarchical_memory_limit");
+                limits.push((bytes.filter(|bytes| *bytes < 1 << 62), "the cgroup's memory limit"));
+            }
         }
     }
-    limits.into_iter().flatten().min()
+    limits.into_iter().filter_map(|(bytes, source)| Some((bytes?, source))).min()
 }
 
 #[cfg(any(test, not(target_os = "macos")))]
@@ -73,12 +89,29 @@ mod tests {
     const V2: &str = "30 25 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
 
     fn limit(cgroups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
+        with_source(cgroups, mounts, files).map(|(bytes, _)| bytes)
+    }
+
+    fn with_source(
+        cgroups: &str,
+        mounts: &str,
+        files: &[(&str, &str)],
+    ) -> Option<(u64, &'static str)> {
         let machine = ("/proc/meminfo", "MemTotal:       1000 kB\nMemFree: 1 kB\n");
         let process = [machine, ("/proc/self/cgroup", cgroups), ("/proc/self/mountinfo", mounts)];
         linux_limit(&|path| {
-            let found = process.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+            let found = files.iter().chain(&process).find(|(name, _)| Path::new(name) == path);
             found.map(|(_, text)| (*text).to_owned()).unwrap_or_default()
         })
+    }
+
+    #[test]
+    fn source_is_the_limit_that_applies() {
+        assert_eq!(with_source("0::/", V2, &[]), Some((1_024_000, MACHINE)));
+        let high = [("/cg/a/b/memory.max", "900\n"), ("/cg/a/memory.high", "800\n")];
+        assert_eq!(with_source("0::/a/b", V2, &high), Some((800, "the cgroup's memory.high")));
+        let unlimited = ("/cg/memory/memory.stat", "hierarchical_memory_limit 9223372036854771712");
+        assert_eq!(limit("4:memory:/docker/c", V1, &[unlimited, ("/proc/meminfo", "")]), None);
     }
 
     #[test]
