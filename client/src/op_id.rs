@@ -29,7 +29,7 @@ pub struct OpIdText {
     pub writer: Revision,
     /// The mutation's sequence number within the writer.
     pub seq: u64,
-    /// The hash of the mutation's routing key, which routes the status request even after a shard split.
+    /// The hash of the mutation's routing key, which routes the status request to the shard's current group.
     pub token: Token,
 }
 

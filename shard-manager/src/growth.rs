@@ -39,7 +39,7 @@ use crate::state::StateExt;
 /// The most shard copies that a node should hold, as a percentage of its share.
 pub const MAX_COPIES_PERCENT: u64 = 125;
 /// The most shards that a node should lead, as a percentage of its share.
-pub const MAX_LEADERS_PERCENT: u64 = 150;
+pub const MAX_LEADERS_PERCENT: u64 = annulus_health::MAX_LEADERS_PERCENT;
 /// Balance never calls for more groups per node than this.
 const MAX_GROUPS_PER_NODE: usize = 6;
 /// A node's share is its quota in a cluster with this many groups per node. This accounts for weights and zones.

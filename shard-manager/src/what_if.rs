@@ -14,15 +14,17 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_health::{too_few_shards, too_large_shards};
 use annulus_proto::v1;
 use annulus_types::Error;
 
 pub use outlook::{Work, balance, converge};
 
+use crate::command::splits::max_group_bytes;
 use crate::growth;
 use crate::manager::Manager;
 use crate::planner::NodeState;
-use crate::planning::{WeightSource, is_dead, nodes_of};
+use crate::planning::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::state::{StateExt, id_of, is_up, new_node};
 
 /// The largest number of nodes that one request may add. It bounds the planning time.
@@ -84,6 +86,7 @@ pub fn predict(
     if availability.manager_available {
         work = converge(&mut changed, corrupt, later_ms);
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
+        notes.extend(shard_limits(&changed, later_ms));
     } else {
         notes.push("the manager would have no majority, so nothing is split or moved".to_owned());
     }
@@ -233,4 +236,18 @@ fn obstacles(state: &v1::ManagerState, work: &Work, loses_nodes: bool) -> Vec<St
         notes.push("splits and rebalancing wait for `kvctl rebalance apply`".to_owned());
     }
     notes
+}
+
+/// Describes how the shard count limits `state`, with the remedies.
+fn shard_limits(state: &v1::ManagerState, now_ms: u64) -> Vec<String> {
+    let nodes = nodes_of(state, now_ms, WeightSource::Applied);
+    let weights: Vec<u32> =
+        nodes.iter().filter(|it| it.state == NodeState::Up).map(|it| it.weight).collect();
+    let groups = groups_of(state, &BTreeSet::new());
+    let total_bytes = groups.iter().map(|it| it.bytes).fold(0, u64::saturating_add);
+    let sizes: Vec<u64> = groups.iter().filter(|it| it.shards == 1).map(|it| it.bytes).collect();
+    let few = too_few_shards(state.shards_total, &weights);
+    let large = too_large_shards(state.shards_total, total_bytes, &sizes, max_group_bytes(state));
+    let advice = few.into_iter().chain(large.filter(|_| growth::is_enabled(state)));
+    advice.map(|it| format!("{} {}", it.reasons.join(" "), it.action)).collect()
 }

@@ -132,6 +132,7 @@ const ROLE: &[&str] = &[
     "annulus-peers",
     "annulus-raft",
     "annulus-auth",
+    "annulus-health",
 ];
 
 /// Allowed dependencies of `annulus-node`.

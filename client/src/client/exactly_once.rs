@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! - Once an attempt may have been applied, the id never changes. The status request names the shard that the id was
-//!   created for, even if a shard split has rerouted the key.
+//!   created for, whichever group hosts it by then.
 //! - The call reports "not applied" only if every attempt did, or if the shard confirmed it for the operation (W4).
 //! - [`OpIdGuard`] releases each id exactly once, even if the call is dropped.
 

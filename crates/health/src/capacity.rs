@@ -22,7 +22,7 @@ const MIN_UPTIME_MS: u64 = 24 * 3_600_000;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Advice {
-    /// `add-node` or `drain-node`.
+    /// `add-node`, `drain-node`, `few-shards` or `large-shards`.
     pub kind: &'static str,
     /// The node to drain.
     pub node: Option<u32>,

@@ -39,6 +39,8 @@ pub struct Evidence {
     /// A new rebalance plan. `None` while moves or splits are running or due, or without a manager.
     pub plan: Option<v1::RebalancePlan>,
     pub upgrade: Option<v1::UpgradeStatus>,
+    /// Needed only for advice on the shard count.
+    pub growth: Option<v1::GrowthStatus>,
 }
 
 impl Evidence {

@@ -3,7 +3,7 @@
 //! `kvctl status`, `doctor`, `node can-stop`, the console and the findings metric collect [`Sample`]s into
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
-//! for machines, `setup` for their configuration, and `capacity` for load.
+//! for machines, `setup` for their configuration, `capacity` for load, and `shard_count` for the limits of growth.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -24,6 +24,7 @@ mod nodes;
 mod report;
 mod sample;
 mod setup;
+mod shard_count;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -37,6 +38,7 @@ pub use crate::finding::{Finding, Severity, Verdict};
 pub use crate::report::{Report, diagnose};
 pub use crate::sample::Sample;
 pub use crate::setup::memory_shortage;
+pub use crate::shard_count::{MAX_LEADERS_PERCENT, too_few_shards, too_large_shards};
 
 /// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
 pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";

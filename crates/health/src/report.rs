@@ -9,7 +9,7 @@ use crate::evidence::Evidence;
 use crate::finding::{Finding, Verdict};
 use crate::sample::Sample;
 use crate::text::name_nodes;
-use crate::{data, groups, nodes};
+use crate::{data, groups, nodes, shard_count};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -37,10 +37,13 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     let first = evidence.rate_start();
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
     findings.sort_by_key(|finding| finding.severity);
+    let mut advice =
+        first.map(|first| capacity::advise(first, last, &findings)).unwrap_or_default();
+    advice.extend(evidence.growth.iter().flat_map(|it| shard_count::advise(last, &cluster, it)));
     Ok(Report {
         verdict,
         headline: headline(verdict, &findings, &cluster.status()),
-        advice: first.map(|first| capacity::advise(first, last, &findings)).unwrap_or_default(),
+        advice,
         skipped: recent.iter().map(unconfirmed).chain(skipped(evidence, last, &cluster)).collect(),
         findings,
     })

@@ -92,7 +92,7 @@ pub fn evidence(count: u32, plant: impl Fn(&mut Sample)) -> Evidence {
     let mut samples: Vec<Sample> = (0..4).map(|second| sample(count, second)).collect();
     samples.iter_mut().for_each(plant);
     let (plan, upgrade) = (Some(v1::RebalancePlan::default()), Some(v1::UpgradeStatus::default()));
-    Evidence { samples, older: Vec::new(), plan, upgrade }
+    Evidence { samples, plan, upgrade, ..Evidence::default() }
 }
 
 /// The findings and the advice, as in "slow-disk 2, add-node".

@@ -15,7 +15,7 @@ replicas: 3
 init:
   # Turn this off to run `annulus init` yourself.
   enabled: true
-  # A power of two. Use 1024 if the cluster may exceed 20 nodes.
+  # A power of two. Use 1024 if the cluster may exceed 512 GiB of data or 96 nodes.
   shards: 128
   replication: 3
   # Creates the cluster with access control on, and the certificate in tls.adminSecret as its only user. Needs TLS.
@@ -23,6 +23,7 @@ init:
   auth: false
 
 # The node's `memory` setting. A pod requests, and is limited to, twice this amount plus 128 MiB.
+# It must be a size; `auto` would derive the same size from that limit.
 memory: 512MiB
 # Merged over the computed memory request and limit.
 resources:

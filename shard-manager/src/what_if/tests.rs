@@ -149,3 +149,31 @@ fn invalid_requests_name_the_field_and_the_remedy() {
         assert!(message.contains(part), "{message}");
     }
 }
+
+fn cluster_with_16_shards() -> v1::ManagerState {
+    from_plan(&v1::Plan { shards: 16, lanes: 1, growth: true, ..plan_of(3) }).unwrap()
+}
+
+#[test]
+fn shard_count_is_named_exactly_when_splits_cannot_balance_the_nodes() {
+    let state = cluster_with_16_shards();
+    for nodes in 4..=18 {
+        let reply = ask(&state, &add(nodes - 3));
+        let after = reply.after.unwrap();
+        let is_limited = after.leaders > 1.5 || after.copies > 1.25 || after.groups < nodes;
+        assert_eq!(has_note(&reply, "shard count of 16 is too low"), is_limited, "{reply:?}");
+    }
+}
+
+#[test]
+fn oversized_groups_are_named_only_if_they_cannot_split() {
+    let mut state = cluster_with_16_shards();
+    for (group_gib, is_limited) in [(16, false), (32, true)] {
+        for group in &mut state.groups {
+            group.bytes = group_gib << 30;
+        }
+        let reply = ask(&state, &add(1));
+        assert_eq!(has_note(&reply, "(4.0 GiB): 16 of 16"), is_limited, "{reply:?}");
+        assert_eq!(has_note(&reply, "--shards 1024"), is_limited, "{reply:?}");
+    }
+}

@@ -17,8 +17,8 @@ use crate::output::Answer;
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
 lag, slow disks and links, low limits, full disks, expiring certificates, mixed versions and poor placement.
-It also advises when to add or drain a node. Idle nodes measure their disks with a few small writes; nothing
-else is changed. --timeout applies to each request.
+It also advises when to add or drain a node, and when the shard count limits the cluster. Idle nodes measure
+their disks with a few small writes; nothing else is changed. --timeout applies to each request.
 
 Examples:
   kvctl doctor
@@ -50,7 +50,15 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
         evidence.samples.push(observer.sample().await?);
     }
     observer.ask_manager(&mut evidence).await;
-    let report = diagnose(&evidence)?;
+    if evidence.overview().is_some() {
+        evidence.growth = client.admin().growth().await.ok();
+    }
+    let mut report = diagnose(&evidence)?;
+    if evidence.growth.is_none() {
+        report
+            .skipped
+            .push("shard count (the manager did not report its growth settings)".to_owned());
+    }
     let code = if report.findings.is_empty() { exit::DONE } else { exit::NO };
     Ok(Answer { code, ..Answer::one(context.format, &report, text) })
 }
