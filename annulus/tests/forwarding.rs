@@ -296,7 +296,10 @@ async fn misrouted_calls_of_one_message_share_one_routing_table() {
     let command = Some(v1::watch_command::Command::Open(part));
     let commands =
         (0..CALLS as u64).map(|part| v1::WatchCommand { part, command: command.clone() });
-    let request = tokio_stream::once(v1::WatchShardsRequest { commands: commands.collect() });
+    let request = tokio_stream::once(v1::WatchShardsRequest {
+        commands: commands.collect(),
+        share_updates: false,
+    });
     let mut replies = WatchClient::new(channel).watch_shards(request).await.unwrap().into_inner();
     let (mut errors, mut heartbeats) = (Vec::new(), 0);
     while errors.len() < CALLS {

@@ -152,7 +152,7 @@ async fn stubs_work_at_a_follower(client: &Client, endpoint: &str) {
         ..Default::default()
     };
     let commands = vec![v1::WatchCommand { part: 1, command: Some(Command::Open(part)) }];
-    let requests = stream::iter([v1::WatchShardsRequest { commands }]);
+    let requests = stream::iter([v1::WatchShardsRequest { commands, share_updates: false }]);
     let mut replies = stub.watch_shards(requests).await.unwrap().into_inner();
     let error = loop {
         if let Some(update) = message(&mut replies).await.updates.pop() {

@@ -2,11 +2,13 @@
 //!
 //! A task reads the stream eagerly and puts each update into its part's queue, so an unread watcher never fills the
 //! connection's HTTP/2 window. The node keeps each queue short: it pauses a part until the watcher reports what it has
-//! consumed. Inside a node, a `meter` also bounds all queues together.
+//! consumed. Inside a node, a `meter` also bounds all queues together. An update for several parts is decoded and
+//! checked once, and their queues share it.
 //!
 //! A link that breaks or falls silent fails all its parts. The next part opens a new link.
 
 mod meter;
+mod received;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,16 +21,15 @@ use annulus_proto::v1::watch_client::WatchClient;
 use annulus_proto::v1::watch_command::Command;
 use annulus_runtime::{OnEnd, Tasks};
 use annulus_types::{Error, ErrorKind, NodeId};
-use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use futures_util::stream::{self, Stream};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tonic::Streaming;
 
 pub(crate) use self::meter::{Meter, Reserve};
+use self::received::Received;
 use crate::channels::{Channel, Channels, Destination, Limits, ReplyFuture, late};
 use crate::retry::Failure;
 
@@ -78,7 +79,7 @@ struct LinkState {
 }
 
 /// An update, and the memory that it occupies if its part has a meter.
-type Charged = (v1::WatchUpdate, Option<OwnedSemaphorePermit>);
+type Charged = (Received, Option<OwnedSemaphorePermit>);
 
 struct Queue {
     /// `None` once an update was dropped.
@@ -88,18 +89,18 @@ struct Queue {
 
 impl Queue {
     /// Returns `None` if it drops the update.
-    fn push(&mut self, mut update: v1::WatchUpdate) -> Option<()> {
+    fn push(&mut self, received: &mut Received) -> Option<()> {
         let sender = self.sender.as_ref()?;
         let charge = match &mut self.meter {
-            Some(meter) => Some(meter.charge(&update)?),
+            Some(meter) => Some(meter.charge(received.memory_bytes)?),
             None => None,
         };
         // An update shares its message's buffer with those of other watchers, which a backlog must not keep alive.
         if charge.is_some() || sender.max_capacity() - sender.capacity() > 1 {
-            update = v1::WatchUpdate::decode(Bytes::from(update.encode_to_vec())).unwrap_or(update);
+            received.detach();
         }
         // This fails only if the node ignores the window.
-        sender.try_send((update, charge)).ok()
+        sender.try_send((received.clone(), charge)).ok()
     }
 }
 
@@ -218,7 +219,7 @@ impl Link {
             loop {
                 let commands = link.take_commands()?;
                 if !commands.is_empty() {
-                    return Some((v1::WatchShardsRequest { commands }, link));
+                    return Some((v1::WatchShardsRequest { commands, share_updates: true }, link));
                 }
                 link.has_commands.notified().await;
             }
@@ -266,16 +267,20 @@ impl Link {
 
     /// Queues updates for their parts. Returns whether the link has any parts.
     pub(crate) fn dispatch(&self, updates: Vec<v1::WatchUpdate>) -> bool {
-        let mut state = self.state.lock();
-        for update in updates {
-            if let Some(queue) = state.queues.get_mut(&update.part)
-                && queue.push(update).is_none()
-            {
-                // The watcher reads the queue to its end, and then opens a new part.
-                queue.sender = None;
+        for mut update in updates {
+            let parts = std::iter::once(update.part).chain(std::mem::take(&mut update.other_parts));
+            let mut received = Received::new(update);
+            let mut state = self.state.lock();
+            for part in parts {
+                if let Some(queue) = state.queues.get_mut(&part)
+                    && queue.push(&mut received).is_none()
+                {
+                    // The watcher reads the queue to its end, and then opens a new part.
+                    queue.sender = None;
+                }
             }
         }
-        !state.queues.is_empty()
+        !self.state.lock().queues.is_empty()
     }
 
     pub(crate) fn fail(&self, failure: Failure) {
@@ -308,9 +313,9 @@ pub(crate) struct Part {
 
 impl Part {
     /// Waits for the next update, and validates it. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<v1::WatchUpdate, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Arc<v1::WatchUpdate>, Failure> {
         self.charge = None;
-        let (mut update, charge) = loop {
+        let (received, charge) = loop {
             tokio::select! {
                 biased;
                 Ok(()) = self.progress.changed() => {
@@ -323,38 +328,25 @@ impl Part {
                 },
             }
         };
-        if let Some(error) = update.error {
-            return Err(Failure::Reported(error.into()));
+        if let Some(error) = &received.update.error {
+            return Err(Failure::Reported(error.clone().into()));
         }
-        let is_valid = |batch: &v1::WatchBatch| {
-            (batch.index as usize) < self.shards
-                && batch.cursor.as_ref().is_some_and(|cursor| cursor.revision.is_some())
-                && batch
-                    .events
-                    .iter()
-                    .all(|event| crc32fast::hash(&event.value) == event.value_crc32)
-        };
-        if !update.batches.iter().all(is_valid) {
+        if !received.is_valid(self.shards) {
             let id = "invalid watch update: bad cursor or checksum".to_owned();
             return Err(Failure::Reported(Error::refused(ErrorKind::Internal { id })));
         }
-        self.consumed += update.encoded_len() as u64 + UPDATE_OVERHEAD_BYTES;
+        self.consumed += received.encoded_bytes(self.id) as u64 + UPDATE_OVERHEAD_BYTES;
         if self.consumed - self.reported >= WINDOW_BYTES / 4 {
             self.reported = self.consumed;
             self.link.send(self.id, Command::Consumed(self.consumed));
         }
         if let Some(rest) = &mut self.rest {
-            for batch in &mut update.batches {
-                let cursor = batch.cursor.get_or_insert_default();
-                // A cursor outlives its update, and must not keep the update's buffer alive.
-                if let Some(listing) = &mut cursor.listing {
-                    listing.after = Bytes::copy_from_slice(&listing.after);
-                }
-                rest.cursors[batch.index as usize] = cursor.clone();
+            for batch in &received.update.batches {
+                rest.cursors[batch.index as usize] = batch.cursor.clone().unwrap_or_default();
             }
         }
         self.charge = charge;
-        Ok(update)
+        Ok(received.update)
     }
 
     /// Continues after the end of the queue if only memory was lacking. Otherwise returns the failure.

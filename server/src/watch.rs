@@ -6,6 +6,8 @@
 //! the client's side through [`Forward`](crate::kv::Forward). A `sender` passes each stream's messages to the
 //! transport.
 //!
+//! Equal parts that have caught up join a `broadcast`, which reads and encodes each event once for all of them.
+//!
 //! # Invariants
 //!
 //! - A cursor never passes an event that was not sent. If the history may lack one, the part fails with `Compacted`.
@@ -15,9 +17,12 @@
 //!
 //! A part ends when this node stops leading one of its shards. The client then resumes it elsewhere.
 
+mod audience;
+mod broadcast;
 mod cursor;
 mod feed;
 mod listeners;
+mod mailbox;
 mod memory;
 mod outlet;
 mod part;
@@ -25,8 +30,10 @@ mod sender;
 mod session;
 #[cfg(test)]
 mod tests;
+mod track;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use annulus_auth::Caller;
@@ -42,6 +49,7 @@ use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::{Request, Response, Status, Streaming};
 
+use self::broadcast::Broadcasts;
 use self::cursor::Filter;
 use self::feed::Feeds;
 use self::memory::Memory;
@@ -67,6 +75,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct WatchService {
     serving: Arc<ServingCell>,
     feeds: Arc<Feeds>,
+    broadcasts: Arc<Broadcasts>,
+    next_session: Arc<AtomicU64>,
     capacity: Arc<Semaphore>,
     memory: Arc<Memory>,
     parts: IntGauge,
@@ -126,7 +136,8 @@ impl WatchService {
         let cursors = (budget_bytes / BUDGET_BYTES_PER_CURSOR).max(MIN_CURSORS);
         let (feeds, memory) = (Arc::new(Feeds::new(blocking)), Arc::new(Memory::new(budget_bytes)));
         let capacity = Arc::new(Semaphore::new(cursors));
-        Ok(Self { serving, feeds, capacity, memory, parts, events })
+        let (broadcasts, next_session) = Default::default();
+        Ok(Self { serving, feeds, broadcasts, next_session, capacity, memory, parts, events })
     }
 
     fn admit(

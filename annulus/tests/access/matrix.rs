@@ -97,7 +97,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
             let part = v1::WatchPart { header, key, prefix: false, tokens, cursors };
             let command = Some(v1::watch_command::Command::Open(part));
             let commands = vec![v1::WatchCommand { part: 1, command }];
-            return v1::WatchShardsRequest { commands }.encode_to_vec();
+            return v1::WatchShardsRequest { commands, share_updates: false }.encode_to_vec();
         }
         ("Backup", "Take") => request!(TakeBackupRequest { hold_ms: u32::MAX }),
         ("Admin", "AdoptNodes") => request!(AdoptNodesRequest { dry_run: true }),

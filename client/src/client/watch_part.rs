@@ -1,5 +1,7 @@
 //! Routes one part of a watch to the leader of its shards. [`crate::watch`] decides when to retry.
 
+use std::sync::Arc;
+
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_types::limits::DEFAULT_DEADLINE;
@@ -66,8 +68,9 @@ impl Client {
         let client = self.clone();
         let report =
             move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();
-        let next =
-            |mut part: Part| async move { part.next().await.map(|update| Some((update, part))) };
+        let next = |mut part: Part| async move {
+            part.next().await.map(|update| Some((Arc::unwrap_or_clone(update), part)))
+        };
         let updates = stream::try_unfold(opened.map_err(&report)?, next);
         Ok(updates.map(move |update| update.map_err(&report)).boxed())
     }

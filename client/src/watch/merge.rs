@@ -4,7 +4,8 @@
 //! position is exactly where the part ended. The shards of a failed part are grouped again by the current routes, which
 //! also follows splits.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -24,30 +25,45 @@ use crate::retry::{Access, Failure, Retry, Step};
 use crate::routes::Target;
 use crate::watch_link::{Part, Reserve};
 
-const IDLE_PENDING_ITEMS: usize = 16;
-
 pub(super) enum Delivery {
     Event(v1::WatchEvent),
     Synced,
     Progress(u64),
 }
 
-/// A received item that has yet to be delivered. A `usize` is the index of a cursor in the position.
-enum Pending {
-    Event(usize, v1::WatchEvent),
-    Cursor(usize, v1::WatchCursor),
-    Progress(u64),
+/// An update that is being delivered. Other watchers may share it.
+struct Pending {
+    update: Arc<v1::WatchUpdate>,
+    shards: Arc<[usize]>,
+    /// The indexes of the next batch, and of the next event in it.
+    batch: usize,
+    event: usize,
+}
+
+impl Pending {
+    /// Returns the next event, which must exist, and its shard.
+    fn take_event(&mut self) -> (usize, v1::WatchEvent) {
+        let (batch, index) = (&self.update.batches[self.batch], self.event);
+        let shard = self.shards[batch.index as usize];
+        self.event += 1;
+        if Arc::strong_count(&self.update) > 1 {
+            return (shard, batch.events[index].clone());
+        }
+        // A watcher that pauses here must not keep the delivered values alive.
+        let batch = &mut Arc::make_mut(&mut self.update).batches[self.batch];
+        (shard, std::mem::take(&mut batch.events[index]))
+    }
 }
 
 /// The shards of a part, and the state of the attempts to open it.
 struct Route {
     /// In ascending order.
-    shards: Vec<usize>,
+    shards: Arc<[usize]>,
     retry: Retry,
     target: Option<Target>,
 }
 
-type Received = (Box<Route>, Result<(Part, v1::WatchUpdate), Failure>);
+type Received = (Box<Route>, Result<(Part, Arc<v1::WatchUpdate>), Failure>);
 
 pub(super) struct Merge {
     client: Client,
@@ -56,7 +72,9 @@ pub(super) struct Merge {
     /// A token of each shard in the position.
     tokens: Vec<Token>,
     position: Position,
-    pending: VecDeque<Pending>,
+    pending: Option<Pending>,
+    /// The progress to report after `pending`.
+    progress: Option<u64>,
     /// Each part's next update. Wrapped only so that a watcher is `Sync`; it is never locked.
     parts: parking_lot::Mutex<FuturesUnordered<BoxFuture<'static, Received>>>,
     requested: watch::Receiver<u64>,
@@ -118,7 +136,8 @@ impl Merge {
             unserved: (0..tokens.len()).map(|shard| (shard, Instant::now())).collect(),
             tokens,
             position,
-            pending: VecDeque::new(),
+            pending: None,
+            progress: None,
             parts: parking_lot::Mutex::default(),
             requested,
             error: None,
@@ -137,9 +156,9 @@ impl Merge {
         loop {
             match timeout_at(end, self.parts.get_mut().next()).await {
                 Ok(Some((route, Ok((part, update))))) => {
-                    for batch in update.batches {
+                    for batch in &update.batches {
                         let shard = route.shards[batch.index as usize];
-                        self.position.0.cursors[shard] = batch.cursor.unwrap_or_default();
+                        self.position.0.cursors[shard] = batch.cursor.clone().unwrap_or_default();
                     }
                     opened.push((route, part));
                 }
@@ -158,28 +177,32 @@ impl Merge {
 
     /// Moves the position past the received cursors up to the next item to deliver, and returns whether there is one.
     pub(super) fn pass_cursors(&mut self) -> bool {
-        while let Some(Pending::Cursor(shard, cursor)) = self.pending.front_mut() {
-            self.position.0.cursors[*shard] = std::mem::take(cursor);
-            self.pending.pop_front();
+        while let Some(pending) = &mut self.pending {
+            match pending.update.batches.get(pending.batch) {
+                Some(batch) if pending.event < batch.events.len() => return true,
+                Some(batch) => {
+                    let shard = pending.shards[batch.index as usize];
+                    self.position.0.cursors[shard] = batch.cursor.clone().unwrap_or_default();
+                    (pending.batch, pending.event) = (pending.batch + 1, 0);
+                }
+                None => self.pending = None,
+            }
         }
-        !self.pending.is_empty()
+        self.progress.is_some()
     }
 
     /// Delivers the next item that was received, and moves the position past it.
     pub(super) fn pop(&mut self) -> Option<Delivery> {
-        loop {
-            if self.position.take_synced() {
-                return Some(Delivery::Synced);
-            }
-            match self.pending.pop_front()? {
-                Pending::Event(shard, event) => {
-                    self.position.pass(shard, &event);
-                    return Some(Delivery::Event(event));
-                }
-                Pending::Cursor(shard, cursor) => self.position.0.cursors[shard] = cursor,
-                Pending::Progress(id) => return Some(Delivery::Progress(id)),
-            }
+        self.pass_cursors();
+        if self.position.take_synced() {
+            return Some(Delivery::Synced);
         }
+        let Some(pending) = &mut self.pending else {
+            return self.progress.take().map(Delivery::Progress);
+        };
+        let (shard, event) = pending.take_event();
+        self.position.pass(shard, &event);
+        Some(Delivery::Event(event))
     }
 
     /// Waits for an update or a failure of any part. Call it only after [`Self::pop`] has returned `None`. Cancel-safe.
@@ -187,11 +210,9 @@ impl Merge {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }
-        // An idle watch must not keep the capacity of its largest update.
-        self.pending.shrink_to(IDLE_PENDING_ITEMS);
         match self.parts.get_mut().next().await.expect("a running watch always has a part") {
             (route, Ok((part, update))) => {
-                self.enqueue(&route.shards, update);
+                self.enqueue(Arc::clone(&route.shards), update);
                 self.follow(route, part);
             }
             (route, Err(failure)) => {
@@ -204,20 +225,16 @@ impl Merge {
         Ok(())
     }
 
-    fn enqueue(&mut self, shards: &[usize], update: v1::WatchUpdate) {
-        for v1::WatchBatch { index, events, cursor } in update.batches {
-            let shard = shards[index as usize];
-            self.pending.extend(events.into_iter().map(|event| Pending::Event(shard, event)));
-            self.pending.extend(cursor.map(|cursor| Pending::Cursor(shard, cursor)));
-        }
+    fn enqueue(&mut self, shards: Arc<[usize]>, update: Arc<v1::WatchUpdate>) {
         if update.progress != 0 {
             let before = self.answered.iter().min().copied();
-            for shard in shards {
+            for shard in &*shards {
                 self.answered[*shard] = self.answered[*shard].max(update.progress);
             }
             let after = self.answered.iter().min().copied();
-            self.pending.extend(after.filter(|_| after > before).map(Pending::Progress));
+            self.progress = after.filter(|_| after > before);
         }
+        self.pending = Some(Pending { update, shards, batch: 0, event: 0 });
     }
 
     fn follow(&mut self, mut route: Box<Route>, mut part: Part) {
@@ -247,7 +264,7 @@ impl Merge {
             Step::After(pause) | Step::NewWriter(pause) => pause,
         };
         let late = route.retry.give_up();
-        for shard in &route.shards {
+        for shard in &*route.shards {
             self.unserved.entry(*shard).or_insert_with(Instant::now);
         }
         self.open(route, pause);
@@ -257,7 +274,7 @@ impl Merge {
     /// Opens one part for each group among the route's shards.
     fn open(&mut self, route: Box<Route>, pause: Duration) {
         let mut by_group = BTreeMap::<Option<GroupId>, Vec<usize>>::new();
-        for shard in &route.shards {
+        for shard in &*route.shards {
             by_group.entry(self.client.group_of(self.tokens[*shard])).or_default().push(*shard);
         }
         if by_group.len() == 1 {
@@ -309,6 +326,10 @@ impl Merge {
 
 impl Route {
     fn new(shards: Vec<usize>) -> Box<Self> {
-        Box::new(Self { shards, retry: Retry::new(Access::Read, false), target: None })
+        Box::new(Self {
+            shards: shards.into(),
+            retry: Retry::new(Access::Read, false),
+            target: None,
+        })
     }
 }

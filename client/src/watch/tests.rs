@@ -95,7 +95,7 @@ async fn part_reports_only_what_its_watcher_took_and_fails_after_its_queue() {
     let failure = Failure::Unreachable("gone".to_owned());
     link.fail(failure.clone());
     for _ in 0..255 {
-        assert_eq!(slow.next().await, Ok(update(1)));
+        assert_eq!(slow.next().await, Ok(update(1).into()));
     }
     assert_eq!(slow.next().await, Err(failure));
 }
@@ -125,8 +125,8 @@ async fn metered_part_drops_what_does_not_fit_and_reopens_with_the_memory_for_it
     commands(&link);
     link.dispatch(vec![update(1, 0, 0), update(2, 0, 0), update(1, 1, MIB)]);
     link.dispatch(vec![update(2, 1, 10), update(2, 2, MIB), update(2, 3, 10)]);
-    assert_eq!(read.next().await, Ok(update(2, 0, 0)));
-    assert_eq!(read.next().await, Ok(update(2, 1, 10)));
+    assert_eq!(read.next().await, Ok(update(2, 0, 0).into()));
+    assert_eq!(read.next().await, Ok(update(2, 1, 10).into()));
     assert!(read.next().now_or_never().is_none() && commands(&link).is_empty());
 
     drop(unread);
@@ -135,8 +135,28 @@ async fn metered_part_drops_what_does_not_fit_and_reopens_with_the_memory_for_it
     assert_eq!(commands(&link), [close(1), close(2), (3, Command::Open(request(1)))]);
     let _others = budget.try_acquire_many(budget.available_permits() as u32).unwrap();
     link.dispatch(vec![update(3, 1, 0), update(3, 2, MIB)]);
-    assert_eq!(read.next().await, Ok(update(3, 1, 0)));
-    assert_eq!(read.next().await, Ok(update(3, 2, MIB)));
+    assert_eq!(read.next().await, Ok(update(3, 1, 0).into()));
+    assert_eq!(read.next().await, Ok(update(3, 2, MIB).into()));
     assert_eq!(budget.available_permits(), 0, "the update is in use until the next call");
     assert!(read.next().now_or_never().is_none() && budget.available_permits() > MIB);
+}
+
+#[tokio::test]
+async fn shared_update_costs_each_part_as_much_as_its_own_copy() {
+    let (link, (_progress, requested)) = (Arc::<Link>::default(), watch::channel(0));
+    let open = |_| Arc::clone(&link).open(v1::WatchPart::default(), requested.clone(), None);
+    let mut parts: Vec<_> = (0..128).map(open).collect();
+    while !commands(&link).is_empty() {}
+
+    // Part 500 does not exist, and the number 128 takes two bytes.
+    let update = v1::WatchUpdate { part: 500, other_parts: vec![1, 128], ..Default::default() };
+    link.dispatch(vec![update; 255]);
+    for _ in 0..255 {
+        assert_eq!(parts[0].next().await.unwrap(), parts[127].next().await.unwrap());
+    }
+    assert!(parts[1].next().now_or_never().is_none());
+    assert_eq!(
+        commands(&link),
+        [(1, Command::Consumed(255 * 258)), (128, Command::Consumed(254 * 259))]
+    );
 }

@@ -6,10 +6,8 @@
 
 use std::sync::Arc;
 
-use annulus_proto::v1;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A part can queue this much without the budget, so that small updates never wait behind large ones.
@@ -53,15 +51,12 @@ impl Meter {
     }
 
     /// Returns the memory for an update, or `None` if it must be dropped.
-    pub(super) fn charge(&mut self, update: &v1::WatchUpdate) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn charge(&mut self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let free = |bytes| Arc::clone(&self.free).try_acquire_many_owned(bytes as u32).ok();
         // The first update only repeats the part's cursors.
         if !std::mem::replace(&mut self.is_open, true) {
             return free(0);
         }
-        let events: usize = update.batches.iter().map(|batch| batch.events.len()).sum();
-        let bytes =
-            size_of_val(update) + update.encoded_len() + events * size_of::<v1::WatchEvent>();
         let reserved = self.reserved.take().filter(|(reserved_bytes, _)| bytes <= *reserved_bytes);
         let charge = reserved
             .map(|(_, permit)| permit)

@@ -17,7 +17,7 @@ pub(super) const BLOCK_SLICES: u16 = 8;
 const EVENT_OVERHEAD_BYTES: usize = 48;
 
 /// The key or prefix of a watch.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Filter {
     pub(super) key: Bytes,
     pub(super) is_prefix: bool,
@@ -107,6 +107,18 @@ impl Cursor {
     pub(super) fn to_wire(&self) -> v1::WatchCursor {
         let (delivered, listing) = (self.delivered, self.listing.clone());
         v1::WatchCursor { revision: Some(self.revision.0), delivered, listing }
+    }
+
+    /// The revision, unless the cursor is inside a revision or a listing.
+    pub(super) fn whole_revision(&self) -> Option<Revision> {
+        (self.delivered == 0 && self.listing.is_none()).then_some(self.revision)
+    }
+
+    /// Moves from a whole revision to where a broadcast has delivered, unless that is earlier.
+    pub(super) fn catch_up(&mut self, (revision, delivered): (Revision, u32)) {
+        if revision >= self.revision {
+            (self.revision, self.delivered) = (revision, delivered);
+        }
     }
 
     /// Moves forward to `revision`. There must be no undelivered event up to there.

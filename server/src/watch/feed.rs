@@ -230,6 +230,18 @@ impl Feed {
 }
 
 impl Listener {
+    /// Registers another listener with the same feed.
+    pub(super) fn sibling(&self, interest: Interest) -> Self {
+        Self {
+            feed: Arc::clone(&self.feed),
+            slot: self.feed.state.lock().listeners.insert(interest),
+        }
+    }
+
+    pub(super) fn set_muted(&self, is_muted: bool) {
+        self.feed.state.lock().listeners.set_muted(self.slot, is_muted);
+    }
+
     pub(super) fn wake(&self) {
         self.feed.state.lock().listeners.wake(self.slot);
     }

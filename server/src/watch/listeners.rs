@@ -58,7 +58,7 @@ pub(super) struct Listeners {
     through: Revision,
     all: Slab<Interest>,
     unchecked: BTreeSet<usize>,
-    /// Each listener's `is_prefix`, key and slot.
+    /// Each listener's `is_prefix`, key and slot, unless it is muted.
     by_filter: BTreeSet<(bool, Bytes, usize)>,
     /// The number of listeners with a prefix of each length.
     prefix_lengths: BTreeMap<usize, usize>,
@@ -103,6 +103,17 @@ impl Listeners {
             let Interest { signal, index, .. } = &self.all[slot];
             signal.woken.lock().push_back(*index);
             signal.notify.notify_one();
+        }
+    }
+
+    /// A muted listener stays woken, so it skips nothing and costs a commit nothing. Unmute it before rearming it.
+    pub(super) fn set_muted(&mut self, slot: usize, is_muted: bool) {
+        let Filter { key, is_prefix } = self.all[slot].filter.clone();
+        if is_muted {
+            self.wake(slot);
+            self.by_filter.remove(&(is_prefix, key, slot));
+        } else {
+            self.by_filter.insert((is_prefix, key, slot));
         }
     }
 

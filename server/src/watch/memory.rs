@@ -118,14 +118,17 @@ impl Memory {
 }
 
 /// Keeps `guard` alive for as long as the bytes.
-pub(super) fn guarded(bytes: Vec<u8>, guard: impl Send + 'static) -> Bytes {
-    struct Guarded<T> {
-        bytes: Vec<u8>,
+pub(super) fn guarded(
+    bytes: impl AsRef<[u8]> + Send + 'static,
+    guard: impl Send + 'static,
+) -> Bytes {
+    struct Guarded<B, T> {
+        bytes: B,
         _guard: T,
     }
-    impl<T> AsRef<[u8]> for Guarded<T> {
+    impl<B: AsRef<[u8]>, T> AsRef<[u8]> for Guarded<B, T> {
         fn as_ref(&self) -> &[u8] {
-            &self.bytes
+            self.bytes.as_ref()
         }
     }
     Bytes::from_owner(Guarded { bytes, _guard: guard })

@@ -24,14 +24,14 @@ use tokio::time::Interval;
 use tonic::Streaming;
 
 use super::cursor::Filter;
-use super::outlet::{Control, Outlet, Queued};
+use super::mailbox::{Copies, Mailbox, Queued};
+use super::outlet::{Control, Outlet};
 use super::sender::Pieces;
 use super::{WatchService, part};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A message takes no further updates at this size. An update has at most three values of 1 MiB and 384 KiB besides.
 const MESSAGE_BYTES: usize = 256 * 1024;
-const MAX_QUEUED_UPDATES: usize = 128;
 /// Bounds the refusals that one request can cause, which share a message.
 const MAX_COMMANDS: usize = 1_024;
 
@@ -41,8 +41,10 @@ struct Session {
     caller: Caller,
     requests: Fuse<Streaming<v1::WatchShardsRequest>>,
     parts: BTreeMap<u64, Handle>,
-    sender: mpsc::Sender<Queued>,
+    mailbox: Arc<Mailbox>,
     updates: mpsc::Receiver<Queued>,
+    /// The copies of a shared update that did not fit in the last message. They precede `updates`.
+    copies: Copies,
     heartbeats: Interval,
     /// Whether a routing table was sent since the last request or heartbeat.
     has_sent_table: bool,
@@ -66,15 +68,17 @@ pub(super) fn serve(
     caller: Caller,
     requests: Streaming<v1::WatchShardsRequest>,
 ) -> BoxStream<'static, Result<Pieces, Error>> {
-    let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
+    let id = service.next_session.fetch_add(1, Relaxed);
+    let (mailbox, updates) = Mailbox::new(id, Arc::clone(&service.memory), service.events.clone());
     let session = Session {
         service,
         tasks: env.tasks.clone(),
         caller,
         requests: requests.fuse(),
         parts: BTreeMap::new(),
-        sender,
+        mailbox,
         updates,
+        copies: Copies::default(),
         heartbeats: env.clock.interval(HEARTBEAT_INTERVAL),
         has_sent_table: false,
     };
@@ -96,27 +100,37 @@ impl Session {
                 Some(request) = self.requests.next() => {
                     self.has_sent_table = false;
                     let unreadable = |status: tonic::Status| Error::not_ready(status.message());
-                    let refusals = self.execute(request.map_err(unreadable)?.commands)?;
+                    let request = request.map_err(unreadable)?;
+                    self.mailbox.shares_updates.fetch_or(request.share_updates, Relaxed);
+                    let refusals = self.execute(request.commands)?;
                     if !refusals.is_empty() {
                         let reply = v1::WatchShardsReply { updates: refusals };
                         return Ok([reply.encode_to_vec().into()].into());
                     }
                 }
-                Some(first) = self.updates.recv() => return Ok(self.pack(first)),
+                () = std::future::ready(()), if !self.copies.is_empty() => return Ok(self.pack(None)),
+                Some(first) = self.updates.recv() => return Ok(self.pack(Some(first))),
             }
         }
     }
 
-    fn pack(&mut self, first: Queued) -> Pieces {
-        let (mut bytes, mut pieces, mut next) = (0, Pieces::new(), Some(first));
-        while let Some(queued) = next {
-            let reply = match queued {
-                Queued::Update(reply) => reply,
-                Queued::Failure(part, error) => self.end(part, *error),
+    fn pack(&mut self, mut first: Option<Queued>) -> Pieces {
+        let (mut bytes, mut pieces) = (0, Pieces::new());
+        while bytes < MESSAGE_BYTES {
+            let mut push = |piece: Bytes| {
+                bytes += piece.len();
+                pieces.push_back(piece);
             };
-            bytes += reply.len();
-            pieces.push_back(reply);
-            next = if bytes < MESSAGE_BYTES { self.updates.try_recv().ok() } else { None };
+            if let Some(copy) = self.copies.next() {
+                copy.into_iter().for_each(push);
+                continue;
+            }
+            match first.take().or_else(|| self.updates.try_recv().ok()) {
+                Some(Queued::Update(reply, _place)) => push(reply),
+                Some(Queued::Shared(copies)) => self.copies = copies,
+                Some(Queued::Failure(part, error, _place)) => push(self.end(part, *error)),
+                None => break,
+            }
         }
         pieces
     }
@@ -175,18 +189,18 @@ impl Session {
         let filter = Filter::new(&request.key, request.prefix)?;
         let admitted =
             self.service.admit(&self.caller, request.header.as_ref(), filter, shards as u32)?;
-        let WatchService { feeds, memory, events, .. } = self.service.clone();
-        let mut outlet = Outlet::new(part, memory, self.sender.clone(), events);
-        let (control, queue) = (Arc::clone(&outlet.control), self.sender.clone());
+        let WatchService { feeds, broadcasts, .. } = self.service.clone();
+        let mut outlet = Outlet::new(part, Arc::clone(&self.mailbox));
+        let (control, mailbox) = (Arc::clone(&outlet.control), Arc::clone(&self.mailbox));
         let (served, task) = abortable(async move {
             let error = tokio::select! {
                 biased;
                 error = admitted.revoked() => error,
-                Err(error) = part::serve(&feeds, &admitted, request, &mut outlet) => error,
+                Err(error) = part::serve(&feeds, &broadcasts, &admitted, request, &mut outlet) => error,
             };
             drop(outlet);
             // This fails only if the session has ended.
-            let _ = queue.send(Queued::Failure(part, Box::new(error))).await;
+            let _ = mailbox.fail(part, error).await;
         });
         self.tasks.spawn("watch part", OnEnd::Ignore, served.map(drop));
         self.parts.insert(part, Handle { control, task });

@@ -1,6 +1,7 @@
-//! Tests of cursors, of how a feed wakes its listeners, and of slow readers.
+//! Tests of cursors, of how a feed wakes its listeners, of broadcasts, and of slow readers.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use annulus_engine::Batch;
@@ -9,15 +10,20 @@ use annulus_proto::v1;
 use annulus_types::{Epoch, Revision, token_of};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use prometheus::IntCounter;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use super::audience::{Audience, Member};
 use super::cursor::{BLOCK_SLICES, Cursor, Filter};
 use super::listeners::{Interest, Listeners, Signal};
+use super::mailbox::{Mailbox, Queued};
 use super::memory::Memory;
+use super::outlet::Outlet;
 use super::sender::send_all;
 use crate::history::{Change, Commit, Event, History};
 use crate::shards::HistoryRead;
@@ -204,4 +210,90 @@ async fn slow_reader_gets_a_large_event_while_others_wait_for_memory() {
             () = others => {}
         }
     }
+}
+
+fn mailbox(session: u64, memory: &Arc<Memory>) -> (Arc<Mailbox>, mpsc::Receiver<Queued>) {
+    Mailbox::new(session, Arc::clone(memory), IntCounter::new("events", "Events.").unwrap())
+}
+
+/// Takes the updates that a broadcast has queued.
+fn published(queue: &mut mpsc::Receiver<Queued>) -> Vec<v1::WatchUpdate> {
+    let mut pieces = Vec::new();
+    while let Ok(Queued::Shared(copies)) = queue.try_recv() {
+        pieces.extend(copies.flatten());
+    }
+    v1::WatchShardsReply::decode(&pieces.concat()[..]).unwrap().updates
+}
+
+fn cursor_at(revision: u64) -> Cursor {
+    Cursor::new(v1::WatchCursor::default(), &prefix("a"), Revision(revision)).unwrap()
+}
+
+/// The next update of a watch of the prefix `a`, in a shard at revision 20.
+fn next_update(cursor: &mut Cursor, commits: &[Commit], mut room: usize) -> v1::WatchUpdate {
+    let events = cursor.advance(&prefix("a"), commits.iter(), Revision(20), 0, &mut room);
+    let batches = vec![v1::WatchBatch { index: 0, events, cursor: Some(cursor.to_wire()) }];
+    v1::WatchUpdate { batches, ..Default::default() }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn part_that_joins_and_leaves_a_broadcast_anywhere_gets_each_event_once(
+        keys in vec(vec("[ab][0-9]", 1..6), 0..10),
+        (room, start) in (1_usize..200, 0_u64..20),
+        (before, during) in (0..4, 0..8),
+    ) {
+        let commits: Vec<_> = keys.iter().zip(1..).map(|(keys, n)| commit(2 * n, keys)).collect();
+        let (mailbox, mut queue) = mailbox(0, &Arc::new(Memory::new(0)));
+        let (mut audience, mut shared) = (Audience::new(vec![Revision(0)]), cursor_at(0));
+        for _ in 0..before {
+            audience.publish(&next_update(&mut shared, &commits, room), |()| true);
+        }
+        let seat = audience.admit(Member::new(&Outlet::new(1, mailbox), ()), vec![Revision(start)]);
+        prop_assert!(seat.is_some() || start <= shared.revision.0);
+        for _ in 0..during {
+            audience.publish(&next_update(&mut shared, &commits, room), |()| true);
+        }
+        drop(audience);
+        let (mut own, mut updates) = (cursor_at(start), published(&mut queue));
+        if let Some(seat) = seat {
+            own.catch_up(seat.end.get().unwrap()[0]);
+        }
+        updates.push(next_update(&mut own, &commits, usize::MAX));
+        let batches = updates.into_iter().flat_map(|update| update.batches);
+        prop_assert!(batches.clone().all(|batch| batch.cursor.unwrap().revision() >= start));
+        let events: Vec<_> = batches.flat_map(|batch| batch.events).collect();
+        let alone = next_update(&mut cursor_at(start), &commits, usize::MAX);
+        prop_assert_eq!(&events, &alone.batches[0].events);
+    }
+}
+
+#[test]
+fn broadcast_addresses_each_session_and_dismisses_members_without_window_access_or_memory() {
+    let memory = Arc::new(Memory::new(0));
+    let budget = memory.local.available_permits();
+    let [(old, mut old_queue), (new, mut new_queue)] = [0, 1].map(|id| mailbox(id, &memory));
+    new.shares_updates.store(true, Relaxed);
+    let mut audience = Audience::new(vec![Revision(0)]);
+    let (unread, revoked) = (4, 5);
+    let seats = [0, 1, 2, 3, unread, revoked].map(|part| {
+        let outlet = Outlet::new(part, Arc::clone(if part % 2 == 0 { &old } else { &new }));
+        outlet.control.spend(if part == unread { 1 << 20 } else { 0 });
+        audience.admit(Member::new(&outlet, part), vec![Revision(0)]).unwrap()
+    });
+    let (commits, mut cursor) = ([commit(1, &["a"]), commit(2, &["a"])], cursor_at(0));
+    let first = next_update(&mut cursor, &commits, 1);
+    audience.publish(&first, |caller| *caller != revoked);
+    assert!(memory.local.available_permits() < budget);
+    let to = |part, other_parts| v1::WatchUpdate { part, other_parts, ..first.clone() };
+    assert_eq!(published(&mut old_queue), [to(0, vec![]), to(2, vec![])]);
+    assert_eq!(published(&mut new_queue), [to(1, vec![3])]);
+    assert_eq!([old.events.get(), new.events.get()], [2, 2]);
+
+    let _all = memory.local.try_acquire_many(budget as u32).unwrap();
+    audience.publish(&next_update(&mut cursor, &commits, 1), |_| true);
+    assert!(old_queue.is_empty() && new_queue.is_empty());
+    assert_eq!(seats.map(|seat| seat.end.get().unwrap()[0].0), [1, 1, 1, 1, 0, 0].map(Revision));
 }

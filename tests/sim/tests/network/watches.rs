@@ -1,4 +1,4 @@
-//! Watches at nodes that cannot reach a leader, and watchers that are not read.
+//! Watches at nodes that cannot reach a leader, watchers of the same keys, and watchers that are not read.
 
 use std::net::IpAddr;
 
@@ -217,7 +217,10 @@ async fn unread_watchers_give_their_memory_to_those_that_are_read() {
     };
     let command = Some(v1::watch_command::Command::Open(part));
     let commands = (0..16).map(|part| v1::WatchCommand { part, command: command.clone() });
-    let requests = stream::iter([v1::WatchShardsRequest { commands: commands.collect() }]);
+    let requests = stream::iter([v1::WatchShardsRequest {
+        commands: commands.collect(),
+        share_updates: false,
+    }]);
     let mut session = WatchClient::new(connect(&cluster, 1).await);
     let mut session = session.watch_shards(requests).await.unwrap().into_inner();
     let wan = Wan::to(&cluster);
@@ -257,5 +260,46 @@ async fn unread_watchers_give_their_memory_to_those_that_are_read() {
     }
     for watcher in &mut paused {
         assert_eq!(timeout(ms(30_000), listed(watcher)).await.unwrap(), [MIB; 2]);
+    }
+}
+
+async fn next_version(watcher: &mut Watcher) -> u64 {
+    loop {
+        if let WatchEvent::Change(change) =
+            timeout(ms(30_000), watcher.next()).await.unwrap().unwrap()
+        {
+            return change.version.0;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_watchers_get_each_change_once_despite_an_unread_one_and_an_election() {
+    let cluster = Cluster::with_timing(1).start().await;
+    let (client, other) = (cluster.client(2).await, cluster.client(3).await);
+    let key = &cluster.keys[0];
+    let watches = [&client, &client, &other, &client].map(|it| it.watch(key.clone()).into_future());
+    let mut watchers = try_join_all(watches).await.unwrap();
+    let (mut unread, mut versions) = (watchers.pop().unwrap(), Vec::new());
+    // New parts do not join a broadcast.
+    sleep(ms(1_000)).await;
+    for round in 0..12 {
+        if round == 3 {
+            let id = watchers[0].request_progress();
+            let answer = timeout(ms(1_000), watchers[0].next()).await.unwrap();
+            assert_eq!(answer.unwrap(), WatchEvent::Progress(id));
+        } else if round == 9 {
+            for peer in [2, 3] {
+                cluster.world.cut(host(1), host(peer), Cut::Hold);
+            }
+            sleep(ms(10_000)).await;
+        }
+        // Six of these fill a window.
+        let version = client.put(key.clone(), vec![0; 50_000]).await.unwrap().version.0;
+        assert_eq!(join_all(watchers.iter_mut().map(next_version)).await, [version; 3]);
+        versions.push(version);
+    }
+    for version in versions {
+        assert_eq!(next_version(&mut unread).await, version);
     }
 }
