@@ -81,7 +81,11 @@ pub fn command() -> clap::Command {
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime, ExitCode> {
-    tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    // A woken task would run before the other calls of a burst, and send or propose each of them on its own.
+    #[cfg(tokio_unstable)]
+    builder.disable_lifo_slot();
+    builder.enable_all().build().map_err(|error| {
         stderr::print_and_flush(&format!("annulus: failed to start the async runtime: {error}"));
         ExitCode::from(3)
     })

@@ -18,7 +18,7 @@ mod calls;
 use std::fmt;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use annulus_proto::convert::error_of;
@@ -27,6 +27,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_runtime::{Clock, OnEnd, Tasks};
 use annulus_types::limits::PIPELINE_KEEPALIVE_INTERVAL;
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tonic::{Code, Status};
@@ -216,13 +217,22 @@ impl Shared {
 }
 
 /// The request stream, which yields the queued calls whenever the transport polls it.
-struct Requests(Arc<Shared>);
+struct Requests {
+    shared: Arc<Shared>,
+    /// Set after the queue ran empty. The call that ends the wait is often the first of a burst, so the other tasks that
+    /// are ready get their turn before a message is built.
+    turn: Option<BoxFuture<'static, ()>>,
+}
 
 impl Stream for Requests {
     type Item = v1::PipelineRequest;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let shared = &self.0;
+        let Self { shared, turn } = self.get_mut();
+        if let Some(turn) = turn {
+            ready!(turn.as_mut().poll(cx));
+        }
+        *turn = None;
         let mut state = shared.state.lock();
         let had_in_flight = state.calls.has_in_flight();
         if let Some(message) = state.calls.take(shared.clock.monotonic_us()) {
@@ -235,6 +245,7 @@ impl Stream for Requests {
         if state.mode != Mode::Open {
             return Poll::Ready(None);
         }
+        *turn = Some(Box::pin(tokio::task::yield_now()));
         state.transport = Some(cx.waker().clone());
         Poll::Pending
     }
@@ -242,7 +253,7 @@ impl Stream for Requests {
 
 /// Reads replies until the stream ends, and watches for an unresponsive node.
 async fn run_stream(shared: Arc<Shared>) {
-    let requests = Requests(Arc::clone(&shared));
+    let requests = Requests { shared: Arc::clone(&shared), turn: None };
     let mut kv = kv(shared.connection.channel.clone());
     let talking = async {
         let opened = kv.pipeline(requests).await;

@@ -154,8 +154,8 @@ impl Builder {
         self
     }
 
-    /// Sends every call to an endpoint, which forwards it, as stock gRPC stubs and the Python client do. This costs an
-    /// extra hop. The client uses the endpoints in the order given, and moves to the next when one fails.
+    /// Sends every call to an endpoint, which forwards it, as stock gRPC stubs do. This costs an extra hop. The
+    /// client uses the endpoints in the order given, and moves to the next when one fails.
     ///
     /// The node merges scans, counts and watches. Each watcher has its own connection, and during an initial listing its
     /// position advances only once per reply. Calls to a chosen node still go to that node.

@@ -98,7 +98,7 @@ impl Fetcher<'_> {
             let results = read_shards(&uncached, &shards, namespace, &mut left, ReadFrom::Disk);
             (results.into_iter(), left)
         };
-        let mut read = self.readers.run(self.deadline, max_bytes, job).await;
+        let mut read = Box::pin(self.readers.run(self.deadline, max_bytes, job)).await;
         if let Ok((_, left)) = &read {
             *room = *left;
         }

@@ -70,8 +70,12 @@ impl KvService {
         charge: &Charge<'_>,
     ) -> Result<v1::GetReply, Error> {
         let missing = || serving.internal_error("read failed", &MissingResult);
-        let shard = self.read_keys(serving, context, &[key], usize::MAX, charge).await.pop();
-        let ShardValues { receipt, mut values } = shard.ok_or_else(missing)?.1?;
+        let (shard, group) = serving.locate(token_of(&key))?;
+        let request = Arc::new(ShardKeys::new(shard, vec![key], &context.header));
+        let room = &Mutex::new(usize::MAX);
+        let scope = ReadScope { readers: &self.readers, serving, context, room, charge };
+        let read = GroupRead { scope, group }.run(&[request]).await.pop();
+        let ShardValues { receipt, mut values } = read.ok_or_else(missing)??;
         Ok(get::reply(&receipt, values.pop().ok_or_else(missing)?))
     }
 

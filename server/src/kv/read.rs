@@ -103,7 +103,7 @@ impl GroupRead<'_> {
     pub(super) async fn run(&self, requests: &[Arc<ShardKeys>]) -> Vec<Result<ShardValues, Error>> {
         let results = match &self.scope.context.header.consistency {
             Consistency::Linearizable => self.linearizable(requests).await,
-            Consistency::Session => Ok(self.session(requests).await),
+            Consistency::Session => Ok(Box::pin(self.session(requests)).await),
             Consistency::Bounded(limit) => self.bounded(requests, *limit).await,
             Consistency::Any => self.any(requests).await,
         };
@@ -226,9 +226,12 @@ impl GroupRead<'_> {
 
     /// Confirms that the replica is fresh enough for a linearizable read.
     async fn linearizable_proof(&self, strict: bool) -> Result<Proof, Error> {
+        if !strict && let Some(proof) = Proof::from_lease(self.scope.serving, &self.group) {
+            return Ok(proof);
+        }
         let requested_at = self.scope.serving.env.clock.boot();
         let left = self.scope.context.remaining();
-        Ok(Proof::from_grant(self.group.read_grant(strict, left).await?, requested_at))
+        Ok(Proof::from_grant(Box::pin(self.group.read_grant(strict, left)).await?, requested_at))
     }
 
     /// Fetches the keys of this group once and builds the receipts.

@@ -156,12 +156,13 @@ impl KvService {
         let sample = self.observer.sample(&call, rpc.timer.started);
         let admitted = admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)?;
         self.observer.record(sample, &context.header);
+        // Rare work is boxed, because every call allocates and copies the largest future here.
         match admitted {
             Admitted::Read(key) => {
                 self.read_one(serving, context, key, charge).await.map(Answer::Found)
             }
-            Admitted::Scan(scan) => self.run_scan(context, *scan, charge).await,
-            Admitted::Lease(query) => serving.query_lease(context, query).await,
+            Admitted::Scan(scan) => Box::pin(self.run_scan(context, *scan, charge)).await,
+            Admitted::Lease(query) => Box::pin(serving.query_lease(context, query)).await,
             Admitted::Write(write) => {
                 let (token, lease) = (write.token, write.lease);
                 serving.check_lease(context, token, lease).await?;
