@@ -37,26 +37,29 @@ impl Shards {
             cached.is_none()
         });
         // Only metadata is kept, so few values are in memory at a time.
-        for keys in keys.chunks(VALUES_PER_READ) {
-            let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-            for (row_key, stored) in keys.iter().zip(self.read_values(&borrowed)?) {
-                let is_numeric = numeric.contains(row_key);
-                let found = stored.map(|stored| key_state_of(stored, is_numeric)).transpose()?;
-                key_states.insert(row_key.clone(), found);
-            }
+        let mut keep = |row_key: &Bytes, stored: Option<Bytes>| {
+            let state = stored.map(|stored| key_state_of(stored, numeric.contains(row_key)));
+            key_states.insert(row_key.clone(), state.transpose()?);
+            Ok(())
+        };
+        let mut unknown = &keys[..];
+        while let [row_key, rest @ ..] = unknown
+            && let Some(stored) = self.engine.peek(&[row_key])?.pop().flatten()
+        {
+            keep(row_key, stored)?;
+            unknown = rest;
         }
-        Ok(())
-    }
-
-    fn read_values(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let engine = &self.engine;
-        let known = engine.peek(keys)?;
-        let unknown = keys.iter().zip(&known).filter(|(_, value)| value.is_none());
-        let unknown: Vec<&[u8]> = unknown.map(|(key, _)| *key).collect();
-        // A disk read may block while the engine syncs, so tell the runtime.
-        let read = if unknown.is_empty() { Vec::new() } else { in_place(|| engine.get(&unknown))? };
-        let mut read = read.into_iter();
-        Ok(known.into_iter().map(|value| value.or_else(|| read.next()).flatten()).collect())
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        // A disk read may block while the engine syncs, so tell the runtime. Peeking would then only repeat work.
+        in_place(|| {
+            unknown.chunks(VALUES_PER_READ).try_for_each(|keys| {
+                let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
+                let mut found = keys.iter().zip(self.engine.get(&borrowed)?);
+                found.try_for_each(|(row_key, stored)| keep(row_key, stored))
+            })
+        })
     }
 }
 
