@@ -31,6 +31,8 @@ struct Series {
     durations: Histogram,
     errors: AtomicU64,
     faults: AtomicU64,
+    /// Cached because this error is most frequent when the node has the least time.
+    overloaded: OnceLock<IntCounter>,
 }
 
 /// A request that is being timed.
@@ -111,7 +113,11 @@ impl RequestMetrics {
         series.durations.observe(took.as_secs_f64());
         if let Some(error) = error {
             let [operation, mode] = timer.labels();
-            self.errors.with_label_values(&[operation, mode, error.kind.name()]).inc();
+            let counter = || self.errors.with_label_values(&[operation, mode, error.kind.name()]);
+            match error.kind {
+                ErrorKind::Overloaded => series.overloaded.get_or_init(counter).inc(),
+                _ => counter().inc(),
+            }
             series.errors.fetch_add(1, Ordering::Relaxed);
             series.faults.fetch_add(is_fault(error).into(), Ordering::Relaxed);
         }
@@ -146,6 +152,7 @@ impl RequestMetrics {
             durations: self.durations.with_label_values(&timer.labels()),
             errors: AtomicU64::new(0),
             faults: AtomicU64::new(0),
+            overloaded: OnceLock::new(),
         })
     }
 }

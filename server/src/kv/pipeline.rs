@@ -75,6 +75,8 @@ struct WriteBatch {
     blocked: BTreeSet<Token>,
     /// The writes that wait for a lease check, by key hash.
     held: BTreeMap<Token, Vec<HeldWrite<OpenCall>>>,
+    /// Set once the stream has too many open calls. It answers the rest of the message, at little cost per call.
+    overflow: Option<Answer>,
 }
 
 impl WriteBatch {
@@ -201,14 +203,17 @@ impl Pipeline {
                 self.push_answer(id, refusal(&Error::refused(ErrorKind::Unimplemented)), None);
                 continue;
             };
+            if batch.overflow.is_some() || self.open_calls >= PIPELINE_CALLS {
+                self.shed(id, &self.service.observer.start(call.spec(), header, now), batch);
+                continue;
+            }
             if let Ok((serving, _)) = &shared {
                 serving.place_lease(&mut call);
             }
             let (spec, bytes) = (call.spec(), call.encoded_len());
             let open =
                 OpenCall { id, bytes, timer: self.service.observer.start(spec, header, now) };
-            let is_full =
-                self.open_calls >= PIPELINE_CALLS || self.open_bytes + bytes > PIPELINE_BYTES;
+            let is_full = self.open_bytes + bytes > PIPELINE_BYTES;
             self.open_calls += 1;
             self.open_bytes += bytes;
             // Use the call's own operation id for a write, and the one in the shared header for a read.
@@ -260,6 +265,13 @@ impl Pipeline {
             let rejected = self.reads.start(serving, context, reads);
             self.finish(rejected);
         }
+    }
+
+    /// Rejects a call without looking at its keys, because the stream is full.
+    fn shed(&mut self, id: u64, timer: &Timer, batch: &mut WriteBatch) {
+        let error = Error::overloaded(Limit::Pipeline, RETRY_AFTER_MS);
+        self.service.observer.finish(timer, Some(&error), &self.trace, timer.started);
+        self.push_answer(id, batch.overflow.get_or_insert_with(|| refusal(&error)).clone(), None);
     }
 
     fn add_write(
