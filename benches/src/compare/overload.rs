@@ -187,11 +187,13 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
     if let Some(plot) = report.plot(COLUMNS) {
         println!("{plot}");
     }
+    // Reading the keys back fills the row cache, which the overload does not.
+    let peak_memory = memory(nodes, "VmHWM")?;
     let (checked, wrong) = read_back(&client, &space).await?;
     let verdicts = [
         sent(peak, &report),
         goodput(peak, &report),
-        growth(&idle, &memory(nodes, "VmHWM")?),
+        growth(&idle, &peak_memory),
         elections(&before, &after)?,
         none(
             bench.target.ambiguous.load(Ordering::Relaxed),

@@ -1,7 +1,8 @@
 //! Compares the fan-out of watches with etcd's: many watchers follow one prefix, and each receives every write.
 //!
 //! Each value starts with the time of its write. Every round measures the latency from write to event at a fixed write
-//! rate, and the event rate during a burst of writes. In both stores, the watchers share three streams.
+//! rate, and the event rate during a burst of writes. In both stores, the watchers share three streams. etcd sends a
+//! copy of each event per watcher, while Annulus sends one per stream, which its client hands to each watcher.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,8 @@ use crate::table::{markdown, median, thousands};
 
 const IN_FLIGHT: usize = 64;
 const KEYS: u64 = 1_000;
+/// Values that are ready together are recorded together, because locking the histogram for each would limit the rate.
+const VALUES_PER_LOCK: usize = 64;
 
 /// The events of one store's watchers, and the results of its rounds.
 struct FanOut {
@@ -46,14 +49,17 @@ impl FanOut {
     }
 
     /// Records the age of each value of a stream, in a task of its own.
-    fn receive(&self, env: &Env, mut values: BoxStream<'static, Result<Bytes>>) {
+    fn receive(&self, env: &Env, values: BoxStream<'static, Result<Bytes>>) {
         let (clock, latencies_us) = (self.clock.clone(), Arc::clone(&self.latencies_us));
         env.tasks.spawn("bench watcher", OnEnd::Ignore, async move {
-            while let Some(Ok(value)) = values.next().await {
-                let written_us = value.first_chunk().copied().map_or(0, u64::from_be_bytes);
-                latencies_us
-                    .lock()
-                    .saturating_record(clock.monotonic_us().saturating_sub(written_us));
+            let times =
+                values.map_ok(|value| value.first_chunk().copied().map_or(0, u64::from_be_bytes));
+            let mut chunks = times.try_ready_chunks(VALUES_PER_LOCK);
+            while let Some(Ok(chunk)) = chunks.next().await {
+                let (now_us, mut latencies_us) = (clock.monotonic_us(), latencies_us.lock());
+                for written_us in chunk {
+                    latencies_us.saturating_record(now_us.saturating_sub(written_us));
+                }
             }
         });
     }
@@ -106,7 +112,7 @@ impl FanOut {
 /// Measures and prints the table.
 pub async fn run(args: &Watch) -> Result<()> {
     let env = Env::real()?;
-    let annulus = Annulus::start(&args.program).await?;
+    let annulus = Annulus::start(&args.program, 3).await?;
     let (cluster, mut ours) = (annulus.patient(), FanOut::new(&env, "Annulus"));
     for _ in 0..args.watchers {
         let watcher = cluster.client.watch_prefix(PREFIX).await?;
