@@ -7,6 +7,7 @@ mod limit;
 
 pub use self::limit::memory_limit_bytes;
 
+const DEFAULT_BYTES: u64 = 512 << 20;
 const MIB: usize = 1 << 20;
 /// The node keeps disk space free for its backlog, and has to write all of it for a checkpoint.
 const MAX_BACKLOG_BYTES: usize = 256 * MIB;
@@ -37,15 +38,15 @@ impl MemoryBudget {
     #[must_use]
     pub fn of(bytes: u64) -> Self {
         let share = |divisor| usize::try_from(bytes / divisor).unwrap_or(usize::MAX);
-        // Longer queues add latency but no throughput, so above the default the key cache gets most of their share.
-        let queues = share(8).min(48 * MIB + share(32));
+        // The engine's memtables stop growing, so a large budget has more to spare for key metadata.
+        let spare = bytes.saturating_sub(DEFAULT_BYTES) / 12;
         Self {
             total: bytes,
-            engine: bytes / 2,
-            key_cache: share(4) - queues,
+            engine: bytes / 2 - spare,
+            key_cache: share(8) + spare as usize,
             backlog: share(32).clamp(8 * MIB, MAX_BACKLOG_BYTES),
             log_tail: share(32).max(4 * MIB),
-            queues,
+            queues: share(8),
             replies: share(8),
             watches: share(16),
         }
@@ -54,6 +55,25 @@ impl MemoryBudget {
     /// The default: 512 MiB in total.
     #[must_use]
     pub fn default_budget() -> Self {
-        Self::of(512 << 20)
+        Self::of(DEFAULT_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_engine::FjallOptions;
+
+    use super::*;
+
+    #[test]
+    fn shares_fit_the_budget_and_a_third_or_more_goes_to_the_row_and_key_caches() {
+        for bytes in (28..40).map(|power| 1 << power) {
+            let it = MemoryBudget::of(bytes);
+            let rest =
+                it.key_cache + it.backlog + it.log_tail + it.queues + it.replies + it.watches;
+            assert!(it.engine + rest as u64 <= bytes, "{it:?}");
+            let rows = FjallOptions::within(it.engine).row_cache_bytes;
+            assert!(rows + it.key_cache as u64 > bytes / 3, "{it:?}");
+        }
     }
 }
