@@ -4,8 +4,9 @@
 //!    knows most absent keys. Only the rest is read from disk, which moves the runtime's other tasks to another thread.
 //! 2. Trim the history, and remove expired subscriptions and the leases that have reached their limit.
 //! 3. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
-//!    or twice the number of keys in its operations if that is more. The rest stay visible until a later entry. An
-//!    entry without operations does only these two steps.
+//!    or twice the number of keys in its operations if that is more. From version 4, an entry with operations has a
+//!    minimum of 32 instead. The rest stay visible until a later entry. An entry without operations does only these
+//!    two steps.
 //! 4. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
 //!    id is first checked against the writer table (W3), and a new writer may first evict an idle one.
 //! 5. Write the changed record rows in the same batch as the data.
@@ -35,6 +36,9 @@ use crate::writers::{EVICTION_VERSION, RequestHash};
 const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
 /// An entry stops trimming history after this many bytes, which is twice the size of the largest mutation.
 const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
+/// From this state machine version, entries with operations leave most of a backlog to the entries without.
+const LIGHT_EXPIRY_VERSION: u16 = 4;
+const LIGHT_MIN_EXPIRIES: usize = 32;
 
 struct DecodedOp {
     shard: ShardId,
@@ -82,6 +86,10 @@ impl ShardMachine {
         let decode = |operation| DecodedOp::decode(operation, at.version);
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
         let key_states = self.load_keys(shards, &mut steps)?;
+        let is_light = at.version >= LIGHT_EXPIRY_VERSION && !steps.is_empty();
+        let full_limit = expiry_limit(*min_expiry_limit, &steps);
+        let expiries_left =
+            if is_light { expiry_limit(LIGHT_MIN_EXPIRIES, &steps) } else { full_limit };
         let mut entry = Entry {
             shards: &self.shards,
             group_time_ms: at.group_time_ms,
@@ -89,14 +97,14 @@ impl ShardMachine {
             leadership: (at.id.term, at.id.leader),
             caller: None,
             is_idle: steps.is_empty(),
-            expiries_left: expiry_limit(*min_expiry_limit, &steps),
+            expiries_left,
             leased_keys_left: MAX_LEASED_KEYS_PER_ENTRY,
             key_states,
             sorted_keys: None,
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();
-        clean_up(engine, shards, &mut entry)?;
+        clean_up(engine, shards, full_limit, &mut entry)?;
         let mut changed = expire_due(engine, shards, &mut entry)?;
         let mut replies = Vec::with_capacity(steps.len());
         for DecodedOp { shard, caller, mutation, op, keys } in steps {
@@ -226,11 +234,11 @@ fn make_writer_room(
 fn clean_up(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
+    max_expiries: usize,
     entry: &mut Entry<'_>,
 ) -> Result<(), EngineError> {
-    // Expiries add up to `expiries_left` history rows, and mutations up to half as many, so a backlog shrinks.
-    let mut allowance =
-        Allowance { rows: 2 * entry.expiries_left, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
+    // Expiries add up to `max_expiries` history rows, and mutations up to half as many, so a backlog shrinks.
+    let mut allowance = Allowance { rows: 2 * max_expiries, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
     for ShardState { head, history, leases, .. } in shards.values_mut() {
         let now_ms = head.shard_time_ms(entry.group_time_ms);
         allowance.rows -= leases.expire(head.prefix, now_ms, allowance.rows, entry.batch);

@@ -225,6 +225,16 @@ fn expiry_backlog_shrinks_under_load() {
 }
 
 #[test]
+fn from_version_4_small_writes_leave_the_backlog_to_empty_entries_and_still_shrink_it() {
+    for (version, writes, expired) in [(3, 1, 1_000), (4, 0, 1_000), (4, 1, 32), (4, 100, 200)] {
+        let mut fixture = Fixture { version, ..Fixture::new() };
+        fixture.apply(many(0, 1));
+        fixture.apply(many(1, 1).into_iter().take(writes).collect());
+        assert_eq!(index_of(&fixture).len(), 3_000 + writes - expired, "version {version}");
+    }
+}
+
+#[test]
 fn number_of_keys_that_may_expire_depends_only_on_the_contents_of_the_log_entry() {
     let mut fixture = Fixture::new();
     fixture.apply(many(1, 100));

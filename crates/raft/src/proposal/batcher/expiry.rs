@@ -1,11 +1,12 @@
 //! Paces a leader's log entries while there is a backlog of expired keys to delete.
 //!
-//! Every entry then deletes at least 1,000 keys, however few operations it carries. That number is replicated behaviour
-//! (W8), but the rate of entries is the leader's choice. Unpaced, they fill the engine's write buffer, and a full
-//! buffer stops apply, and with it reads and writes, in all groups of the node.
+//! An empty entry then deletes 1,000 keys, as does every entry before state machine version 4. This is replicated
+//! behaviour (W8), but the rate of entries is the leader's choice. Unpaced, they fill the engine's write buffer, and a
+//! full buffer stops apply, and with it reads and writes, in all groups of the node.
 //!
-//! Empty entries are therefore spaced out, and all entries slow down with the square of the buffer's fill level.
-//! Waiting operations share the next entry, so a pause delays writes by a bounded time and does not affect reads.
+//! Empty entries are therefore spaced out, and slow down with the square of the buffer's fill level. Writes do not
+//! postpone them. Writes slow down too if the buffer keeps filling. Waiting operations share the next entry, so a pause
+//! delays writes by a bounded time and does not affect reads.
 
 use std::sync::Arc;
 
@@ -17,10 +18,12 @@ use crate::replica::AppliedAt;
 const IDLE_FACTOR: u64 = 9;
 const MIN_IDLE_US: u64 = 10_000;
 const MAX_IDLE_US: u64 = 500_000;
-/// The pause before any entry when the write buffer is full.
+/// The pause once the fill level is half of the buffer above its threshold.
 const MAX_PAUSE_US: f64 = 1_000_000.0;
 /// A healthy engine lets its write buffer fill up to this fraction before it writes.
-const NORMAL_FILL: f64 = 0.125;
+const NORMAL_FILL: f64 = 0.25;
+/// Writes are not delayed up to this fraction.
+const HIGH_FILL: f64 = 0.5;
 
 /// The earliest times for a leader's next entry, on the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,10 +35,23 @@ pub(super) struct NotBefore {
 impl NotBefore {
     /// The schedule after an entry that took `took_us`, with the write buffer filled to the fraction `fill`.
     fn paced(now_us: u64, took_us: u64, fill: f64) -> Self {
-        let fill = ((fill - NORMAL_FILL) / (1.0 - NORMAL_FILL)).clamp(0.0, 1.0);
-        let pause_us = (MAX_PAUSE_US * fill * fill) as u64;
+        let pause_us = |threshold: f64| {
+            let excess = (2.0 * (fill - threshold)).clamp(0.0, 1.0);
+            (MAX_PAUSE_US * excess * excess) as u64
+        };
         let idle_us = (IDLE_FACTOR * took_us).clamp(MIN_IDLE_US, MAX_IDLE_US);
-        Self { operations_us: now_us + pause_us, time_entry_us: now_us + pause_us + idle_us }
+        Self {
+            operations_us: now_us + pause_us(HIGH_FILL),
+            time_entry_us: now_us + pause_us(NORMAL_FILL) + idle_us,
+        }
+    }
+
+    /// Adopts the schedule that follows an entry. An entry with operations never postpones the next empty one.
+    pub(super) fn advance(&mut self, mut next: Self, had_operations: bool) {
+        if had_operations {
+            next.time_entry_us = next.time_entry_us.min(self.time_entry_us);
+        }
+        *self = next;
     }
 }
 
@@ -63,8 +79,17 @@ mod tests {
 
     #[test]
     fn writes_wait_longer_as_the_buffer_fills_and_empty_entries_wait_longest() {
-        let paced = [0.125, 0.343_75, 0.562_5, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
-        assert_eq!(paced.map(|next| next.operations_us), [0, 62_500, 250_000, 1_000_000]);
-        assert!(paced.iter().all(|next| next.time_entry_us == next.operations_us + 18_000));
+        let paced = [0.25, 0.5, 0.625, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
+        assert_eq!(paced.map(|next| next.operations_us), [0, 0, 62_500, 1_000_000]);
+        assert_eq!(paced.map(|next| next.time_entry_us), [18_000, 268_000, 580_500, 1_018_000]);
+    }
+
+    #[test]
+    fn writes_do_not_postpone_empty_entries() {
+        let mut schedule = NotBefore::paced(0, 2_000, 0.0);
+        schedule.advance(NotBefore::paced(15_000, 2_000, 0.0), true);
+        assert_eq!(schedule.time_entry_us, 18_000);
+        schedule.advance(NotBefore::paced(20_000, 2_000, 0.0), false);
+        assert_eq!(schedule.time_entry_us, 38_000);
     }
 }

@@ -126,12 +126,14 @@ impl Proposer<'_> {
         // the other's write.
         if !batcher.is_paused() {
             let (taken, time_ms) = batcher.take_timed(vote);
-            if is_time_due || !taken.is_empty() {
+            let has_operations = !taken.is_empty();
+            if is_time_due || has_operations {
                 let is_applied = self.propose_one(taken, time_ms).await;
                 let ended_us = batcher.replica.clock.monotonic_us();
                 if is_applied {
                     let applied = batcher.replica.progress.applied();
-                    self.not_before = self.pacer.after(applied, began_us, ended_us);
+                    let next = self.pacer.after(applied, began_us, ended_us);
+                    self.not_before.advance(next, has_operations);
                 } else {
                     self.not_before.time_entry_us = ended_us + TIME_RETRY_US;
                 }
