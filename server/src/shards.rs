@@ -30,6 +30,7 @@ mod live;
 mod load;
 mod records;
 mod scan;
+mod scan_pacer;
 mod sequence;
 pub(crate) mod snapshot;
 mod split;
@@ -53,6 +54,7 @@ use self::key_cache::KeyCache;
 pub use self::live::HistoryFeed;
 use self::live::LiveShards;
 pub(crate) use self::scan::Scanned;
+use self::scan_pacer::ScanPacer;
 use self::state::ShardState;
 pub use crate::history::HistoryRead;
 pub use crate::lease_table::ShardLeases;
@@ -145,6 +147,7 @@ pub struct Shards {
     live: LiveShards,
     next_prefix: Mutex<u64>,
     deletions: PendingDeletions,
+    pub(crate) scan_pacer: ScanPacer,
     weakened: Weakened,
 }
 
@@ -183,7 +186,17 @@ impl Shards {
         let deletions = PendingDeletions::new(scan.orphans);
         let (by_first, cache) = (RwLock::default(), RwLock::default());
         let (keys, live) = (KeyCache::new(key_cache_bytes), LiveShards::default());
-        Ok(Arc::new(Self { engine, by_first, cache, keys, live, next_prefix, deletions, weakened }))
+        Ok(Arc::new(Self {
+            engine,
+            by_first,
+            cache,
+            keys,
+            live,
+            next_prefix,
+            deletions,
+            scan_pacer: ScanPacer::default(),
+            weakened,
+        }))
     }
 
     pub(crate) fn weakened(&self) -> Weakened {
@@ -249,6 +262,9 @@ impl Shards {
         max_bytes: usize,
         source: ReadFrom,
     ) -> Result<ReadResult, EngineError> {
+        if !user_keys.is_empty() {
+            self.scan_pacer.note_request();
+        }
         let tokens: Vec<Token> = user_keys.iter().map(|user_key| token_of(user_key)).collect();
         let data: Vec<Bytes> = user_keys
             .iter()
@@ -452,6 +468,9 @@ impl Machine for ShardMachine {
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
+        if !operations.is_empty() {
+            self.shards.scan_pacer.note_request();
+        }
         let replies = self.apply_entry(at, operations, batch);
         self.cache.invalidate();
         replies

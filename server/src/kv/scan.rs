@@ -2,7 +2,8 @@
 //!
 //! A read of no keys first proves that the replica is fresh enough for the request's mode. A replica's state only moves
 //! forward, so the proof also covers the rows that are read afterwards. The receipt describes that later state (R3),
-//! and its staleness bound includes the time of the scan (R4).
+//! and its staleness bound includes the time of the scan (R4). A scan that yields to other requests therefore waits
+//! before the proof.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_types::{Consistency, Error, Receipt};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::admit::Context;
 use super::budget::Charge;
@@ -21,6 +23,19 @@ use crate::operation::scan_slices::SliceScan;
 use crate::serving::stale_route;
 use crate::shards::Scanned;
 use crate::weaken::Weakened;
+
+/// A call for at most this many keys of a shard never yields.
+const MAX_SHORT_KEYS: u64 = 128;
+/// A reply of this size belongs to a large scan. Clients ask for at least twice as much.
+const MIN_LARGE_BYTES: usize = 4 * 1024;
+
+/// Whether a call may be part of a scan of many keys. Counts are exempt, because one call can outlast any pause.
+fn may_yield(scan: &SliceScan) -> bool {
+    scan.limit > MAX_SHORT_KEYS
+        && scan.slices > 0
+        && !scan.count_only
+        && scan.range.token().is_none()
+}
 
 impl KvService {
     pub(super) async fn run_scan(
@@ -44,6 +59,8 @@ impl KvService {
         charge: &Charge<'_>,
     ) -> Result<v1::ScanSlicesReply, Error> {
         let serving = self.serving.get(&context.header)?;
+        let (pacer, yields) = (&serving.shards.scan_pacer, may_yield(&scan));
+        let _turn = if yields { Box::pin(pacer.wait_turn(context.deadline)).await } else { None };
         let (shard, group) = serving.locate(scan.token)?;
         let started = serving.env.clock.boot();
         let room = &Mutex::new(0);
@@ -57,13 +74,18 @@ impl KvService {
         let hides_count = scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced();
         let shards = Arc::clone(&serving.shards);
         let job = move || shards.scan(&shard, &scan);
+        let job_started = Instant::now();
         let scanned = self.scanners.run(context.deadline, 0, job).await?.map_err(|error| {
             group.distrust(&error.to_string());
             serving.internal_error("scan failed", &error)
         })?;
         let Scanned { head, shard_time_ms, reply } =
             scanned.ok_or_else(stale_route)?.at(group.estimated_time_ms());
-        charge.add(reply.size())?;
+        let reply_bytes = reply.size();
+        if yields && reply_bytes >= MIN_LARGE_BYTES {
+            pacer.note_large_scan(job_started);
+        }
+        charge.add(reply_bytes)?;
 
         let staleness_bound_us =
             proven.receipt.staleness_bound_us.map(|age_us| age_us + group.age_us(started));
