@@ -1,4 +1,4 @@
-//! Counters and timings of a node. This crate only reports them, and never acts on them.
+//! Counters and timings of a node. This crate only reports them, except that snapshots yield to stalled log syncs.
 
 pub(crate) mod stages;
 pub(crate) mod syncs;

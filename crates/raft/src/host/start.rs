@@ -80,6 +80,7 @@ impl Host {
         let stores = Stores { engine, wal, snapshots, children };
         let host = Arc::new(Self::new(env, Arc::new(options), stores, &links, weaken));
         host.stores.wal.time_syncs(Arc::clone(&host.syncs) as _);
+        host.stores.snapshots.throttle.yield_to(Arc::clone(&host.syncs));
         host.ticker.spawn();
         host.peer_server.poller.spawn(&env.tasks);
         host.log_purger.spawn(&env.tasks);

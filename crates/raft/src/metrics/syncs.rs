@@ -20,6 +20,11 @@ const WINDOW_S: u64 = 10;
 const SECOND_US: u64 = 1_000_000;
 const PROBE_FILE: &str = "sync-probe";
 const PROBE_SYNCS: usize = 3;
+/// A log with fewer syncs per second has hardly any writes waiting for it.
+const MIN_BUSY_SYNCS: u64 = 20;
+/// A sync has stalled if it took at least this long, and this many times the mean of its second.
+const MIN_STALL_US: u64 = 5_000;
+const STALL_FACTOR: u64 = 8;
 
 /// The syncs that finished in one second.
 #[derive(Debug, Default)]
@@ -69,6 +74,17 @@ impl Recent {
             && self.finished_us.is_none_or(|at_us| at_us + SECOND_US <= now_us)
     }
 
+    fn has_stalled(&self, now_us: u64) -> bool {
+        let busy_within = |span_s: u64| {
+            let recent =
+                self.seconds.iter().filter(move |it| it.number + span_s > now_us / SECOND_US);
+            recent.filter(|it| it.syncs >= MIN_BUSY_SYNCS)
+        };
+        let is_stall =
+            |it: &Second| it.max_us >= MIN_STALL_US.max(STALL_FACTOR * it.sum_us / it.syncs);
+        busy_within(2).next().is_some() && busy_within(WINDOW_S).any(is_stall)
+    }
+
     fn latency(&self, now_us: u64) -> v1::SyncLatency {
         let seconds = self.seconds.iter().filter(|it| it.number + WINDOW_S > now_us / SECOND_US);
         let mut means: Vec<u64> = seconds.clone().map(|it| it.sum_us / it.syncs).collect();
@@ -85,6 +101,7 @@ impl Recent {
     }
 }
 
+#[derive(Debug)]
 pub(crate) struct SyncMeter {
     clock: Clock,
     recent: Mutex<Recent>,
@@ -107,6 +124,11 @@ impl SyncMeter {
 
     pub(crate) fn latency(&self) -> v1::SyncLatency {
         self.recent.lock().latency(self.clock.monotonic_us())
+    }
+
+    /// Whether the log is busy, and has recently had a sync that took far longer than the others.
+    pub(crate) fn has_stalled(&self) -> bool {
+        self.recent.lock().has_stalled(self.clock.monotonic_us())
     }
 
     /// Times a few syncs of a file in `dir`, unless the log has just been synced. Dropping the future does not stop a

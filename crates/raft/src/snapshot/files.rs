@@ -36,6 +36,8 @@ pub(super) const MANIFEST: &str = "manifest";
 const MAX_MANIFEST_BYTES: u64 = 16 * 1024 * 1024;
 /// The approximate size of each file read or write.
 pub(crate) const CHUNK_BYTES: usize = 1024 * 1024;
+/// A throttled step syncs each chunk of at least this size. Many short files would otherwise add up to one long sync.
+pub(crate) const MIN_SYNCED_BYTES: usize = 64 * 1024;
 /// The size of the two length fields before each row.
 const ROW_HEAD: usize = 6;
 /// Far above any value that a machine stores, but keeps a corrupt length from making a reader buffer 4 GiB.

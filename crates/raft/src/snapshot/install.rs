@@ -20,14 +20,14 @@ use std::sync::Arc;
 use annulus_engine::{Batch, Engine};
 use annulus_types::GroupId;
 
-use super::files::{CHUNK_BYTES, FileReader, Manifest, RowReader, invalid};
+use super::files::{FileReader, MIN_SYNCED_BYTES, Manifest, RowReader, invalid};
 use super::store::SnapshotStore;
 use super::throttle::ThrottlePeriod;
 use crate::machine::Import;
 use crate::types::group_state::GroupState;
 
 /// An import pauses while the engine buffers more than this many bytes, to leave room for applying entries.
-const MAX_BACKLOG_BYTES: usize = 16 << 20;
+const MAX_BACKLOG_BYTES: usize = 4 << 20;
 
 struct FileImport {
     engine: Arc<dyn Engine>,
@@ -48,7 +48,7 @@ impl FileImport {
         let mut batch = Batch::default();
         self.import.rows(self.id, rows, &mut batch).map_err(io::Error::other)?;
         self.engine.apply(batch).map_err(io::Error::other)?;
-        if syncs && piece.len() == CHUNK_BYTES {
+        if syncs && piece.len() >= MIN_SYNCED_BYTES {
             self.engine.make_durable().map_err(io::Error::other)?;
         }
         self.engine.wait_for_backlog(MAX_BACKLOG_BYTES);

@@ -3,6 +3,9 @@
 //! A snapshot has three steps: export, transfer and installation. Each works in chunks, and all steps on a node share
 //! one rate. Idle time earns no credit, so there are no bursts.
 //!
+//! Writes wait for the log, which shares the disk with snapshots. The rate therefore drops to a quarter while the syncs
+//! of a busy log stall. An idle node, or one whose disk keeps up, uses the whole rate.
+//!
 //! A step stays throttled however long it takes, unless the delay endangers the copy or the disk. After its first
 //! minute, a step runs at full speed while one of these holds:
 //!
@@ -13,15 +16,21 @@
 //! - The export belongs to a backup, which holds views of all groups that the node leads.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::metrics::syncs::SyncMeter;
+
 /// Every step is throttled for at least this long.
 const MIN_THROTTLE_PERIOD: Duration = Duration::from_secs(60);
 /// How long a sender's request to hurry lasts. The sender repeats it twice a second.
 const HURRY_PERIOD: Duration = Duration::from_secs(3);
+/// While the log stalls, the rate is divided by this number, but not to less than the minimum in bytes per second.
+const YIELD_DIVISOR: u64 = 4;
+const MIN_YIELDING_RATE: u64 = 8 << 20;
 
 /// The rate limiter that all snapshots of a node share.
 #[derive(Debug)]
@@ -30,6 +39,7 @@ pub(crate) struct Throttle {
     rate: AtomicU64,
     /// The earliest time at which the next chunk may proceed.
     used_until: Mutex<Option<Instant>>,
+    log_syncs: OnceLock<Arc<SyncMeter>>,
     is_log_long: AtomicBool,
     hurries_until: Mutex<Option<Instant>>,
 }
@@ -85,9 +95,15 @@ impl Throttle {
         Self {
             rate: AtomicU64::new(rate),
             used_until: Mutex::new(None),
+            log_syncs: OnceLock::new(),
             is_log_long: AtomicBool::new(false),
             hurries_until: Mutex::new(None),
         }
+    }
+
+    /// Lowers the rate whenever these syncs stall.
+    pub(crate) fn yield_to(&self, log_syncs: Arc<SyncMeter>) {
+        self.log_syncs.get_or_init(|| log_syncs);
     }
 
     #[cfg(test)]
@@ -132,11 +148,17 @@ impl Throttle {
         }
     }
 
+    fn current_rate(&self) -> u64 {
+        let rate = self.rate.load(Ordering::Relaxed);
+        let yields = !self.is_hurried() && self.log_syncs.get().is_some_and(|it| it.has_stalled());
+        if yields { (rate / YIELD_DIVISOR).max(MIN_YIELDING_RATE).min(rate) } else { rate }
+    }
+
     /// Reserves time for a chunk and returns the delay until its turn.
     fn reserve(&self, bytes: u64) -> Duration {
+        let rate = self.current_rate();
         let (now, mut used_until) = (Instant::now(), self.used_until.lock());
         let turn = used_until.map_or(now, |until| until.max(now));
-        let rate = self.rate.load(Ordering::Relaxed);
         *used_until = Some(turn + Duration::from_micros(bytes * 1_000_000 / rate));
         turn - now
     }
@@ -144,6 +166,9 @@ impl Throttle {
 
 #[cfg(test)]
 mod tests {
+    use annulus_runtime::Clock;
+    use annulus_wal::SyncTimer as _;
+
     use super::*;
 
     /// The seconds that `pieces` chunks of 1,000 bytes take to pass the throttle.
@@ -163,6 +188,30 @@ mod tests {
         tokio::time::advance(Duration::from_secs(100)).await;
         let (one, other) = tokio::join!(default_step(), default_step());
         assert_eq!(one.max(other), 19);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_drops_only_while_a_busy_log_stalls_and_the_copy_is_not_in_danger() {
+        let (throttle, log) =
+            (Throttle::new(64 << 20), Arc::new(SyncMeter::new(Clock::simulated(1_000, 0))));
+        throttle.yield_to(Arc::clone(&log));
+        let sync = async |times: u32, each_ms: u64| {
+            for _ in 0..times {
+                log.started();
+                sleep(Duration::from_millis(each_ms)).await;
+                log.finished();
+            }
+        };
+        sync(100, 10).await;
+        assert_eq!(throttle.current_rate(), 64 << 20, "a slow but steady disk");
+        sync(1, 200).await;
+        sync(100, 1).await;
+        assert_eq!(throttle.current_rate(), 16 << 20);
+        throttle.set_log_long(true);
+        assert_eq!(throttle.current_rate(), 64 << 20);
+        throttle.set_log_long(false);
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(throttle.current_rate(), 64 << 20, "the writes have stopped");
     }
 
     #[tokio::test(start_paused = true)]

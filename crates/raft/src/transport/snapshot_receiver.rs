@@ -36,7 +36,7 @@ use tonic::{Status, Streaming};
 use crate::group::Group;
 use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
-use crate::snapshot::files::{CHUNK_BYTES, FileWriter, Manifest, StoredSnapshot};
+use crate::snapshot::files::{CHUNK_BYTES, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot};
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
 use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::{
@@ -291,7 +291,7 @@ impl IncomingSnapshot {
         let (store, data) = (Arc::clone(self.snapshot_dir.store()), self.buffer.split());
         let (disk, dir) = (store.disk(), self.snapshot_dir.path().to_owned());
         let writer = self.writer.take();
-        let syncs = data.len() >= CHUNK_BYTES && self.period.is_active();
+        let syncs = data.len() >= MIN_SYNCED_BYTES && self.period.is_active();
         let write = move || -> io::Result<FileWriter> {
             let mut writer = match writer {
                 Some(writer) => writer,
