@@ -7,7 +7,10 @@
 //! room and the engine has been quiet for about as long as the work will take. It is cancelled, and retried later, if
 //! level 0 fills up or free space runs low. Any other error fails the engine, as in every compaction.
 
+mod shrink;
+
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +18,7 @@ use std::time::Duration;
 use ::fjall::AbstractTree as _;
 use annulus_runtime::{Disk as _, RealDisk};
 
+use self::shrink::HeldFiles;
 use super::writer::Shared;
 use super::{FjallOptions, cancel, garbage, read_failed};
 use crate::EngineError;
@@ -27,12 +31,13 @@ const COMPACTED_BYTES_PER_SECOND: u64 = 64 << 20;
 const MIN_GARBAGE_BYTES: u64 = 4 << 20;
 /// A full compaction is worthwhile once deleted keys take at least 1/N of the tables' size.
 const MAX_REWRITE_FACTOR: u64 = 8;
-/// A full compaction must leave this much disk free, plus the memory budget, to stay out of the node's disk reserve.
+/// A full compaction must leave this much disk free, plus eight memtables, to stay out of the node's disk reserve.
 const RESERVED_BYTES: u64 = 1 << 30;
 const ROW_OVERHEAD_BYTES: usize = 64;
 /// The check interval doubles after each cancelled compaction, up to this factor.
 const MAX_BACKOFF: u32 = 64;
 const POLL: Duration = Duration::from_millis(50);
+const SHRINK_PAUSE: Duration = Duration::from_millis(8);
 
 /// The writes since the last check for reclaimable space.
 #[derive(Default)]
@@ -70,8 +75,7 @@ impl Reclaimer {
         Self {
             shared: Arc::clone(shared),
             quiet_bytes: options.memtable_bytes,
-            // The caches take half of the memory budget.
-            reserved_bytes: RESERVED_BYTES + 2 * (options.cache_bytes + options.row_cache_bytes),
+            reserved_bytes: RESERVED_BYTES + 8 * options.memtable_bytes,
             backoff: 1,
             may_have_garbage: true,
             pinned_bytes: 0,
@@ -110,7 +114,11 @@ impl Reclaimer {
         // Flush only if it may delete more files. One old tree version is normal, because each flush leaves one.
         let is_new = replaced != self.pinned_bytes || keyspace.tree.version_free_list_len() > 1;
         if replaced >= MIN_GARBAGE_BYTES && is_new {
-            self.shared.flush()?;
+            let held = HeldFiles::open(&self.replaced_files());
+            shared.flush()?;
+            if let Err(error) = held.shrink(|| shared.control.sleep(SHRINK_PAUSE)) {
+                tracing::debug!(%error, "could not free a deleted table gradually");
+            }
             self.pinned_bytes = self.replaced_bytes();
         }
         Ok(())
@@ -158,15 +166,20 @@ impl Reclaimer {
         Ok(is_done)
     }
 
-    /// The total size of the table files that compactions have replaced but not yet deleted.
     fn replaced_bytes(&self) -> u64 {
+        let files = self.replaced_files();
+        files.iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
+    }
+
+    /// The table files that compactions have replaced but not yet deleted.
+    fn replaced_files(&self) -> Vec<PathBuf> {
         let keyspace = &self.shared.keyspace;
         let dir = keyspace.path().join("tables");
         let mut names: BTreeSet<String> = RealDisk.list(&dir).into_iter().flatten().collect();
         for table in keyspace.tree.current_version().iter_tables() {
             names.remove(&table.id().to_string());
         }
-        names.iter().filter_map(|name| dir.join(name).metadata().ok()).map(|file| file.len()).sum()
+        names.iter().map(|name| dir.join(name)).collect()
     }
 }
 
