@@ -21,6 +21,7 @@ pub(crate) mod directory;
 mod failure;
 mod json_file;
 mod load;
+mod neighbours;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@
 //!   with `--if-absent` the first.
 //! - The reported position advances in input order. Every record before it is written, or superseded by a later one.
 //! - The window of puts in flight is bounded in bytes. It shrinks when puts are slow, so that they do not time out in
-//!   a queue that the import itself created.
+//!   a queue that the import itself created. While other clients write, it keeps that queue to a few milliseconds.
 //!
 //! When a put fails, the others in flight run to their end, and the failed ones are repeated one at a time. This slows
 //! the import down to a rate limit. It stops only if a put fails on its own. A put with an unknown outcome is repeated
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, MayHaveApplied, OpIdText, OpState};
 use annulus_types::limits::MAX_DEADLINE;
+use annulus_types::{Revision, ShardId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use tokio::sync::{mpsc, watch};
@@ -23,6 +24,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep};
 
 use super::failure::Failure;
+use super::neighbours::Neighbours;
 use super::source::{Source, Summary};
 use crate::record::Record;
 
@@ -30,6 +32,8 @@ use crate::record::Record;
 const PUT_OVERHEAD_BYTES: usize = 4 * 1024;
 const MIN_WINDOW_BYTES: usize = 64 * PUT_OVERHEAD_BYTES;
 const MAX_WINDOW_BYTES: usize = 16 * 1024 * 1024;
+/// While other clients write, a put is slow if it takes this much longer than twice the fastest one.
+const SHARED_QUEUE_DELAY: Duration = Duration::from_millis(2);
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// An import stops if the cluster refuses a single put as overloaded for this long.
 const MAX_OVERLOAD_WAIT: Duration = Duration::from_secs(60);
@@ -46,15 +50,18 @@ pub struct Progress {
     pub created_bytes: u64,
 }
 
+/// The shard and the new version of a written key.
+type Stored = (ShardId, Revision);
+
 /// The calls of an import. Each one has its own deadline, within which it retries.
 pub trait Store {
     /// With `if_absent`, fails with `PreconditionFailed` if the key exists.
-    async fn write(&self, record: Record, if_absent: bool) -> Result<(), Error>;
+    async fn write(&self, record: Record, if_absent: bool) -> Result<Stored, Error>;
     async fn status(&self, op: OpIdText) -> Result<OpState, Error>;
 }
 
 impl Store for Client {
-    async fn write(&self, record: Record, if_absent: bool) -> Result<(), Error> {
+    async fn write(&self, record: Record, if_absent: bool) -> Result<Stored, Error> {
         let Record { key, value, ttl } = record;
         match (if_absent, ttl) {
             (false, None) => self.put(key, value).await,
@@ -62,7 +69,7 @@ impl Store for Client {
             (true, None) => self.cas(key, None, value).await,
             (true, Some(ttl)) => self.cas(key, None, value).ttl(ttl).await,
         }
-        .map(|_| ())
+        .map(|written| (written.receipt.shard, written.version))
     }
 
     async fn status(&self, op: OpIdText) -> Result<OpState, Error> {
@@ -124,8 +131,8 @@ pub struct Loader<'a, S> {
 struct Attempt {
     number: u64,
     record: Record,
-    /// Whether it changed the key.
-    result: Result<bool, Error>,
+    /// `None` if it did not change the key.
+    result: Result<Option<Stored>, Error>,
     latency: Duration,
 }
 
@@ -140,6 +147,7 @@ impl<S: Store> Loader<'_, S> {
         let (mut waiting, mut puts) = (VecDeque::<(u64, Record)>::new(), FuturesOrdered::new());
         let (mut keys_in_flight, mut bytes_in_flight, mut window) =
             (HashSet::new(), 0, MIN_WINDOW_BYTES);
+        let (mut neighbours, mut fastest) = (Neighbours::default(), slow);
         loop {
             while let Some((_, next)) = waiting.front()
                 && bytes_in_flight < window
@@ -163,14 +171,20 @@ impl<S: Store> Loader<'_, S> {
                 Some(done) = puts.next() => done,
                 else => return Ok(()),
             };
-            if let Ok(is_created) = done.result {
+            if let Ok(stored) = done.result {
                 let bytes = cost(&done.record);
                 keys_in_flight.remove(&done.record.key);
                 bytes_in_flight -= bytes;
-                let is_fast = done.latency < slow;
+                if let Some((shard, version)) = stored {
+                    neighbours.record(shard, version, Instant::now());
+                }
+                fastest = fastest.min(done.latency);
+                let yields =
+                    !neighbours.are_idle && done.latency > 2 * fastest + SHARED_QUEUE_DELAY;
+                let is_fast = done.latency < slow && !yields;
                 window = if is_fast { window + bytes } else { window.saturating_sub(bytes / 2) };
                 window = window.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
-                advance(progress, &done, is_created);
+                advance(progress, &done, stored.is_some());
             } else {
                 let mut ended = vec![done];
                 ended.extend(puts.by_ref().collect::<Vec<_>>().await);
@@ -181,11 +195,11 @@ impl<S: Store> Loader<'_, S> {
         }
     }
 
-    /// Returns whether the put changed the key.
-    async fn put(&self, record: &Record) -> Result<bool, Error> {
+    /// Returns `None` if the put did not change the key.
+    async fn put(&self, record: &Record) -> Result<Option<Stored>, Error> {
         match self.store.write(record.clone(), self.if_absent).await {
-            Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => Ok(false),
-            result => result.map(|()| true),
+            Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => Ok(None),
+            result => result.map(Some),
         }
     }
 
@@ -199,7 +213,7 @@ impl<S: Store> Loader<'_, S> {
         for attempt in ended {
             let result = match &attempt.result {
                 Err(error) => self.repeat(&attempt.record, error.clone()).await,
-                Ok(is_created) => Ok(*is_created),
+                Ok(stored) => Ok(stored.is_some()),
             };
             match result {
                 Ok(is_created) => advance(progress, &attempt, is_created),
@@ -242,7 +256,7 @@ impl<S: Store> Loader<'_, S> {
             pause(&error).await;
             match self.put(record).await {
                 Err(next) => error = next,
-                done => return done,
+                Ok(stored) => return Ok(stored.is_some()),
             }
         }
     }

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use annulus_client::ClusterId;
-use annulus_types::{Revision, ShardId, Token};
+use annulus_types::Token;
 use bytes::Bytes;
 
 use super::*;
@@ -60,7 +60,7 @@ impl Flaky {
 }
 
 impl Store for Flaky {
-    async fn write(&self, record: Record, if_absent: bool) -> Result<(), Error> {
+    async fn write(&self, record: Record, if_absent: bool) -> Result<Stored, Error> {
         self.state.borrow_mut().in_flight += 1;
         let is_crowded = self.state.borrow().in_flight > 1;
         tokio::task::yield_now().await;
@@ -74,7 +74,9 @@ impl Store for Flaky {
             0 | 1 => return Err(Error::refused(ErrorKind::Overloaded)),
             2..8 if is_crowded => (state.apply(record, if_absent), None),
             8..14 if is_crowded => (OpState::NotApplied, Some((record, if_absent))),
-            _ if state.apply(record, if_absent) == OpState::Applied => return Ok(()),
+            _ if state.apply(record, if_absent) == OpState::Applied => {
+                return Ok((ShardId(1), Revision(1)));
+            }
             _ => return Err(Error::refused(ErrorKind::PreconditionFailed { current: None })),
         };
         let op = OpIdText {
