@@ -107,6 +107,8 @@ impl HostStarter {
             slow_apply: options.slow_apply,
             machine_goal: options.target_machine_version,
             log_budget: options.log_budget,
+            // The log's index takes 24 bytes per entry.
+            max_log_entries: options.memory.total / 64,
             snapshot_rate: options.snapshot_rate,
             backlog_bytes: options.memory.backlog,
             queue_bytes: options.memory.queues,

@@ -18,6 +18,7 @@ pub(crate) mod options;
 pub(crate) mod polls;
 pub(crate) mod recovery;
 mod replica_tasks;
+mod retention;
 mod start;
 mod ticker;
 

@@ -11,6 +11,7 @@ mod health;
 mod members;
 mod progress;
 mod promises;
+mod receivers;
 mod retries;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +36,7 @@ use crate::replica::retries::SnapshotRetries;
 
 pub(crate) use checkpoints::Checkpoints;
 pub(crate) use progress::AppliedAt;
+pub(crate) use receivers::Receivers;
 pub(crate) use retries::FailedAt;
 
 /// The largest step of the group's clock at a leader change. The stored limits of leases allow for it.
@@ -55,6 +57,7 @@ pub(crate) struct ReplicaState {
     pub(crate) health: Health,
     pub(crate) disk_limits: ReplicaDiskLimits,
     pub(crate) checkpoints: Checkpoints,
+    pub(crate) receivers: Receivers,
     pub(crate) snapshot_retries: SnapshotRetries,
     pub(crate) digests: Arc<Digests>,
     /// The node's counters, or a private default until `with_meter` is called.
@@ -101,6 +104,7 @@ impl ReplicaState {
             health: Health::new(StreamId { group, replica: me }),
             disk_limits: ReplicaDiskLimits::default(),
             checkpoints: Checkpoints::default(),
+            receivers: Receivers::default(),
             snapshot_retries: SnapshotRetries::default(),
             digests: Arc::new(Digests::new()),
             meter: Arc::default(),
@@ -141,7 +145,7 @@ impl ReplicaState {
     }
 
     /// Runs `work` while retaining the log after entry `last` for `receiver`, which is getting a snapshot up to that
-    /// entry. The retention outlasts `work` by a grace period. Cancel-safe if `work` is.
+    /// entry. The retention continues while the receiver replays the log. Cancel-safe if `work` is.
     pub(crate) async fn retain_log_for<T>(
         &self,
         receiver: ReplicaId,
@@ -149,8 +153,9 @@ impl ReplicaState {
         work: impl Future<Output = T>,
     ) -> T {
         let mut work = std::pin::pin!(work);
+        self.checkpoints.record_snapshot(receiver, last);
         loop {
-            self.checkpoints.await_receiver(receiver, last, self.clock.boot());
+            self.receivers.copying(receiver, last, self.clock.boot());
             if let Ok(done) = tokio::time::timeout(RETENTION_RENEWAL_INTERVAL, &mut work).await {
                 return done;
             }

@@ -237,9 +237,7 @@ impl Index {
 
     fn purge(&mut self, stream: StreamId, upto: EntryId) {
         let entries = self.logs.entry(stream).or_default();
-        while entries.slots.first().is_some_and(|id| id.index <= upto.index) {
-            self.tail.release(entries.slots.pop_front());
-        }
+        self.tail.release(entries.slots.purge(upto.index));
         if index_of(entries.before) < Some(upto.index) {
             entries.before = Some(upto);
         }
@@ -347,6 +345,10 @@ impl Index {
             Some(nth) => Some(entries.slots.id(nth)),
             None => entries.before.filter(|before| before.index == index),
         }
+    }
+
+    pub(crate) fn entries(&self) -> usize {
+        self.logs.values().map(|entries| entries.slots.len()).sum()
     }
 
     pub(crate) fn keeps_dropped(&self, stream: StreamId) -> bool {

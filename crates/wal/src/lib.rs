@@ -320,6 +320,8 @@ pub struct WalStats {
     /// Total size of the segment files.
     pub bytes_on_disk: u64,
     pub segments: u64,
+    /// The unpurged entries of all replicas.
+    pub entries: u64,
     pub recycled: u64,
     pub batches: u64,
     /// File syncs, excluding those for preallocation.

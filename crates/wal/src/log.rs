@@ -201,6 +201,7 @@ impl Wal {
         let state = self.shared.state.lock();
         let mut stats = state.stats.clone();
         stats.segments = state.segments.len() as u64;
+        stats.entries = state.index.entries() as u64;
         stats.bytes_on_disk = state.segments.values().map(|segment| segment.len).sum();
         stats
     }

@@ -57,6 +57,7 @@ fn indexed(files: &impl Files, header: &Header, seal: &Seal) -> Option<Vec<Part>
 #[derive(Debug)]
 struct Recovered {
     header: Header,
+    /// Only the last batch, if the records were dropped and can be reread from the index.
     parts: Vec<Part>,
     /// Whether the records of the intact batches were dropped to save memory and must be reread.
     records_dropped: bool,
@@ -78,6 +79,10 @@ impl Recovered {
         } else {
             let mut data = files.segment(self.header.number)?;
             data.resize((self.until as usize).max(data.len()), 0);
+            if self.index_seal.is_some() {
+                scan(&self.header, &data, self.until).iter().for_each(visit);
+                return Ok(());
+            }
             for part in &self.parts {
                 visit(self.read(&data, part).as_ref().unwrap_or(part));
             }
@@ -284,6 +289,10 @@ impl Scanner {
         let records = parts.iter().map(records).sum::<usize>();
         let records_dropped = self.cached_records + records > MAX_CACHED_RECORDS;
         if records_dropped {
+            if index_seal.is_some() {
+                // A long log has too many batches to list in memory.
+                parts = Vec::from_iter(parts.pop());
+            }
             let without_records = |part| match part {
                 Part::Intact(batch) => Part::Intact(batch.without_records()),
                 bad @ Part::Bad(_) => bad,

@@ -102,15 +102,20 @@ impl Slots {
         is_oldest.then(|| self.payloads.pop_front()).flatten()
     }
 
-    /// Removes the first entry, and returns its payload if that was in memory.
-    pub(crate) fn pop_front(&mut self) -> Option<Bytes> {
-        let payload = self.drop_payload(0);
-        self.locations.pop_front()?;
-        self.first += 1;
+    /// Removes the entries up to index `upto`, and returns their payloads that were in memory.
+    pub(crate) fn purge(&mut self, upto: u64) -> impl Iterator<Item = Bytes> {
+        let count = upto.saturating_add(1).saturating_sub(self.first).min(self.len() as u64);
+        self.locations.drain(..count as usize);
+        self.first += count;
         while self.runs.get(1).is_some_and(|next| next.from <= self.first) {
             self.runs.pop_front();
         }
-        payload
+        let left = self.len();
+        if left < self.locations.capacity() / 8 {
+            // Returns the memory of a log that was retained for a long copy.
+            self.locations.shrink_to(2 * left);
+        }
+        self.payloads.drain(..self.payloads.len().saturating_sub(left))
     }
 
     /// Removes the last entry, and returns its payload if that was in memory.

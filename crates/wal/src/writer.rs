@@ -32,6 +32,8 @@ use crate::{Completion, WalError};
 
 /// Number of obsolete segments kept for recycling. Any others are removed.
 const MAX_RECYCLABLE: usize = 1;
+/// One step removes at most this many segments, so that purging a long log does not look like a hung disk.
+const MAX_REMOVALS: usize = 16;
 
 /// Writes the log. Each [`crate::Wal`] has exactly one writer.
 pub struct Writer {
@@ -281,14 +283,22 @@ impl Writer {
         }
     }
 
-    /// Removes obsolete segments, except those kept for recycling.
+    /// Removes obsolete segments, except those kept for recycling. Leaves the rest to the next step if writes wait.
     fn reclaim(&mut self) -> Result<(), WalError> {
         // Keep no segment for recycling while one is corrupt, or the next recovery could read the corrupt one.
         let spares =
             if self.shared.state.lock().corrupt_segment.is_some() { 0 } else { MAX_RECYCLABLE };
-        while self.sealed.range(..self.needed_from).count() > spares {
+        let mut removed = 0;
+        while self.sealed.range(..self.needed_from).nth(spares).is_some() {
             let Some((number, _)) = self.sealed.pop_first() else { break };
             self.remove(number)?;
+            removed += 1;
+            let mut state = self.shared.state.lock();
+            if state.urgent || removed == MAX_REMOVALS {
+                state.urgent |= !state.closed;
+                self.shared.wake(state.hook.clone(), state);
+                break;
+            }
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! The host's owner monitors the disk and calls [`crate::Host::set_disk_space`]. As space runs out:
 //!
-//! 1. The log budget shrinks.
+//! 1. The log budget shrinks, and a follower rejects entries while those that it has yet to apply exceed the budget.
 //! 2. A leader rejects operations that add data while no quorum of its group has space. The rest of the disk is left
 //!    for deletions and their cleanup.
 //! 3. A replica whose own disk is almost full gives up leadership if it can, and rejects entries if the others form a
@@ -56,6 +56,16 @@ impl DiskLimits {
             .max(self.wal.corrupt_segment().map(|number| number + 1))
     }
 
+    /// Whether a follower keeps the log above its budget with committed entries that it has yet to apply. After a long
+    /// copy, the leader can send more of them than this disk holds.
+    fn is_backlogged(&self, group: &Group) -> bool {
+        let Some(segment) = self.wal.oldest_segment_within(self.log_budget()) else { return false };
+        let committed = group.log.state().committed.map(|id| id.index);
+        let applied = group.replica.progress.applied().id.index;
+        group.log.last_below(segment).min(committed) > Some(applied)
+            && group.replica.lease.view().leading.is_none()
+    }
+
     /// Updates a replica's limits from the free space on its group's nodes.
     pub(crate) fn update(&self, group: &Group) {
         let replica = &group.replica;
@@ -69,7 +79,8 @@ impl DiskLimits {
             u64::from(node.is_none_or(|node| !is_short(node) && !is_gone(node)))
         };
         let is_group_short = is_any_short && replica.lease.quorum(has_room) == Some(0);
-        let rejects_entries = self.disk_space.is_at_most(DiskSpace::None) && !is_group_short;
+        let rejects_entries = (self.disk_space.is_at_most(DiskSpace::None) && !is_group_short)
+            || (self.disk_space.is_at_most(DiskSpace::Little) && self.is_backlogged(group));
         replica.disk_limits.is_group_short.store(is_group_short, Ordering::Relaxed);
         replica.disk_limits.rejects_entries.store(rejects_entries, Ordering::Relaxed);
     }

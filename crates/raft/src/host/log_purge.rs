@@ -2,8 +2,8 @@
 //!
 //! Nothing is purged while the node's log is within its budget, so a follower that was briefly away can catch up from
 //! the leader's log. Above the budget, every group purges its entries in the oldest segments, up to its
-//! [checkpoints](crate::replica::Checkpoints). A follower that needs purged entries gets a snapshot. A corrupt segment
-//! and all older ones are purged the same way, regardless of the budget.
+//! [checkpoints](crate::replica::Checkpoints). `retention` keeps more for replicas that lag, and a follower that needs
+//! purged entries gets a snapshot. A corrupt segment and all older ones are purged regardless of the budget.
 //!
 //! openraft purges only entries that a snapshot covers. The snapshot it gets here is only metadata, stating that the
 //! engine holds everything applied. Files are exported when a follower needs them.
@@ -26,12 +26,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_peers::Links;
+use annulus_runtime::disk::Space;
 use annulus_runtime::{Clock, Tasks};
 use annulus_wal::StreamId;
 
 use crate::group::Group;
-use crate::group::members::MembershipView;
 use crate::host::disk_limits::DiskLimits;
+use crate::host::retention::{RETENTION_FACTOR, Retention};
 use crate::registry::Registry;
 use crate::storage::children::BASE;
 use crate::storage::ownership;
@@ -45,8 +46,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// writes, one is taken every `CHECKS_PER_CHECKPOINT` checks.
 const CHECKPOINTS_PER_BUDGET: u64 = 16;
 const CHECKS_PER_CHECKPOINT: u32 = 20;
-/// The log retains entries for a new replica or a slow follower until it reaches this multiple of its budget.
-const MAX_RETENTION_BUDGETS: u64 = 8;
 
 /// The index up to which openraft was asked to purge each replica's log.
 type RequestedPurges = BTreeMap<StreamId, u64>;
@@ -108,35 +107,41 @@ impl LogPurger {
         if groups.is_empty() || !self.disk_limits.purges_log() {
             return Ok(());
         }
-        let half_retention = budget.saturating_mul(MAX_RETENTION_BUDGETS / 2);
-        let is_log_long = self.stores.wal.oldest_segment_within(half_retention).is_some();
-        self.stores.snapshots.throttle.set_log_long(is_log_long);
         let purge_below = self.disk_limits.oldest_wanted_segment();
         let trusts_engine = self.stores.engine.is_crash_safe();
         if trusts_engine {
             self.checkpoint_if_due(state, purge_below.is_some()).await?;
             self.remove_outdated_snapshots(&mut state.requested).await;
         }
+        let mut is_urgent = false;
         if let Some(segment) = purge_below {
-            let retention = budget.saturating_mul(MAX_RETENTION_BUDGETS);
-            let retain_for_followers = self.stores.wal.oldest_segment_within(retention).is_none();
+            let wal = &self.stores.wal;
+            let is_long =
+                wal.oldest_segment_within(budget.saturating_mul(RETENTION_FACTOR)).is_some();
             // The log of a frozen replica may be needed to rebuild an engine that loses data, so it goes last.
-            if trusts_engine || !retain_for_followers {
+            if trusts_engine || is_long {
                 self.purge_frozen(segment).await?;
             }
+            // The query fails on a disk that is too full for the snapshot directory.
+            let space = self.stores.snapshots.space().await.unwrap_or(Space { free: 0, total: 0 });
+            let max_entries = self.disk_limits.options.max_log_entries;
+            let retention = Retention::new(budget, max_entries, &wal.stats(), space);
             for group in groups {
-                let (checkpoints, now) = (&group.replica.checkpoints, self.clock.boot());
-                let max_index = if trusts_engine {
-                    checkpoints.max_purge_index(now, retain_for_followers)
-                } else {
-                    checkpoints.max_local_purge_index(now, retain_for_followers)
-                };
-                let upto = self.purge_below(&group, segment, max_index, retain_for_followers).await;
-                if trusts_engine && let Some(upto) = upto {
-                    state.requested.insert(group.stream(), upto);
+                let checkpoints = &group.replica.checkpoints;
+                let max_index =
+                    if trusts_engine { checkpoints.max_purge_index() } else { checkpoints.own() };
+                let wanted = group.log.last_below(segment).unwrap_or(0);
+                let needs = retention.needs(&group, wanted, wal, &self.links);
+                is_urgent |= needs.is_urgent;
+                if let Some(upto) = Self::purge(&group, needs.retained_after, max_index).await {
+                    needs.abandon(&group, upto);
+                    if trusts_engine {
+                        state.requested.insert(group.stream(), upto);
+                    }
                 }
             }
         }
+        self.stores.snapshots.throttle.set_log_long(is_urgent);
         Ok(())
     }
 
@@ -196,17 +201,13 @@ impl LogPurger {
         Ok(())
     }
 
-    /// Purges entries in segments below `segment`, up to index `max_purge_index`. Returns the last index to be purged.
-    async fn purge_below(
-        &self,
-        group: &Group,
-        segment: u64,
-        max_purge_index: u64,
-        retain_for_followers: bool,
-    ) -> Option<u64> {
+    /// Purges entries up to `wanted`, but not beyond `max_purge_index`. Returns the last index to be purged.
+    async fn purge(group: &Group, wanted: u64, max_purge_index: u64) -> Option<u64> {
         let membership = group.membership();
         let is_member = membership.members.iter().any(|member| member.replica == group.replica());
-        if membership.joint || !is_member {
+        // A new replica learns of its membership only at the end of its replay, and must purge before then.
+        let is_removed = !is_member && group.replica.members.own_index().is_some();
+        if membership.joint || is_removed {
             // The log may be the only proof that this replica was ever a member (H4).
             return None;
         }
@@ -218,13 +219,7 @@ impl LogPurger {
             // The entries that a log reset dropped are now durable in the engines, so their records may go (L7).
             group.log.purge(purged);
         }
-        let last_in_segments = group.log.last_below(segment)?;
-        let slowest = if retain_for_followers {
-            self.slowest(group, &membership, purged.map_or(0, |id| id.index))
-        } else {
-            u64::MAX
-        };
-        let upto = last_in_segments.min(max_purge_index).min(slowest);
+        let upto = wanted.min(max_purge_index);
         if purged.is_some_and(|purged| purged.index >= upto) || upto == 0 {
             return None;
         }
@@ -232,16 +227,6 @@ impl LogPurger {
         let _ = group.raft.trigger().snapshot().await;
         let _ = group.raft.trigger().purge_log(upto).await;
         Some(upto)
-    }
-
-    /// The matched index of the slowest reachable member, or `u64::MAX` on a follower. openraft does not purge entries
-    /// that are still being replicated. Members below `purged` are ignored, because they need a snapshot anyway.
-    fn slowest(&self, group: &Group, membership: &MembershipView, purged: u64) -> u64 {
-        let others = membership.members.iter().filter(|member| member.replica != group.replica());
-        let reached =
-            others.filter(|member| self.links.is_up(member.node) && member.matched >= purged);
-        let leads = group.replica.lease.view().leading.is_some();
-        reached.map(|member| member.matched).min().filter(|_| leads).unwrap_or(u64::MAX)
     }
 
     /// Purges the applied entries of the frozen replicas that have entries in a log segment below `segment`.

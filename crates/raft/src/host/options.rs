@@ -13,6 +13,8 @@ pub struct Options {
     pub machine_goal: u16,
     /// The log size in bytes above which it is purged; `u64::MAX` disables purging.
     pub log_budget: u64,
+    /// The number of entries that the log may index in memory while it is retained for a snapshot's receiver.
+    pub max_log_entries: u64,
     /// The snapshot rate limit in bytes per second; 0 for none.
     pub snapshot_rate: u64,
     /// Apply pauses while the engine buffers more than this many bytes in memory.

@@ -16,14 +16,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use annulus_runtime::BootTime;
 use annulus_types::ReplicaId;
 use parking_lot::Mutex;
-
-/// How long the log after a snapshot is retained for its receiver.
-const RETENTION_GRACE: Duration = Duration::from_secs(60);
 
 /// The checkpoint indexes known to one replica; 0 means none.
 #[derive(Debug, Default)]
@@ -34,8 +29,6 @@ pub(crate) struct Checkpoints {
     /// A majority of voters has a checkpoint at or above this index.
     majority: AtomicU64,
     reported: Mutex<BTreeMap<ReplicaId, u64>>,
-    /// For each snapshot receiver: the snapshot's last index, and when its log retention expires.
-    awaited: Mutex<BTreeMap<ReplicaId, (u64, BootTime)>>,
     /// The last index of the newest snapshot that this process has sent to each replica.
     snapshots_sent: Mutex<BTreeMap<ReplicaId, u64>>,
     /// The children of all splits up to this index have committed an entry, or are not on this node.
@@ -74,10 +67,6 @@ impl Checkpoints {
     /// lost its engine.
     pub(crate) fn record_report(&self, replica: ReplicaId, index: u64) {
         self.reported.lock().insert(replica, index);
-        // Once a snapshot receiver reports a checkpoint, it needs only the log entries after that.
-        if let Some((upto, _)) = self.awaited.lock().get_mut(&replica) {
-            *upto = index.max(*upto);
-        }
     }
 
     /// The last checkpoint that `replica` reported, but before the split at index `unsettled` if it may have skipped
@@ -112,25 +101,14 @@ impl Checkpoints {
         self.majority.store(0, Ordering::SeqCst);
     }
 
-    /// Retains the log after `index` for a replica that is receiving, or has just received, a snapshot up to it.
-    pub(crate) fn await_receiver(&self, replica: ReplicaId, index: u64, now: BootTime) {
-        self.awaited.lock().insert(replica, (index, now.plus(RETENTION_GRACE)));
+    /// Records that `replica` is getting a snapshot up to `index`.
+    pub(crate) fn record_snapshot(&self, replica: ReplicaId, index: u64) {
         self.snapshots_sent.lock().insert(replica, index);
     }
 
-    /// The highest index that may be purged. `retain_for_followers` keeps the entries that snapshot receivers need.
-    pub(crate) fn max_purge_index(&self, now: BootTime, retain_for_followers: bool) -> u64 {
-        self.max_local_purge_index(now, retain_for_followers).min(self.majority())
-    }
-
-    /// Like [`Self::max_purge_index`], for a checkpoint that needs no majority.
-    pub(crate) fn max_local_purge_index(&self, now: BootTime, retain_for_followers: bool) -> u64 {
-        let safe = self.own();
-        let mut awaited = self.awaited.lock();
-        awaited.retain(|_, (_, until)| *until > now);
-        let needed =
-            awaited.values().map(|(index, _)| *index).min().filter(|_| retain_for_followers);
-        needed.map_or(safe, |needed| safe.min(needed))
+    /// The highest index that may be purged behind the engine.
+    pub(crate) fn max_purge_index(&self) -> u64 {
+        self.own().min(self.majority())
     }
 }
 
@@ -141,30 +119,13 @@ mod tests {
     #[test]
     fn log_is_purged_only_up_to_both_the_local_and_the_majority_checkpoint() {
         let checkpoints = Checkpoints::default();
-        let now = BootTime(1);
         checkpoints.advance(7);
-        assert_eq!(checkpoints.max_purge_index(now, true), 0);
+        assert_eq!(checkpoints.max_purge_index(), 0);
         checkpoints.set_majority(5);
-        assert_eq!(checkpoints.max_purge_index(now, true), 5);
+        assert_eq!(checkpoints.max_purge_index(), 5);
         checkpoints.set_majority(4);
-        assert_eq!(checkpoints.max_purge_index(now, true), 4);
+        assert_eq!(checkpoints.max_purge_index(), 4);
         checkpoints.set_majority(9);
-        assert_eq!(checkpoints.max_purge_index(now, true), 7);
-    }
-
-    #[test]
-    fn log_entries_after_a_snapshot_are_retained_for_its_receiver() {
-        let checkpoints = Checkpoints::default();
-        let now = BootTime(1);
-        checkpoints.advance(9);
-        checkpoints.set_majority(9);
-        checkpoints.await_receiver(ReplicaId(3), 4, now);
-        assert_eq!(
-            (checkpoints.max_purge_index(now, true), checkpoints.max_purge_index(now, false)),
-            (4, 9)
-        );
-        checkpoints.record_report(ReplicaId(3), 6);
-        assert_eq!(checkpoints.max_purge_index(now, true), 6);
-        assert_eq!(checkpoints.max_purge_index(now.plus(RETENTION_GRACE), true), 9);
+        assert_eq!(checkpoints.max_purge_index(), 7);
     }
 }

@@ -330,8 +330,8 @@ async fn voter_that_skipped_a_split_may_purge_its_own_log_and_does_not_keep_sync
     for _ in 0..2 {
         family.restart(3, Rows::Kept).await;
         let group = family.group(3, PARENT);
-        let (checkpoints, now) = (&group.replica.checkpoints, family.0.host(3).env.clock.boot());
-        until("the log may be purged", || checkpoints.max_purge_index(now, false) >= split).await;
+        let checkpoints = &group.replica.checkpoints;
+        until("the log may be purged", || checkpoints.max_purge_index() >= split).await;
         let taken = checkpoints.own();
         set(&parent, 1, 2).await;
         pass(ms(3_000)).await;

@@ -177,6 +177,9 @@ impl RpcSender {
         if !self.replica.lease.may_send(now) {
             return Err(unreachable(LinkError::Down));
         }
+        if !self.heartbeat && self.replica.receivers.take_interruption(self.target) {
+            return Err(unreachable(LinkError::Undeliverable));
+        }
         // openraft's replication task checks its leadership and only then reads the commit index. In between, the core
         // may step down and be elected again on another thread.
         if has_later_commit(&request) && !self.weaken.is(Weaken::AnyCommit) {

@@ -60,6 +60,24 @@ fn torn_batch_in_a_recycled_segment_is_discarded() {
 }
 
 #[test]
+fn long_log_is_removed_in_steps_that_schedule_each_other() {
+    let (_disk, wal, mut writer) = begin();
+    for index in 0..40 {
+        append(&wal, &mut writer, index, 15_000);
+    }
+    let before = wal.stats();
+    purge(&wal, &mut writer, 38);
+    assert_eq!((before.entries, wal.stats().entries), (40, 1));
+    assert_eq!(wal.stats().segments, before.segments - 16);
+    let (wake, woken) = std::sync::mpsc::sync_channel(8);
+    wal.on_work(Box::new(move || wake.send(()).unwrap()));
+    while woken.try_recv().is_ok() {
+        writer.step().unwrap();
+    }
+    assert_eq!(wal.stats().segments, 2);
+}
+
+#[test]
 fn oversized_batch_gets_its_own_segment() {
     let (disk, wal, mut writer) = begin();
     append(&wal, &mut writer, 0, 100);

@@ -1,6 +1,7 @@
 //! Tests that purging the log loses no acknowledged write, despite stopped followers and power failures (E1).
 
 mod checkpoint_files;
+mod retention;
 
 use std::path::Path;
 

@@ -258,6 +258,7 @@ impl TestNode {
             slow_apply,
             machine_goal,
             log_budget,
+            max_log_entries: u64::MAX,
             snapshot_rate: 64 << 20,
             backlog_bytes,
             queue_bytes,
