@@ -14,7 +14,7 @@ const REQUIREMENTS: &str = "tests/interop/requirements.txt";
 const PLAYWRIGHT: &str = "playwright==1.66.1";
 const OLDEST_DIRECTORY: &str = "target/python-oldest";
 /// The tests that depend most on the version of gRPC, and so also run with the oldest dependencies.
-const OLDEST_TESTS: &str = "test_processes or test_asyncio or test_tls or dropped";
+const OLDEST_TESTS: &str = "test_processes or test_asyncio or test_routing or test_tls or dropped";
 
 /// Lints all Python code, and type-checks the client. Unless only `check` is asked for, it then installs the client from
 /// a wheel and tests it. Returns `None` if the arguments are invalid.

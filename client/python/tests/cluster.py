@@ -82,6 +82,8 @@ class Proxy(grpc.GenericRpcHandler):
     def __init__(self, channel: grpc.Channel) -> None:
         self.endpoint = ""
         self.rules: dict[str, Callable[[Forward], bytes]] = {}
+        self.addresses: list[str] = []
+        """Replace the nodes' addresses in the routing table."""
         self.calls: list[str] = []
         self.watches: list[pb.WatchRequest] = []
         self.streams: list[Any] = []
@@ -96,8 +98,19 @@ class Proxy(grpc.GenericRpcHandler):
 
         def unary(request: bytes, context: Any) -> bytes:
             def forward() -> bytes:
-                stub: Any = self._channel.unary_unary(details.method)
-                return bytes(stub(request, timeout=PATIENCE))
+                stub: Any = self._channel.unary_stream(details.method)
+                probe = [it for it in details.invocation_metadata if it[0] == "annulus-probe"]
+                replies = stub(request, timeout=PATIENCE, metadata=probe)
+                # The replies of a pipeline merge into one.
+                reply = b"".join(replies)
+                if probe:
+                    context.send_initial_metadata(replies.initial_metadata())
+                elif details.method.endswith("Routes/Get"):
+                    table = pb.RoutingTable.FromString(reply)
+                    for node, address in zip(table.nodes, self.addresses, strict=False):
+                        node.addr = address
+                    return table.SerializeToString()
+                return reply
 
             try:
                 return self.rules.get(name, lambda it: it())(forward)

@@ -28,5 +28,5 @@ def proxy(cluster: Cluster) -> Iterator[Proxy]:
 
 @pytest.fixture
 def proxied(proxy: Proxy) -> Iterator[annulus.Client]:
-    with annulus.connect(proxy.endpoint) as client:
+    with annulus.connect(proxy.endpoint, forwarding=True) as client:
         yield client

@@ -17,7 +17,7 @@ def test_both_clients_have_the_same_methods() -> None:
 
 def test_calls_and_watches(proxy: Proxy) -> None:
     async def main() -> None:
-        async with annulus.aio.connect(proxy.endpoint) as client, client.watch("{aio}/n") as watch:
+        async with annulus.aio.connect(proxy.endpoint, forwarding=True) as client, client.watch("{aio}/n") as watch:
             with pytest.raises(asyncio.exceptions.TimeoutError):
                 await asyncio.wait_for(watch.next(), 0.05)
             proxy.rules["Incr"] = first(lose_reply)
@@ -65,7 +65,7 @@ def test_closing_fails_pending_calls_without_cancelling_their_tasks(proxy: Proxy
         raise ConnectionError
 
     async def main() -> None:
-        client = await annulus.aio.connect(proxy.endpoint)
+        client = await annulus.aio.connect(proxy.endpoint, forwarding=True)
         event = asyncio.create_task((await client.watch("pending")).next())
         write = asyncio.create_task(client.put("pending", "x"))
         await asyncio.to_thread(arrived.wait, PATIENCE)

@@ -162,7 +162,7 @@ def test_python_and_kvctl_wait_in_one_line(cluster: Cluster, client: Client, key
 
 def test_an_unknown_outcome_leaves_no_lock_behind(client: Client, proxy: Proxy) -> None:
     proxy.rules = {"Cas": lose_reply, "OpStatus": lose_request}
-    with annulus.connect(proxy.endpoint, timeout=1.5) as proxied:
+    with annulus.connect(proxy.endpoint, timeout=1.5, forwarding=True) as proxied:
         with pytest.raises(annulus.Unavailable):
             proxied.lock("doubt", wait=0)
         assert "Cas" in proxy.calls and client.get("doubt") is None

@@ -153,7 +153,7 @@ def test_a_call_leaves_an_endpoint_that_hangs(cluster: Cluster, proxy: Proxy) ->
         raise ConnectionError
 
     proxy.rules["Incr"] = hang
-    with annulus.connect([proxy.endpoint, cluster.endpoints[1]], timeout=4) as client:
+    with annulus.connect([proxy.endpoint, cluster.endpoints[1]], timeout=4, forwarding=True) as client:
         try:
             assert [client.incr("hung"), client.incr("hung")] == [1, 2]
         finally:

@@ -122,7 +122,7 @@ def test_a_failed_or_cancelled_last_read_still_releases(client: Client, proxy: P
             task.get_loop().call_soon_threadsafe(task.cancel)
             raise ConnectionError
 
-        async with annulus.aio.connect(proxy.endpoint, timeout=3) as inner:
+        async with annulus.aio.connect(proxy.endpoint, timeout=3, forwarding=True) as inner:
             for rule in lose_request, cancel:
                 proxy.rules["Get"] = rule
                 await asyncio.wait([task := asyncio.create_task(block())])
@@ -229,7 +229,7 @@ def test_a_cancel_scope_leaves_no_lock(client: Client, proxy: Proxy, method: str
 
         proxy.rules[method] = first(cancel)
         with anyio.CancelScope() as scope:
-            async with annulus.aio.connect(proxy.endpoint) as inner:
+            async with annulus.aio.connect(proxy.endpoint, forwarding=True) as inner:
                 async with inner.lock(key, ttl=3600):
                     await inner.put(f"data/{key}", "")
                 await anyio.sleep_forever()

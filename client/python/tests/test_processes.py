@@ -62,6 +62,32 @@ def test_a_child_connects_and_leaves_what_it_inherits_alone(cluster: Cluster, pa
     assert run(cluster, program, patch) == ""
 
 
+def test_a_fork_fails_no_pipelined_call(cluster: Cluster) -> None:
+    program = """
+        import threading
+
+        def count():
+            while not done.is_set():
+                sums.append(client.incr("forks"))
+
+        def child():
+            connect_and_watch()
+            os._exit(0)
+
+        with annulus.connect(ENDPOINT, timeout=PATIENCE) as client:
+            sums, done = [client.incr("forks")], threading.Event()
+            threads = [threading.Thread(target=count, daemon=True) for _ in range(32)]
+            for thread in threads:
+                thread.start()
+            assert [in_child(child) for _ in range(3)] == [0] * 3
+            done.set()
+            for thread in threads:
+                thread.join()
+            assert sorted(sums) == list(range(1, len(sums) + 1))
+    """
+    run(cluster, program)
+
+
 def test_the_child_of_an_asyncio_client_is_refused_only_where_grpc_fails(cluster: Cluster) -> None:
     program = """
         import threading

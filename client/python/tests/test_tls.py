@@ -4,6 +4,7 @@ import asyncio
 import socket
 import threading
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
@@ -27,7 +28,20 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
             async with annulus.aio.connect(secure.endpoints, ca=ca, cert=cert, key=key) as admin:
                 assert await admin.incr("shop/n") == 1
 
+        async def with_a_token_per_task() -> None:
+            current = ContextVar[str]("token")
+            current.set(token.read_text())
+
+            async def get(secret: str) -> annulus.Entry | None:
+                current.set(secret)
+                return await shared.get("shop/n")
+
+            async with annulus.aio.connect(secure.endpoints, ca=ca, token=current.get) as shared:
+                results = await asyncio.gather(*map(get, [current.get(), "wrong"] * 10), return_exceptions=True)
+            assert [type(it) for it in results] == [annulus.Entry, annulus.Unauthenticated] * 10
+
         asyncio.run(as_admin())
+        asyncio.run(with_a_token_per_task())
         saved = tmp_path / "saved-token"
         with annulus.connect(secure.endpoints, ca=tmp_path / "saved-ca.pem", token=saved.read_text) as client:
             with client.lock("shop/lock"), client.watch("shop/n") as watch:

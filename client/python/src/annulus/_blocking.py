@@ -195,11 +195,15 @@ def connect(
     cert: File | None = None,
     key: File | None = None,
     token: Token | None = None,
+    forwarding: bool = False,
 ) -> Client:
     """Connects to the first of the endpoints that responds. They are HOST:PORT, in a list or separated by commas.
 
     `timeout` limits each call in seconds, including its retries. `ca` turns TLS on. The client authenticates with
     `cert` and `key`, which are PEM files like `ca`, or with `token`: an API token, a JWT or a function returning one.
+    With `forwarding`, it connects only to the endpoints, and neither routes calls to leaders nor pipelines them.
     """
-    cluster = Cluster(Threads(), parse_endpoints(endpoints), timeout, credentials(ca, cert, key, token), token)
+    cluster = Cluster(
+        Threads(), parse_endpoints(endpoints), timeout, credentials(ca, cert, key, token), token, forwarding
+    )
     return Client(run(aio.Client._connect(cluster)))

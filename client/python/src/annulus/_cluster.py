@@ -1,6 +1,7 @@
 """The connections to the endpoints, with failover and retries.
 
-Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there.
+Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there. The
+first attempt of a call for one shard goes through the `Router` instead, if that has a route.
 
 Invariant (W4): once an attempt of a write may have been applied, a later refusal does not hide that.
 """
@@ -32,6 +33,7 @@ from ._errors import (
     from_rpc,
     invalid,
 )
+from ._router import Metadata, Router
 from ._runtime import Runtime, Work, now
 from ._types import Duration, seconds
 
@@ -42,6 +44,7 @@ Token = str | Callable[[], str]
 _BOM = "\ufeff"
 _MAX_TOKEN_BYTES = 32 << 10
 _PROBE_INTERVAL_S = 4.0
+_WEAK_READS = {pb.CONSISTENCY_SESSION, pb.CONSISTENCY_BOUNDED, pb.CONSISTENCY_ANY}
 _OPTIONS = [
     # Nodes of the first two releases ignore the limit that a multi-get asks for.
     ("grpc.max_receive_message_length", 16 << 20),
@@ -98,9 +101,23 @@ def credentials(
     )
 
 
-def _channel(endpoint: str, tls: grpc.ChannelCredentials | None, options: list[tuple[str, int]], module: Any) -> Any:
-    target = f"dns:///{endpoint}"
-    return module.secure_channel(target, tls, options) if tls else module.insecure_channel(target, options)
+def _channel(
+    runtime: Runtime, tls: grpc.ChannelCredentials | None, options: list[tuple[str, int]], address: str
+) -> Any:
+    target = f"dns:///{address}"
+    return runtime.open(
+        lambda it: it.secure_channel(target, tls, options) if tls else it.insecure_channel(target, options)
+    )
+
+
+def _authorization(token: str) -> Metadata:
+    token = token.removeprefix(_BOM).strip()
+    if len(token) > _MAX_TOKEN_BYTES:
+        remedy = "have its issuer include fewer groups or claims"
+        raise invalid("token", f"has {len(token)} bytes, above the limit of {_MAX_TOKEN_BYTES}; {remedy}")
+    if not re.fullmatch(r"[!-~]+", token):
+        raise invalid("token", f"must be 1 to {_MAX_TOKEN_BYTES} ASCII characters without spaces")
+    return (("authorization", f"Bearer {token}"),)
 
 
 class Cluster:
@@ -113,6 +130,7 @@ class Cluster:
         timeout: Duration,
         tls: grpc.ChannelCredentials | None,
         token: Token | None,
+        forwarding: bool,
     ) -> None:
         self.runtime = runtime
         self.endpoints = endpoints
@@ -131,12 +149,13 @@ class Cluster:
         self.closed = runtime.signal()
         self._is_closed = False
         self._token = token
+        self._authorization = functools.lru_cache(1)(_authorization)
+        self._open_direct = None if forwarding else functools.partial(_channel, runtime, tls, _OPTIONS)
+        self._router: Router | None = None
         self._process = os.getpid()
         self._probes: dict[int, tuple[float, bool]] = {}
         self._channels = [
-            runtime.open(functools.partial(_channel, it, tls, options))
-            for it in endpoints
-            for options in (_OPTIONS, _WATCH_OPTIONS)
+            _channel(runtime, tls, options, it) for it in endpoints for options in (_OPTIONS, _WATCH_OPTIONS)
         ]
 
     @property
@@ -159,6 +178,9 @@ class Cluster:
     async def _identify(self, retry: "Retry") -> None:
         table = await self.call("Routes/Get", pb.GetRoutesRequest(), pb.RoutingTable, retry)
         self.id, self.shards, self.refusal = table.cluster_id, len(table.shards), None
+        if self._open_direct:
+            router = Router(self.runtime, self._open_direct, table)
+            self._router = self._router or router
 
     async def check_role(self, retry: "Retry") -> None:
         """Completes `connect` for a user who had no role then, or raises `Forbidden`."""
@@ -172,11 +194,14 @@ class Cluster:
         channels, self._channels = self._channels, []
         for channel in channels:
             await self.runtime.close(channel)
+        if self._router:
+            await self._router.close()
 
     def retry(self, timeout: Duration | None, *, attempts: int = 3) -> "Retry":
         """Starts the clock of a call, which has time for at least `attempts` attempts that hang."""
         timeout = self.timeout if timeout is None else seconds("timeout", timeout)
-        timeout = min(timeout, max(self.closes_at - now(), 0))
+        if self.closes_at < math.inf:
+            timeout = min(timeout, max(self.closes_at - now(), 0))
         return Retry(self, now() + timeout, timeout / attempts)
 
     def fail_over(self, node: int) -> None:
@@ -210,30 +235,64 @@ class Cluster:
             self._probes[node] = now(), result
         return result
 
+    def _metadata(self) -> Metadata:
+        token = self._token
+        return () if token is None else self._authorization(token() if callable(token) else token)
+
     def prepare(self, node: int, kind: str, method: str, request: Any, reply: type[Message]) -> tuple[Any, Any]:
         """The stub and metadata of one attempt. `kind` is the channel's method for this kind of RPC."""
-        metadata = []
-        if self._token is not None:
-            token = (self._token() if callable(self._token) else self._token).removeprefix(_BOM).strip()
-            if len(token) > _MAX_TOKEN_BYTES:
-                remedy = "have its issuer include fewer groups or claims"
-                raise invalid("token", f"has {len(token)} bytes, above the limit of {_MAX_TOKEN_BYTES}; {remedy}")
-            if not re.fullmatch(r"[!-~]+", token):
-                raise invalid("token", f"must be 1 to {_MAX_TOKEN_BYTES} ASCII characters without spaces")
-            metadata.append(("authorization", f"Bearer {token}"))
+        metadata = self._metadata()
         request.header.cluster_id = self.id
         if not (channels := self._channels):
             raise Closed("the client is closed")
         create = getattr(channels[2 * node + (kind == "unary_stream")], kind)
         return create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString), metadata
 
+    async def route(
+        self, token: int, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
+    ) -> Reply:
+        """Like `call`, but first tries the node that serves the key hash `token`."""
+        if not (router := self._router) or not (channels := self._channels):
+            return await self.call(method, request, reply, retry, writes=writes)
+        self.check_process()
+        is_weak = not writes and request.header.consistency in _WEAK_READS
+        nodes, shard = router.replicas() if is_weak else router.leaders, token * self.shards >> 32
+        result: Any = None
+        try:
+            router.calls.add(retry)
+            if node := nodes[shard]:
+                # If the node hangs and is also the endpoint, there must still be time for another one.
+                limit, endpoint = retry.limit() / 2, channels[2 * self.current]
+                result = await router.attempt(node, method, request, reply, limit, self._metadata(), endpoint)
+            if type(result) is not reply:
+                if isinstance(result, PreconditionFailed):
+                    raise result
+                if isinstance(result, Overloaded):
+                    await self.closed.wait(min(result.retry_after, retry.limit() / 2))
+                elif result and is_transient(result):
+                    nodes[shard] = 0
+                # Refusals are repeated too. They may come from another cluster, and have no text in a pipeline.
+                is_in_doubt = isinstance(result, OutcomeUnknown)
+                result = await self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
+        finally:
+            router.calls.discard(retry)
+        nodes[shard] = result.receipt.node
+        answer: Reply = result
+        return answer
+
     async def call(
-        self, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
+        self,
+        method: str,
+        request: Any,
+        reply: type[Reply],
+        retry: "Retry",
+        *,
+        writes: bool = False,
+        is_in_doubt: bool = False,
     ) -> Reply:
         """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
         if method.startswith("Kv/"):
             await self.check_role(retry)
-        is_in_doubt = False
         while True:
             try:
                 retry.node = self.current

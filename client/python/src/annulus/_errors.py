@@ -148,6 +148,9 @@ def invalid(field: str, problem: str) -> BadRequest:
 def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:
     """The error of one attempt."""
     kind = detail.WhichOneof("kind") or "unknown error"
+    if kind == "precondition_failed" and not text:
+        version = detail.precondition_failed.revision
+        text = f"the key is at version {version}" if version else "the key is absent"
     text = text or detail.limit_message or kind.replace("_", " ")
     error: Error
     if detail.may_have_applied != pb.MAY_HAVE_APPLIED_NO:

@@ -45,12 +45,15 @@ class Keys:
         self, key: Data, *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> Entry | None:
         """Reads a key, and returns `None` if it does not exist."""
-        request = pb.GetRequest(header=self._header(consistency), key=to_bytes("key", key))
-        reply = await self._cluster.call("Kv/Get", request, pb.GetReply, self._cluster.retry(timeout))
+        key = to_bytes("key", key)
+        request = pb.GetRequest(key=key)
+        if consistency is not None or self._session:
+            request.header.CopyFrom(self._header(consistency))
+        reply = await self._cluster.route(token_of(key), "Kv/Get", request, pb.GetReply, self._cluster.retry(timeout))
         self._observe([reply.receipt])
         if not reply.found:
             return None
-        return _entry(request.key, reply.value, reply.value_crc32, reply.version, reply.deadline_ms, reply.receipt)
+        return _entry(key, reply.value, reply.value_crc32, reply.version, reply.deadline_ms, reply.receipt)
 
     async def multi_get(
         self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Duration | None = None

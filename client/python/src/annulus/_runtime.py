@@ -17,13 +17,15 @@ from typing import Any, Generic, Protocol, TypeVar, cast
 import grpc
 
 from . import _fork
-from ._errors import Error
+from ._errors import Error, OutcomeUnknown
 
 T = TypeVar("T")
 Resource = TypeVar("Resource", bound=AbstractAsyncContextManager[Any, None])
 Work = Callable[[], Coroutine[Any, Any, None]]
 
 _MAX_CANCEL_DELAY_S = 1.0
+# A reply takes several turns of the event loop to reach its caller, whose next call can then join the same pipeline.
+_REPLY_TURNS = 4
 _GEVENT_THREADS = 1000
 
 
@@ -53,7 +55,20 @@ class Signal(Protocol):
     async def wait(self, timeout: float) -> bool: ...
 
 
+class Slot(Protocol):
+    """A result for one waiter. It is also done once the waiter has left."""
+
+    def done(self) -> bool: ...
+
+    def set_result(self, result: Any, /) -> None: ...
+
+    def __await__(self) -> Generator[Any, None, Any]: ...
+
+
 class Runtime(Protocol):
+    unary_calls: int
+    """A pipeline costs more than a unary call, so it pays only with more calls in flight per node than this."""
+
     def open(self, create: Callable[[Any], T]) -> T:
         """Opens a channel. `create` gets the gRPC module to use."""
 
@@ -62,6 +77,12 @@ class Runtime(Protocol):
     def signal(self) -> Signal: ...
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None: ...
+
+    def slot(self, limit: float) -> Slot:
+        """A slot that a background task must fill within `limit` seconds."""
+
+    def start(self, work: Work, ended: Callable[[], None]) -> None:
+        """Like `spawn`, but lets other callers run first, and calls `ended` even if it is cancelled before it runs."""
 
     def spawn_soon(self, work: Work) -> None:
         """Like `spawn`, but safe in a finalizer, which can interrupt any code in any thread."""
@@ -93,6 +114,29 @@ class _ThreadSignal:
         return self._event.wait(min(timeout, threading.TIMEOUT_MAX / 2))
 
 
+class _ThreadSlot:
+    def __init__(self, limit: float) -> None:
+        self._limit = min(limit, threading.TIMEOUT_MAX / 2)
+        self._is_done = False
+        self._empty = threading.Lock()
+        self._empty.acquire()
+
+    def done(self) -> bool:
+        return self._is_done
+
+    def set_result(self, result: Any) -> None:
+        self._result, self._is_done = result, True
+        self._empty.release()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from ()
+        try:
+            # In a signal handler, this thread may hold a lock that the background thread needs.
+            return self._result if self._empty.acquire(timeout=self._limit) else OutcomeUnknown("no answer in time")
+        finally:
+            self._is_done = True
+
+
 def _is_patched(module: str, test: str, name: str) -> bool:
     return module in sys.modules and bool(getattr(sys.modules[module], test)(name))
 
@@ -103,6 +147,8 @@ def _has_gevent() -> bool:
 
 class Threads:
     """Native threads, or the greenlets of gevent."""
+
+    unary_calls = 8
 
     def __init__(self) -> None:
         self._is_green = _has_gevent()
@@ -121,6 +167,21 @@ class Threads:
             _thread.start_new_thread(run, (work,))
         else:
             threading.Thread(target=run, args=[work], name="annulus", daemon=True).start()
+
+    def slot(self, limit: float) -> Slot:
+        return _ThreadSlot(limit)
+
+    def start(self, work: Work, ended: Callable[[], None]) -> None:
+        def main() -> None:
+            try:
+                run(work())
+            finally:
+                ended()
+
+        if self._is_green:
+            _thread.start_new_thread(main, ())
+        else:
+            threading.Thread(target=main, name="annulus", daemon=True).start()
 
     def spawn_soon(self, work: Work) -> None:
         # `Thread.start` takes locks that the interrupted code may hold.
@@ -145,7 +206,11 @@ class Threads:
 
     async def close(self, channel: Any) -> None:
         self._count_channel("increment")
-        channel.close()
+        try:
+            _fork.begin(channel)
+            channel.close()
+        finally:
+            _fork.end(channel)
 
     def _count_channel(self, change: str) -> None:
         # While gRPC counts a channel under gevent, a thread waits for callbacks that this client never makes. A forked
@@ -217,6 +282,8 @@ def _current_task() -> object:
 
 
 class Asyncio:
+    unary_calls = 4
+
     def __init__(self) -> None:
         try:
             self._loop = asyncio.get_running_loop()
@@ -229,10 +296,20 @@ class Asyncio:
         return _AsyncSignal()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        self._start(work)
+        self._keep(asyncio.create_task(work))
 
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+    def slot(self, limit: float) -> Slot:
+        return self._loop.create_future()
+
+    def start(self, work: Work, ended: Callable[[], None]) -> None:
+        async def main() -> None:
+            for _ in range(_REPLY_TURNS):
+                await asyncio.sleep(0)
+            await work()
+
+        self._keep(asyncio.create_task(main())).add_done_callback(lambda _: ended())
+
+    def _keep(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -244,7 +321,7 @@ class Asyncio:
 
     async def finish(self, cleanup: Coroutine[Any, Any, None]) -> None:
         # anyio cancels every await in a cancelled scope. The caller still waits a little, as its loop may end next.
-        task = self._start(cleanup)
+        task = self._keep(asyncio.create_task(cleanup))
         cancelled: asyncio.CancelledError | None = None
         deadline = None
         while not task.done() and (deadline is None or now() < deadline):

@@ -134,6 +134,9 @@ def to_bytes(name: str, data: Data) -> bytes:
 
 
 def _number(name: str, value: Duration) -> float:
+    # Checking a protocol takes microseconds.
+    if isinstance(value, float | int):
+        return value
     if isinstance(value, timedelta):
         return value.total_seconds()
     if not isinstance(value, SupportsFloat):

@@ -39,12 +39,16 @@ class _Writer:
     """An ordered set."""
     is_retired: bool = False
 
-    def lowest_unacked(self) -> int:
-        return next(iter(self.unacked), self.next_seq)
-
-    def is_usable(self) -> bool:
-        has_room = self.next_seq < self.lowest_unacked() + _WINDOW
-        return has_room and not self.is_retired and now() - self.used_at < _MAX_IDLE_S
+    def issue(self, op: pb.OpId) -> bool:
+        """Sets `op` to the next id, or returns false if the writer must be replaced."""
+        seq, time = self.next_seq, now()
+        lowest_unacked = next(iter(self.unacked), seq)
+        if self.is_retired or seq >= lowest_unacked + _WINDOW or time - self.used_at >= _MAX_IDLE_S:
+            return False
+        op.writer, op.seq, op.lowest_unacked = self.id, seq, lowest_unacked
+        self.unacked[seq] = None
+        self.next_seq, self.used_at = seq + 1, time
+        return True
 
 
 def format_op_id(cluster: bytes, query: pb.OpStatusRequest) -> str:
@@ -86,11 +90,11 @@ class Writers:
         reserve = min(2.0, (retry.deadline - now()) / 4)
         retry.deadline -= reserve
         while True:
-            writer, op = await self._begin(token, retry)
-            request.header.op.CopyFrom(op)
+            op = request.header.op
+            writer = await self._begin(token, retry, op)
             is_in_doubt = False
             try:
-                return await self._cluster.call(method, request, reply, retry, writes=True)
+                return await self._cluster.route(token, method, request, reply, retry, writes=True)
             except WriterExpired:
                 writer.is_retired = True
                 if now() >= retry.deadline:
@@ -121,17 +125,14 @@ class Writers:
             # Even an error from the caller's token function must not hide the unknown outcome.
             return pb.OpStatusReply()
 
-    async def _begin(self, token: int, retry: Retry) -> tuple[_Writer, pb.OpId]:
-        """Takes the next id in the token's shard. One call opens a writer while the others wait."""
+    async def _begin(self, token: int, retry: Retry, op: pb.OpId) -> _Writer:
+        """Sets `op` to the next id in the token's shard. One call opens a writer while the others wait."""
         index = token * self._cluster.shards >> 32
         while True:
             with self._mutex:
                 writer = self._writers.get(index)
-                if writer and writer.is_usable():
-                    op = pb.OpId(writer=writer.id, seq=writer.next_seq, lowest_unacked=writer.lowest_unacked())
-                    writer.unacked[op.seq] = None
-                    writer.next_seq, writer.used_at = op.seq + 1, now()
-                    return writer, op
+                if writer and writer.issue(op):
+                    return writer
                 own = self._cluster.runtime.signal()
                 opening = self._opening.setdefault(index, own)
             if opening is own:

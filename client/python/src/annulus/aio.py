@@ -40,11 +40,12 @@ def connect(
     cert: File | None = None,
     key: File | None = None,
     token: Token | None = None,
+    forwarding: bool = False,
 ) -> "Opening[Client]":
     """Like `annulus.connect`. Await the result, or use it in `async with`."""
     names, tls = parse_endpoints(endpoints), credentials(ca, cert, key, token)
 
-    return Opening(lambda: Client._connect(Cluster(Asyncio(), names, timeout, tls, token)))
+    return Opening(lambda: Client._connect(Cluster(Asyncio(), names, timeout, tls, token, forwarding)))
 
 
 class Session(Keys):

@@ -18,6 +18,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from annulus._runtime import Asyncio, Threads
+
 import annulus
 
 IS_ASYNC = sys.argv[1:] == ["asyncio"]
@@ -33,6 +35,8 @@ TYPES: dict[str, Callable[..., Any]] = {
 
 objects: dict[int, Any] = {0: annulus.aio if IS_ASYNC else annulus}
 numbers = itertools.count(1)
+# The workloads have too few calls in flight to start a pipeline, so even a single call uses one here.
+Asyncio.unary_calls = Threads.unary_calls = 0
 
 
 async def invoke(method: Callable[..., Any], **arguments: Any) -> Any:
@@ -109,6 +113,9 @@ async def perform(target: Any, name: str, arguments: dict[str, Any]) -> Any:
     if name == "receive":
         return await receive(target, **arguments)
     member = getattr(target, name)
+    if name == "connect" and "forwarding" not in inspect.signature(member).parameters:
+        # Packages up to 0.1.3 always forward.
+        del arguments["forwarding"]
     if isinstance(target, Block):
         return await member()
     return await invoke(member, **arguments) if callable(member) else member

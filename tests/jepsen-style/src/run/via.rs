@@ -25,7 +25,7 @@ pub enum Via {
     Routed,
     /// The Rust client without a routing table, which calls one node as stock stubs do.
     Forwarded,
-    /// The Python package. Even clients use its blocking API, and odd ones asyncio.
+    /// The Python package. Even clients use its blocking API, and odd ones asyncio. Every second pair only forwards.
     Python(Interpreter),
 }
 
@@ -90,6 +90,7 @@ impl Callers {
                     let mut arguments = Value::Object(credentials.python.clone());
                     arguments["endpoints"] = json!(endpoints);
                     arguments["timeout"] = json!(options.shape.deadline.as_secs_f64());
+                    arguments["forwarding"] = json!(number % 4 >= 2);
                     let module = python.spawn(number % 2 == 1, failures)?;
                     let client = module.open("connect", arguments).await?;
                     return Ok((own.clone(), Some(Arc::new(client))));

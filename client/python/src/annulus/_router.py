@@ -1,0 +1,288 @@
+"""Direct routing: the first attempt of a call goes to the node that last served its shard.
+
+Routes start from the routing table and then follow the receipts. The router never retries. If it has no route or its
+attempt fails, an endpoint forwards the call, and that receipt repairs the route.
+
+Invariants:
+- An address gets calls only after a background probe has found the expected cluster and node there.
+- Calls share a pipeline only if they have the same token, and time limits within a factor of two.
+- A failed link gets no new calls, and its last user closes it. A call after the backoff starts a new link.
+"""
+
+import asyncio
+import inspect
+import logging
+import math
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc
+
+from . import _pb as pb
+from ._errors import Closed, OutcomeUnknown, Unauthenticated, Unavailable, WrongCluster, from_rpc
+from ._pipeline import MAX_CALL_BYTES, Pipeline
+from ._runtime import Runtime, Signal, Slot, Work, now
+
+Metadata = tuple[tuple[str, str], ...]
+
+_LINK_FAILURES = OutcomeUnknown, WrongCluster, Unauthenticated
+_PROBE_TIMEOUT_S = 3.0
+# A burst on a new client waits this long for the first probe, because forwarding it would take longer.
+_PROBE_WAIT_S = 0.1
+_MIN_BACKOFF_S = 0.25
+_MAX_BACKOFF_S = 10.0
+_REPLICA_CHOICE_S = 30.0
+_CLOSE_WAIT_S = 0.5
+
+
+@dataclass(eq=False)
+class _Link:
+    """A connection to the advertised address of a node."""
+
+    node: int
+    backoff: float
+    first_probe: Signal | None
+    """Present while concurrent calls wait for the probe."""
+    channel: Any = None
+    is_up: bool = False
+    retry_at: float = math.inf
+    """Finite once the link has failed."""
+    users: set[object] = field(default_factory=set)
+    unsent: dict[object, Pipeline] = field(default_factory=dict)
+
+
+class Router:
+    def __init__(self, runtime: Runtime, open: Callable[[str], Any], table: pb.RoutingTable) -> None:
+        leaders = {it.id: it.leader or it.home for it in table.groups}
+        self.leaders = [leaders.get(it.group, 0) for it in table.shards]
+        """The node of each shard, or 0 if it is unknown."""
+        self.calls: set[object] = set()
+        """The calls in flight, including those that are being forwarded."""
+        self._replicas: list[int] = []
+        self._replicas_until = -math.inf
+        self._runtime = runtime
+        self._open = open
+        self._cluster = table.cluster_id
+        self._addresses = {it.id: it.addr for it in table.nodes}
+        self._process = os.getpid()
+        # A signal handler may make a call.
+        self._mutex = threading.RLock()
+        self._links: dict[int, _Link] = {}
+        self._connected: set[_Link] = set()
+        self._tasks: set[Signal] = set()
+        self._is_closed = False
+
+    def replicas(self) -> list[int]:
+        """The routes of reads that need no leader. They expire, so that reads return to the endpoint's replicas."""
+        if now() > self._replicas_until:
+            self._replicas = [0] * len(self.leaders)
+            self._replicas_until = now() + _REPLICA_CHOICE_S
+        return self._replicas
+
+    async def attempt(
+        self, node: int, method: str, request: Any, reply: Any, limit: float, metadata: Metadata, endpoint: Any
+    ) -> Any:
+        """Returns a reply, an `Error`, or `None` if nothing was sent. The channel `endpoint` supplies new addresses."""
+        link = self._links.get(node)
+        if link is None or not link.is_up:
+            link = self._connect(node, metadata, endpoint)
+            if not link.is_up and not link.first_probe:
+                return None
+        is_busy = len(self.calls) > self._runtime.unary_calls * len(self._links)
+        if is_busy and (size := request.ByteSize()) <= MAX_CALL_BYTES:
+            slot = self._join(link, method, request, size, limit, metadata)
+            result = await slot if slot else None
+        else:
+            result = await self._call(link, method, request, reply, limit, metadata)
+        if isinstance(result, _LINK_FAILURES):
+            self._fail(link, result)
+            await self._release(link, None)
+        return result
+
+    async def _call(self, link: _Link, method: str, request: Any, reply: Any, limit: float, metadata: Metadata) -> Any:
+        user = object()
+        try:
+            link.users.add(user)
+            channel = link.channel
+            if not link.is_up or channel is None:
+                return None
+            request.header.cluster_id = self._cluster
+            stub = channel.unary_unary(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
+            return await self._runtime.call(stub, request, timeout=limit, metadata=metadata)
+        except grpc.RpcError as error:
+            return from_rpc(error, f"node {link.node}")
+        except (asyncio.CancelledError, ValueError):
+            # gRPC raises these if the channel is closed during the call.
+            if self._is_closed:
+                return OutcomeUnknown("the client was closed during the call")
+            raise
+        finally:
+            await self._release(link, user)
+
+    def _join(self, link: _Link, method: str, request: Any, size: int, limit: float, metadata: Metadata) -> Slot | None:
+        key, slot = (metadata, math.frexp(limit)[1]), self._runtime.slot(limit)
+        with self._mutex:
+            if not (pipeline := link.unsent.get(key) or self._start_pipeline(link, key, metadata)):
+                return None
+            if not pipeline.add(method, request, size, now() + limit, slot):
+                link.unsent.pop(key, None)
+        return slot
+
+    def _start_pipeline(self, link: _Link, key: object, metadata: Metadata) -> Pipeline | None:
+        pipeline = Pipeline()
+
+        def seal() -> None:
+            with self._mutex:
+                if link.unsent.get(key) is pipeline:
+                    del link.unsent[key]
+
+        async def send() -> None:
+            seal()
+            if probe := link.first_probe:
+                await probe.wait(min(_PROBE_WAIT_S, pipeline.deadline - now()))
+                link.first_probe = None
+            if link.is_up and 0 < (limit := pipeline.deadline - now()) < math.inf:
+                message, deliver = pipeline.encode(self._cluster), pipeline.deliver
+                await self._stream(link.channel, "Kv/Pipeline", message, pb.PipelineReply, limit, metadata, deliver)
+
+        def end() -> None:
+            seal()
+            pipeline.end()
+
+        # The sender starts first, so that a `KeyboardInterrupt` cannot leave a pipeline without one.
+        return link.unsent.setdefault(key, pipeline) if self._start(link, send, end) else None
+
+    def _connect(self, node: int, metadata: Metadata, endpoint: Any) -> _Link:
+        with self._mutex:
+            old = self._links.get(node)
+            if old and now() < old.retry_at:
+                return old
+            probed = self._runtime.signal()
+            link = (
+                _Link(node, min(2 * old.backoff, _MAX_BACKOFF_S), None) if old else _Link(node, _MIN_BACKOFF_S, probed)
+            )
+
+            def end() -> None:
+                if not link.is_up:
+                    self._fail(link, Unavailable("the probe was interrupted"))
+                link.first_probe = None
+                probed.set()
+
+            source = endpoint if old or node not in self._addresses else None
+            self._start(link, lambda: self._probe(link, metadata, source), end)
+            self._links[node] = link
+            return link
+
+    async def _probe(self, link: _Link, metadata: Metadata, endpoint: Any) -> None:
+        tables: list[pb.RoutingTable] = []
+        request = pb.GetRoutesRequest(header=pb.RequestHeader(cluster_id=self._cluster))
+        call = "Routes/Get", request, pb.RoutingTable, _PROBE_TIMEOUT_S
+        if endpoint:
+            with suppress(grpc.RpcError):
+                await self._stream(endpoint, *call, metadata, tables.append)
+                self._addresses = {it.id: it.addr for it in tables.pop().nodes}
+        if not (address := self._addresses.get(link.node)):
+            raise Unavailable("it is not in the routing table")
+        self._check_open()
+        link.channel = self._open(address)
+        self._connected.add(link)
+        stream = await self._stream(link.channel, *call, (*metadata, ("annulus-probe", "1")), tables.append)
+        headers = stream.initial_metadata()
+        headers = await headers if inspect.isawaitable(headers) else headers
+        if tables.pop().cluster_id != self._cluster or ("annulus-node", str(link.node)) not in list(headers):
+            raise Unavailable("the address leads to another node, or to one that is too old to identify itself")
+        with self._mutex:
+            link.is_up, link.backoff = link.retry_at == math.inf, _MIN_BACKOFF_S
+
+    async def _stream(
+        self,
+        channel: Any,
+        method: str,
+        request: Any,
+        reply: Any,
+        limit: float,
+        metadata: Metadata,
+        deliver: Callable[[Any], None],
+    ) -> Any:
+        """Sends one message and delivers the replies. Unlike a unary call, this does not hold up a fork."""
+        stream = None
+
+        def cancel() -> None:
+            if stream is not None and os.getpid() == self._process:
+                stream.cancel()
+
+        self._check_open()
+        stub = channel.unary_stream(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
+        try:
+            stream = self._runtime.stream(stub, request, cancel, timeout=limit, metadata=metadata)
+            while (message := await self._runtime.read(stream)) is not None:
+                deliver(message)
+            return stream
+        finally:
+            cancel()
+
+    def _start(self, link: _Link, work: Work, end: Callable[[], None]) -> bool:
+        """Runs `work` in the background, and then `end` in any case. Returns false if no thread can start."""
+        done = self._runtime.signal()
+
+        async def use() -> None:
+            try:
+                link.users.add(done)
+                await work()
+            except Exception as error:
+                self._fail(link, error)
+            finally:
+                await self._release(link, done)
+
+        def ended() -> None:
+            end()
+            self._tasks.discard(done)
+            done.set()
+
+        self._tasks.add(done)
+        try:
+            self._runtime.start(use, ended)
+        except RuntimeError:
+            ended()
+            return False
+        return True
+
+    def _check_open(self) -> None:
+        # A greenlet survives a fork.
+        if self._is_closed or os.getpid() != self._process:
+            raise Closed("the client is closed")
+
+    def _fail(self, link: _Link, error: Exception) -> None:
+        with self._mutex:
+            if link.retry_at < math.inf:
+                return
+            link.is_up, link.retry_at = False, now() + link.backoff
+        if link.backoff == _MIN_BACKOFF_S and not self._is_closed:
+            reason = error.details() if isinstance(error, grpc.RpcError) else str(error)
+            address = self._addresses.get(link.node, "no address")
+            logging.getLogger("annulus").info("forwarding the calls for node %d (%s): %s", link.node, address, reason)
+
+    async def _release(self, link: _Link, user: object) -> None:
+        link.users.discard(user)
+        if link.retry_at < math.inf and not link.users:
+            await self._disconnect(link)
+
+    async def _disconnect(self, link: _Link) -> None:
+        with self._mutex:
+            channel, link.channel = link.channel, None
+            self._connected.discard(link)
+        if channel is not None and os.getpid() == self._process:
+            await self._runtime.close(channel)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        for link in self._connected.copy():
+            await self._disconnect(link)
+        # The event loop or the interpreter may end next.
+        deadline = now() + _CLOSE_WAIT_S
+        for done in self._tasks.copy():
+            await done.wait(deadline - now())

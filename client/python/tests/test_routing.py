@@ -1,0 +1,199 @@
+"""Direct routing, shared pipelines, and the fallback to forwarding."""
+
+import asyncio
+import logging
+import socket
+import threading
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+import pytest
+from annulus.aio import Client
+from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request, proxy_to, start, wait_until
+
+import annulus
+from annulus import _pb as pb
+
+KEYS = [f"routed/{n}" for n in range(64)]
+
+
+@pytest.fixture
+def nodes(cluster: Cluster, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Proxy]]:
+    """A proxy for each node, whose addresses `proxy` advertises. Even a single call is pipelined."""
+    for runtime in "Asyncio", "Threads":
+        monkeypatch.setattr(f"annulus._runtime.{runtime}.unary_calls", 0)
+    with ExitStack() as stack:
+        nodes = [stack.enter_context(proxy_to(it)) for it in cluster.endpoints]
+        proxy.addresses = [it.endpoint for it in nodes]
+        for node in nodes:
+            node.rules, node.calls = nodes[0].rules, nodes[0].calls
+        yield nodes
+
+
+async def until_direct(client: Client, proxy: Proxy) -> None:
+    async def repeat() -> None:
+        proxy.calls.append("Put")
+        while "Put" in proxy.calls:
+            proxy.calls.clear()
+            await asyncio.gather(*(client.put(key, key) for key in KEYS))
+
+    await asyncio.wait_for(repeat(), PATIENCE)
+
+
+@asynccontextmanager
+async def routed(proxy: Proxy) -> AsyncIterator[Client]:
+    async with annulus.aio.connect(proxy.endpoint, timeout=PATIENCE) as client:
+        await until_direct(client, proxy)
+        yield client
+
+
+def test_concurrent_calls_share_a_pipeline_per_leader(proxy: Proxy, nodes: list[Proxy]) -> None:
+    async def main() -> None:
+        async with routed(proxy) as client:
+            nodes[0].calls.clear()
+            assert [it and it.value.decode() for it in await asyncio.gather(*map(client.get, KEYS))] == KEYS
+            assert nodes[0].calls in (["Pipeline"] * n for n in (1, 2, 3))
+
+    asyncio.run(main())
+
+
+def test_a_bad_call_fails_alone(proxy: Proxy, nodes: list[Proxy]) -> None:
+    async def main() -> None:
+        async with routed(proxy) as client, client.lock("{alone}/lock") as lock:
+            session = client.session()
+            await session.put("{alone}/key", "1")
+            await session.get("{alone}/key")
+            calls = {
+                client.put("{alone}/held", "", fence=lock.fence): int,
+                client.put("{alone}/fenced", "", fence=annulus.Fence("{alone}/lock", 2**40)): annulus.Fenced,
+                client.put("{alone}/free", ""): int,
+                client.cas("{alone}/key", "", version=None): annulus.PreconditionFailed,
+                client.put("{alone}/large", bytes(1 << 20)): int,
+                client.put("{alone}/huge", bytes(2 << 20)): annulus.BadRequest,
+                client.put("{alone}" + "k" * 5000, ""): annulus.BadRequest,
+                client.incr("{alone}/n", ttl=60): int,
+                client.append("{alone}/queue/", ""): int,
+                client.batch([annulus.Put("{alone}/batch", "")]): int,
+                client.delete("{alone}/absent"): type(None),
+                client.get("{alone}/key", consistency="strict"): annulus.Entry,
+                session.get("{alone}/key"): annulus.Entry,
+                client.get(""): annulus.BadRequest,
+            }
+            results = await asyncio.gather(*calls, return_exceptions=True)
+            assert [type(it) for it in results] == list(calls.values())
+            assert "the key is at version" in str(results[3]) and "4096 bytes" in str(results[-1])
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", ["request", "reply", "answers", "hang"])
+def test_a_broken_pipeline_applies_each_write_once(proxy: Proxy, nodes: list[Proxy], fault: str) -> None:
+    done = threading.Event()
+
+    def lose_answers(forward: Forward) -> bytes:
+        return pb.PipelineReply(answers=pb.PipelineReply.FromString(forward()).answers[::2]).SerializeToString()
+
+    def hang(forward: Forward) -> bytes:
+        forward()
+        done.wait(PATIENCE)
+        raise ConnectionError
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            rules = {"request": lose_request, "reply": lose_reply, "answers": lose_answers, "hang": hang}
+            nodes[0].rules["Pipeline"] = rules[fault]
+            sums = await asyncio.gather(*(client.incr(f"broken/{fault}", timeout=6) for _ in range(20)))
+            done.set()
+            assert sorted(sums) == list(range(1, 21)) and "Incr" in proxy.calls
+            nodes[0].rules.clear()
+            await until_direct(client, proxy)
+
+    asyncio.run(main())
+
+
+def test_a_later_refusal_does_not_hide_a_lost_answer(proxy: Proxy, nodes: list[Proxy]) -> None:
+    """Closing the client refuses the forwarded attempt."""
+    applied, done = threading.Event(), threading.Event()
+
+    def hang(forward: Forward) -> bytes:
+        forward()
+        applied.set()
+        done.wait(PATIENCE)
+        raise ConnectionError
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            nodes[0].rules["Pipeline"] = hang
+            write = asyncio.create_task(client.put("lost-answer", ""))
+            await asyncio.to_thread(applied.wait, PATIENCE)
+        done.set()
+        with pytest.raises(annulus.OutcomeUnknown, match="op1-"):
+            await write
+
+    asyncio.run(main())
+
+
+def test_cancelling_a_call_or_the_sender_spares_the_other_calls(proxy: Proxy, nodes: list[Proxy]) -> None:
+    async def main() -> None:
+        async with routed(proxy) as client:
+            cancelled, other = (asyncio.create_task(client.incr("spared")) for _ in range(2))
+            await asyncio.sleep(0)
+            cancelled.cancel()
+            assert await other == 1
+
+            other = asyncio.create_task(client.incr("spared"))
+            known = asyncio.all_tasks()
+            await asyncio.sleep(0)
+            (sender,) = asyncio.all_tasks() - known
+            sender.cancel()
+            assert [await other, await client.incr("spared")] == [2, 3]
+
+    asyncio.run(main())
+
+
+def test_routes_follow_new_leaders_and_addresses(proxy: Proxy, nodes: list[Proxy]) -> None:
+    async def main() -> None:
+        addresses, proxy.addresses = proxy.addresses, [""] * 3
+        async with annulus.aio.connect(proxy.endpoint) as client:
+            proxy.addresses = addresses
+            await until_direct(client, proxy)
+            assert (router := client._cluster._router)
+            router.leaders[:] = [it % 3 + 1 for it in router.leaders]
+            assert all(await asyncio.gather(*map(client.get, KEYS))) and "Get" in proxy.calls
+            await until_direct(client, proxy)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("fault", ["refused", "silent", "other node", "other cluster"])
+def test_calls_avoid_a_wrong_address(
+    proxy: Proxy, nodes: list[Proxy], tmp_path: Path, caplog: pytest.LogCaptureFixture, fault: str
+) -> None:
+    caplog.set_level(logging.INFO, "annulus")
+    with ExitStack() as stack:
+        if fault == "other node":
+            proxy.addresses.append(proxy.addresses.pop(0))
+        elif fault == "other cluster":
+            proxy.addresses = stack.enter_context(start(tmp_path, nodes=1)).endpoints * 3
+        else:
+            server = stack.enter_context(socket.socket())
+            server.bind(("127.0.0.1", 0))
+            if fault == "silent":
+                server.listen()
+            proxy.addresses = [f"127.0.0.1:{server.getsockname()[1]}"] * 3
+        with annulus.connect(proxy.endpoint) as client, ThreadPoolExecutor(8) as threads:
+            assert sorted(threads.map(client.incr, [f"avoid/{fault}"] * 20)) == list(range(1, 21))
+            wait_until(lambda: "forwarding the calls for node" in caplog.text)
+            assert client.incr(f"avoid/{fault}") == 21
+    assert proxy.calls.count("Incr") >= 21 and "Pipeline" not in nodes[0].calls
+
+
+def test_threads_are_routed_unless_the_client_is_forwarding(proxy: Proxy, nodes: list[Proxy]) -> None:
+    with ThreadPoolExecutor(16) as threads:
+        with annulus.connect(proxy.endpoint, forwarding=True) as client:
+            assert all(threads.map(client.put, KEYS, KEYS)) and not nodes[0].calls
+        with annulus.connect(proxy.endpoint) as client:
+            wait_until(lambda: client.get(KEYS[0]) and "Pipeline" in nodes[0].calls)
+            assert [it and it.value.decode() for it in threads.map(client.get, KEYS)] == KEYS
