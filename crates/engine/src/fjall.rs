@@ -82,12 +82,12 @@ const MAX_MEMTABLE_BYTES: u64 = 64 * 1024 * 1024;
 const RESIDENT_MEMTABLES: u64 = 5;
 /// Caps the table size, at most four memtables, because a compaction may hold a whole table in memory.
 const MAX_TABLE_BYTES: u64 = 64 * 1024 * 1024;
-/// The write buffer is written at a quarter of the memtable size, and at most at this size.
+/// The write buffer is written at an eighth of the memtable size, and at most at this size.
 const MAX_GENERATION_BYTES: u64 = 4 * 1024 * 1024;
 /// fjall's worker threads. The first only flushes, and busy-waits while a compaction is waiting for another worker.
 const WORKERS: usize = 5;
 /// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
-const CACHE_PER_COMPACTION: u64 = 96 * 1024 * 1024;
+const CACHE_PER_COMPACTION: u64 = 84 * 1024 * 1024;
 /// The node reserves enough disk space for this many concurrent compactions.
 const MAX_COMPACTIONS: u64 = 2;
 /// Limits open table files, to leave file descriptors for the rest of the node.
@@ -96,8 +96,6 @@ const MAX_OPEN_TABLES: usize = 200;
 const MIN_OVERLAY_CHANGES: usize = 64;
 /// Keys removed per batch of a range delete.
 const DELETE_KEYS: usize = 1_000;
-/// A range delete waits while the write buffer holds more bytes than this.
-const DELETE_BACKLOG: usize = 16 * 1024 * 1024;
 /// On close, the engine abandons writes that take longer than this.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -141,9 +139,9 @@ impl FjallOptions {
         (4 * self.memtable_bytes).min(MAX_TABLE_BYTES)
     }
 
-    /// With a node's budget, this is at most a quarter of the backlog at which apply pauses.
+    /// With a node's budget, this is at most an eighth of the backlog at which apply pauses.
     fn generation_bytes(self) -> usize {
-        (self.memtable_bytes / 4).clamp(1, MAX_GENERATION_BYTES) as usize
+        (self.memtable_bytes / 8).clamp(1, MAX_GENERATION_BYTES) as usize
     }
 }
 
@@ -245,8 +243,13 @@ impl FjallEngine {
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
         let (tree, known) = {
             let latest = self.shared.latest.read();
-            let known: Vec<_> =
-                always.iter().chain(keys).map(|key| self.cached(&latest, key)).collect();
+            // Misses count as empty here, so the pass below stops no later than this one.
+            let mut known = Vec::with_capacity(always.len() + keys.len());
+            read_within(always, keys, max_bytes, |key| {
+                let value = self.cached(&latest, key);
+                known.push(value.clone());
+                Ok(value.flatten())
+            })?;
             (Arc::clone(&latest.tree), known)
         };
         let (mut known, mut read) = (known.into_iter(), Vec::new());
@@ -401,7 +404,8 @@ impl Engine for FjallEngine {
             // Resume after the last key. Restarting would scan all tombstones written so far.
             from = key::after(last);
             self.shared.merge(changes)?;
-            self.wait_for_backlog(DELETE_BACKLOG);
+            // Stay far below the backlog at which apply pauses.
+            self.wait_for_backlog(self.shared.generation_bytes);
         }
         Ok(())
     }
