@@ -31,7 +31,7 @@ pub fn too_few_shards(shards: u32, weights: &[u32]) -> Option<Advice> {
     };
     let reason =
         format!("The shard count of {shards} is too low for {nodes} storage nodes: {effect}.");
-    let action = format!("Use fewer, larger nodes, or {}.", more_shards(shards));
+    let action = format!("Accept that, or {}.", more_shards(shards));
     Some(Advice { kind: "few-shards", node: None, reasons: vec![reason], action })
 }
 

@@ -304,7 +304,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, tail_bytes: 64 << 20, checked_bytes: 32 << 20 }
+        Self { segment_bytes: 16 << 20, tail_bytes: 16 << 20, checked_bytes: 32 << 20 }
     }
 }
 
