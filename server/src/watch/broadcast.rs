@@ -20,6 +20,7 @@ use super::audience::{Audience, Member, Seat};
 use super::cursor::Filter;
 use super::feed::Feed;
 use super::listeners::{Interest, Signal};
+use super::mailbox::count_events;
 use super::outlet::Holding;
 use super::track::{CURSOR_INTERVAL, Track, add_cursors, read_woken};
 
@@ -155,7 +156,8 @@ impl Broadcast {
                 } else {
                     let is_behind = !signal.woken.lock().is_empty();
                     audience.publish(&update, may_read);
-                    if is_behind { 0 } else { audience.size() / MEMBERS_PER_PAUSE_MS }
+                    let collects = !is_behind && count_events(&update) > 0;
+                    if collects { audience.size() / MEMBERS_PER_PAUSE_MS } else { 0 }
                 }
             };
             if pause_ms > 0 {
@@ -193,6 +195,7 @@ impl Membership<'_> {
         let reached = end.get().expect("dropping a membership dismisses the member");
         for (track, reached) in tracks.iter_mut().zip(reached.iter()) {
             track.cursor.catch_up(*reached);
+            track.listener.reached(track.cursor.revision);
             track.listener.set_muted(false);
         }
     }

@@ -1,7 +1,7 @@
 //! The queue from parts and broadcasts to their session.
 //!
 //! Invariant: every item has one of the session's few slots, or is charged to the node's memory. A broadcast uses only
-//! memory, so it never waits for a session.
+//! memory, up to a limit per session, so it never waits for a session.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -92,6 +92,8 @@ pub(super) struct Mailbox {
     /// Whether the client understands `WatchUpdate.other_parts`.
     pub(super) shares_updates: AtomicBool,
     slots: Arc<Semaphore>,
+    /// The bytes that broadcasts may still queue.
+    backlog: Arc<Semaphore>,
     queue: mpsc::Sender<Queued>,
 }
 
@@ -103,14 +105,17 @@ impl Mailbox {
     ) -> (Arc<Self>, mpsc::Receiver<Queued>) {
         let (queue, receiver) = mpsc::channel(MAX_ITEMS);
         let (slots, shares_updates) = (Arc::new(Semaphore::new(SLOTS)), AtomicBool::new(false));
-        (Arc::new(Self { session, memory, events, shares_updates, slots, queue }), receiver)
+        let backlog = Arc::new(Semaphore::new(memory.backlog_bytes()));
+        let mailbox = Self { session, memory, events, shares_updates, slots, backlog, queue };
+        (Arc::new(mailbox), receiver)
     }
 
     /// Queues a part's own update, of which `charged_bytes` already count against the memory. It avoids waiting for a
     /// slot, because the part would then be too far behind to join a broadcast.
     pub(super) async fn send(&self, reply: Bytes, charged_bytes: usize) -> Result<(), Error> {
         let slot = Arc::clone(&self.slots).try_acquire_owned().ok();
-        let place = match slot.or_else(|| self.charge(reply.len().saturating_sub(charged_bytes))) {
+        let uncharged_bytes = reply.len().saturating_sub(charged_bytes);
+        let place = match slot.or_else(|| try_charge(&self.memory.local, uncharged_bytes)) {
             Some(place) => place,
             None => self.slot().await?,
         };
@@ -122,16 +127,23 @@ impl Mailbox {
         self.queue.send(failure).await.map_err(|_| stopping())
     }
 
+    /// Whether the backlog is at most half full. Otherwise a part that joins a broadcast would soon be dismissed again.
+    pub(super) fn accepts_members(&self) -> bool {
+        self.backlog.available_permits() >= self.memory.backlog_bytes() / 2
+    }
+
     /// Queues an update for several parts, and returns whether there was room.
     pub(super) fn offer(&self, body: &Body, parts: VecDeque<u64>) -> bool {
         let parts_per_copy =
             if self.shares_updates.load(Relaxed) { MAX_PARTS_PER_UPDATE } else { 1 };
         // Charging every copy also bounds the backlog behind which the session's other parts wait.
-        let bytes = parts.len().div_ceil(parts_per_copy) * body.bytes.len();
-        let charge = self.charge(bytes + parts.len() * size_of::<u64>());
+        let bytes = parts.len().div_ceil(parts_per_copy) * body.bytes.len()
+            + parts.len() * size_of::<u64>();
+        let Some(backlog) = try_charge(&self.backlog, bytes) else { return false };
+        let charge = try_charge(&self.memory.local, bytes);
         let (Some(charge), Ok(place)) = (charge, self.queue.try_reserve()) else { return false };
         self.events.inc_by((body.events * parts.len()) as u64);
-        let body = guarded(body.bytes.clone(), charge);
+        let body = guarded(body.bytes.clone(), (charge, backlog));
         place.send(Queued::Shared(Copies { body, parts, parts_per_copy }));
         true
     }
@@ -139,9 +151,9 @@ impl Mailbox {
     async fn slot(&self) -> Result<OwnedSemaphorePermit, Error> {
         Arc::clone(&self.slots).acquire_owned().await.map_err(|_| stopping())
     }
+}
 
-    fn charge(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let permits = u32::try_from(bytes + ITEM_OVERHEAD_BYTES).ok()?;
-        Arc::clone(&self.memory.local).try_acquire_many_owned(permits).ok()
-    }
+fn try_charge(budget: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    let permits = u32::try_from(bytes + ITEM_OVERHEAD_BYTES).ok()?;
+    Arc::clone(budget).try_acquire_many_owned(permits).ok()
 }

@@ -25,6 +25,8 @@ use crate::forwarder::Reserve;
 
 /// Fits the largest update.
 const MIN_BUDGET_BYTES: usize = 4 * 1024 * 1024;
+/// Fits an update with the largest value.
+const MIN_BACKLOG_BYTES: usize = 1280 * 1024;
 /// A watcher counts as unread after it has taken nothing for this long.
 const MAX_STALL: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(5);
@@ -57,6 +59,11 @@ impl Memory {
         let [local, forwarded, transport] = [budget_bytes, budget_bytes, budget_bytes / 4]
             .map(|bytes| Arc::new(Semaphore::new(bytes)));
         Self { budget_bytes, local, forwarded, transport, waiting: watch::Sender::default() }
+    }
+
+    /// How much of the local budget broadcasts may use for one session.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        (self.budget_bytes / 8).max(MIN_BACKLOG_BYTES)
     }
 
     /// Waits for memory from one of the two budgets.

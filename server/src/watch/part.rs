@@ -22,7 +22,7 @@ use super::cursor::{Cursor, Filter};
 use super::feed::{Feeds, GRANT_TIMEOUT, Listener};
 use super::listeners::{Interest, Signal};
 use super::outlet::{Control, Outlet};
-use super::track::{CURSOR_INTERVAL, Track, add_cursors, read_woken};
+use super::track::{CURSOR_INTERVAL, Track, add_cursors, read_woken, skip_woken};
 use super::{Admitted, no_leader, stopping};
 use crate::serving::{should_forward, stale_route};
 
@@ -167,6 +167,10 @@ impl<'a> Part<'a> {
             let is_asked = *control.progress.borrow() > self.answered;
             if let Some(membership) = membership.take_if(|it| is_asked || it.is_dismissed()) {
                 membership.leave(&mut self.tracks);
+                self.filter.check_access(&admitted.caller)?;
+                // All tracks are woken now, and the window may be full before they have been read.
+                skip_woken(&mut self.tracks, self.filter, &control.signal, &mut outlet.holding)
+                    .await?;
             }
             if membership.is_none() && control.has_room() {
                 outlet.ready().await?;
@@ -180,8 +184,9 @@ impl<'a> Part<'a> {
                     tokio::task::yield_now().await;
                     continue;
                 }
+                let has_room = control.has_room() && outlet.mailbox.accepts_members();
                 // Joining and leaving touch every track, which would not pay off for a brief or idle watch.
-                if has_events && !is_new && control.has_room() && broadcast.is_shared() {
+                if has_events && !is_new && has_room && broadcast.is_shared() {
                     let member = Member::new(outlet, admitted.caller.clone());
                     membership =
                         broadcast.join(&admitted.serving.env.tasks, member, &mut self.tracks)?;

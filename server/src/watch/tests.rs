@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::audience::{Audience, Member};
 use super::cursor::{BLOCK_SLICES, Cursor, Filter};
 use super::listeners::{Interest, Listeners, Signal};
-use super::mailbox::{Mailbox, Queued};
+use super::mailbox::{Body, Mailbox, Queued};
 use super::memory::Memory;
 use super::outlet::Outlet;
 use super::sender::send_all;
@@ -296,4 +296,43 @@ fn broadcast_addresses_each_session_and_dismisses_members_without_window_access_
     audience.publish(&next_update(&mut cursor, &commits, 1), |_| true);
     assert!(old_queue.is_empty() && new_queue.is_empty());
     assert_eq!(seats.map(|seat| seat.end.get().unwrap()[0].0), [1, 1, 1, 1, 0, 0].map(Revision));
+}
+
+#[test]
+fn former_member_that_reads_without_room_stays_current_unless_it_missed_an_event() {
+    for (key, expected) in [("b", 30), ("a", 7)] {
+        let (mut listeners, signal) = (Listeners::default(), Arc::<Signal>::default());
+        let slot = listeners.insert(Interest::new(&prefix("a"), &signal, 0));
+        listeners.set_muted(slot, true);
+        listeners.dispatch(Revision(5), &read(20, vec![commit(8, &[key])]), true);
+        listeners.set_muted(slot, false);
+
+        assert_eq!(signal.woken.lock().pop_front(), Some(0));
+        listeners.rearm(slot);
+        let mut cursor = cursor_at(5);
+        assert!(next_update(&mut cursor, &[commit(8, &[key])], 0).batches[0].events.is_empty());
+        listeners.reached(slot, cursor.revision);
+        listeners.dispatch(Revision(20), &read(30, Vec::new()), true);
+        assert_eq!(listeners.quiet_until(slot), Revision(expected));
+        assert_eq!(signal.woken.lock().is_empty(), key == "b");
+    }
+}
+
+#[test]
+fn broadcasts_use_at_most_an_eighth_of_the_memory_for_one_session() {
+    let memory = Arc::new(Memory::new(32 << 20));
+    let [(slow, mut queue), (other, _other_queue)] = [0, 1].map(|id| mailbox(id, &memory));
+    let mut update = next_update(&mut cursor_at(0), &[commit(1, &["a"])], 1);
+    update.batches[0].events[0].value = vec![0; 1 << 20].into();
+    let body = Body::new(&update);
+    assert!(!slow.offer(&body, (0..30).collect()));
+    assert_eq!(
+        [0, 1, 2, 3].map(|part| slow.offer(&body, [part].into())),
+        [true, true, true, false]
+    );
+    assert!(!slow.accepts_members() && memory.local.available_permits() >= 28 << 20);
+    assert!(other.offer(&body, [0].into()));
+
+    assert_eq!(published(&mut queue).len(), 3);
+    assert!(slow.accepts_members() && slow.offer(&body, (0..3).collect()));
 }

@@ -191,6 +191,30 @@ pub(super) async fn read_woken(
     Ok(update)
 }
 
+/// Moves each woken track up to its next event. The feeds then keep those without one current, even if the part pauses.
+pub(super) async fn skip_woken(
+    tracks: &mut [Track],
+    filter: &Filter,
+    signal: &Signal,
+    holding: &mut Holding,
+) -> Result<(), Error> {
+    loop {
+        let woken = std::mem::take(&mut *signal.woken.lock());
+        let mut has_moved = false;
+        for index in woken {
+            let track = &mut tracks[index];
+            let before = track.cursor.revision;
+            track.listener.rearm();
+            track.read(filter, holding, &mut 0).await?;
+            has_moved |= track.cursor.revision > before;
+        }
+        if !has_moved {
+            return Ok(());
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Adds the cursors that have moved since they were sent, and with `unmoved_too` all others.
 pub(super) fn add_cursors(
     tracks: &mut [Track],
