@@ -67,10 +67,12 @@ impl ScanPacer {
         let now = Instant::now();
         {
             let mut times = self.times.lock();
-            if self.has_request.swap(false, Ordering::Relaxed) {
+            let is_scanning = times.next_turn.is_some_and(|next| now <= next + SCAN_PERIOD);
+            // Without a recent scan to clear it, the flag may be of any age.
+            if self.has_request.swap(false, Ordering::Relaxed) && is_scanning {
                 times.request_seen = Some(now);
             }
-            if !times.is_busy() || times.next_turn.is_none_or(|next| next + SCAN_PERIOD < now) {
+            if !times.is_busy() {
                 return None;
             }
         }
@@ -111,6 +113,16 @@ mod tests {
         assert_eq!(both().await, (0, 40));
         sleep(REQUEST_PERIOD).await;
         assert_eq!(both().await, (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_before_a_scan_does_not_slow_it() {
+        let pacer = ScanPacer::default();
+        for _ in 0..2 {
+            pacer.note_request();
+            sleep(2 * SCAN_PERIOD).await;
+            assert_eq!([scan(&pacer, 5_000).await, scan(&pacer, 5_000).await], [0, 0]);
+        }
     }
 
     #[tokio::test(start_paused = true)]
