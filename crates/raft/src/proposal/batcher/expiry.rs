@@ -24,6 +24,15 @@ const MAX_PAUSE_US: f64 = 1_000_000.0;
 const NORMAL_FILL: f64 = 0.25;
 /// Writes are not delayed up to this fraction.
 const HIGH_FILL: f64 = 0.5;
+/// How far expiry may fall behind before an empty entry goes ahead of queued writes.
+const MAX_LAG_MS: u64 = 100;
+
+/// Whether the last entry left keys that expired long ago. A queue that never runs empty must not keep them alive.
+pub(super) fn is_overdue(applied: AppliedAt) -> bool {
+    applied
+        .next_expiry_ms
+        .is_some_and(|due_ms| applied.group_time_ms.saturating_sub(due_ms) >= MAX_LAG_MS)
+}
 
 /// The earliest times for a leader's next entry, on the monotonic clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,6 +91,19 @@ mod tests {
         let paced = [0.25, 0.5, 0.625, 3.0].map(|fill| NotBefore::paced(0, 2_000, fill));
         assert_eq!(paced.map(|next| next.operations_us), [0, 0, 62_500, 1_000_000]);
         assert_eq!(paced.map(|next| next.time_entry_us), [18_000, 268_000, 580_500, 1_018_000]);
+    }
+
+    #[test]
+    fn only_an_old_backlog_goes_ahead_of_writes() {
+        let at = |next_expiry_ms| AppliedAt {
+            next_expiry_ms,
+            group_time_ms: 500,
+            ..AppliedAt::default()
+        };
+        assert_eq!(
+            [None, Some(900), Some(401), Some(400)].map(at).map(is_overdue),
+            [false, false, false, true]
+        );
     }
 
     #[test]

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use crate::entry::EntryBody;
 use crate::lease::LeaseView;
 use crate::proposal::batcher::Batcher;
-use crate::proposal::batcher::expiry::{ExpiryPacer, NotBefore};
+use crate::proposal::batcher::expiry::{ExpiryPacer, NotBefore, is_overdue};
 use crate::proposal::batcher::in_flight::InFlight;
 use crate::proposal::batcher::queue::QueuedOperation;
 use crate::replica::AppliedAt;
@@ -125,7 +125,12 @@ impl Proposer<'_> {
         // A pauser sets `pauses` and then reads `in_flight`. This task does the reverse, so at least one of them sees
         // the other's write.
         if !batcher.is_paused() {
-            let (taken, time_ms) = batcher.take_timed(vote);
+            let (taken, time_ms) = if is_time_due && is_overdue(batcher.replica.progress.applied())
+            {
+                (Vec::new(), batcher.group_time(vote))
+            } else {
+                batcher.take_timed(vote)
+            };
             let has_operations = !taken.is_empty();
             if is_time_due || has_operations {
                 let is_applied = self.propose_one(taken, time_ms).await;
