@@ -153,6 +153,29 @@ def test_cancelling_a_call_or_the_sender_spares_the_other_calls(proxy: Proxy, no
     asyncio.run(main())
 
 
+def test_calls_avoid_a_silent_node_if_the_caller_times_out_first(
+    proxy: Proxy, nodes: list[Proxy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    done = threading.Event()
+
+    def hang(forward: Forward) -> bytes:
+        done.wait(PATIENCE)
+        raise ConnectionError
+
+    async def main() -> None:
+        async with routed(proxy) as client:
+            monkeypatch.setattr("annulus._runtime.Asyncio.unary_calls", 4)
+            nodes[0].rules.update(Get=hang, Put=hang)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(client.get(KEYS[0]), 0.1)
+            nodes[0].calls.clear()
+            await client.put(KEYS[0], KEYS[0])
+            done.set()
+            assert "Put" not in nodes[0].calls
+
+    asyncio.run(main())
+
+
 def test_routes_follow_new_leaders_and_addresses(proxy: Proxy, nodes: list[Proxy]) -> None:
     async def main() -> None:
         addresses, proxy.addresses = proxy.addresses, [""] * 3

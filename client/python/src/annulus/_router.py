@@ -33,6 +33,8 @@ _LINK_FAILURES = OutcomeUnknown, WrongCluster, Unauthenticated
 _PROBE_TIMEOUT_S = 3.0
 # A burst on a new client waits this long for the first probe, because forwarding it would take longer.
 _PROBE_WAIT_S = 0.1
+# A call that is cancelled after this long counts as a timeout, as `asyncio.timeout` would otherwise hide a silent node.
+_MIN_SILENCE_S = 0.02
 _MIN_BACKOFF_S = 0.25
 _MAX_BACKOFF_S = 10.0
 _REPLICA_CHOICE_S = 30.0
@@ -104,7 +106,7 @@ class Router:
         return result
 
     async def _call(self, link: _Link, method: str, request: Any, reply: Any, limit: float, metadata: Metadata) -> Any:
-        user = object()
+        user, start = object(), now()
         try:
             link.users.add(user)
             channel = link.channel
@@ -115,10 +117,12 @@ class Router:
             return await self._runtime.call(stub, request, timeout=limit, metadata=metadata)
         except grpc.RpcError as error:
             return from_rpc(error, f"node {link.node}")
-        except (asyncio.CancelledError, ValueError):
+        except BaseException as error:
             # gRPC raises these if the channel is closed during the call.
-            if self._is_closed:
+            if self._is_closed and isinstance(error, asyncio.CancelledError | ValueError):
                 return OutcomeUnknown("the client was closed during the call")
+            if now() - start > _MIN_SILENCE_S:
+                self._fail(link, Unavailable("a call was cancelled before the node answered"))
             raise
         finally:
             await self._release(link, user)
