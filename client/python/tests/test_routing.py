@@ -176,6 +176,25 @@ def test_calls_avoid_a_silent_node_if_the_caller_times_out_first(
     asyncio.run(main())
 
 
+def test_a_silent_leader_leaves_time_for_three_endpoints(proxy: Proxy, nodes: list[Proxy]) -> None:
+    done = threading.Event()
+
+    def hang(forward: Forward) -> bytes:
+        done.wait(PATIENCE)
+        raise ConnectionError
+
+    async def main() -> None:
+        async with annulus.aio.connect([proxy.endpoint] * 3, timeout=PATIENCE) as client:
+            await until_direct(client, proxy)
+            nodes[0].rules["Pipeline"] = proxy.rules["Put"] = hang
+            with pytest.raises(annulus.Error):
+                await client.put(KEYS[0], KEYS[0], timeout=6)
+            done.set()
+            assert proxy.calls.count("Put") == 3
+
+    asyncio.run(main())
+
+
 def test_routes_follow_new_leaders_and_addresses(proxy: Proxy, nodes: list[Proxy]) -> None:
     async def main() -> None:
         addresses, proxy.addresses = proxy.addresses, [""] * 3

@@ -258,6 +258,7 @@ class Cluster:
         is_weak = not writes and request.header.consistency in _WEAK_READS
         nodes, shard = router.replicas() if is_weak else router.leaders, token * self.shards >> 32
         result: Any = None
+        start = now()
         try:
             router.calls.add(retry)
             if node := nodes[shard]:
@@ -265,6 +266,7 @@ class Cluster:
                 limit, endpoint = retry.limit() / 2, channels[2 * self.current]
                 result = await router.attempt(node, method, request, reply, limit, self._metadata(), endpoint)
             if type(result) is not reply:
+                retry.spent = min(now() - start, retry.limit() / 2)
                 if isinstance(result, PreconditionFailed):
                     raise result
                 if isinstance(result, Overloaded):
@@ -333,12 +335,15 @@ class Retry:
     def __init__(self, cluster: Cluster, deadline: float, attempt_limit: float) -> None:
         self.deadline = deadline
         self.node = cluster.current
+        self.spent = 0.0
+        """The time of the direct attempt. The second endpoint gets that much less, so that a third has its turn."""
         self._cluster = cluster
         self._attempt_limit = attempt_limit
         self._failures = 0
 
     def limit(self) -> float:
-        return max(0.001, min(self._attempt_limit, self.deadline - now()))
+        limit = self._attempt_limit - (self.spent if self._failures == 1 else 0)
+        return max(0.001, min(limit, self.deadline - now()))
 
     def backoff(self, error: Error) -> float:
         """Moves on to the next endpoint, and returns the delay. It grows each time that all endpoints have failed."""
