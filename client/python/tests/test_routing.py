@@ -10,6 +10,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from annulus._types import token_of
 from annulus.aio import Client
 from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request, proxy_to, start, wait_until
 
@@ -104,7 +105,7 @@ def test_a_broken_pipeline_applies_each_write_once(proxy: Proxy, nodes: list[Pro
         async with routed(proxy) as client:
             rules = {"request": lose_request, "reply": lose_reply, "answers": lose_answers, "hang": hang}
             nodes[0].rules["Pipeline"] = rules[fault]
-            sums = await asyncio.gather(*(client.incr(f"broken/{fault}", timeout=6) for _ in range(20)))
+            sums = await asyncio.gather(*(client.incr(f"broken/{fault}", timeout=18) for _ in range(20)))
             done.set()
             assert sorted(sums) == list(range(1, 21)) and "Incr" in proxy.calls
             nodes[0].rules.clear()
@@ -167,7 +168,7 @@ def test_calls_avoid_a_silent_node_if_the_caller_times_out_first(
             monkeypatch.setattr("annulus._runtime.Asyncio.unary_calls", 4)
             nodes[0].rules.update(Get=hang, Put=hang)
             with pytest.raises(TimeoutError):
-                await asyncio.wait_for(client.get(KEYS[0]), 0.1)
+                await asyncio.wait_for(client.get(KEYS[0]), 1)
             nodes[0].calls.clear()
             await client.put(KEYS[0], KEYS[0])
             done.set()
@@ -187,10 +188,29 @@ def test_a_silent_leader_leaves_time_for_three_endpoints(proxy: Proxy, nodes: li
         async with annulus.aio.connect([proxy.endpoint] * 3, timeout=PATIENCE) as client:
             await until_direct(client, proxy)
             nodes[0].rules["Pipeline"] = proxy.rules["Put"] = hang
+            # The third endpoint's turn is from 8 to 10 s. A longer timeout has room for it without a shortened attempt.
             with pytest.raises(annulus.Error):
-                await client.put(KEYS[0], KEYS[0], timeout=6)
+                await client.put(KEYS[0], KEYS[0], timeout=12)
             done.set()
             assert proxy.calls.count("Put") == 3
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_an_unanswered_call_skips_the_endpoint_only_if_it_is_the_same_node(
+    proxy: Proxy, nodes: list[Proxy], is_leader: bool
+) -> None:
+    async def main() -> None:
+        async with annulus.aio.connect([proxy.endpoint, *proxy.addresses], timeout=PATIENCE) as client:
+            await until_direct(client, proxy)
+            assert (router := client._cluster._router)
+            leader = router.leaders[token_of(KEYS[0].encode()) * len(router.leaders) >> 32]
+            client._cluster.current = endpoint = leader if is_leader else leader % 3 + 1
+            nodes[0].rules["Pipeline"] = lose_request
+            nodes[endpoint - 1].calls = []
+            await client.put(KEYS[0], KEYS[0])
+            assert ("Put" not in nodes[endpoint - 1].calls) == is_leader
 
     asyncio.run(main())
 

@@ -262,7 +262,7 @@ class Cluster:
         try:
             router.calls.add(retry)
             if node := nodes[shard]:
-                # If the node hangs and is also the endpoint, there must still be time for another one.
+                # If the node hangs and is the endpoint under another name, there must be time for the next one.
                 limit, endpoint = retry.limit() / 2, channels[2 * self.current]
                 result = await router.attempt(node, method, request, reply, limit, self._metadata(), endpoint)
             if type(result) is not reply:
@@ -275,6 +275,8 @@ class Cluster:
                     nodes[shard] = 0
                 # Refusals are repeated too. They may come from another cluster, and have no text in a pipeline.
                 is_in_doubt = isinstance(result, OutcomeUnknown)
+                if is_in_doubt and self.endpoints[current := self.current] == router.address(node):
+                    self.fail_over(current)
                 result = await self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
         finally:
             router.calls.discard(retry)

@@ -78,6 +78,9 @@ class Router:
         self._tasks: set[Signal] = set()
         self._is_closed = False
 
+    def address(self, node: int) -> str | None:
+        return self._addresses.get(node)
+
     def replicas(self) -> list[int]:
         """The routes of reads that need no leader. They expire, so that reads return to the endpoint's replicas."""
         if now() > self._replicas_until:
