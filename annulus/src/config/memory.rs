@@ -32,7 +32,7 @@ impl Memory {
         let (min, max) = (ByteSize(*BUDGETS.start()), ByteSize(*BUDGETS.end()));
         match self {
             Self::Fixed(size) if BUDGETS.contains(&size.0) => Ok(size),
-            Self::Fixed(size) => Err(format!("must be between {min} and {max}, got {size}")),
+            Self::Fixed(size) => Err(out_of_range(size)),
             Self::Auto(None) => {
                 Err("auto cannot read the machine's memory (/proc/meminfo) or a cgroup limit; set a size such as 2GiB"
                     .to_owned())
@@ -64,6 +64,11 @@ impl Memory {
     }
 }
 
+fn out_of_range(size: impl fmt::Display) -> String {
+    let (min, max) = (ByteSize(*BUDGETS.start()), ByteSize(*BUDGETS.end()));
+    format!("must be between {min} and {max}, got {size}")
+}
+
 impl FromStr for Memory {
     type Err = String;
 
@@ -72,6 +77,11 @@ impl FromStr for Memory {
             return Ok(Self::Auto(annulus_node::MemoryBudget::limit()));
         }
         text.parse().map(Self::Fixed).map_err(|_| {
+            // Digits with a valid unit can only fail by overflowing.
+            let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+            if unit != text && format!("1{unit}").parse::<ByteSize>().is_ok() {
+                return out_of_range(text);
+            }
             format!(
                 "expected auto, or a whole number with B, KiB, MiB or GiB, as in 2GiB, got {text:?}"
             )
@@ -94,6 +104,17 @@ mod tests {
 
     fn auto(limit_mib: u64) -> Memory {
         Memory::Auto(Some((limit_mib * MIB, "the limit")))
+    }
+
+    #[test]
+    fn an_overflowing_size_is_out_of_range() {
+        for text in ["99999999999999GiB", "18446744073709551616B"] {
+            let reason = format!("must be between 64MiB and 1024GiB, got {text}");
+            assert_eq!(text.parse::<Memory>(), Err(reason));
+        }
+        for text in ["", "GiB", "2", "1.5GiB", "-1GiB", "99999999999999GB"] {
+            assert!(text.parse::<Memory>().unwrap_err().starts_with("expected auto"), "{text}");
+        }
     }
 
     #[test]
