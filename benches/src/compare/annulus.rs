@@ -1,4 +1,4 @@
-//! Measures an Annulus cluster through one shared client, and with direct and forwarded unary gRPC calls.
+//! Measures a three-node Annulus cluster through one shared client, and with direct and forwarded unary gRPC calls.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::round::{Round, Subject};
 use crate::routes::Routes;
 use crate::unary::Unary;
 
-/// Nodes with default settings, which run until they are dropped.
+/// Three nodes with default settings, which run until they are dropped.
 pub struct Annulus {
     client: Client,
     pub nodes: Nodes,
@@ -21,8 +21,8 @@ pub struct Annulus {
 
 impl Annulus {
     /// Starts a cluster, and waits until every group has its preferred leader.
-    pub async fn start(program: &Path, nodes: u16) -> Result<Self> {
-        let nodes = Nodes::start(program, nodes, "bench").await?;
+    pub async fn start(program: &Path) -> Result<Self> {
+        let nodes = Nodes::start(program, 3, "bench").await?;
         let client = nodes.client().await?;
         Routes::to_leaders(&nodes, &client).await?;
         Ok(Self { client, nodes })

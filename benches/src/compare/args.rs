@@ -69,9 +69,6 @@ pub struct Compare {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "10000")]
     #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
     keys: Vec<u64>,
-    /// Number of Annulus nodes; the other stores keep their size
-    #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u16).range(3..=16))]
-    pub nodes: u16,
     /// Size of each value
     #[arg(long, value_name = "N", default_value_t = VALUE_BYTES, value_parser = value_bytes())]
     pub value_bytes: usize,

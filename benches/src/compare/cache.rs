@@ -29,7 +29,7 @@ const WRITE_ONE_IN: u64 = 100;
 /// Measures and prints the table.
 pub async fn run(args: &args::Cache) -> Result<()> {
     let env = Env::real()?;
-    let annulus = Annulus::start(&args.program, 3).await?;
+    let annulus = Annulus::start(&args.program).await?;
     let (client, length) = (annulus.patient().client, Duration::from_secs(args.seconds));
     let keys: Arc<[Bytes]> = (0..KEYS).map(|number| format!("{PREFIX}{number}").into()).collect();
     for keys in keys.chunks(500) {

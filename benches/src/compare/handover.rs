@@ -23,7 +23,7 @@ const SETTLE: Duration = Duration::from_millis(50);
 
 /// Measures and prints the table.
 pub async fn run(args: &Handover) -> Result<()> {
-    let annulus = Annulus::start(&args.program, 3).await?;
+    let annulus = Annulus::start(&args.program).await?;
     let client = &annulus.patient().client;
     // As in a cluster that has been in use, the lease ids in a queue then have the same length.
     client.advance_revisions(Revision(1_000_000)).await?;

@@ -28,7 +28,7 @@ const DEAD_OWNERS: usize = 100;
 /// Measures and prints the table.
 pub async fn run(args: &Leases) -> Result<()> {
     let env = Env::real()?;
-    let annulus = Annulus::start(&args.program, 3).await?;
+    let annulus = Annulus::start(&args.program).await?;
     let (client, ttl) = (&annulus.patient().client, Duration::from_secs(args.ttl_seconds));
     let grant = |number| async move {
         let (key, lease) = (Bytes::from(format!("{PREFIX}{number}")), client.lease(ttl).await?);

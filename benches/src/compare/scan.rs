@@ -77,7 +77,7 @@ pub async fn run(args: &Scan) -> Result<()> {
     let space = |prefix, keys| Arc::new(Space::new(prefix, keys, VALUE_BYTES, &env.random));
     let program = args.program.canonicalize();
     let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
-    let annulus = Annulus::start(&program, 3).await?;
+    let annulus = Annulus::start(&program).await?;
     let cluster = annulus.patient();
     let mut listings = [
         ("with a {tag}", space(TAGGED_PREFIX, args.keys.min(MAX_TAGGED_KEYS)), Vec::new()),

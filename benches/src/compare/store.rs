@@ -60,9 +60,7 @@ impl Store {
     /// Starts an empty store. `program` is the `annulus` binary.
     pub async fn start(env: &Env, system: System, args: &Compare, program: &Path) -> Result<Self> {
         let servers = match system {
-            System::Annulus => {
-                Servers::Annulus(Box::new(Annulus::start(program, args.nodes).await?))
-            }
+            System::Annulus => Servers::Annulus(Box::new(Annulus::start(program).await?)),
             System::Etcd => {
                 let mut dir = WorkDir::new("etcd")?;
                 let started = Etcd::start(&args.etcd, &dir).await;

@@ -26,7 +26,7 @@ const KEYS: u64 = 10_000;
 /// Measures and prints the table.
 pub async fn run(args: &Tls) -> Result<()> {
     let env = Env::real()?;
-    let plain = Annulus::start(&args.program, 3).await?;
+    let plain = Annulus::start(&args.program).await?;
     let certificates = Certificates::new(&authority("benchmark CA")?)?;
     let (flags, client_tls) =
         (certificates.node_flags("require"), Some(certificates.client_tls(ADMIN)?));

@@ -112,7 +112,7 @@ impl FanOut {
 /// Measures and prints the table.
 pub async fn run(args: &Watch) -> Result<()> {
     let env = Env::real()?;
-    let annulus = Annulus::start(&args.program, 3).await?;
+    let annulus = Annulus::start(&args.program).await?;
     let (cluster, mut ours) = (annulus.patient(), FanOut::new(&env, "Annulus"));
     for _ in 0..args.watchers {
         let watcher = cluster.client.watch_prefix(PREFIX).await?;
