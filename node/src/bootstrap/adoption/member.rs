@@ -23,6 +23,9 @@ use super::{Adopter, epoch_of, store};
 use crate::control::table;
 use crate::view::check_cluster;
 
+/// A child that is still pending after this many attempts cannot be opened.
+const MAX_SURVEYS: usize = 3;
+
 impl Adopter {
     /// Handles `BeginEra`: persists the new manager epoch, then reports this node's state. A node without a cluster
     /// only reports that it has none.
@@ -34,6 +37,16 @@ impl Adopter {
         if let Some(host) = self.view.host() {
             check_cluster(&host, &request.cluster_id)?;
             self.replicas.observe_epoch(ManagerEpoch { era, incarnation }).await?;
+            // A report omits a child that has left its parent but is not open yet. The new manager would take it for
+            // lost, and could never replace it, because it is healthy.
+            let _change_guard = self.replicas.change_lock.lock().await;
+            for _ in 0..MAX_SURVEYS {
+                let reply = Box::pin(self.reporter.survey()).await;
+                if host.pending_children().is_empty() {
+                    return Ok(reply);
+                }
+                self.replicas.open_children(&host).await;
+            }
         }
         Ok(Box::pin(self.reporter.survey()).await)
     }
