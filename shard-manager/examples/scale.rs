@@ -1,4 +1,4 @@
-//! Prints the table of balance, data movement and planning time in `docs/performance.md`.
+//! Prints the table of balance and data movement in `docs/performance.md`, and the planning times.
 //!
 //! Run it with `cargo run --release -p annulus-shard-manager --example scale`. It grows a cluster of equal nodes in
 //! memory with the manager's split policy and planner, one node at a time. No server runs.
