@@ -10,6 +10,8 @@
 //! - [`lease`]: leases do not end early, and their keys disappear.
 //! - [`lock`]: fencing tokens increase, and a superseded holder cannot write.
 //! - [`append`]: logs are numbered without gaps, and have each value once.
+//! - [`transfer`]: transfers across tags are atomic, and apply exactly once.
+//! - [`cycle`]: transactions and plain calls have no dependency cycle.
 //!
 //! An operation with an unknown outcome may or may not have been applied (W4). A check fails if it is undecided or if
 //! the history lacks the observations that it needs.
@@ -18,11 +20,13 @@ pub mod acknowledged;
 pub mod append;
 pub mod bank;
 pub mod counter;
+pub mod cycle;
 pub mod lease;
 pub mod linearizable;
 pub mod lock;
 pub mod modes;
 pub mod set;
+pub mod transfer;
 pub mod watch;
 
 use std::fmt;

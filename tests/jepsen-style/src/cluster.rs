@@ -161,6 +161,11 @@ impl Cluster {
         1..=self.nodes
     }
 
+    /// The binary of the nodes that have no other.
+    pub(crate) fn program(&self) -> &Path {
+        &self.program
+    }
+
     /// Keeps the working directory, with its data and logs, after the cluster is dropped.
     pub fn keep(&mut self) {
         self.dir.keep();

@@ -3,6 +3,7 @@
 //! - This file: SIGKILL of one node or all nodes, SIGTERM and SIGSTOP.
 //! - `nemesis/partition.rs`: network partitions and delays at the proxy.
 //! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
+//! - `nemesis/split.rs` and `nemesis/backup.rs`: splits and backups, which both pause writes.
 //!
 //! Invariants:
 //! - A step reports *installed* only after it has confirmed the fault: the process exited or was signalled, the
@@ -15,8 +16,10 @@
 //!
 //! Clients keep running throughout, and each step first waits for their operations to succeed again.
 
+mod backup;
 mod moves;
 mod partition;
+mod split;
 
 use std::time::Duration;
 
@@ -54,11 +57,15 @@ pub enum Nemesis {
     AddNode,
     /// Changes a node's weight and rebalances, then reverts both.
     Weight,
+    /// Makes the manager split a group.
+    Split,
+    /// Takes and checks backups.
+    Backup,
 }
 
 impl Nemesis {
     /// Every nemesis with its command-line name.
-    pub const NAMES: [(&'static str, Self); 12] = [
+    pub const NAMES: [(&'static str, Self); 14] = [
         ("none", Self::None),
         ("kill", Self::Kill),
         ("kill-all", Self::KillAll),
@@ -71,6 +78,8 @@ impl Nemesis {
         ("drain", Self::Drain),
         ("add-node", Self::AddNode),
         ("weight", Self::Weight),
+        ("split", Self::Split),
+        ("backup", Self::Backup),
     ];
 
     /// Command-line aliases for several nemeses.
@@ -193,6 +202,8 @@ pub(crate) async fn inject(
         Nemesis::Drain => Box::pin(moves::drain(context)).await?,
         Nemesis::AddNode => Box::pin(moves::add_node(context)).await?,
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
+        Nemesis::Split => Box::pin(split::step(context)).await?,
+        Nemesis::Backup => Box::pin(backup::step(context)).await?,
     })
 }
 

@@ -203,7 +203,9 @@ fn error_of(class: &str, message: String) -> Error {
     Error::refused(match class {
         "OutcomeUnknown" => return Error::unknown(ErrorKind::OutcomeUnknown),
         "LeaseEnded" => return annulus_types::Error::lease_ended().into(),
-        "PreconditionFailed" | "LockBusy" => ErrorKind::PreconditionFailed { current: None },
+        "PreconditionFailed" | "OutOfBounds" | "LockBusy" => {
+            ErrorKind::PreconditionFailed { current: None }
+        }
         "Fenced" => ErrorKind::Fenced { current: None },
         "Compacted" => ErrorKind::Compacted { oldest: Revision(0) },
         "HistoryLost" => ErrorKind::HistoryLost,

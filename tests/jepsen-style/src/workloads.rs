@@ -6,6 +6,7 @@
 //! - [`bank`]: transfers between accounts, as atomic batches.
 //! - [`modes`]: `session`, `bounded` and `any` reads of keys with one writer each.
 //! - [`watch`], [`lease`], [`lock`] and [`append`]: the coordination features. The simulation runs these too.
+//! - [`transfer`] and [`cycle`]: transactions across tags, which the simulation also runs.
 //!
 //! Each client is a closed loop with one operation in flight. Except for counters and balances, a key never gets the
 //! same value twice, so checkers can tell writes apart.
@@ -21,12 +22,14 @@ pub mod bank;
 mod calls;
 pub(crate) mod context;
 pub mod counter;
+pub mod cycle;
 pub mod lease;
 pub mod lock;
 pub mod modes;
 pub(crate) mod paced;
 pub mod register;
 pub mod set;
+pub mod transfer;
 pub mod watch;
 
 use std::io::Write;
@@ -46,11 +49,13 @@ pub enum Kind {
     Lease,
     Lock,
     Append,
+    Transfer,
+    Cycle,
 }
 
 impl Kind {
     /// Every workload with its command-line name.
-    pub const NAMES: [(&'static str, Self); 9] = [
+    pub const NAMES: [(&'static str, Self); 11] = [
         ("register", Self::Register),
         ("set", Self::Set),
         ("counter", Self::Counter),
@@ -60,6 +65,8 @@ impl Kind {
         ("lease", Self::Lease),
         ("lock", Self::Lock),
         ("append", Self::Append),
+        ("transfer", Self::Transfer),
+        ("cycle", Self::Cycle),
     ];
 
     #[must_use]
@@ -90,6 +97,8 @@ impl Kind {
             Self::Lease => Box::new(lease::Leases::new(clock, sink)),
             Self::Lock => Box::new(lock::Locks::new(clock, sink)),
             Self::Append => Box::new(append::Appends::new(clock, sink)),
+            Self::Transfer => Box::new(transfer::Transfers::new(clock, sink)),
+            Self::Cycle => Box::new(cycle::Cycles::new(clock, sink)),
         }
     }
 }

@@ -28,6 +28,8 @@ Workloads:
   lease     Leases do not end early, and their keys disappear
   lock      A superseded lock holder cannot write
   append    Logs have no gaps or duplicates
+  transfer  Transactions across tags are atomic, and apply exactly once
+  cycle     Transactions and plain calls have no dependency cycle, such as write skew
 
 Faults:
   kill, stop, pause          SIGKILL, SIGTERM or SIGSTOP to one node
@@ -35,6 +37,8 @@ Faults:
   halves, isolate, one-way   Network partitions, on Linux; `partition` is all three
   delay                      Slow links between nodes, on Linux
   drain, weight, add-node    Replica moves; `moves` is all three
+  split                      A group is split
+  backup                     Backups, in which the accounts of `transfer` must add up
   all, none                  Every fault, or no fault
 
 Examples:
@@ -45,7 +49,7 @@ Examples:
 
 /// The node is added early, so that later faults have replicas to move.
 const CAMPAIGN_FAULTS: &str =
-    "kill,halves,pause,add-node,one-way,stop,delay,drain,isolate,kill-all,weight";
+    "kill,halves,split,pause,add-node,one-way,backup,stop,delay,drain,isolate,kill-all,weight";
 const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
 const MAX_PREFIX_BYTES: usize = 256;
 /// Each Python client is a process.

@@ -13,7 +13,7 @@ use crate::faults::{admin, nodes, status, waits};
 use crate::process::wait_until;
 
 /// Time allowed for the rebalancing after one fault: dozens of replica replacements, each taking a few heartbeats.
-const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const MOVES_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum cluster size, because every node is a process on this machine.
 const MAX_NODES: u16 = 7;
 /// The default node weight, in hundredths.

@@ -29,6 +29,7 @@ TYPES: dict[str, Callable[..., Any]] = {
     "Bounded": annulus.Bounded,
     "Expect": annulus.Expect,
     "Fence": annulus.Fence,
+    "Incr": lambda key, by, least: annulus.Incr(key, by, min=least),
     "Put": annulus.Put,
     "TokenFile": lambda path: Path(path).read_text,
 }
@@ -107,11 +108,43 @@ async def receive(watch: Any, timeout: float) -> list[annulus.Event]:
     return events
 
 
+def transfer(tx: Any, keys: list[str], found: list[Any], counter: str, amount: int) -> bool:
+    source, target = (int(entry.value) for entry in found)
+    if source >= amount:
+        tx.put(keys[0], str(source - amount))
+        tx.put(keys[1], str(target + amount))
+        tx.incr(counter, 1)
+    return source >= amount
+
+
+def append(tx: Any, keys: list[str], found: list[Any], written: int, element: int) -> list[Any]:
+    for key, entry in zip(keys[:written], found, strict=False):
+        tx.put(key, b"%b %d" % (entry.value if entry else b"", element))
+    return found
+
+
+BODIES: dict[str, Callable[..., Any]] = {"append": append, "transfer": transfer}
+
+
+async def transact(client: Any, body: str, keys: list[str], **arguments: Any) -> Any:
+    """Runs a transaction that reads `keys`, and passes their entries to one of `BODIES`."""
+
+    def blocking(tx: Any) -> Any:
+        return BODIES[body](tx, keys, tx.get_many(keys), **arguments)
+
+    async def asynchronous(tx: Any) -> Any:
+        return BODIES[body](tx, keys, await tx.get_many(keys), **arguments)
+
+    return await invoke(lambda: client.transact(asynchronous if IS_ASYNC else blocking))
+
+
 async def perform(target: Any, name: str, arguments: dict[str, Any]) -> Any:
     if name == "enter":
         return Block(target)
     if name == "receive":
         return await receive(target, **arguments)
+    if name == "transact":
+        return await transact(target, **arguments)
     member = getattr(target, name)
     if name == "connect" and "forwarding" not in inspect.signature(member).parameters:
         # Packages up to 0.1.3 always forward.

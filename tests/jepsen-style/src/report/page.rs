@@ -71,6 +71,8 @@ fn guarantee(workload: Kind) -> &'static str {
         Kind::Lease => "Leases last as promised, and their keys disappear",
         Kind::Lock => "Locks exclude and fence",
         Kind::Append => "Logs have no gaps or duplicates",
+        Kind::Transfer => "Transactions are atomic, and apply exactly once",
+        Kind::Cycle => "Transactions are strictly serializable",
     }
 }
 

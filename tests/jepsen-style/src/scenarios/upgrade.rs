@@ -21,12 +21,14 @@
 //!   old binary.
 //! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear
 //!   error.
+//! - Transactions, `Expire` and fences across tags fail with an error that names the command, and work after it.
 //! - If both binaries have the same state machine version, there is nothing to finish. A node can then still be rolled
 //!   back at the end.
 //! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
 
 mod finish;
 mod grow;
+mod transactions;
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -212,9 +214,11 @@ async fn upgrade(
             if raises_version {
                 let has_old_node = node < NODES || name == "old";
                 finish::check_unfinished(cluster, kvctl, old_version, has_old_node).await?;
+                Box::pin(transactions::check(cluster, false)).await?;
             }
         }
         finish::finish_and_delete(cluster, &client, kvctl).await?;
+        Box::pin(transactions::check(cluster, true)).await?;
         clients.wait_for_progress().await?;
         is_over.set(true);
         Ok(raises_version)

@@ -2,7 +2,7 @@
 //!
 //! They take a key's name within the run, and have the run's deadline.
 
-use annulus_client::{Consistency, Error, Fence, Found, LeaseId, Revision};
+use annulus_client::{Consistency, Error, Fence, Found, LeaseId, Revision, TxnValue};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -19,12 +19,26 @@ pub(super) struct Stored {
 
 impl From<&Found> for Stored {
     fn from(found: &Found) -> Self {
-        let value = found.value.as_ref().map(|value| String::from_utf8_lossy(value).into_owned());
-        Self { value, version: found.version.0 }
+        Self::new(found.value.as_deref(), found.version)
+    }
+}
+
+impl From<&TxnValue> for Stored {
+    fn from(found: &TxnValue) -> Self {
+        Self::new(found.value.as_deref(), found.version)
     }
 }
 
 impl Stored {
+    fn new(value: Option<&[u8]>, version: Revision) -> Self {
+        Self { value: value.map(|it| String::from_utf8_lossy(it).into_owned()), version: version.0 }
+    }
+
+    /// Converts the results of Python, which has `None` for an absent key.
+    pub(super) fn or_absent(found: Vec<Option<Self>>) -> Vec<Self> {
+        found.into_iter().map(Option::unwrap_or_default).collect()
+    }
+
     /// Returns `None` if the key is absent or the value is not numeric.
     pub(super) fn number<N: std::str::FromStr>(&self) -> Option<N> {
         self.value.as_ref()?.parse().ok()
@@ -59,6 +73,15 @@ impl ClientContext {
                 .await;
         }
         Ok(Stored::from(&self.client.get(key).deadline(self.shape.deadline).await?))
+    }
+
+    /// Reads keys at one instant. Unlike the other calls, it takes keys that have the run's prefix.
+    pub(super) async fn txn_get(&self, keys: Vec<String>) -> Result<Vec<Stored>, Error> {
+        if let Some(python) = &self.python {
+            return python.call("txn_get", json!({"keys": keys})).await.map(Stored::or_absent);
+        }
+        let found = self.client.txn_get(keys).deadline(self.shape.deadline).await?;
+        Ok(found.iter().map(Stored::from).collect())
     }
 
     /// Returns the new version.

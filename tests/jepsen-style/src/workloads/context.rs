@@ -26,7 +26,7 @@ pub struct Shape {
     pub nodes: u32,
     /// Deadline of one operation.
     pub deadline: Duration,
-    /// The longest pause between two operations of the watch, lease, lock and append workloads.
+    /// The longest pause between two operations of the watch, lease, lock, append, transfer and cycle workloads.
     pub max_pause: Duration,
 }
 

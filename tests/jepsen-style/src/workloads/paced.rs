@@ -1,4 +1,4 @@
-//! Parts shared by the workloads that also run in the simulation: watch, lease, lock and append.
+//! Parts shared by the workloads that also run in the simulation: watch, lease, lock, append, transfer and cycle.
 //!
 //! These workloads use only the client library and tokio's timers, and pause between operations, because every
 //! simulated message costs real time.
@@ -29,6 +29,34 @@ impl Rounds {
         !ctx.run.is_over()
             || !self.has_succeeded
                 && self.over_since.get_or_insert_with(Instant::now).elapsed() < SETUP_DEADLINE
+    }
+}
+
+/// [`Rounds`] of several kinds, in random order. Once the run is over, only the kinds without a success get turns.
+pub(super) struct Turns<K> {
+    rounds: Rounds,
+    /// Each kind, and whether it has succeeded.
+    kinds: Vec<(K, bool)>,
+    current: usize,
+}
+
+impl<K: Copy> Turns<K> {
+    pub(super) fn new(kinds: &[K]) -> Self {
+        let kinds = kinds.iter().map(|kind| (*kind, false)).collect();
+        Self { rounds: Rounds::default(), kinds, current: 0 }
+    }
+
+    /// Pauses, and returns the kind of the next round, if there is one.
+    pub(super) async fn next(&mut self, ctx: &ClientContext) -> Option<K> {
+        let missing = self.kinds.iter().position(|(_, has_succeeded)| !has_succeeded);
+        self.rounds.has_succeeded = missing.is_none();
+        let random = ctx.random.below(self.kinds.len() as u64) as usize;
+        self.current = missing.filter(|_| ctx.run.is_over()).unwrap_or(random);
+        self.rounds.next(ctx).await.then(|| self.kinds[self.current].0)
+    }
+
+    pub(super) fn end(&mut self, has_succeeded: bool) {
+        self.kinds[self.current].1 |= has_succeeded;
     }
 }
 
