@@ -9,7 +9,7 @@
 
 use annulus_client::{Client, Error, ErrorKind};
 
-// A fenced write needs the same `{tag}` as its lock.
+// A lock can fence any key, but a write with the lock's `{tag}` is cheaper.
 const LOCK: &str = "example:{concert}:lock";
 const SEAT: &str = "example:{concert}:seat";
 

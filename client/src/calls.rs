@@ -12,14 +12,14 @@ use annulus_proto::convert::{ConvertError, Header};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Error, Fence, Receipt, limits};
+use annulus_types::{Error, Fence, Receipt, limits, token_of};
 
 use crate::retry::Access;
 use crate::routes::Selector;
 
 /// Implements `IntoFuture` and `deadline` for the builder `$call`, which needs the fields `client` and `deadline`.
 macro_rules! awaitable {
-    ($($call:ident => $output:ident),* $(,)?) => {$(
+    ($($call:ident => $output:ty),* $(,)?) => {$(
         impl $call {
             /// Sets the deadline of this call, including retries. Capped at 60 s.
             pub fn deadline(mut self, deadline: std::time::Duration) -> Self {
@@ -46,7 +46,7 @@ macro_rules! fenceable {
     ($($call:ident),+) => {$(
         impl $call {
             /// Applies the mutation only while a lock is held. Otherwise the call fails with
-            /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced). The lock's key must have the same `{tag}`.
+            /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced). The write is cheapest if it has the lock's `{tag}`.
             pub fn fence(mut self, fence: annulus_types::Fence) -> Self {
                 self.fence = Some(fence);
                 self
@@ -58,6 +58,7 @@ macro_rules! fenceable {
 mod advance;
 mod append;
 mod batch;
+mod expire;
 mod forwarded;
 mod incr;
 pub(crate) mod lease;
@@ -66,16 +67,24 @@ mod multi;
 mod read;
 mod scan_slices;
 mod status;
+mod txn;
+mod txn_error;
+mod txn_get;
+pub(crate) mod txn_item;
 mod write;
 mod writer;
 
 pub use append::{Append, Appended};
 pub use batch::{Batch, BatchWritten};
+pub use expire::Expire;
 pub use incr::{Counted, Incr};
 pub use lease_lookup::ListedLease;
 pub use multi::{KeyError, MultiGet};
 pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};
+pub use txn::{Committed, Txn, TxnResult};
+pub use txn_error::TxnError;
+pub use txn_get::TxnGet;
 pub use write::{Cas, Delete, Put, Written};
 
 pub(crate) use scan_slices::{ScanSlices, SlicesRead};
@@ -120,6 +129,14 @@ pub(crate) trait Call: Sync {
     /// Converts the node's reply to the call's result.
     fn decode(&self, answer: Answer, attempts: u32) -> Result<Self::Output, ConvertError>;
     fn receipt(output: &Self::Output) -> &Receipt;
+    /// The receipts of all shards that served the call, for the session.
+    fn receipts(output: &Self::Output) -> impl Iterator<Item = &Receipt> {
+        std::iter::once(Self::receipt(output))
+    }
+    /// Whether a transaction's result is unusable without the receipt of every shard.
+    fn needs_all_receipts(&self) -> bool {
+        true
+    }
 }
 
 /// A call with its wire message, which is built once for all attempts.
@@ -149,13 +166,18 @@ impl<'a, C: Call> Prepared<'a, C> {
         if needs_leader { Selector::Leader } else { self.call.selector(turn) }
     }
 
+    /// See [`Call::MAY_BE_SLOW`]. An atomic read is recognized by its message, so that a forwarded one counts too.
+    pub(crate) fn may_be_slow(&self) -> bool {
+        C::MAY_BE_SLOW || matches!(self.message, Message::TxnGet(_))
+    }
+
     /// Reconstructs the lost reply of an applied mutation from the reply to a status request. The result carries the
-    /// status request's receipt, with the mutation's revision.
+    /// status request's receipt, with the mutation's revision. Returns `None` if the caller needs more than that.
     pub(crate) fn recover(&self, status: &OpReport, attempts: u32) -> Option<C::Output> {
         let receipt = Receipt { revision: status.revision, ..status.receipt.clone() };
         let (receipt, version) = (Some((&receipt).into()), status.version.0);
         let answer = match &self.message {
-            Message::Put(_) | Message::Delete(_) | Message::Cas(_) => {
+            Message::Put(_) | Message::Delete(_) | Message::Cas(_) | Message::Expire(_) => {
                 Answer::Written(v1::WriteReply { receipt, version })
             }
             Message::Incr(_) | Message::IncrWithTtl(_) | Message::Append(_) => {
@@ -171,7 +193,23 @@ impl<'a, C: Call> Prepared<'a, C> {
             Message::Purge(_) => {
                 Answer::Purged(v1::PurgeReply { receipt, deleted: status.value?.try_into().ok()? })
             }
+            Message::Txn(txn) => {
+                let home = self.message.token();
+                let has_others = txn.items.iter().any(|item| token_of(&item.key) != home);
+                if txn.results || (has_others && self.call.needs_all_receipts()) {
+                    return None;
+                }
+                let receipts = receipt.iter().cloned().collect();
+                Answer::Transacted(v1::TxnReply {
+                    receipt,
+                    receipts,
+                    committed: true,
+                    ..Default::default()
+                })
+            }
             Message::Get(_)
+            | Message::TxnGet(_)
+            | Message::TxnStep(_)
             | Message::ScanSlices(_)
             | Message::Advance(_)
             | Message::OpenWriter(_)
@@ -196,6 +234,23 @@ pub(crate) fn unexpected_answer(answer: &Answer) -> ConvertError {
 pub(crate) fn receipt(wire: Option<v1::Receipt>) -> Result<Receipt, ConvertError> {
     let missing = || ConvertError { field: "receipt", problem: "missing".to_owned() };
     Receipt::try_from(wire.ok_or_else(missing)?)
+}
+
+/// Rejects a reply that does not have one entry per key.
+fn check_count(field: &'static str, actual: usize, expected: usize) -> Result<(), ConvertError> {
+    if actual != expected {
+        return Err(ConvertError { field, problem: format!("expected {expected}, got {actual}") });
+    }
+    Ok(())
+}
+
+fn check_bounds(min: Option<i64>, max: Option<i64>) -> Result<(), Error> {
+    match (min, max) {
+        (Some(min), Some(max)) if min > max => {
+            Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Converts a TTL to milliseconds, rounding up so that a key never expires early.

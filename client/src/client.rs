@@ -48,6 +48,8 @@ use crate::stats::{Counters, Stats};
 const INIT_DEADLINE: Duration = Duration::from_secs(30);
 /// How many writers are closed at once: enough to overlap the round trips to many shards, without causing a burst.
 const MAX_CONCURRENT_CLOSES: usize = 64;
+/// Keys share this many rerun queues, by hash.
+const RERUN_QUEUES: usize = 256;
 
 /// A client for one cluster. Cheap to clone; clones share routes, connections and writers.
 #[derive(Clone, Debug)]
@@ -75,6 +77,7 @@ struct Inner {
     watch_links: crate::watch_link::Links,
     retry_budget: RetryBudget,
     near_caches: Caches,
+    rerun_queues: Vec<tokio::sync::Mutex<()>>,
     counters: Counters,
 }
 
@@ -215,7 +218,7 @@ impl Client {
         call.check()?;
         self.check_session()?;
         let inner = &*self.inner;
-        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
+        let span = self.span(deadline);
         inner.counters.begin(1);
         inner.retry_budget.deposit();
         let call = &Prepared::new(call);
@@ -236,9 +239,24 @@ impl Client {
             inner.near_caches.invalidate_keys_of(&call.message);
         }
         let output = done.inspect_err(|error| inner.counters.failed(error))?;
-        self.observe(C::receipt(&output))
+        C::receipts(&output)
+            .try_for_each(|receipt| self.observe(receipt))
             .map_err(|error| Error { may_have_applied: call.access.after_answer(), ..error })?;
         Ok(output)
+    }
+
+    /// The time that a call may take.
+    pub(crate) fn span(&self, deadline: Option<Duration>) -> Duration {
+        deadline.unwrap_or(self.inner.deadline).min(limits::MAX_DEADLINE)
+    }
+
+    /// The fair lock at which transactions queue after a conflict on `key`.
+    pub(crate) fn rerun_queue(&self, key: &[u8]) -> &tokio::sync::Mutex<()> {
+        &self.inner.rerun_queues[crc32fast::hash(key) as usize % RERUN_QUEUES]
+    }
+
+    pub(crate) fn is_session(&self) -> bool {
+        self.session.is_some()
     }
 
     pub(crate) fn caches(&self) -> &Caches {

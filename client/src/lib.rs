@@ -49,7 +49,7 @@
 //!
 //! # Exactly-once mutations
 //!
-//! A mutation (put, delete, cas, incr or batch) takes effect at most once, no matter how often the client retries it.
+//! A mutation such as a put or a transaction takes effect at most once, no matter how often the client retries it.
 //! Before its first mutation in a shard, the client opens a *writer* there, which takes one extra request. The writer
 //! and a sequence number form each mutation's *operation id*. The shard stores results by id and answers a retry with
 //! the original result. Clones share their writers. At most 1,024 mutations per shard are in flight, and further ones
@@ -59,10 +59,15 @@
 //! new one. A mutation that may already have been applied is never resent under a new writer, because it could then be
 //! applied twice. [`Builder::exactly_once`] disables operation ids.
 //!
+//! # Transactions
+//!
+//! [`Client::txn`] changes any keys atomically, [`Client::txn_get`] reads them at one instant, and [`Client::transact`]
+//! runs a closure that does both. See `docs/transactions.md`.
+//!
 //! # Time to live
 //!
 //! A key written with [`Put::ttl`] stays readable until its shard deletes it, which can happen late but never early.
-//! See "Time to live" in `docs/protocol.md`.
+//! [`Client::expire`] and [`Client::persist`] change the TTL alone. See "Time to live" in `docs/protocol.md`.
 //!
 //! # Watches, leases and locks
 //!
@@ -123,6 +128,7 @@ mod routes;
 mod scan;
 mod session;
 mod stats;
+mod transact;
 mod watch;
 mod watch_link;
 mod wire;
@@ -156,4 +162,5 @@ pub use routes::{ReplicaPolicy, ring_walk};
 pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
 pub use stats::Stats;
+pub use transact::{Transact, Transaction, TxnValue};
 pub use watch::*;

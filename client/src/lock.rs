@@ -39,8 +39,7 @@ const MAX_KEY_BYTES: usize = 2_000;
 impl Client {
     /// Acquires the lock `key`. Waiters get it in the order of their arrival.
     ///
-    /// A holder can be paused until its lock has passed on. Pass [`Lock::fence`] to the writes that depend on the lock,
-    /// and give their keys the lock's `{tag}`.
+    /// A holder can be paused until its lock has passed on. Pass [`Lock::fence`] to the writes that depend on the lock.
     ///
     /// ```no_run
     /// # async fn example(client: annulus_client::Client) -> Result<(), annulus_client::Error> {

@@ -14,7 +14,7 @@ use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS, KEY_BYTES};
 use annulus_types::{Error, Fence, Receipt, Revision, routing_key};
 use bytes::Bytes;
 
-use super::{Call, check_ttl, receipt, ttl_ms, unexpected_answer};
+use super::{Call, check_count, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 use crate::session::Session;
 
@@ -22,7 +22,7 @@ impl Client {
     /// Starts a batch, which changes several keys atomically in one revision.
     ///
     /// All keys, including those in conditions, must share a routing key, so give them a common `{tag}`. A batch holds
-    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values.
+    /// at most 1,000 changes, 1,000 conditions, and 8 MiB of keys and values. For any other keys, use [`Client::txn`].
     pub fn batch(&self) -> Batch {
         Batch {
             client: self.clone(),
@@ -166,7 +166,8 @@ impl Batch {
             let first = *first.get_or_insert(key);
             if routing_key(first) != routing_key(key) {
                 let message = format!(
-                    "all keys of a batch must share one routing key, but {} and {} do not; give them a common {{tag}}",
+                    "all keys of a batch must share one routing key, but {} and {} do not; give them a common {{tag}}, \
+                     or use a transaction (`txn`, `transact` or `kvctl txn`)",
                     display_key(first),
                     display_key(key)
                 );
@@ -232,11 +233,7 @@ impl Call for Batch {
 
     fn decode(&self, answer: Answer, attempts: u32) -> Result<BatchWritten, ConvertError> {
         let Answer::BatchWritten(reply) = answer else { return Err(unexpected_answer(&answer)) };
-        let (actual, expected) = (reply.versions.len(), self.changes.len());
-        if actual != expected {
-            let problem = format!("expected {expected}, got {actual}");
-            return Err(ConvertError { field: "versions", problem });
-        }
+        check_count("versions", reply.versions.len(), self.changes.len())?;
         Ok(BatchWritten {
             versions: reply.versions.into_iter().map(Revision).collect(),
             receipt: receipt(reply.receipt)?,

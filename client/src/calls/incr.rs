@@ -9,7 +9,7 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Fence, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, check_ttl, receipt, ttl_ms, unexpected_answer};
+use super::{Call, check_bounds, check_key, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 use crate::session::Session;
 
@@ -108,13 +108,7 @@ impl Call for Incr {
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
         check_ttl("ttl_ms", self.ttl)?;
-        match (self.min, self.max) {
-            (Some(min), Some(max)) if min > max => {
-                let message = format!("must be at least min ({min}), got {max}");
-                Err(Error::bad_request("max", message))
-            }
-            _ => Ok(()),
-        }
+        check_bounds(self.min, self.max)
     }
 
     fn fence(&self) -> Option<&Fence> {

@@ -23,8 +23,8 @@ impl Client {
     /// Reads several keys, with one request per node, and returns the results in the order of `keys`.
     ///
     /// The keys of one shard are read from the same state, up to 1,000 keys and 8 MiB. Beyond that, the same holds for
-    /// the keys of each `{tag}`. There is no snapshot across shards. If any key cannot be read before the deadline, the
-    /// call fails with a [`KeyError`] that names it.
+    /// the keys of each `{tag}`. For a snapshot across shards, use [`Client::txn_get`]. If any key cannot be read
+    /// before the deadline, the call fails with a [`KeyError`] that names it.
     pub fn multi_get<I, K>(&self, keys: I) -> MultiGet
     where
         I: IntoIterator<Item = K>,

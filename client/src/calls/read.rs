@@ -46,6 +46,27 @@ pub struct Found {
     pub attempts: u32,
 }
 
+impl Found {
+    pub(super) fn decode(reply: v1::GetReply, attempts: u32) -> Result<Self, ConvertError> {
+        let receipt = receipt(reply.receipt)?;
+        if !reply.found {
+            let version = Revision(0);
+            return Ok(Self { value: None, version, expires_in: None, receipt, attempts });
+        }
+        let crc32 = crc32fast::hash(&reply.value);
+        if crc32 != reply.value_crc32 {
+            let problem = format!(
+                "checksum mismatch: stored {:08x}, computed {crc32:08x}",
+                reply.value_crc32
+            );
+            return Err(ConvertError { field: "value_crc32", problem });
+        }
+        let version = Revision(reply.version);
+        let expires_in = expires_in(reply.deadline_ms, &receipt);
+        Ok(Self { value: Some(reply.value), version, expires_in, receipt, attempts })
+    }
+}
+
 /// A read of one key, created by [`Client::get`].
 #[derive(Clone, Debug)]
 #[must_use = "a call does nothing until it is awaited"]
@@ -118,22 +139,7 @@ impl Call for Get {
 
     fn decode(&self, answer: Answer, attempts: u32) -> Result<Found, ConvertError> {
         let Answer::Found(reply) = answer else { return Err(unexpected_answer(&answer)) };
-        let receipt = receipt(reply.receipt)?;
-        if !reply.found {
-            let version = Revision(0);
-            return Ok(Found { value: None, version, expires_in: None, receipt, attempts });
-        }
-        let crc32 = crc32fast::hash(&reply.value);
-        if crc32 != reply.value_crc32 {
-            let problem = format!(
-                "checksum mismatch: stored {:08x}, computed {crc32:08x}",
-                reply.value_crc32
-            );
-            return Err(ConvertError { field: "value_crc32", problem });
-        }
-        let version = Revision(reply.version);
-        let expires_in = expires_in(reply.deadline_ms, &receipt);
-        Ok(Found { value: Some(reply.value), version, expires_in, receipt, attempts })
+        Found::decode(reply, attempts)
     }
 
     fn receipt(output: &Found) -> &Receipt {

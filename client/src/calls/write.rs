@@ -9,7 +9,9 @@ use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Fence, LeaseId, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_key, check_ttl, check_value, receipt, ttl_ms, unexpected_answer};
+use super::{
+    Call, check_key, check_ttl, check_value, receipt, ttl_ms, txn_item, unexpected_answer,
+};
 use crate::client::Client;
 use crate::session::Session;
 
@@ -25,6 +27,7 @@ impl Client {
             value,
             crc32,
             ttl: None,
+            keep_ttl: false,
             lease: None,
             fence: None,
         }
@@ -90,7 +93,7 @@ impl Session {
     }
 }
 
-/// The result of a successful [`Put`], [`Cas`] or [`Delete`].
+/// The result of a successful [`Put`], [`Cas`], [`Delete`] or [`Expire`](crate::Expire).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
     /// The key's new version, or 0 after a delete.
@@ -99,6 +102,17 @@ pub struct Written {
     pub receipt: Receipt,
     /// The number of attempts, including the successful one.
     pub attempts: u32,
+}
+
+impl Written {
+    pub(super) fn decode(answer: Answer, attempts: u32) -> Result<Self, ConvertError> {
+        let (receipt, version) = match answer {
+            Answer::Written(reply) => (receipt(reply.receipt)?, Some(Revision(reply.version))),
+            Answer::Transacted(reply) if reply.committed => (receipt(reply.receipt)?, None),
+            other => return Err(unexpected_answer(&other)),
+        };
+        Ok(Self { version: version.unwrap_or(receipt.revision), receipt, attempts })
+    }
 }
 
 /// A write of one key, created by [`Client::put`].
@@ -111,6 +125,7 @@ pub struct Put {
     value: Bytes,
     crc32: u32,
     ttl: Option<Duration>,
+    keep_ttl: bool,
     lease: Option<LeaseId>,
     fence: Option<Fence>,
 }
@@ -154,6 +169,12 @@ impl Put {
         self
     }
 
+    /// Keeps the key's expiry time or lease. A new key gets neither. Cannot be combined with a TTL or a lease.
+    pub fn keep_ttl(mut self) -> Self {
+        self.keep_ttl = true;
+        self
+    }
+
     /// Attaches the key to a lease, so that it is deleted when the lease ends. Cannot be combined with a TTL. A put
     /// without a lease detaches the key.
     ///
@@ -187,15 +208,13 @@ impl Delete {
     }
 }
 
-/// The part of [`Call`] that `Put`, `Cas` and `Delete` share.
+/// The part of [`Call`] that the writes of one key share.
 macro_rules! write_call {
     () => {
         type Output = Written;
 
         fn decode(&self, answer: Answer, attempts: u32) -> Result<Written, ConvertError> {
-            let Answer::Written(reply) = answer else { return Err(unexpected_answer(&answer)) };
-            let receipt = receipt(reply.receipt)?;
-            Ok(Written { version: Revision(reply.version), receipt, attempts })
+            Written::decode(answer, attempts)
         }
 
         fn fence(&self) -> Option<&Fence> {
@@ -207,6 +226,7 @@ macro_rules! write_call {
         }
     };
 }
+pub(super) use write_call;
 
 impl Call for Put {
     write_call!();
@@ -214,10 +234,18 @@ impl Call for Put {
     fn check(&self) -> Result<(), Error> {
         check_key(&self.key)?;
         check_value(&self.value)?;
+        if self.keep_ttl && (self.ttl.is_some() || self.lease.is_some()) {
+            return Err(Error::bad_request("keep_ttl", "cannot be combined with a TTL or a lease"));
+        }
         check_ttl("ttl_ms", self.ttl)
     }
 
     fn message(&self) -> Message {
+        if self.keep_ttl {
+            // Older nodes would ignore a new field of `PutRequest`, and silently remove the TTL.
+            let items = vec![txn_item::put_keep_ttl(self.key.clone(), self.value.clone())];
+            return Message::Txn(v1::TxnRequest { items, ..Default::default() });
+        }
         let message = v1::PutRequest {
             header: None,
             key: self.key.clone(),

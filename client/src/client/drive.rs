@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use annulus_proto::calls::KvRequest;
+use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_types::{Error, ErrorKind, TableVersion, Token};
@@ -95,7 +95,7 @@ impl Inner {
                 Ok(target) => {
                     let Some(mut limit) = state.limit(call.access) else { break };
                     let attempts = state.retry.attempts() + 1;
-                    if C::MAY_BE_SLOW {
+                    if call.may_be_slow() {
                         limit = Limits::new(
                             limit.work.saturating_mul(attempts.saturating_pow(2)),
                             limit.total,
@@ -108,14 +108,14 @@ impl Inner {
                     let measurement = Measurement::start(
                         self,
                         &target,
-                        state.selector.is_balanced() && !C::MAY_BE_SLOW,
+                        state.selector.is_balanced() && !call.may_be_slow(),
                     );
                     let result = self.send_attempt(call, op, &target, limit, attempts).await;
                     measurement.finish(&result);
                     match result {
                         Ok(output) => return Ok(output),
                         Err(failure) => {
-                            let failure = refuse_if_too_old(failure, &call.message);
+                            let failure = refuse_if_too_old(failure, call);
                             let (failure, repaired) =
                                 self.update_routes(&target, state.selector, failure, limit.work);
                             let repaired =
@@ -397,8 +397,15 @@ impl Inner {
 
 /// Turns gRPC's own rejection of a newer call into a final error. It comes from a node of an older release, and the
 /// cluster cannot have the call's state machine version while that node serves it.
-fn refuse_if_too_old(failure: Failure, call: &impl KvRequest) -> Failure {
-    if failure.is_unimplemented() && call.spec().min_machine_version > 1 {
+///
+/// Such a node also rejects a fence with another tag. A malformed fence is reported for `fence.key` or `fence.token`.
+fn refuse_if_too_old(failure: Failure, call: &Prepared<'_, impl Call>) -> Failure {
+    let lacks_call = failure.is_unimplemented() && call.message.spec().min_machine_version > 1;
+    let rejects_fence = matches!(
+        &failure,
+        Failure::Reported(Error { kind: ErrorKind::BadRequest { field, .. }, .. }) if field == "fence"
+    );
+    if lacks_call || (rejects_fence && call.call.fence().is_some()) {
         return Failure::Reported(Error::refused(ErrorKind::Unimplemented));
     }
     failure

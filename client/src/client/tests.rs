@@ -16,6 +16,7 @@ mod shard;
 mod stats;
 mod streams;
 mod traffic;
+mod transactions;
 
 #[tokio::test(start_paused = true)]
 async fn redirect_is_followed_immediately_and_cached() {

@@ -439,7 +439,23 @@ impl Kv for Node {
         }
     }
 
+    /// Treats every item as a put, and ignores guards.
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnReply> {
+        let v1::TxnRequest { header, items, .. } = request.into_inner();
+        let text = format!("{items:?}");
+        let changes = items.into_iter().map(|item| (item.key, Some(item.value))).collect();
+        let written = self.write(header, text, move |shard| shard.change(changes)).await?;
+        Ok(written.map(|reply| v1::TxnReply {
+            receipt: reply.receipt,
+            committed: true,
+            ..Default::default()
+        }))
+    }
+
     unimplemented_calls! {
+        txn_get(TxnGetRequest) -> TxnGetReply,
+        txn_step(TxnStepRequest) -> TxnStepReply,
+        expire(ExpireRequest) -> WriteReply,
         delete_range(DeleteRangeRequest) -> DeleteRangeReply,
         purge(PurgeRequest) -> PurgeReply,
         advance(AdvanceRequest) -> AdvanceReply,
