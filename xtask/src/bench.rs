@@ -12,7 +12,18 @@ use crate::step;
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     matches!(
         args,
-        ["compare" | "scan" | "watch" | "leases" | "handover" | "tls" | "cache" | "overload", ..]
+        [
+            "compare"
+                | "scan"
+                | "watch"
+                | "transfer"
+                | "leases"
+                | "handover"
+                | "tls"
+                | "cache"
+                | "overload",
+            ..
+        ]
     )
     .then(|| measure(args))
 }

@@ -28,6 +28,7 @@ usage: cargo xtask COMMAND
           [--json FILE] [--etcd PATH] [--redis PATH]: against baselines, etcd and a Redis cluster;
           scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
           watch [--watchers N] [--burst N] [--rate N] [--etcd PATH]: fan-out of events against etcd;
+          transfer [--accounts N] [--in-flight N] [--etcd PATH]: transactions across shards against etcd;
           leases [--leases N] [--ttl-seconds S] [--seconds S]: the cost of live leases, and expiry delay;
           handover: the time of a lock handover with 10 and 1,000 waiters;
           tls [--in-flight N] [--rounds N] [--seconds S]: throughput with and without TLS and access control;

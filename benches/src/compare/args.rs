@@ -32,6 +32,8 @@ pub enum Action {
     Scan(Scan),
     /// Compare the event rate and latency of many watchers with etcd's
     Watch(Watch),
+    /// Compare transfers between accounts in different shards with etcd's guarded transactions
+    Transfer(Transfer),
     /// Measure the CPU time of many live leases, and how soon the keys of dead owners disappear
     Leases(Leases),
     /// Compare the time of a lock handover with 10 and 1,000 waiters
@@ -164,6 +166,28 @@ pub struct Watch {
     /// Duration of each latency measurement, in seconds
     #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u32).range(1..=600))]
     pub seconds: u32,
+    /// Number of rounds; the table shows the median across rounds
+    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Path to `etcd` [default: found on PATH]
+    #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
+    pub etcd: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub struct Transfer {
+    /// Path to a release build of `annulus`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub program: PathBuf,
+    /// Number of accounts; fewer accounts cause more conflicts
+    #[arg(long, value_name = "N", default_value = "10000", value_parser = value_parser!(u64).range(2..=1_000_000))]
+    pub accounts: u64,
+    /// Number of clients, each with one transfer in flight
+    #[arg(long, value_name = "N", default_value = "256", value_parser = in_flight)]
+    pub in_flight: usize,
+    /// Duration of each measurement, in seconds
+    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
     /// Number of rounds; the table shows the median across rounds
     #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
     pub rounds: u32,

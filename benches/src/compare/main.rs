@@ -23,6 +23,7 @@ mod store;
 mod streams;
 mod table;
 mod tls;
+mod transfer;
 mod unary;
 mod usage;
 mod watch;
@@ -45,6 +46,7 @@ fn main() -> ExitCode {
             .and_then(|runtime| runtime.block_on(bench::compare(&args))),
         Action::Scan(args) => measure(Box::pin(scan::run(&args))),
         Action::Watch(args) => measure(Box::pin(watch::run(&args))),
+        Action::Transfer(args) => measure(Box::pin(transfer::run(&args))),
         Action::Leases(args) => measure(Box::pin(leases::run(&args))),
         Action::Handover(args) => measure(Box::pin(handover::run(&args))),
         Action::Cache(args) => measure(Box::pin(cache::run(&args))),

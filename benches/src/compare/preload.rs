@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 const CHUNKS_IN_FLIGHT: usize = 32;
 /// By default, etcd accepts 128 operations in a transaction.
-const MAX_CHUNK_KEYS: usize = 128;
+pub const MAX_CHUNK_KEYS: usize = 128;
 /// A larger value gets a chunk of its own.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
 

@@ -144,10 +144,7 @@ pub async fn run(args: &Watch) -> Result<()> {
     }
 
     println!("\n{}", Host::read());
-    match etcd_version {
-        Some(version) => print!("etcd {version}, "),
-        None => println!("etcd: not found; {}", etcd::INSTALL_HINT),
-    }
+    etcd::print_version(etcd_version.as_deref());
     let Watch { watchers, burst, rate, rounds, .. } = args;
     println!(
         "{watchers} watchers, bursts of {burst} writes, latency at {rate} writes/s, medians across rounds: {rounds}\n"
