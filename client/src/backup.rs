@@ -20,7 +20,7 @@ use self::nodes::Nodes;
 use crate::{Client, Error};
 
 /// A consistent cut across all shards: it has every write acknowledged before some instant during [`Client::backup`],
-/// and none requested after that instant.
+/// and none requested after that instant. It has each transaction completely or not at all.
 ///
 /// The nodes keep it on disk while this value or one of its streams exists, and drop it a minute later.
 #[derive(Debug)]
@@ -79,7 +79,8 @@ pub struct BackupEntry {
 
 impl Client {
     /// Takes a consistent cut across all shards. Writes pause for about one round trip between the nodes, and for at
-    /// most a second. Each leader needs disk space for a copy of its shards.
+    /// most a second. Before that, new transactions wait until the current ones have finished. Each leader
+    /// needs disk space for a copy of its shards.
     ///
     /// A failed cut is attempted at least ten times, and for a minute while a group has no leader. The client's
     /// deadline applies to each request, not to the whole call; one below 5 s shortens that minute in proportion.

@@ -1,6 +1,6 @@
 //! The `Backup` service, which takes one consistent cut across all shards (R6) and serves it in pages.
 //!
-//! - `coordinator` takes a cut by holding and then capturing all groups.
+//! - `coordinator` takes a cut by draining transactions, and then holding and capturing all groups.
 //! - `copies` is one node's part: its holds, and the files that it keeps until they are released or abandoned.
 //! - `pages` turns the rows of those files into replies.
 //! - `peers` reaches the other nodes.
@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use annulus_auth::{Caller, Requirement};
 use annulus_proto::convert::{header_of, status_of};
-use annulus_proto::v1;
 use annulus_proto::v1::backup_server::Backup;
+use annulus_proto::v1::{self, BackupAction};
 use annulus_runtime::OnEnd;
 use annulus_types::limits::{
     DEFAULT_DEADLINE, DEFAULT_HOLD_MS, MAX_DEADLINE, MAX_HOLD_MS, VALUE_BYTES,
@@ -39,6 +39,9 @@ use crate::serving::{Serving, ServingCell};
 
 /// The memory for a page: a chunk of a file or one longer row, and the encoded reply.
 const PAGE_BYTES: usize = 2 * VALUE_BYTES;
+
+/// A drain may take this many times as long as a hold, because a transaction needs several Raft rounds.
+const DRAIN_HOLDS: u32 = 3;
 
 /// The implementation of the `Backup` gRPC service.
 #[derive(Clone)]
@@ -100,7 +103,7 @@ impl BackupService {
             return Box::pin(self.peers.call(node, request, deadline, send)).await;
         }
         if request.stored
-            && request.action() == v1::BackupAction::Release
+            && request.action() == BackupAction::Release
             && self.copies.has(request.backup_id)
         {
             (self.on_stored)();
@@ -216,9 +219,12 @@ impl Backup for BackupService {
     ) -> Result<Response<v1::ControlBackupReply>, Status> {
         let deadline = deadline(&request);
         let caller = authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
-        // Only a coordinator may pause writes.
+        // Only a coordinator may pause writes or transactions.
         if caller.is_enforced()
-            && matches!(request.get_ref().action(), v1::BackupAction::Hold | v1::BackupAction::Cut)
+            && matches!(
+                request.get_ref().action(),
+                BackupAction::Drain | BackupAction::Hold | BackupAction::Cut
+            )
         {
             caller.check("backup", Requirement::Node).map_err(|error| status_of(&error))?;
         }

@@ -9,13 +9,15 @@
 //! - The view has every write acknowledged before *T*, because it follows a read grant that was requested after *T*.
 //! - The view has no write requested after *T*. Its last entry belongs to the leadership that was held, which began
 //!   before *T*, so no later leader contributed to it. That leadership has dequeued nothing since the hold began.
+//! - The views have each transaction completely or not at all. Its commit record exists from its first applied write
+//!   until all its writes are acknowledged, and no view has such a record.
 //! - A hold lapses by itself, because the batcher knows its end.
 //! - The views are exported to files, and slow readers get only the files (E2).
 //!
 //! # Failure
 //!
-//! A cut fails if its hold has lapsed or the leadership has changed. Dropping any of these types undoes it: writes
-//! resume, views close and files are deleted. Complete files survive a restart (`files`).
+//! A cut fails if its hold has lapsed, the leadership has changed or a group has a commit record. Dropping any of these
+//! types undoes it: writes resume, views close and files are deleted. Complete files survive a restart (`files`).
 
 mod files;
 
@@ -113,7 +115,8 @@ impl Hold {
     /// Captures every group and resumes its writes. Call this only after all groups of the cluster are held.
     ///
     /// # Errors
-    /// `DeadlineExceeded` if the hold has lapsed; `NotReady` if a leadership has changed or a replica has failed.
+    /// `DeadlineExceeded` if the hold has lapsed; `NotReady` if a leadership has changed, a replica has failed or a
+    /// transaction is partly applied.
     pub async fn cut(self) -> Result<Cut, Error> {
         let times_ms = self.groups.iter().map(|held| held.group.estimated_time_ms()).collect();
         let captures = self.groups.into_iter().map(|held| Box::pin(held.cut()));
@@ -163,6 +166,10 @@ impl HeldGroup {
             && !group.weaken.is(Weaken::CutUnderAnyLeader)
         {
             return Err(leader_changed(group.id()));
+        }
+        if machine.machine.has_partial_commit() {
+            let reason = format!("a transaction of group {} is still being applied", group.id());
+            return Err(Error::not_ready(reason));
         }
         // The next entry can already be replicated, because it is applied only after this call.
         let since_us = guard.since_us;

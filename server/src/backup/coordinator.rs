@@ -1,9 +1,11 @@
-//! One attempt to take a cut, in three rounds (R6).
+//! One attempt to take a cut, in four rounds (R6).
 //!
 //! 1. *Prepare* finds a leader with enough disk space for every group. Writes continue, so a dead or full node is found
 //!    before anything is paused. A node that leads nothing is not waited for.
-//! 2. *Hold* pauses the writes of all groups.
-//! 3. *Cut* captures the groups and resumes their writes.
+//! 2. *Drain* pauses new transactions and waits for the current ones, because a partly applied one fails the cut. Other
+//!    writes continue. Only nodes that asked for it in the first round take part, so older releases never see it.
+//! 3. *Hold* pauses the writes of all groups.
+//! 4. *Cut* captures the groups, and resumes writes and transactions.
 //!
 //! # Invariants
 //!
@@ -13,7 +15,7 @@
 //! # Failure
 //!
 //! Each leader checks its own hold and leadership, so a slow or dead coordinator can only make the attempt fail. After
-//! a failure the nodes are released. If that message is lost, holds lapse and copies expire.
+//! a failure the nodes are released. If that message is lost, drains and holds lapse and copies expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::BackupService;
+use super::{BackupService, DRAIN_HOLDS};
 use crate::serving::Serving;
 
 /// How long a node may take to prepare or release, in addition to the time on the network.
@@ -40,8 +42,8 @@ pub(super) struct Coordinator {
     id: u64,
     hold: Duration,
     deadline: Instant,
-    /// The groups that each node is asked to hold. Empty until every group has a leader.
-    leaders: Mutex<BTreeMap<NodeId, Vec<u64>>>,
+    /// Each leader's reply to *Prepare*, with the groups that it must hold. Empty until every group has a leader.
+    leaders: Mutex<BTreeMap<NodeId, v1::ControlBackupReply>>,
 }
 
 impl Coordinator {
@@ -58,7 +60,9 @@ impl Coordinator {
 
     pub(super) async fn take(&self) -> Result<v1::TakeBackupReply, Error> {
         *self.leaders.lock() = self.prepare().await?;
-        self.round(BackupAction::Hold, self.deadline.min(Instant::now() + self.hold)).await?;
+        let within = |limit| self.deadline.min(Instant::now() + limit);
+        self.round(BackupAction::Drain, within(self.hold * DRAIN_HOLDS)).await?;
+        self.round(BackupAction::Hold, within(self.hold)).await?;
         let cuts = self.round(BackupAction::Cut, self.deadline).await?;
         let write_pause_us = cuts.iter().map(|cut| cut.write_pause_us).max().unwrap_or_default();
         let mut shards: Vec<_> = cuts.into_iter().flat_map(|cut| cut.shards).collect();
@@ -72,7 +76,7 @@ impl Coordinator {
         Ok(v1::TakeBackupReply { cluster_id, backup_id: self.id, write_pause_us, shards })
     }
 
-    /// Ends the holds and drops the copies of a failed attempt.
+    /// Ends the drains and holds, and drops the copies of a failed attempt.
     pub(super) async fn release(&self) {
         if let Err(error) = self.round(BackupAction::Release, self.node_deadline()).await {
             tracing::debug!(%error, "failed to release a backup; it will expire");
@@ -84,7 +88,7 @@ impl Coordinator {
     }
 
     /// Returns the groups that each node leads.
-    async fn prepare(&self) -> Result<BTreeMap<NodeId, Vec<u64>>, Error> {
+    async fn prepare(&self) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
         let no_table = || Error::not_ready("this node has not received the routing table yet");
         let table = self.serving.tables.current().ok_or_else(no_table)?;
         let mut missing: BTreeSet<u64> = table.shards.iter().map(|shard| shard.group.0).collect();
@@ -96,9 +100,9 @@ impl Coordinator {
         let (mut leaders, mut failures) = (BTreeMap::new(), BTreeMap::new());
         while let Some((node, reply)) = replies.next().await {
             match reply {
-                Ok(v1::ControlBackupReply { mut groups, .. }) => {
-                    groups.retain(|group| missing.remove(group));
-                    leaders.extend((!groups.is_empty()).then_some((node, groups)));
+                Ok(mut reply) => {
+                    reply.groups.retain(|group| missing.remove(group));
+                    leaders.extend((!reply.groups.is_empty()).then_some((node, reply)));
                 }
                 Err(error) => drop(failures.insert(node, error)),
             }
@@ -109,15 +113,16 @@ impl Coordinator {
         Err(unprepared(&missing, &failures))
     }
 
-    /// Sends `action` to all leaders, and returns their replies if all succeed.
+    /// Sends `action` to all leaders that need it, and returns their replies if all succeed.
     async fn round(
         &self,
         action: BackupAction,
         deadline: Instant,
     ) -> Result<Vec<v1::ControlBackupReply>, Error> {
-        let leaders = self.leaders.lock().clone();
+        let mut leaders = self.leaders.lock().clone();
+        leaders.retain(|_, leader| action != BackupAction::Drain || leader.needs_drain);
         let asked =
-            leaders.into_iter().map(|(node, groups)| self.ask(node, action, groups, deadline));
+            leaders.into_iter().map(|(node, it)| self.ask(node, action, it.groups, deadline));
         let (mut replies, mut failures) = (Vec::new(), BTreeMap::new());
         for (node, reply) in join_all(asked).await {
             match reply {
@@ -125,7 +130,11 @@ impl Coordinator {
                 Err(error) => drop(failures.insert(node, error)),
             }
         }
-        if failures.is_empty() { Ok(replies) } else { Err(interrupted(&failures, self.hold)) }
+        if failures.is_empty() {
+            Ok(replies)
+        } else {
+            Err(interrupted(action, &failures, self.hold))
+        }
     }
 
     async fn ask(
@@ -172,11 +181,15 @@ fn unprepared(groups: &BTreeSet<u64>, failures: &BTreeMap<NodeId, Error>) -> Err
     Error::not_ready(reasons.join("; "))
 }
 
-/// The error for a failed hold or cut. It is `DeadlineExceeded` if a longer hold may help.
-fn interrupted(failures: &BTreeMap<NodeId, Error>, hold: Duration) -> Error {
+/// The error for a failed round. It is `DeadlineExceeded` if a longer hold may help.
+fn interrupted(action: BackupAction, failures: &BTreeMap<NodeId, Error>, hold: Duration) -> Error {
     if failures.values().all(|error| matches!(error.kind, ErrorKind::DeadlineExceeded { .. })) {
         let slow = list(failures.keys().map(|node| format!("node {node}")));
-        let stage = format!("waiting for {slow} with writes held for {} ms", hold.as_millis());
+        let stage = if action == BackupAction::Drain {
+            format!("waiting for the transactions on {slow} to finish; see `kvctl doctor`")
+        } else {
+            format!("waiting for {slow} with writes held for {} ms", hold.as_millis())
+        };
         return Error::refused(ErrorKind::DeadlineExceeded { stage });
     }
     Error::not_ready(failures.iter().map(reason).collect::<Vec<_>>().join("; "))
@@ -219,11 +232,16 @@ mod tests {
         let hold = Duration::from_millis(250);
         let mut failures = BTreeMap::from([(NodeId(2), late(NodeId(2)))]);
         let stage = "waiting for node 2 with writes held for 250 ms".to_owned();
-        assert_eq!(interrupted(&failures, hold).kind, ErrorKind::DeadlineExceeded { stage });
+        assert_eq!(
+            interrupted(BackupAction::Hold, &failures, hold).kind,
+            ErrorKind::DeadlineExceeded { stage }
+        );
+        let drain = interrupted(BackupAction::Drain, &failures, hold).to_string();
+        assert!(drain.contains("transactions on node 2"), "{drain}");
 
         failures.insert(NodeId(3), Error::not_ready("the node is unreachable"));
         let reasons = "node 2: no reply in time; node 3: the node is unreachable";
-        assert_eq!(interrupted(&failures, hold), Error::not_ready(reasons));
+        assert_eq!(interrupted(BackupAction::Cut, &failures, hold), Error::not_ready(reasons));
         let groups = BTreeSet::from([5, 7]);
         let reasons = format!("no leader is available for groups 5, 7; {reasons}");
         assert_eq!(unprepared(&groups, &failures), Error::not_ready(reasons));

@@ -1,4 +1,4 @@
-//! This node's part of each backup: first a hold, then a copy of the groups that it led at the cut.
+//! This node's part of each backup: first a drain and a hold, then a copy of the groups that it led at the cut.
 //!
 //! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2).
 //!
@@ -22,9 +22,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::hold_limit;
 use super::pages::{self, ShardReader};
+use super::{DRAIN_HOLDS, hold_limit};
+use crate::intents;
 use crate::serving::Serving;
+use crate::transactions::Paused;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_COPIES: usize = 16;
@@ -32,9 +34,10 @@ const MAX_COPIES: usize = 16;
 const MAX_EXPORT_WAIT: Duration = Duration::from_secs(1);
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The holds and copies of a node, by backup id.
+/// The drains, holds and copies of a node, by backup id.
 #[derive(Default)]
 pub struct Copies {
+    drains: Mutex<BTreeMap<u64, Paused>>,
     holds: Mutex<BTreeMap<u64, Hold>>,
     copies: Mutex<BTreeMap<u64, Arc<NodeCopy>>>,
 }
@@ -70,11 +73,16 @@ impl Copies {
             BackupAction::Prepare => {
                 self.check_room()?;
                 reply.groups = serving.host.cuts().prepare().await?.iter().map(|id| id.0).collect();
+                let groups = serving.host.groups();
+                reply.needs_drain =
+                    groups.iter().any(|it| it.machine_version() >= intents::MIN_VERSION);
             }
+            BackupAction::Drain => self.drain(serving, request).await?,
             BackupAction::Hold => self.hold(serving, request)?,
             BackupAction::Cut => return self.cut(serving, id).await,
             BackupAction::Renew => drop(self.touch(id)?),
             BackupAction::Release => {
+                self.drains.lock().remove(&id);
                 self.holds.lock().remove(&id);
                 if let Some(copy) = self.copies.lock().remove(&id) {
                     copy.released.notify_one();
@@ -96,6 +104,25 @@ impl Copies {
             return Ok(());
         }
         Err(Error::not_ready(format!("{MAX_COPIES} other backups are open; try again later")))
+    }
+
+    /// Keeps transactions paused for as long as the other nodes may need to drain and then to hold.
+    async fn drain(
+        self: &Arc<Self>,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+    ) -> Result<(), Error> {
+        let (id, limit) = (request.backup_id, hold_limit(request.hold_ms)? * (DRAIN_HOLDS + 1));
+        self.drains.lock().insert(id, serving.transactions.pause(limit));
+        let copies = Arc::clone(self);
+        serving.env.tasks.spawn("backup drain", OnEnd::Ignore, async move {
+            sleep(limit).await;
+            copies.drains.lock().remove(&id);
+        });
+        timeout(limit, serving.drain_transactions()).await.map_err(|_| {
+            let stage = "waiting for transactions to finish".to_owned();
+            Error::refused(ErrorKind::DeadlineExceeded { stage })
+        })
     }
 
     fn hold(
@@ -122,6 +149,8 @@ impl Copies {
         serving: &Serving,
         id: u64,
     ) -> Result<v1::ControlBackupReply, Error> {
+        // All groups are held by now, so a new transaction cannot reach any view.
+        self.drains.lock().remove(&id);
         let stage = "waiting for the coordinator".to_owned();
         let hold = self.holds.lock().remove(&id);
         let cut = hold.ok_or(Error::refused(ErrorKind::DeadlineExceeded { stage }))?.cut().await?;
@@ -138,7 +167,7 @@ impl Copies {
         );
 
         self.spawn(&serving.env.tasks, &serving.host, cut.files(id, shard_times_ms), Some(cut));
-        Ok(v1::ControlBackupReply { groups: Vec::new(), shards, write_pause_us })
+        Ok(v1::ControlBackupReply { shards, write_pause_us, ..Default::default() })
     }
 
     /// Starts the task that owns a copy. `cut` is `None` if an earlier process has written the files.

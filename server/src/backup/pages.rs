@@ -1,7 +1,7 @@
 //! Turns the snapshot rows of a cut into the messages of the `Backup` service.
 //!
 //! Only keys and their values are returned. Writers, leases and history belong to the cluster, and the expiry index
-//! follows from the TTLs.
+//! follows from the TTLs. Intents are left out too: a cut has no commit record, so none of them has committed.
 //!
 //! A key with a lease would outlive its owner after a restore, so backups leave it out. The shard's key count includes
 //! it, and clients check that count, so it is still sent, marked with version 0. Clients that do not know the mark
