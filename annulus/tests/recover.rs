@@ -96,10 +96,14 @@ async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_j
     assert!(preview["groups"][0]["last_write_ms"].is_u64(), "{preview}");
     let (code, done) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
     assert_eq!((code, &done["recovered"]), (0, &json!(true)), "{done}");
+    for view in [preview, done] {
+        assert!(view["warnings"][0].as_str().unwrap().contains("half applied"), "{view}");
+    }
     let client = cluster.client().await.unwrap();
     assert_serves_all_keys(&client).await;
     let (code, again) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
     assert_eq!((code, &again["groups"]), (0, &json!([])), "{again}");
+    assert_eq!(again["warnings"], json!([]));
 
     // Both the rebuilt groups and the rejection must survive a restart.
     cluster.kill(1).unwrap();

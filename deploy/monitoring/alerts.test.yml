@@ -536,3 +536,19 @@ tests:
             exp_annotations:
               summary: a has invalid certificate files, and may not start again.
               runbook: docs/operations/alerts.md#annuluscertificatereloadfailed
+
+  - name: a transaction stays unfinished, and another only briefly
+    interval: 1m
+    input_series:
+      - series: annulus_txn_oldest_age_seconds{job="annulus", instance="a"}
+        values: 10+60x2
+      - series: annulus_txn_oldest_age_seconds{job="annulus", instance="b"}
+        values: 1 4 30
+    alert_rule_test:
+      - alertname: AnnulusTransactionStuck
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: annulus, instance: a }
+            exp_annotations:
+              summary: A transaction on a has kept keys locked for 2m 10s.
+              runbook: docs/operations/alerts.md#annulustransactionstuck

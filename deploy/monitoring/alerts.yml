@@ -89,7 +89,7 @@ groups:
         expr: |
           max by (cluster, namespace, job, check, node) (
             annulus:findings{
-              check!~"node-down|link-down|no-leader|no-manager|certificate-expiry",
+              check!~"node-down|link-down|no-leader|no-manager|certificate-expiry|stuck-transaction",
               check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full"
             }
             unless annulus:findings{check="low-file-limit", severity="critical"}
@@ -205,6 +205,17 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail."
           runbook: docs/operations/alerts.md#annulusrequestsfailing
+
+      # Stays quiet if the usual cause has paged.
+      - alert: AnnulusTransactionStuck
+        expr: |
+          max by (cluster, namespace, job, instance) (annulus_txn_oldest_age_seconds) >= 5
+          unless on (cluster, namespace, job) ALERTS{alertname="AnnulusNoLeader", alertstate="firing"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "A transaction on {{ $labels.instance }} has kept keys locked for {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#annulustransactionstuck
 
       - alert: AnnulusOverloaded
         expr: |

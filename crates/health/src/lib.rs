@@ -3,7 +3,8 @@
 //! `kvctl status`, `doctor`, `node can-stop`, the console and the findings metric collect [`Sample`]s into
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
-//! for machines, `setup` for their configuration, `capacity` for load, and `shard_count` for the limits of growth.
+//! for machines, `setup` for their configuration, `capacity` for load, `transactions` for locked keys, and
+//! `shard_count` for the limits of growth.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -28,6 +29,7 @@ mod shard_count;
 #[cfg(test)]
 mod tests;
 mod text;
+mod transactions;
 
 pub use crate::capacity::Advice;
 pub use crate::cluster::{

@@ -72,6 +72,7 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
             "link-down" => format!("node {id} lacks a link"),
             "disk-full" => format!("the disk of node {id} is full"),
             "restore-incomplete" => "a restore is incomplete".to_owned(),
+            "stuck-transaction" => "a transaction is stuck".to_owned(),
             "certificate-expiry" => format!("a certificate of node {id} has expired"),
             other => other.to_owned(),
         };
@@ -90,7 +91,7 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
         (Verdict::Healthy, 0) => well.to_owned(),
         (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
         (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
-        (Verdict::Degraded, _) if has("restore-incomplete") => {
+        (Verdict::Degraded, _) if has("restore-incomplete") || has("stuck-transaction") => {
             format!("Every shard has a leader{reasons}.")
         }
         (Verdict::Degraded, _) if has("disk-full") => format!("All data can be read{reasons}."),

@@ -131,7 +131,17 @@ impl Diagnostics {
             last_backup_at_ms: self.last_backup.at_ms(),
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
             setup: Some(self.setup.facts()),
+            oldest_transaction: self.oldest_transaction(),
         }
+    }
+
+    fn oldest_transaction(&self) -> Option<v1::UnfinishedTransaction> {
+        let oldest = self.view.serving.peek()?.transactions.stats().oldest?;
+        Some(v1::UnfinishedTransaction {
+            age_ms: oldest.age.as_millis() as u64,
+            shard: oldest.shard.0,
+            waits_for_token: oldest.waits_for.0,
+        })
     }
 
     /// Omits links to nodes that have been removed.

@@ -47,6 +47,7 @@ impl Metrics {
         samples.process(&own)?;
         samples.security(&local.options, &self.authority)?;
         samples.manager(view)?;
+        samples.transactions(view)?;
         assessment.map_or(Ok(()), |assessment| samples.health(&local.env, &assessment))?;
         if let Some(host) = view.opening_host() {
             samples.replication(&host)?;
@@ -143,6 +144,37 @@ impl Samples {
             down.with_label_values(&[id]).set((record.state() == v1::NodeState::Down).into());
         }
         Ok(())
+    }
+
+    fn transactions(&self, view: &ClusterView) -> Result<()> {
+        let Some(serving) = view.serving.peek() else { return Ok(()) };
+        let stats = serving.transactions.stats();
+        for (name, help, value) in [
+            ("annulus_txn_commits_total", "Transactions that committed.", stats.commits),
+            (
+                "annulus_txn_failures_total",
+                "Transactions whose guard or increment failed.",
+                stats.failures,
+            ),
+            (
+                "annulus_txn_conflicts_total",
+                "Attempts aborted by a lock conflict.",
+                stats.conflicts,
+            ),
+            ("annulus_txn_waits_total", "Operations that waited for a locked key.", stats.waits),
+            (
+                "annulus_txn_resolved_total",
+                "Locks and commit records that were finished in the background.",
+                stats.resolved,
+            ),
+        ] {
+            self.counter(name, help, value)?;
+        }
+        let help = "Locks of transactions in the shards that this node leads.";
+        self.gauge("annulus_txn_locks", help, stats.locks as u64)?;
+        let help = "Age of the oldest unfinished transaction in the shards that this node leads.";
+        let age_us = stats.oldest.map_or(0, |oldest| oldest.age.as_micros() as u64);
+        self.seconds("annulus_txn_oldest_age_seconds", help, age_us)
     }
 
     fn storage(

@@ -21,7 +21,8 @@ use crate::output::{Answer, Format};
 pub const HELP: &str = "\
 Use this only if the data directories of the listed nodes are gone for good. Each group that has no majority
 without them is rebuilt from its newest surviving replica. Writes that no survivor has are lost, even if they were
-acknowledged. The lost data directories are rejected from then on; the nodes may rejoin with empty ones.
+acknowledged, and a transaction across shards can be left half applied. The lost data directories are rejected
+from then on; the nodes may rejoin with empty ones.
 
 If the manager has lost its majority too, first run `annulus init --adopt --force` on a surviving node.
 The command waits until the groups serve again; --timeout applies to each request. It is safe to repeat.
@@ -55,6 +56,8 @@ struct RecoverView {
     /// Whether the recovery also upgrades the state machine version.
     upgrades: bool,
     needs_allow_empty: bool,
+    /// Damage that the groups' entries do not show.
+    warnings: Vec<&'static str>,
     /// Whether this command completed a recovery.
     recovered: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -88,11 +91,13 @@ impl RecoverView {
             survivors: it.survivors,
             last_write_ms: Some(it.last_write_ms).filter(|ms| *ms != 0),
         };
+        let warnings = Vec::from_iter((!reply.groups.is_empty()).then_some(HALF_APPLIED));
         Self {
             lost: args.lost.clone(),
             groups: reply.groups.into_iter().map(group).collect(),
             upgrades: reply.upgrades,
             needs_allow_empty: reply.needs_allow_empty,
+            warnings,
             recovered: false,
             dry_run: args.consent.dry_run,
         }
@@ -197,6 +202,8 @@ async fn other_losses(client: &Client, lost: &[u32]) -> Option<String> {
     })
 }
 
+const HALF_APPLIED: &str = "Transactions across shards can be left half applied, also in shards that kept their \
+    majority. Check the data that they wrote, or restore a backup.";
 const REFILL: &str = "To get lost keys back from a backup, run `kvctl restore DEST --missing`.\n";
 const NO_COPY: &str =
     "some shards have no surviving copy: pass --allow-empty to recreate them without their keys";
@@ -281,6 +288,7 @@ fn consequences(view: &RecoverView) -> String {
             Never start the lost data directories again: together they could still serve clients.\n",
         ids(&view.lost)
     );
+    text.extend(view.warnings.iter().flat_map(|warning| [warning, "\n"]));
     let empty: usize = view.groups.iter().map(|it| it.empty_slices.len()).sum();
     if empty > 0 {
         text +=
@@ -338,6 +346,7 @@ mod tests {
         for part in ["2/1", "2023-11-14T22:13:20Z", "acknowledged", "--allow-empty", "downgrade"] {
             assert!(text.contains(part), "{part}: {text}");
         }
+        assert!(text.contains("half applied"), "{text}");
         assert!(text.contains("1 shards may survive only in a copy from before"), "{text}");
         let text = preview_text(&RecoverView::new(&args, v1::RecoverReply::default()));
         assert!(text.starts_with("Every group has a majority"), "{text}");
