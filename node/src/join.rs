@@ -16,6 +16,7 @@ use annulus_server::Shards;
 use annulus_server::backup::Copies;
 use annulus_server::kv::Serving;
 use annulus_server::leases::{self, Leases};
+use annulus_server::transactions::Transactions;
 use annulus_types::{ClusterId, Error, ErrorKind};
 use annulus_wal::{Wal, Writer};
 use parking_lot::Mutex;
@@ -127,6 +128,8 @@ impl HostStarter {
             tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
         }
         self.backups.inherit(&env.tasks, &host).await;
+        let forwarder =
+            || Arc::new(Forwarder::new(env, &host, &self.view.tables, options.memory.queues)) as _;
         // Start serving before any replica opens, so that an elected leader can always serve its group.
         let serving = Arc::new(Serving {
             env: env.clone(),
@@ -134,11 +137,20 @@ impl HostStarter {
             shards: Arc::clone(&self.store.shards),
             tables: Arc::clone(&self.view.tables),
             node: info.id,
-            forward: Arc::new(Forwarder::new(env, &host, &self.view.tables, options.memory.queues)),
+            forward: forwarder(),
             authority: Arc::clone(&self.authority),
             leases: Leases::default(),
+            transactions: Transactions::new(
+                Arc::clone(&self.store.shards),
+                options.memory.queues,
+                forwarder,
+            ),
         });
         self.view.serving.set(Arc::clone(&serving));
+        env.tasks.spawn_until_stop(
+            "transactions",
+            annulus_server::kv::resolve_transactions(Arc::clone(&serving)),
+        );
         env.tasks.spawn_until_stop("leases", leases::run(serving));
         env.tasks.spawn(
             "health",

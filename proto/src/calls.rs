@@ -63,6 +63,14 @@ macro_rules! for_each_call {
                 { Read, Leader, 3, cursor }
             get_key_lease(GetKeyLeaseRequest) -> GetKeyLeaseReply, GetKeyLease -> KeyLease
                 { Read, Leader, 3, key }
+            txn(TxnRequest) -> TxnReply, Txn -> Transacted
+                { Mutation, Leader, 4, items, guards }
+            txn_get(TxnGetRequest) -> TxnGetReply, TxnGet -> TxnRead
+                { Read, Leader, 4, keys }
+            txn_step(TxnStepRequest) -> TxnStepReply, TxnStep -> TxnStepped
+                { Control, Leader, 4, token }
+            expire(ExpireRequest) -> WriteReply, Expire -> Written
+                { Mutation, Leader, 4, key }
             ;
             multi_get(MultiGetRequest) -> MultiGetReply
                 { Read, Consistency, 1, keys }
@@ -167,46 +175,48 @@ pub trait Pipelined {
 
 /// A request field that selects a shard.
 trait KeyField {
-    fn keys(&self) -> &[Bytes];
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        std::iter::empty()
+    }
 
     fn token(&self) -> Token {
-        self.keys().first().map(|key| token_of(key)).unwrap_or_default()
+        self.keys().next().map(|key| token_of(key)).unwrap_or_default()
     }
 }
 
 impl KeyField for Bytes {
-    fn keys(&self) -> &[Bytes] {
-        std::slice::from_ref(self)
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        std::iter::once(self)
     }
 }
 
 impl KeyField for Vec<Bytes> {
-    fn keys(&self) -> &[Bytes] {
-        self
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.iter()
     }
 }
 
-impl KeyField for Option<v1::KeyRange> {
-    fn keys(&self) -> &[Bytes] {
-        &[]
+impl KeyField for Vec<v1::TxnItem> {
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.iter().map(|item| &item.key)
     }
 }
+
+impl KeyField for Vec<v1::TxnGuard> {
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.iter().map(|guard| &guard.key)
+    }
+}
+
+impl KeyField for Option<v1::KeyRange> {}
 
 impl KeyField for u32 {
-    fn keys(&self) -> &[Bytes] {
-        &[]
-    }
-
     fn token(&self) -> Token {
         Token(*self)
     }
 }
 
 impl KeyField for Option<v1::LeaseCursor> {
-    fn keys(&self) -> &[Bytes] {
-        &[]
-    }
-
     fn token(&self) -> Token {
         Token(self.as_ref().map_or(0, |cursor| cursor.token))
     }
@@ -214,10 +224,6 @@ impl KeyField for Option<v1::LeaseCursor> {
 
 /// A lease id. A malformed one is rejected wherever it is routed.
 impl KeyField for String {
-    fn keys(&self) -> &[Bytes] {
-        &[]
-    }
-
     fn token(&self) -> Token {
         self.parse().map(|lease: LeaseId| lease.token()).unwrap_or_default()
     }
@@ -246,7 +252,7 @@ macro_rules! specs {
                 &self,
                 mut visit: impl FnMut(&'static str, &Bytes) -> Result<(), E>,
             ) -> Result<(), E> {
-                $(self.$field.keys().iter().try_for_each(|key| visit(stringify!($field), key))?;)+
+                $(self.$field.keys().try_for_each(|key| visit(stringify!($field), key))?;)+
                 Ok(())
             }
 
@@ -336,6 +342,12 @@ impl Answer {
             Self::Lease(reply) => reply.receipt.as_ref(),
             Self::LeasesListed(reply) => reply.receipt.as_ref(),
             Self::KeyLease(reply) => reply.receipt.as_ref(),
+            Self::Transacted(reply) => reply.receipt.as_ref(),
+            Self::TxnRead(reply) => match reply.results.as_slice() {
+                [first, ..] => first.receipt.as_ref(),
+                [] => None,
+            },
+            Self::TxnStepped(reply) => reply.receipt.as_ref(),
             Self::Error(_) => None,
         }
     }

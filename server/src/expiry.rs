@@ -15,7 +15,8 @@
 //!
 //! # Invariants
 //!
-//! - A key has an index row if and only if its value has a deadline, and both hold the same deadline.
+//! - A key has an index row if and only if its value has a deadline, and both hold the same deadline. The exception is a
+//!   key of an intent, which has no row until the intent is finished (T1).
 //! - No row is earlier than the bound. Without a bound there are no rows. A bound that is not stale equals the earliest
 //!   deadline.
 //! - The bound can differ between replicas, for example after a restart, but expiry cannot: an entry that reaches the

@@ -3,7 +3,7 @@
 //! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`observer`).
 //! 2. `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
 //! 3. `write` proposes it to its group, or `multi` and `read` read its keys, or `scan` reads its range.
-//!    `lease` answers keep-alives, and checks the lease of a write first.
+//!    `lease` answers keep-alives, and checks the lease of a write first. `transactions` spans several shards.
 //! 4. If another node must execute it and the caller cannot route, `forward` sends it there.
 //!
 //! # Invariants
@@ -26,12 +26,14 @@ mod lease_lookup;
 mod metrics;
 mod multi;
 mod observer;
+mod pending_writes;
 mod pipeline;
 mod read;
 mod readers;
 mod scan;
 mod slow;
 mod trace;
+mod transactions;
 mod unary;
 mod write;
 
@@ -51,6 +53,7 @@ pub(crate) use self::readers::Readers;
 use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
+pub use self::transactions::resolve_transactions;
 pub use crate::forwarder::{Forward, Updates};
 pub use crate::serving::{Serving, ServingCell};
 

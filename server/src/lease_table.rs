@@ -19,7 +19,7 @@
 //! - Readers see the in-memory tables while an entry is being applied. The entry is committed, so that state is final.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, Range};
+use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, PREFIX_BYTES, Prefix, TABLE_HEADER, Table};
@@ -32,14 +32,12 @@ use parking_lot::Mutex;
 
 use crate::outcome::Undecodable;
 pub use crate::stored::LeaseKey;
-use crate::stored::{ShardHead, may_use, take_owner, unreadable};
+use crate::stored::{ShardHead, for_each_table_row, may_use, take_owner};
 
 /// How far a grant or an extension puts the limit beyond the lease's TTL.
 pub const LIMIT_SLACK_MS: u64 = 60_000;
 /// Changes are no longer tracked once this many have not been taken.
 const MAX_TRACKED_CHANGES: usize = 65_536;
-/// The number of rows per engine read while the tables are loaded.
-const PAGE: usize = 1_024;
 const ROW_VERSION: u8 = 1;
 
 /// The stored state of a lease.
@@ -131,11 +129,13 @@ impl LeaseTable {
     /// Reads a shard's leases and counts its leased keys.
     pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
         let mut tables = Tables::default();
-        for_each_row(engine, key::table_range(prefix, Table::Leases, &[]), |lease, row| {
+        for_each_table_row(engine, prefix, Table::Leases, |mut name, row| {
+            let lease = LeaseKey::decode(&mut name)?;
             tables.leases.insert(lease, Lease::decode(row)?);
             Ok(())
         })?;
-        for_each_row(engine, key::table_range(prefix, Table::LeasedKeys, &[]), |lease, row| {
+        for_each_table_row(engine, prefix, Table::LeasedKeys, |mut name, row| {
+            let lease = LeaseKey::decode(&mut name)?;
             *tables.used.entry(lease).or_default() += 1;
             (row[..] == [ROW_VERSION]).then_some(()).ok_or(Undecodable("lease index row"))
         })?;
@@ -264,24 +264,6 @@ impl LeaseTable {
         let data_key =
             |row: &[u8]| [&row[..PREFIX_BYTES], &row[TABLE_HEADER + LeaseKey::BYTES..]].concat();
         Ok(rows.iter().map(|(row, _)| data_key(row).into()).collect())
-    }
-}
-
-/// Visits the rows of a table whose keys start with a lease.
-fn for_each_row(
-    engine: &dyn Engine,
-    mut rest: Range<Bytes>,
-    mut visit: impl FnMut(LeaseKey, Bytes) -> Result<(), Undecodable>,
-) -> Result<(), EngineError> {
-    loop {
-        let page = engine.rows(rest.clone(), PAGE)?;
-        let next = page.get(PAGE - 1).map(|(last, _)| key::after(last));
-        for (name, row) in page {
-            let lease = LeaseKey::decode(&mut &name[TABLE_HEADER..]);
-            lease.and_then(|lease| visit(lease, row)).map_err(unreadable)?;
-        }
-        let Some(next) = next else { return Ok(()) };
-        rest.start = next;
     }
 }
 

@@ -7,12 +7,14 @@
 //! - [`writers`] deduplicates retried mutations.
 //! - [`history`] records changes for watches.
 //! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
+//! - [`intents`] is the replicated state of transactions, and [`transactions`] that of their coordinators.
 //!
 //! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
 pub mod backup;
 pub mod deadline;
 pub mod history;
+pub mod intents;
 pub mod kv;
 pub mod lease_table;
 pub mod leases;
@@ -22,6 +24,7 @@ pub mod routes;
 pub mod shards;
 pub mod stored;
 pub mod tables;
+pub mod transactions;
 pub mod watch;
 pub mod writers;
 

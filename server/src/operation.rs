@@ -5,8 +5,8 @@
 //! - `validate`, which checks the request and says what the node must do for it and how to build the reply;
 //! - for a call that goes through the log, an `Operation` with its encoding and its effect on the shard.
 //!
-//! A caller's operation can have wrappers. From the outside in, they are [`Owned`], [`Identified`], [`Fenced`] and
-//! [`Leased`].
+//! A caller's operation can have wrappers. From the outside in, they are [`Owned`], [`Identified`], [`Decide`],
+//! [`Fenced`] and [`Leased`].
 //!
 //! An encoded operation starts with a kind byte, and each module documents the rest. Integers are big-endian.
 //!
@@ -22,8 +22,10 @@ mod batch;
 mod cas;
 mod close_writer;
 mod create;
+mod decide;
 mod delete;
 mod end_lease;
+mod expire;
 mod extend_lease;
 mod fenced;
 mod fields;
@@ -41,12 +43,17 @@ pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
 mod owned;
+mod part;
+mod plan;
 mod purge;
 mod purge_lease;
 mod put;
 mod revoke_lease;
 pub(crate) mod scan_slices;
 mod subscribe;
+mod txn;
+mod txn_get;
+pub(crate) mod txn_step;
 
 use annulus_proto::calls::Pipelined;
 use annulus_proto::convert::Header;
@@ -57,7 +64,9 @@ use annulus_types::{ClusterId, Error, LeaseId, NamespaceId, Owner, ShardId, Toke
 use bytes::{Buf as _, Bytes, BytesMut};
 
 pub use self::batch::{Guard, Item};
+pub use self::decide::Decision;
 pub use self::fields::Expect;
+pub(crate) use self::plan::{Plan, Vote};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
 use crate::txn::{RowKey, Txn};
@@ -72,7 +81,7 @@ pub(crate) enum Scope<'a> {
     Key(NamespaceId, &'a Bytes),
     /// A mutation of several keys.
     Keys(NamespaceId, Vec<&'a Bytes>),
-    /// The writers (client sessions), leases or subscriptions of the shard that owns this key hash.
+    /// The writers (client sessions), leases, subscriptions or intents of the shard that owns this key hash.
     Shard(Token),
     /// `shards::apply` handles the operation itself: it creates a shard or wraps another operation.
     None,
@@ -80,12 +89,15 @@ pub(crate) enum Scope<'a> {
 
 /// An operation in the log.
 pub(crate) trait Operation: Sized {
-    /// Whether `apply` needs the key's current value parsed as a number. Otherwise only the key's metadata is loaded.
-    const READS_NUMBER: bool = false;
     /// The first state machine version that has the operation. Its row in the table of calls has the same number.
     const MIN_VERSION: u16 = 1;
 
     fn scope(&self) -> Scope<'_>;
+
+    /// Whether `apply` needs the keys' current values parsed as numbers. Otherwise only their metadata is loaded.
+    fn reads_number(&self) -> bool {
+        false
+    }
 
     /// Whether the operation can store more data, and is therefore rejected while a disk is full (N4).
     fn grows(&self) -> bool;
@@ -102,25 +114,33 @@ pub(crate) trait Operation: Sized {
     fn decode(kind: u8, input: &mut Bytes) -> Result<Self, Undecodable>;
 
     /// Applies the operation. `keys` are the engine keys for [`Self::scope`], in the same order, followed by
-    /// those that depend on the shard's state: the new key of an append, or the keys of a lease. Must be deterministic.
+    /// those that depend on the shard's state: the new key of an append, or the keys of a lease or an intent. Must be
+    /// deterministic.
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome;
 }
 
+/// The type of a variant of [`Op`]. Large operations are boxed, because every put is moved as an `Op`.
+macro_rules! stored {
+    ($name:ident) => { $name };
+    ($name:ident in $holder:ident) => { $holder<$name> };
+}
+
 macro_rules! operations {
-    ($($module:ident::$name:ident: $($kind:ident)|+,)+) => {
+    ($($module:ident::$name:ident $(in $holder:ident)?: $($kind:ident)|+,)+) => {
         $(pub use self::$module::$name;)+
 
         /// Any operation in the log.
         #[derive(Clone, Debug, PartialEq, Eq)]
-        pub enum Op { $($name($name)),+ }
+        pub enum Op { $($name(stored!($name $(in $holder)?))),+ }
 
         impl Op {
             pub(crate) fn reads_number(&self) -> bool {
-                match self.unfenced() { $(Self::$name(_) => $name::READS_NUMBER),+ }
+                match self.unfenced() { $(Self::$name(op) => op.reads_number()),+ }
             }
 
             pub(crate) fn min_version(&self) -> u16 {
-                match self { $(Self::$name(_) => $name::MIN_VERSION),+ }
+                let own = match self { $(Self::$name(_) => <stored!($name $(in $holder)?)>::MIN_VERSION),+ };
+                if let Self::Fenced(fenced) = self { own.max(fenced.op.min_version()) } else { own }
             }
 
             pub(crate) fn scope(&self) -> Scope<'_> {
@@ -147,7 +167,7 @@ macro_rules! operations {
             pub fn decode(mut input: Bytes) -> Result<Self, Undecodable> {
                 let kind = input.try_get_u8()?;
                 let op = match kind {
-                    $($($module::$kind)|+ => Self::$name($name::decode(kind, &mut input)?),)+
+                    $($($module::$kind)|+ => Self::$name(Operation::decode(kind, &mut input)?),)+
                     _ => return Err(Undecodable("operation kind")),
                 };
                 if input.has_remaining() { Err(Undecodable("operation")) } else { Ok(op) }
@@ -156,7 +176,7 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 25 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 32 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -181,6 +201,13 @@ operations! {
     end_lease::EndLease: KIND,
     revoke_lease::RevokeLease: KIND,
     purge_lease::PurgeLease: KIND,
+    txn::Transact in Box: KIND,
+    decide::Decide in Box: KIND,
+    txn_step::Prepare: PREPARE,
+    txn_step::Finish: FINISH,
+    txn_step::Resolve: RESOLVE,
+    txn_step::Forget: FORGET,
+    expire::Expire: KIND,
 }
 
 impl Op {
@@ -216,9 +243,13 @@ impl Op {
         (out.freeze(), version)
     }
 
-    /// The operation without its fence.
+    /// The operation without its decision and fence.
     pub(crate) fn unfenced(&self) -> &Self {
-        if let Self::Fenced(fenced) = self { &fenced.op } else { self }
+        match self {
+            Self::Decide(decide) => decide.op.unfenced(),
+            Self::Fenced(fenced) => &fenced.op,
+            _ => self,
+        }
     }
 
     /// The lease that a put or compare-and-swap attaches its key to.
@@ -253,9 +284,11 @@ impl Op {
         match self.scope() {
             Scope::Key(..) => 1,
             Scope::Keys(_, keys) => keys.len(),
-            Scope::Shard(_) | Scope::None => {
-                usize::from(matches!(self, Self::OpenWriter(_) | Self::GrantLease(_)))
-            }
+            Scope::Shard(_) | Scope::None => match self {
+                Self::Prepare(prepare) => prepare.part.items.len(),
+                Self::OpenWriter(_) | Self::GrantLease(_) => 1,
+                _ => 0,
+            },
         }
     }
 }
@@ -280,11 +313,13 @@ pub(crate) enum Work {
     },
 }
 
-/// A read of one shard that can be slow or have a large reply, and therefore runs as a task of its own.
+/// A read that can be slow or have a large reply, and therefore runs as a task of its own.
 #[derive(Clone, Debug)]
 pub(crate) enum Scan {
     Slices(scan_slices::SliceScan),
     Leases(list_leases::LeaseLookup),
+    /// The keys of a `TxnGet`.
+    Atomic(Vec<Bytes>),
 }
 
 impl Work {

@@ -19,6 +19,12 @@
 //!             14 u8: the lease table is full
 //!             15 u8: the writer table is full, and no writer is idle
 //!             16 u8: the stored outcomes are at their limit, and no writer is idle
+//!             17 u8: transacted | point | message Report
+//!             18 u8: blocked | takes lock u8 | token u32
+//!             19 u8: conflict | point
+//!             20 u8: the transaction has committed, but is not finished
+//!             21 u8: the intents are at their limit
+//!             22 u8: the key has a lease
 //! point       revision u64 | epoch u64 | shard time ms u64
 //! status      0 u8: applied | version u64 | revision u64 | has number u8 | number i64
 //!             1 u8: the condition failed
@@ -29,8 +35,15 @@
 //!
 //! Integers are big-endian. Outcomes are stored in writer tables, so a new layout needs a new kind.
 
-use annulus_types::{Epoch, Revision};
+mod report;
+
+use std::sync::Arc;
+
+use annulus_types::{Epoch, Revision, Token};
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use prost::Message as _;
+
+pub use self::report::Report;
 
 /// Stored bytes that cannot be decoded, with the name of the part that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +53,12 @@ pub struct Undecodable(pub &'static str);
 impl From<TryGetError> for Undecodable {
     fn from(_: TryGetError) -> Self {
         Self("a truncated record")
+    }
+}
+
+impl From<prost::DecodeError> for Undecodable {
+    fn from(_: prost::DecodeError) -> Self {
+        Self("a protobuf message")
     }
 }
 
@@ -75,7 +94,7 @@ pub enum MutationStatus {
 }
 
 /// The result of applying an operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The operation took effect, or had nothing to change.
     Done {
@@ -131,6 +150,19 @@ pub enum Outcome {
     LeaseEnded,
     /// The shard cannot hold more leases.
     LeasesFull,
+    /// A transaction or a `Prepare` was evaluated.
+    Transacted { report: Arc<Report>, at: Point },
+    /// The token is locked, and the leader proposes the operation again once it is free. Operations that would lock it
+    /// again go last.
+    Blocked { takes_lock: bool, token: Token },
+    /// The token is locked by an attempt with a higher priority (T3).
+    Conflict { at: Point },
+    /// The transaction has committed, but a participant may not have its writes yet (T4).
+    Unfinished,
+    /// The group cannot hold more intents.
+    IntentsFull,
+    /// The key's lease decides when it ends, so it cannot have a TTL.
+    HasLease,
 }
 
 const DONE: u8 = 0;
@@ -150,6 +182,12 @@ const LEASE_ENDED: u8 = 13;
 const LEASES_FULL: u8 = 14;
 const WRITERS_ACTIVE: u8 = 15;
 const RESULTS_FULL: u8 = 16;
+const TRANSACTED: u8 = 17;
+pub(crate) const BLOCKED: u8 = 18;
+const CONFLICT: u8 = 19;
+const UNFINISHED: u8 = 20;
+const INTENTS_FULL: u8 = 21;
+const HAS_LEASE: u8 = 22;
 
 const POINT_BYTES: usize = 24;
 
@@ -211,6 +249,12 @@ impl Outcome {
         Self::Done { version, revision, epoch, shard_time_ms }
     }
 
+    /// The id of the attempt, if this is the outcome of a committed transaction.
+    pub(crate) fn committed_by(&self) -> Option<u64> {
+        let Self::Transacted { report, .. } = self else { return None };
+        report.failure.is_none().then_some(report.attempt)
+    }
+
     /// The state of the shard for the receipt. `None` if the operation was rejected.
     pub(crate) fn point(&self) -> Option<Point> {
         match *self {
@@ -220,6 +264,8 @@ impl Outcome {
             Self::Counted { at, .. }
             | Self::OutOfBounds { at, .. }
             | Self::NotANumber { at }
+            | Self::Transacted { at, .. }
+            | Self::Conflict { at }
             | Self::Status { at, .. } => Some(at),
             Self::PreconditionFailed { .. }
             | Self::NotHere
@@ -232,7 +278,11 @@ impl Outcome {
             | Self::Fenced
             | Self::Forbidden
             | Self::LeaseEnded
-            | Self::LeasesFull => None,
+            | Self::LeasesFull
+            | Self::Blocked { .. }
+            | Self::Unfinished
+            | Self::IntentsFull
+            | Self::HasLease => None,
         }
     }
 
@@ -258,16 +308,24 @@ impl Outcome {
             | Self::Fenced
             | Self::Forbidden
             | Self::LeaseEnded
-            | Self::LeasesFull => 0,
-            Self::NotANumber { .. } => POINT_BYTES,
+            | Self::LeasesFull
+            | Self::Unfinished
+            | Self::IntentsFull
+            | Self::HasLease => 0,
+            Self::Blocked { .. } => 5,
+            Self::Transacted { report, .. } => {
+                let length = report.encoded_len();
+                POINT_BYTES + prost::length_delimiter_len(length) + length
+            }
+            Self::NotANumber { .. } | Self::Conflict { .. } => POINT_BYTES,
             Self::Status { status: MutationStatus::Applied { .. }, .. } => POINT_BYTES + 26,
             Self::Status { .. } => POINT_BYTES + 1,
         }
     }
 
     /// Appends the encoding to `out`.
-    pub(crate) fn encode_into(self, out: &mut BytesMut) {
-        match self {
+    pub(crate) fn encode_into(&self, out: &mut BytesMut) {
+        match *self {
             Self::Done { version, revision, epoch, shard_time_ms } => {
                 out.put_u8(DONE);
                 out.put_u64(version.0);
@@ -289,6 +347,22 @@ impl Outcome {
             Self::Forbidden => out.put_u8(FORBIDDEN),
             Self::LeaseEnded => out.put_u8(LEASE_ENDED),
             Self::LeasesFull => out.put_u8(LEASES_FULL),
+            Self::Unfinished => out.put_u8(UNFINISHED),
+            Self::IntentsFull => out.put_u8(INTENTS_FULL),
+            Self::HasLease => out.put_u8(HAS_LEASE),
+            Self::Transacted { ref report, at } => {
+                out.put_u8(TRANSACTED);
+                at.encode_into(out);
+                report.encode_length_delimited(out).expect("the buffer grows as needed");
+            }
+            Self::Blocked { takes_lock, token } => {
+                out.put_slice(&[BLOCKED, takes_lock.into()]);
+                out.put_u32(token.0);
+            }
+            Self::Conflict { at } => {
+                out.put_u8(CONFLICT);
+                at.encode_into(out);
+            }
             Self::Counted { number, at } => {
                 out.put_u8(COUNTED);
                 out.put_i64(number);
@@ -334,6 +408,18 @@ impl Outcome {
             FORBIDDEN => Self::Forbidden,
             LEASE_ENDED => Self::LeaseEnded,
             LEASES_FULL => Self::LeasesFull,
+            UNFINISHED => Self::Unfinished,
+            INTENTS_FULL => Self::IntentsFull,
+            HAS_LEASE => Self::HasLease,
+            TRANSACTED => Self::Transacted {
+                at: Point::take(&mut bytes)?,
+                report: Arc::new(Report::decode_length_delimited(&mut bytes)?),
+            },
+            BLOCKED => Self::Blocked {
+                takes_lock: bytes.try_get_u8()? == 1,
+                token: Token(bytes.try_get_u32()?),
+            },
+            CONFLICT => Self::Conflict { at: Point::take(&mut bytes)? },
             COUNTED => {
                 let number = bytes.try_get_i64()?;
                 Self::Counted { number, at: Point::take(&mut bytes)? }

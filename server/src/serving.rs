@@ -12,6 +12,7 @@ use crate::forwarder::Forward;
 use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
+use crate::transactions::Transactions;
 
 /// Everything that a node needs to serve requests. It exists once the node belongs to a cluster.
 pub struct Serving {
@@ -25,6 +26,7 @@ pub struct Serving {
     /// Decides what each caller may do.
     pub authority: Arc<Authority>,
     pub leases: Leases,
+    pub transactions: Transactions,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster.

@@ -37,6 +37,7 @@ mod split;
 mod state;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, Prefix};
@@ -58,6 +59,7 @@ use self::scan_pacer::ScanPacer;
 use self::state::ShardState;
 pub use crate::history::HistoryRead;
 pub use crate::lease_table::ShardLeases;
+use crate::outcome::{BLOCKED, Outcome};
 use crate::stored::{ShardHead, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
 
@@ -148,6 +150,8 @@ pub struct Shards {
     next_prefix: Mutex<u64>,
     deletions: PendingDeletions,
     pub(crate) scan_pacer: ScanPacer,
+    /// How often a read or write has waited for a transaction.
+    pub(crate) lock_waits: AtomicU64,
     weakened: Weakened,
 }
 
@@ -195,6 +199,7 @@ impl Shards {
             next_prefix,
             deletions,
             scan_pacer: ScanPacer::default(),
+            lock_waits: AtomicU64::new(0),
             weakened,
         }))
     }
@@ -489,6 +494,25 @@ impl Machine for ShardMachine {
         if !created.is_empty() {
             self.shards.add(created);
         }
+    }
+
+    fn parks(&self, reply: &[u8]) -> bool {
+        let is_blocked = reply.first() == Some(&BLOCKED);
+        if is_blocked {
+            self.shards.lock_waits.fetch_add(1, Ordering::Relaxed);
+        }
+        is_blocked
+    }
+
+    fn still_blocks(&self, shard: ShardId, reply: &Bytes) -> bool {
+        let Ok(Outcome::Blocked { token, .. }) = Outcome::decode(reply.clone()) else {
+            return false;
+        };
+        self.applied.lock().states.get(&shard).is_some_and(|state| state.intents.is_locked(token))
+    }
+
+    fn has_partial_commit(&self) -> bool {
+        self.applied.lock().states.values().any(|state| state.intents.has_records())
     }
 
     fn hosted(&self) -> Vec<ShardId> {

@@ -12,15 +12,16 @@
 //! value, and is verified whenever the value is read. Reads report the deadline but do not enforce it: a key exists
 //! until an entry expires it (W5).
 
-use annulus_engine::key::Prefix;
+use annulus_engine::key::{self, Prefix, TABLE_HEADER, Table};
+use annulus_engine::{Engine, EngineError};
 use annulus_types::{ClusterId, Epoch, LeaseId, Owner, Revision, Token};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::outcome::Undecodable;
 
 /// Turns a decoding failure into an engine error, which stops the replica.
-pub(crate) fn unreadable(error: impl std::fmt::Display) -> annulus_engine::EngineError {
-    annulus_engine::EngineError::Failed { action: "read a shard", reason: error.to_string() }
+pub(crate) fn unreadable(error: impl std::fmt::Display) -> EngineError {
+    EngineError::Failed { action: "read a shard", reason: error.to_string() }
 }
 
 const HEAD_VERSION: u8 = 1;
@@ -226,6 +227,26 @@ impl ExpiryRow {
             return Err(Undecodable("expiry index row"));
         }
         Ok(Self { bytes: bytes.get_u64() })
+    }
+}
+
+/// Visits the rows of one of a shard's tables, each with the rest of its key.
+pub(crate) fn for_each_table_row(
+    engine: &dyn Engine,
+    prefix: Prefix,
+    table: Table,
+    mut visit: impl FnMut(&[u8], Bytes) -> Result<(), Undecodable>,
+) -> Result<(), EngineError> {
+    const PAGE: usize = 1_024;
+    let mut rest = key::table_range(prefix, table, &[]);
+    loop {
+        let page = engine.rows(rest.clone(), PAGE)?;
+        let next = page.get(PAGE - 1).map(|(last, _)| key::after(last));
+        for (name, row) in page {
+            visit(&name[TABLE_HEADER..], row).map_err(unreadable)?;
+        }
+        let Some(next) = next else { return Ok(()) };
+        rest.start = next;
     }
 }
 

@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use crate::expiry::{DueKey, ExpiryIndex};
 use crate::history::{Change, History};
+use crate::intents::{Attempt, IntentTable};
 use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{LeaseKey, ShardHead, Value};
@@ -63,6 +64,9 @@ pub(crate) struct Txn<'a> {
     pub(crate) deadlines: &'a mut ExpiryIndex,
     pub(crate) history: &'a mut History,
     pub(crate) leases: &'a mut LeaseTable,
+    pub(crate) intents: &'a mut IntentTable,
+    /// The stored value of the key whose TTL the operation changes.
+    pub(crate) old_value: Option<Value>,
     /// The current state of every key that the log entry touches; `None` if the key does not exist.
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
@@ -129,17 +133,57 @@ impl Txn<'_> {
         self.remove_row(key.bytes.clone(), self.get(key), Change::Delete);
     }
 
+    /// The outcome of an operation that cannot run because `token` is locked. An attempt that `holds` other locks waits
+    /// only for a lower priority (T3).
+    pub(crate) fn obstacle(
+        &self,
+        token: Token,
+        holds: Option<Attempt>,
+        takes_lock: bool,
+    ) -> Option<Outcome> {
+        self.intents.is_locked(token).then(|| match (holds, self.intents.get(token)) {
+            (Some(own), Some(other)) if own < other.attempt => {
+                Outcome::Conflict { at: self.point() }
+            }
+            _ => Outcome::Blocked { takes_lock, token },
+        })
+    }
+
+    /// The stored outcome of a mutation, unless it is a transaction that has yet to reach all participants (T4).
+    pub(crate) fn replay(&self, stored: Outcome) -> Outcome {
+        let is_unfinished =
+            stored.committed_by().is_some_and(|attempt| self.intents.has_record(attempt));
+        if is_unfinished { Outcome::Unfinished } else { stored }
+    }
+
+    /// Suspends or resumes the expiry of keys, which keep their deadlines (T1).
+    pub(crate) fn set_expiring(&mut self, keys: &[RowKey], expires: bool) {
+        for key in keys {
+            let Some(state) = self.get(key).filter(|state| state.deadline_ms != 0) else {
+                continue;
+            };
+            if expires {
+                self.deadlines.set(&key.bytes, state.deadline_ms, state.value_bytes, self.batch);
+            } else {
+                self.deadlines.clear(&key.bytes, state.deadline_ms, self.batch);
+            }
+        }
+    }
+
     /// Stores a lease whose home is this shard, or ends it if `lease` is `None`.
     pub(crate) fn set_lease(&mut self, id: LeaseKey, lease: Option<Lease>) {
         self.leases.set(self.head.prefix, id, lease, self.batch);
     }
 
     /// Deletes those of `keys` that are still attached to an ended lease, under one revision. Returns their number.
+    /// Locked keys are left to a later purge (T1).
     pub(crate) fn purge_lease(&mut self, lease: LeaseKey, keys: &[RowKey]) -> i64 {
         let mut deleted = 0;
         for key in keys {
             let state = self.get(key);
-            if state.is_some_and(|state| state.lease == Some(lease)) {
+            if state.is_some_and(|state| state.lease == Some(lease))
+                && !self.intents.is_locked(key.token)
+            {
                 if deleted == 0 {
                     self.advance_revision();
                 }

@@ -96,7 +96,7 @@ const MAX_EVICTIONS: usize = 64;
 
 /// Distinguishes different requests with the same operation id. It is murmur3 (x64, 128 bits, seed 0).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestHash(u128);
+pub struct RequestHash(pub(crate) u128);
 
 impl RequestHash {
     /// The hash of an encoded mutation.
@@ -109,7 +109,7 @@ impl RequestHash {
 }
 
 /// How to handle a mutation with an operation id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Execute the mutation and [record](Writers::record) its outcome.
     Fresh,
@@ -131,7 +131,7 @@ pub enum Rejection {
 }
 
 /// The result of looking up a sequence number in the writer table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The mutation was executed with this outcome.
     Executed(Outcome),
@@ -195,14 +195,19 @@ impl Writers {
             .is_some_and(|(used, id)| now_ms.saturating_sub(used) >= MIN_IDLE_MS && self.close(id))
     }
 
+    /// Only the results of transactions are large enough to reach the size limit first.
+    fn has_result_room(&self) -> bool {
+        self.slots < MAX_SLOTS && self.result_bytes < SHARD_RESULT_BYTES
+    }
+
     /// Evicts writers other than `spared` while the outcomes are at their limit. Returns whether they are below it.
     pub fn make_result_room(&mut self, now_ms: u64, spared: Option<Revision>) -> bool {
         for _ in 0..MAX_EVICTIONS {
-            if self.slots < MAX_SLOTS || !self.evict(now_ms, spared) {
+            if self.has_result_room() || !self.evict(now_ms, spared) {
                 break;
             }
         }
-        self.slots < MAX_SLOTS
+        self.has_result_room()
     }
 
     /// Makes room for the outcome or block of `id`, and returns whether there is room. A writer's two lowest
@@ -212,7 +217,7 @@ impl Writers {
             let lowest = writer.lowest_unacked.max(id.lowest_unacked);
             id.seq.saturating_sub(lowest) < 2 || writer.slot(id.seq).is_some()
         };
-        self.slots < MAX_SLOTS
+        self.has_result_room()
             || self.writers.get(&id.writer).is_none_or(needs_none)
             || self.make_result_room(now_ms, Some(id.writer))
     }
@@ -289,7 +294,7 @@ impl Writers {
             return Lookup::Settled;
         }
         match writer.slot(seq) {
-            Some(Slot::Result { outcome, .. }) => return Lookup::Executed(*outcome),
+            Some(Slot::Result { outcome, .. }) => return Lookup::Executed(outcome.clone()),
             Some(Slot::Blocked) => return Lookup::NotApplied,
             None => {}
         }

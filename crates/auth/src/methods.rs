@@ -79,7 +79,8 @@ fn kv(method: &str) -> Option<Requirement> {
     Some(match method {
         "Put" | "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "Delete" | "Cas"
         | "Incr" | "IncrWithTtl" | "Append" | "Batch" | "DeleteRange" | "Purge" | "Pipeline"
-        | "GetKeyLease" => Requirement::Keys,
+        | "GetKeyLease" | "Txn" | "TxnGet" | "Expire" => Requirement::Keys,
+        "TxnStep" => Requirement::Node,
         "OpenWriter" | "CloseWriter" | "OpStatus" | "GrantLease" | "KeepAlive" | "InspectLease"
         | "RevokeLease" | "ListLeases" => Requirement::AnyWrite,
         // A shard's revision is shared by all of its keys.

@@ -85,6 +85,23 @@ pub trait Machine: Send + Sync + 'static {
         None
     }
 
+    /// Whether `reply` says that its operation has to wait. The leader asks once per reply. It then parks the operation
+    /// instead of answering it, and reports it as not applied if it gives up.
+    fn parks(&self, _reply: &[u8]) -> bool {
+        false
+    }
+
+    /// Whether the operations that were parked with `reply` must keep waiting. Those that are released together are
+    /// proposed again in the order of their replies, and then of their arrival.
+    fn still_blocks(&self, _shard: ShardId, _reply: &Bytes) -> bool {
+        false
+    }
+
+    /// Whether the state includes a commit that another group may not have applied, which would tear a cut (R6).
+    fn has_partial_commit(&self) -> bool {
+        false
+    }
+
     /// The group's shards, in ascending order. A machine without shards cannot be split.
     fn hosted(&self) -> Vec<ShardId> {
         Vec::new()

@@ -26,6 +26,17 @@ pub const NODE_QUEUED_READS: usize = 4_096;
 pub const BATCH_ITEMS: usize = 1_000;
 /// The maximum total size of the keys and values in a batch, including its guards.
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
+/// The maximum number of items in a transaction, and also of its guards and of the keys in an atomic read.
+pub const TXN_KEYS: usize = 1_000;
+/// The maximum total size of the keys and values in a transaction, including its guards.
+pub const TXN_BYTES: usize = 4 * 1024 * 1024;
+/// The maximum number of increments in a transaction that asks for results.
+pub const TXN_SUMS: usize = 100;
+/// The maximum total size of the values in an atomic read.
+pub const TXN_GET_BYTES: usize = 3 * 1024 * 1024;
+/// A group prepares no more transactions once their intents reach this size. Changing it requires a new state machine
+/// version (W8).
+pub const GROUP_INTENT_BYTES: usize = 32 * 1024 * 1024;
 /// Limits how far a writer (client session) may run ahead of its oldest unacknowledged operation:
 /// `seq - lowest_unacked` must be below this (W3). This limit and the next six affect how log entries are applied, so
 /// changing one requires a new state machine version (W8).

@@ -7,9 +7,9 @@
 use std::fmt;
 
 use crate::limits::{
-    GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS, GROUP_SHARED_WRITERS, NODE_QUEUED_READS,
-    PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES, SHARD_RESULT_BYTES, SHARD_WRITERS, WRITER_IDLE,
-    WRITER_MIN_IDLE,
+    GROUP_INTENT_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS, GROUP_SHARED_WRITERS,
+    NODE_QUEUED_READS, PIPELINE_BYTES, PIPELINE_CALLS, SHARD_LEASES, SHARD_RESULT_BYTES,
+    SHARD_WRITERS, WRITER_IDLE, WRITER_MIN_IDLE,
 };
 use crate::{Error, ErrorKind};
 
@@ -43,6 +43,10 @@ pub enum Limit {
     ActiveWriters,
     /// The results that one shard stores for recently used writers.
     StoredResults,
+    /// The time and the room for calls that wait for a key that a transaction has locked.
+    LockedKey,
+    /// The memory for transactions in progress.
+    Transactions,
 }
 
 impl Limit {
@@ -60,6 +64,8 @@ impl Limit {
         (Self::ShardWriters, "shard_writers"),
         (Self::ActiveWriters, "active_writers"),
         (Self::StoredResults, "stored_results"),
+        (Self::LockedKey, "locked_key"),
+        (Self::Transactions, "transactions"),
     ];
 
     /// Returns the name used on the wire and in JSON.
@@ -143,6 +149,18 @@ impl fmt::Display for Limit {
                 f,
                 "the shard is at its limit of {results_mib} MiB of unacknowledged results from the last {min_idle_s} \
                  s; keep fewer writes in flight, and close clients"
+            ),
+            Self::LockedKey => write!(
+                f,
+                "transactions kept a key locked until the deadline, or the group is at its limit of {} waiting \
+                 writes; run fewer transactions on the same keys or tags, and check `kvctl doctor` for a stuck one",
+                GROUP_QUEUE_OPERATIONS / 4
+            ),
+            Self::Transactions => write!(
+                f,
+                "transactions in progress are at their limit of 1/8 of `memory` per node, or {} MiB per group; keep \
+                 fewer or smaller transactions in flight",
+                GROUP_INTENT_BYTES >> 20
             ),
         }
     }

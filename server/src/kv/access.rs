@@ -46,6 +46,17 @@ impl Restricted for Call {
                 keys(Access::Write, &batch.keys)?;
                 keys(Access::Read, &batch.guard_keys)
             }
+            Self::Txn(txn) => {
+                txn.guards.iter().try_for_each(|guard| key(Access::Read, &guard.key))?;
+                txn.items.iter().try_for_each(|item| {
+                    let reads = txn.results || item.kind() == v1::TxnKind::Incr;
+                    key(if reads { Access::ReadWrite } else { Access::Write }, &item.key)
+                })
+            }
+            Self::TxnGet(get) => keys(Access::Read, &get.keys),
+            // `admit` requires a node, even without a policy.
+            Self::TxnStep(_) => Ok(()),
+            Self::Expire(expire) => key(Access::ReadWrite, &expire.key),
             Self::Purge(purge) => keys(Access::ReadWrite, &purge.keys),
             Self::Advance(_) => caller.check(name, Requirement::WriteAll),
             // Whether a page is refused tells on which side of the cursor an unreadable key is.

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_auth::{Access, Caller};
+use annulus_auth::{Access, Caller, Requirement};
 use annulus_proto::calls::{CallSpec, KvRequest as _};
 use annulus_proto::convert::{Header, op_for, shared_header_of};
 use annulus_proto::v1;
@@ -22,8 +22,9 @@ use tokio::time::Instant;
 use super::access::Restricted;
 use super::audit::Notable;
 use crate::deadline::working_limit;
+use crate::intents;
 use crate::leases::Query;
-use crate::operation::{self, BuildAnswer, Scan, Work};
+use crate::operation::{self, BuildAnswer, Op, Plan, Scan, Work};
 use crate::writers::OpId;
 
 /// The header, caller and deadline of a call.
@@ -78,6 +79,15 @@ pub(super) enum Admitted {
     Scan(Box<Scan>),
     Lease(Query),
     Write(Write),
+    /// The write has no body, because each attempt encodes its own.
+    Transaction(Write, Distributed),
+}
+
+/// A mutation with several tokens, its operation id, and the owner of that id's writer.
+pub(super) struct Distributed {
+    pub(super) plan: Box<Plan>,
+    pub(super) id: Option<OpId>,
+    pub(super) owner: Option<Owner>,
 }
 
 /// A call that goes through the log.
@@ -97,9 +107,37 @@ pub(super) struct Write {
     /// The caller, if the shard may refuse it as the owner of a writer or lease. Used for the audit log.
     pub(super) claimant: Option<Caller>,
     pub(super) notable: Option<Box<Notable>>,
+    /// The attempt that a `Resolve` asks about.
+    pub(super) resolves: Option<u64>,
     /// The encoded operation.
     pub(super) body: Bytes,
     pub(super) answer: BuildAnswer,
+}
+
+impl Write {
+    /// A write by the node itself.
+    pub(super) fn new(
+        spec: &'static CallSpec,
+        token: Token,
+        op: &Op,
+        body: Bytes,
+        answer: BuildAnswer,
+    ) -> Self {
+        Self {
+            spec,
+            token,
+            scattered: op.scattered_tokens(),
+            shard: None,
+            grows: op.grows(),
+            lease: None,
+            version: spec.min_machine_version,
+            claimant: None,
+            notable: None,
+            resolves: if let Op::Resolve(resolve) = op { Some(resolve.attempt.id) } else { None },
+            body,
+            answer,
+        }
+    }
 }
 
 /// Checks what all calls have in common: the operation id, the key lengths, and the caller's rights and rate limit.
@@ -137,6 +175,10 @@ pub(super) fn admit(
 ) -> Result<Admitted, Error> {
     let id = check(context, op, &call)?;
     let spec = call.spec();
+    if matches!(call, Call::TxnStep(_)) {
+        // A pipelined call has not passed the check of its method.
+        context.caller.check(spec.name, Requirement::Node)?;
+    }
     let token = spec.effect.uses_log().then(|| call.token());
     let list_revoked = matches!(&call, Call::InspectLease(inspect) if inspect.list_revoked);
     let owner = match &call {
@@ -156,23 +198,25 @@ pub(super) fn admit(
             // Clients decide whether to retry from `spec.effect`, so a wrong value could apply a mutation twice.
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
             let token = token.expect("the call spec and the operation agree on `is_mutation`");
-            let (body, version) = op.encode_for(id, token, owner);
+            let plan = Plan::of(&op, token);
+            let (body, version) = match plan {
+                Some(_) => (Bytes::new(), intents::MIN_VERSION),
+                None => op.encode_for(id, token, owner),
+            };
             let claimant = owner.map(|_| context.caller.clone());
             let lease = op.attached_lease().map(|lease| lease.id(cluster));
-            let (scattered, grows) = (op.scattered_tokens(), op.grows());
-            Admitted::Write(Write {
-                spec,
-                token,
-                scattered,
+            let write = Write {
                 shard,
-                grows,
                 lease,
                 version,
                 claimant,
                 notable,
-                body,
-                answer,
-            })
+                ..Write::new(spec, token, &op, body, answer)
+            };
+            match plan {
+                Some(plan) => Admitted::Transaction(write, Distributed { plan, id, owner }),
+                None => Admitted::Write(write),
+            }
         }
     })
 }

@@ -17,7 +17,7 @@ use crate::weaken::Weakened;
 /// The requested keys of one shard.
 pub(super) struct ShardKeys {
     pub(super) shard: Arc<Shard>,
-    keys: Vec<Bytes>,
+    pub(super) keys: Vec<Bytes>,
     /// The minimum revision for a session read, or 0 in other modes.
     pub(super) seen: Revision,
 }

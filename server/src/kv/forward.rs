@@ -36,6 +36,7 @@ pub(super) async fn forward(
         Answer::Found(found) => charge.add(found.value.len())?,
         Answer::Scanned(read) => charge.add(read.size())?,
         Answer::LeasesListed(page) => charge.add(prost::Message::encoded_len(page))?,
+        Answer::TxnRead(read) => charge.add(prost::Message::encoded_len(read))?,
         Answer::KeyLease(found) => charge.add(found.value.len())?,
         _ => {}
     }

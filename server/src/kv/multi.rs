@@ -53,6 +53,15 @@ pub(super) enum Part {
     Leased(Vec<(GroupKeys, Proof)>),
     /// One group whose replica must first check that it is fresh enough for the read.
     Single(GroupKeys),
+    /// Keys of one shard that must wait for a transaction (T4).
+    Locked(GroupKeys),
+}
+
+/// What waits together with a key that a transaction is writing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unit {
+    Key,
+    Shard,
 }
 
 /// The positions of a shard's keys in the request, and the result of reading them.
@@ -110,7 +119,7 @@ impl KvService {
     ) -> Vec<ShardResult> {
         let room = &Mutex::new(room);
         let scope = ReadScope { readers: &self.readers, serving, context, room, charge };
-        let (parts, unroutable) = plan(serving, &context.header, keys);
+        let (parts, unroutable) = plan(serving, &context.header, keys, Unit::Shard);
         let answers = join_all(parts.iter().map(|part| read_part(scope, part, keys))).await;
         let read =
             parts.into_iter().flat_map(Part::into_positions).zip(answers.into_iter().flatten());
@@ -127,6 +136,7 @@ pub(super) fn plan(
     serving: &Serving,
     header: &Header,
     keys: &[Bytes],
+    unit: Unit,
 ) -> (Vec<Part>, Vec<Unroutable>) {
     let mut groups: BTreeMap<GroupId, GroupKeys> = BTreeMap::new();
     let mut unroutable = Vec::new();
@@ -151,7 +161,7 @@ pub(super) fn plan(
             Err(error) => unroutable.push((positions.to_vec(), error)),
         }
     }
-    (partition(serving, header, groups.into_values()), unroutable)
+    (partition(serving, header, groups.into_values(), keys, unit), unroutable)
 }
 
 /// The shard and token of each key.
@@ -172,14 +182,19 @@ fn partition(
     serving: &Serving,
     header: &Header,
     groups: impl Iterator<Item = GroupKeys>,
+    keys: &[Bytes],
+    unit: Unit,
 ) -> Vec<Part> {
     let may_use_lease = header.consistency == Consistency::Linearizable && !header.strict;
     let (mut leased, mut parts) = (Vec::new(), Vec::new());
-    for group_keys in groups {
-        match Some(&group_keys.group)
-            .filter(|_| may_use_lease)
-            .and_then(|it| Proof::from_lease(serving, it))
-        {
+    for mut group_keys in groups {
+        let proof = may_use_lease.then(|| Proof::from_lease(serving, &group_keys.group)).flatten();
+        // This must follow the proof, because a leased part is not checked again.
+        if header.consistency == Consistency::Linearizable {
+            group_keys.split_off_locked(serving, keys, unit, &mut parts);
+        }
+        match proof {
+            _ if group_keys.shards.is_empty() => {}
             Some(proof) => leased.push((group_keys, proof)),
             None => parts.push(Part::Single(group_keys)),
         }
@@ -188,6 +203,39 @@ fn partition(
         parts.push(Part::Leased(leased));
     }
     parts
+}
+
+impl GroupKeys {
+    /// Moves the keys that must wait for a transaction to parts of their own.
+    fn split_off_locked(
+        &mut self,
+        serving: &Serving,
+        keys: &[Bytes],
+        unit: Unit,
+        parts: &mut Vec<Part>,
+    ) {
+        self.shards.retain(|id, (shard, positions)| {
+            let locked = serving.shards.with_intents(shard, |feed| {
+                let in_progress = feed.borrow();
+                let is_written =
+                    |position: &usize| in_progress.writer_of(&keys[*position]).is_some();
+                match unit {
+                    Unit::Key => {
+                        positions.extract_if(.., |it| is_written(it)).map(|it| vec![it]).collect()
+                    }
+                    Unit::Shard if positions.iter().any(is_written) => {
+                        vec![std::mem::take(positions)]
+                    }
+                    Unit::Shard => Vec::new(),
+                }
+            });
+            for positions in locked.unwrap_or_else(|| vec![std::mem::take(positions)]) {
+                let shards = BTreeMap::from([(*id, (Arc::clone(shard), positions))]);
+                parts.push(Part::Locked(Self { group: Arc::clone(&self.group), shards }));
+            }
+            !positions.is_empty()
+        });
+    }
 }
 
 /// Reads a part. Returns one result per shard, in the order of [`Part::into_positions`].
@@ -205,7 +253,7 @@ pub(super) async fn read_part(
         requests.collect::<Vec<_>>()
     };
     match part {
-        Part::Single(group_keys) => {
+        Part::Single(group_keys) | Part::Locked(group_keys) => {
             GroupRead { scope, group: Arc::clone(&group_keys.group) }
                 .run(&requests_of(group_keys))
                 .await
@@ -228,7 +276,7 @@ impl Part {
     /// For each shard, the positions of its keys in the request.
     pub(super) fn into_positions(self) -> impl Iterator<Item = Vec<usize>> {
         let groups = match self {
-            Self::Single(group_keys) => vec![group_keys],
+            Self::Single(group_keys) | Self::Locked(group_keys) => vec![group_keys],
             Self::Leased(groups) => groups.into_iter().map(|(group_keys, _)| group_keys).collect(),
         };
         groups

@@ -2,7 +2,7 @@
 //!
 //! Polling the reply stream does all the work. Each poll admits the calls that have arrived, proposes their writes in
 //! one batch per group, starts their reads, and returns the answers that are ready. Only a call that waits for a
-//! disk or a lease gets a task. A client that does not read its answers is not read from.
+//! disk, a lock or another shard gets a task. A client that does not read its answers is not read from.
 //!
 //! # Invariants
 //!
@@ -14,9 +14,9 @@
 //! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
-mod leases;
 mod outbox;
 mod reads;
+mod remote;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -40,9 +40,9 @@ use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::{Status, Streaming};
 
-use self::leases::{HeldWrite, LeaseJobs, LeaseResult};
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
+use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
 use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
@@ -101,7 +101,7 @@ pub struct Pipeline {
     outbox: Arc<WriteOutbox>,
     writes: Slab<(OpenCall, PendingWrite)>,
     reads: Reads<OpenCall>,
-    leases: LeaseJobs<OpenCall>,
+    remote: RemoteJobs<OpenCall>,
     open_calls: usize,
     open_bytes: usize,
     /// The unsent replies. The last reply of a read job carries the memory reservation for all of the job's values.
@@ -133,7 +133,7 @@ impl Pipeline {
             outbox: Arc::default(),
             writes: Slab::new(),
             reads: Reads::new(service.clone(), budget.clone()),
-            leases: LeaseJobs::new(),
+            remote: RemoteJobs::new(),
             open_calls: 0,
             open_bytes: 0,
             answers: VecDeque::new(),
@@ -169,7 +169,7 @@ impl Pipeline {
         }
         if let Some(serving) = self.service.serving.peek() {
             for writes in batch.held.into_values() {
-                self.leases.check(Arc::clone(serving), writes);
+                self.remote.check(Arc::clone(serving), writes);
             }
         }
     }
@@ -238,7 +238,16 @@ impl Pipeline {
                     }
                     Admitted::Scan(scan) => self.reads.start_scan(open, context.clone(), *scan),
                     Admitted::Lease(query) => {
-                        self.leases.query(Arc::clone(serving), open, context.clone(), query);
+                        self.remote.query(Arc::clone(serving), open, context.clone(), query);
+                    }
+                    Admitted::Transaction(write, mutation) => {
+                        self.remote.commit(
+                            Arc::clone(serving),
+                            open,
+                            context.clone(),
+                            write,
+                            mutation,
+                        );
                     }
                     Admitted::Write(write)
                         if write.lease.is_some() || batch.held.contains_key(&write.token) =>
@@ -367,10 +376,10 @@ impl Pipeline {
     }
 
     fn poll_answers(&mut self, cx: &mut task::Context<'_>) {
-        for result in self.leases.take(cx) {
+        for result in self.remote.take(cx) {
             match result {
-                LeaseResult::Answered(call, answer) => self.finish([(call, answer)]),
-                LeaseResult::Checked(writes) => self.release(writes),
+                RemoteResult::Answered(call, answer) => self.finish([(call, answer)]),
+                RemoteResult::Checked(writes) => self.release(writes),
             }
         }
         let mut results = Vec::new();
@@ -443,6 +452,9 @@ fn approximate_size(answer: &Answer) -> usize {
         Answer::LeasesListed(page) => prost::Message::encoded_len(page),
         Answer::KeyLease(found) => found.value.len(),
         Answer::BatchWritten(written) => 9 * written.versions.len(),
+        Answer::Transacted(reply) => prost::Message::encoded_len(reply),
+        Answer::TxnRead(reply) => prost::Message::encoded_len(reply),
+        Answer::TxnStepped(reply) => reply.outcome.len(),
         // An error may carry a routing table.
         Answer::Error(error) => prost::Message::encoded_len(error),
         _ => 0,

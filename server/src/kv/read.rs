@@ -2,7 +2,7 @@
 //!
 //! | mode | check before the fetch | check after the fetch |
 //! | --- | --- | --- |
-//! | linearizable | leader lease or heartbeat round (R1, R2) | |
+//! | linearizable | leader lease or heartbeat round (R1, R2); pending writes (T4) | |
 //! | session | replica is caught up | state includes the session's revision; otherwise catch up and retry (R5) |
 //! | bounded | replica is caught up | staleness is within the limit (R4) |
 //! | any | replica is caught up (E6) | |
@@ -115,7 +115,18 @@ impl GroupRead<'_> {
         requests: &[Arc<ShardKeys>],
     ) -> Result<Vec<Result<ShardValues, Error>>, Error> {
         let proof = self.linearizable_proof(self.scope.context.header.strict).await?;
-        Ok(self.fetch(requests, Mode::Linearizable, proof).await)
+        let ReadScope { serving, context, .. } = self.scope;
+        let mut locked = Vec::new();
+        for (position, request) in requests.iter().enumerate() {
+            let waited =
+                serving.wait_for_keys(&request.shard, &request.keys, context.deadline).await;
+            locked.extend(waited.err().map(|error| (position, error)));
+        }
+        let mut results = self.fetch(requests, Mode::Linearizable, proof).await;
+        for (position, error) in locked {
+            results[position] = Err(error);
+        }
+        Ok(results)
     }
 
     async fn any(

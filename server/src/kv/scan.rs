@@ -48,6 +48,14 @@ impl KvService {
             Scan::Slices(scan) => {
                 self.read_slices(context, scan, charge).await.map(Answer::Scanned)
             }
+            Scan::Atomic(keys) => {
+                charge.add(0)?;
+                let serving = self.serving.get(&context.header)?;
+                let reply = v1::TxnGetReply {
+                    results: Box::pin(serving.read_atomically(context, keys)).await?,
+                };
+                charge.add(prost::Message::encoded_len(&reply)).map(|()| Answer::TxnRead(reply))
+            }
             Scan::Leases(lookup) => Box::pin(self.look_up_leases(context, lookup, charge)).await,
         }
     }
@@ -69,6 +77,9 @@ impl KvService {
         let proven = GroupRead { scope, group: Arc::clone(&group) }.run(&[no_keys]).await.pop();
         let proven =
             proven.ok_or_else(|| serving.internal_error("scan failed", &MissingResult))??;
+        if context.header.consistency == Consistency::Linearizable {
+            serving.wait_for_range(&shard, &scan, context.deadline).await?;
+        }
 
         // The count of a whole shard includes keys outside the range that the caller was permitted.
         let hides_count = scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced();

@@ -163,6 +163,9 @@ impl KvService {
             }
             Admitted::Scan(scan) => Box::pin(self.run_scan(context, *scan, charge)).await,
             Admitted::Lease(query) => Box::pin(serving.query_lease(context, query)).await,
+            Admitted::Transaction(write, mutation) => {
+                Box::pin(serving.commit(context, write, mutation)).await
+            }
             Admitted::Write(write) => {
                 let (token, lease) = (write.token, write.lease);
                 serving.check_lease(context, token, lease).await?;

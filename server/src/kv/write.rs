@@ -17,6 +17,7 @@ use super::audit;
 use crate::operation::BuildAnswer;
 use crate::outcome::Outcome;
 use crate::serving::{Serving, stale_route};
+use crate::transactions::{locked_key, too_many};
 
 /// How long a client should wait before retrying when a shard cannot hold more writers, results or leases.
 const SHARD_FULL_RETRY_MS: u32 = 1_000;
@@ -40,7 +41,7 @@ pub(super) struct PendingWrite {
 
 #[derive(Debug, thiserror::Error)]
 #[error("the outcome does not match the operation")]
-struct MismatchedOutcome;
+pub(super) struct MismatchedOutcome;
 
 impl Serving {
     /// Finds the group for a write, and checks that the group can take it.
@@ -54,6 +55,7 @@ impl Serving {
             version,
             claimant,
             notable,
+            resolves,
             body,
             answer,
             ..
@@ -67,6 +69,13 @@ impl Serving {
             return Err(Error::bad_request("keys", message));
         }
         self.check_version(&group, version)?;
+        if resolves.is_some_and(|attempt| self.transactions.is_active(attempt)) {
+            // Its `Decide` may still follow (T2). A deposed leader lets the caller find the new one.
+            return Err(Error::refused(match group.read_grant_now() {
+                Some(_) => ErrorKind::PreconditionFailed { current: None },
+                None => ErrorKind::NotLeader { leader: None },
+            }));
+        }
         if grows {
             group.check_growth()?;
         }
@@ -117,6 +126,10 @@ impl PendingWrite {
     ) -> Result<Answer, Error> {
         let action = self.action.take();
         let result = applied.and_then(|applied| self.into_answer(serving, applied));
+        if let Ok(Answer::Transacted(reply)) = &result {
+            let stats = &mut *serving.transactions.stats.lock();
+            *if reply.committed { &mut stats.commits } else { &mut stats.failures } += 1;
+        }
         if let Some(action) = action {
             audit::end(*action, result.as_ref().err());
         }
@@ -171,7 +184,17 @@ impl PendingWrite {
             Outcome::WritersActive => Error::overloaded(Limit::ActiveWriters, SHARD_FULL_RETRY_MS),
             Outcome::ResultsFull => Error::overloaded(Limit::StoredResults, SHARD_FULL_RETRY_MS),
             Outcome::LeasesFull => Error::overloaded(Limit::Leases, SHARD_FULL_RETRY_MS),
+            Outcome::Blocked { .. } | Outcome::Conflict { .. } => locked_key(),
+            Outcome::IntentsFull => too_many(),
+            Outcome::Unfinished => Error::not_ready(
+                "the transaction has committed, but has not reached all its shards",
+            ),
+            Outcome::HasLease => Error::bad_request(
+                "key",
+                "is attached to a lease, which decides when it ends; put it again to detach it",
+            ),
             Outcome::Done { .. }
+            | Outcome::Transacted { .. }
             | Outcome::Counted { .. }
             | Outcome::OutOfBounds { .. }
             | Outcome::NotANumber { .. }

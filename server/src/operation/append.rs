@@ -56,11 +56,14 @@ pub(super) fn validate(
 }
 
 impl Operation for Append {
-    const READS_NUMBER: bool = true;
     const MIN_VERSION: u16 = 3;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Key(self.namespace, &self.counter)
+    }
+
+    fn reads_number(&self) -> bool {
+        true
     }
 
     fn grows(&self) -> bool {

@@ -16,7 +16,9 @@ use annulus_types::limits::{BATCH_BYTES, BATCH_ITEMS};
 use annulus_types::{Error, NamespaceId, Revision, routing_key};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use super::fields::{Expect, check_ttl, check_value, put_key, put_ttl, take, take_key, take_ttl};
+use super::fields::{
+    Expect, check_count, check_ttl, check_value, put_key, put_ttl, take, take_key, take_ttl,
+};
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::outcome::{Outcome, Undecodable};
 use crate::txn::{RowKey, Txn};
@@ -73,12 +75,8 @@ pub(super) fn validate(
 /// Checks the limits, and that the parallel arrays have matching lengths.
 fn check_lengths(request: &v1::BatchRequest) -> Result<(), Error> {
     let (items, guards) = (request.keys.len(), request.guard_keys.len());
-    for (field, count, min) in [("keys", items, 1), ("guard_keys", guards, 0)] {
-        if count < min || count > BATCH_ITEMS {
-            let message = format!("must have {min} to {BATCH_ITEMS} elements, has {count}");
-            return Err(Error::bad_request(field, message));
-        }
-    }
+    check_count("keys", items, 1..=BATCH_ITEMS)?;
+    check_count("guard_keys", guards, 0..=BATCH_ITEMS)?;
     let (crcs, ttls) = (request.value_crc32s.len(), request.ttls_ms.len());
     for (field, length, expected) in [
         ("kinds", request.kinds.len(), items),
@@ -115,7 +113,7 @@ fn check_keys(request: &v1::BatchRequest) -> Result<(), Error> {
         if let Some(index) = keys.iter().position(|key| Some(routing_key(key)) != first) {
             let message = format!(
                 "all keys of a batch must have the same routing key, but element {index} differs \
-                 from the first item; give them a common {{tag}}"
+                 from the first item; give them a common {{tag}}, or use a transaction (Txn, `kvctl txn`)"
             );
             return Err(Error::bad_request(field, message));
         }

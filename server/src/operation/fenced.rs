@@ -6,7 +6,7 @@
 //! kind u8 | fencing token u64 | lock key | encoded mutation
 //! ```
 
-use annulus_types::{Error, Fence, Revision, routing_key};
+use annulus_types::{Error, Fence, Revision, token_of};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
@@ -24,19 +24,13 @@ pub struct Fenced {
     pub op: Box<Op>,
 }
 
-/// Adds a fence to a mutation, whose keys must all have the lock's routing key (W6).
+/// Adds a fence to a mutation. A lock with another token makes it a transaction; see `plan`.
 pub(super) fn guard(op: Op, fence: &Fence) -> Result<Op, Error> {
-    let is_near = |key: &Bytes| routing_key(key) == routing_key(&fence.key);
-    let are_near = match op.scope() {
-        Scope::Key(_, key) => is_near(key),
-        Scope::Keys(_, keys) => keys.into_iter().all(is_near),
-        Scope::Shard(_) | Scope::None => {
-            return Err(Error::bad_request("fence", "is only allowed on mutations"));
-        }
-    };
-    if !are_near {
-        let message = "the lock must have the same routing key as the keys that it protects; give them a common \
-            {tag}, such as {job}/lock and {job}/result";
+    if !op.is_mutation() {
+        return Err(Error::bad_request("fence", "is only allowed on mutations"));
+    }
+    if op.scattered_tokens().iter().any(|token| *token != token_of(&fence.key)) {
+        let message = "must have the same routing key as all keys of a purge; delete them with a transaction instead";
         return Err(Error::bad_request("fence", message));
     }
     Ok(Op::Fenced(Fenced { fence: fence.clone(), op: Box::new(op) }))
@@ -75,7 +69,7 @@ impl Operation for Fenced {
         let token = Revision(input.try_get_u64()?);
         let fence = Fence::new(take_key(input)?, token);
         // Checked first, to bound the recursion.
-        if input.first() == Some(&KIND) {
+        if matches!(input.first(), Some(&(KIND | super::decide::KIND))) {
             return Err(Undecodable("nested fence"));
         }
         let op = Box::new(Op::decode(std::mem::take(input))?);

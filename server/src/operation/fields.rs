@@ -4,9 +4,11 @@
 //! key     length u16 | bytes
 //! expect  0 u8: anything | 1 u8: absent | 2 u8, version u64 | 3 u8: present
 //! ttl     milliseconds u64, never 0; present only if the kind byte says so
+//! message length varint | protobuf
 //! ```
 
 use std::num::NonZeroU64;
+use std::ops::RangeInclusive;
 
 use annulus_proto::v1;
 use annulus_types::limits::{MAX_TTL_MS, VALUE_BYTES};
@@ -89,6 +91,41 @@ pub(super) fn check_ttl(field: &str, ttl_ms: Option<u64>) -> Result<Option<NonZe
         _ => Ok(ttl_ms.and_then(NonZeroU64::new)),
     }
 }
+
+pub(super) fn check_count(
+    field: &str,
+    count: usize,
+    allowed: RangeInclusive<usize>,
+) -> Result<(), Error> {
+    if allowed.contains(&count) {
+        return Ok(());
+    }
+    let (min, max) = allowed.into_inner();
+    Err(Error::bad_request(field, format!("must have {min} to {max} elements, has {count}")))
+}
+
+pub(super) fn put_message(out: &mut BytesMut, message: &impl prost::Message) {
+    message.encode_length_delimited(out).expect("the buffer grows as needed");
+}
+
+/// Implements the encoding of an `Operation` that is a protobuf message.
+macro_rules! message_codec {
+    ($kind:expr) => {
+        fn payload_bytes(&self) -> usize {
+            prost::Message::encoded_len(self)
+        }
+
+        fn encode(&self, out: &mut bytes::BytesMut) {
+            out.extend_from_slice(&[$kind]);
+            super::fields::put_message(out, self);
+        }
+
+        fn decode(_: u8, input: &mut bytes::Bytes) -> Result<Self, crate::outcome::Undecodable> {
+            Ok(prost::Message::decode_length_delimited(input)?)
+        }
+    };
+}
+pub(super) use message_codec;
 
 pub(super) fn put_key(out: &mut BytesMut, key: &[u8]) {
     // Keys have at most 4 KiB.

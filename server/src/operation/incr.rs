@@ -50,11 +50,32 @@ pub(super) fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1
     Some(v1::IncrReply { receipt, result: result.into(), value, version })
 }
 
-impl Operation for Incr {
-    const READS_NUMBER: bool = true;
+pub(super) fn check_bounds(min: Option<i64>, max: Option<i64>) -> Result<(), Error> {
+    if let (Some(min), Some(max)) = (min, max)
+        && min > max
+    {
+        return Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")));
+    }
+    Ok(())
+}
 
+pub(super) fn sum_within(
+    number: i64,
+    delta: i64,
+    min: Option<i64>,
+    max: Option<i64>,
+) -> Option<i64> {
+    let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
+    number.checked_add(delta).filter(|sum| bounds.contains(sum))
+}
+
+impl Operation for Incr {
     fn scope(&self) -> Scope<'_> {
         Scope::Key(self.namespace, &self.key)
+    }
+
+    fn reads_number(&self) -> bool {
+        true
     }
 
     fn grows(&self) -> bool {
@@ -89,15 +110,7 @@ impl Operation for Incr {
 
 impl Incr {
     pub(super) fn checked(self) -> Result<Self, Error> {
-        if let (Some(min), Some(max)) = (self.min, self.max)
-            && min > max
-        {
-            return Err(Error::bad_request(
-                "max",
-                format!("must be at least min ({min}), got {max}"),
-            ));
-        }
-        Ok(self)
+        check_bounds(self.min, self.max).map(|()| self)
     }
 
     pub(super) fn encode_fields(&self, out: &mut BytesMut) {
@@ -124,8 +137,7 @@ impl Incr {
             }
             Some(_) => return Outcome::NotANumber { at: txn.point() },
         };
-        let bounds = self.min.unwrap_or(i64::MIN)..=self.max.unwrap_or(i64::MAX);
-        let Some(sum) = number.checked_add(self.delta).filter(|sum| bounds.contains(sum)) else {
+        let Some(sum) = sum_within(number, self.delta, self.min, self.max) else {
             return Outcome::OutOfBounds { number, at: txn.point() };
         };
         let text = Bytes::from(sum.to_string());

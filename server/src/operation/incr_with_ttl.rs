@@ -36,11 +36,14 @@ pub(super) fn validate(
 }
 
 impl Operation for IncrWithTtl {
-    const READS_NUMBER: bool = true;
     const MIN_VERSION: u16 = 3;
 
     fn scope(&self) -> Scope<'_> {
         self.incr.scope()
+    }
+
+    fn reads_number(&self) -> bool {
+        true
     }
 
     fn grows(&self) -> bool {

@@ -87,7 +87,10 @@ impl Operation for OpStatus {
             return Outcome::ResultsFull;
         }
         let status = match txn.writers.status(self.writer, self.seq) {
-            Lookup::Executed(outcome) => status_of(outcome),
+            Lookup::Executed(outcome) => match txn.replay(outcome) {
+                Outcome::Unfinished => return Outcome::Unfinished,
+                outcome => status_of(outcome),
+            },
             Lookup::NotApplied => MutationStatus::NotApplied,
             Lookup::Settled => MutationStatus::Settled,
             Lookup::UnknownWriter => MutationStatus::WriterExpired,
@@ -108,13 +111,22 @@ fn status_of(outcome: Outcome) -> MutationStatus {
             revision: at.revision,
             number: Some(number),
         },
+        Outcome::Transacted { report, at } if report.failure.is_none() => {
+            MutationStatus::Applied { version: at.revision, revision: at.revision, number: None }
+        }
         // The outcomes from `NotHere` on are never stored. They are listed only to make the match exhaustive.
         Outcome::PreconditionFailed { .. }
         | Outcome::OutOfBounds { .. }
         | Outcome::NotANumber { .. }
         | Outcome::Fenced
         | Outcome::LeaseEnded
+        | Outcome::HasLease
+        | Outcome::Transacted { .. }
         | Outcome::NotHere
+        | Outcome::Blocked { .. }
+        | Outcome::Conflict { .. }
+        | Outcome::Unfinished
+        | Outcome::IntentsFull
         | Outcome::Forbidden
         | Outcome::LeasesFull
         | Outcome::OpIdReused

@@ -47,6 +47,8 @@ impl Operation for PurgeLease {
 
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
         let number = txn.purge_lease(self.lease, keys);
-        Outcome::Counted { number, at: txn.point() }
+        // Waiting in line keeps a stream of transactions from protecting a key forever.
+        let blocked = keys.iter().find_map(|key| txn.obstacle(key.token, None, false));
+        blocked.unwrap_or(Outcome::Counted { number, at: txn.point() })
     }
 }

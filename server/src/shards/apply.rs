@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
-use annulus_types::limits::{GROUP_SHARED_WRITERS, PURGE_KEYS, SHARD_WRITERS};
+use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS, SHARD_WRITERS};
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
@@ -36,6 +36,8 @@ use crate::writers::{EVICTION_VERSION, RequestHash};
 const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
 /// An entry stops trimming history after this many bytes, which is twice the size of the largest mutation.
 const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
+/// An entry defers further TTL changes once it has rewritten values of this size.
+const MAX_REWRITTEN_BYTES_PER_ENTRY: u64 = 4 * 1024 * 1024;
 /// From this state machine version, entries with operations leave most of a backlog to the entries without.
 const LIGHT_EXPIRY_VERSION: u16 = 4;
 const LIGHT_MIN_EXPIRIES: usize = 32;
@@ -62,8 +64,10 @@ impl DecodedOp {
         };
         let (mutation, op) = match decoded {
             Ok(Op::Identified(Identified { id, token, body })) => {
-                let mutation = MutationId { id, token, hash: RequestHash::of(&body) };
-                (Some(mutation), Op::decode(body).ok().filter(Op::is_mutation))
+                let own_hash = RequestHash::of(&body);
+                let op = Op::decode(body).ok().filter(Op::is_mutation);
+                let hash = if let Some(Op::Decide(decide)) = &op { decide.hash } else { own_hash };
+                (Some(MutationId { id, token, hash }), op)
             }
             decoded => (None, decoded.ok()),
         };
@@ -99,6 +103,7 @@ impl ShardMachine {
             is_idle: steps.is_empty(),
             expiries_left,
             leased_keys_left: MAX_LEASED_KEYS_PER_ENTRY,
+            rewritten_bytes_left: MAX_REWRITTEN_BYTES_PER_ENTRY,
             key_states,
             sorted_keys: None,
             batch: &mut *batch,
@@ -109,10 +114,7 @@ impl ShardMachine {
         let mut replies = Vec::with_capacity(steps.len());
         for DecodedOp { shard, caller, mutation, op, keys } in steps {
             entry.caller = caller;
-            if let Some(Op::OpenWriter(open)) = &op
-                && at.version >= EVICTION_VERSION
-                && let Err(full) = make_writer_room(shards, shard, open.token, at.group_time_ms)
-            {
+            if let Err(full) = make_room(shards, shard, op.as_ref(), at) {
                 replies.push(full.encode());
                 continue;
             }
@@ -199,6 +201,23 @@ fn expiry_limit(min: usize, steps: &[DecodedOp]) -> usize {
     let keys: usize =
         steps.iter().filter_map(|step| step.op.as_ref()).map(Op::max_expirations).sum();
     min.max(2 * keys)
+}
+
+/// Checks the limits that the shards of a group share, and returns the outcome that rejects `op`.
+fn make_room(
+    shards: &mut BTreeMap<ShardId, ShardState>,
+    shard: ShardId,
+    op: Option<&Op>,
+    at: &ApplyContext,
+) -> Result<(), Outcome> {
+    let intent_bytes = || shards.values().map(|state| state.intents.bytes()).sum::<usize>();
+    match op {
+        Some(Op::Prepare(_)) if intent_bytes() >= GROUP_INTENT_BYTES => Err(Outcome::IntentsFull),
+        Some(Op::OpenWriter(open)) if at.version >= EVICTION_VERSION => {
+            make_writer_room(shards, shard, open.token, at.group_time_ms)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Makes room for one more writer in `shard`, or returns the outcome that rejects it (W3).

@@ -1,4 +1,4 @@
-//! Lets watches and leases follow the shards as entries are applied.
+//! Lets watches, leases and transactions follow the shards as entries are applied.
 //!
 //! A shard with subscriptions publishes its metadata after every entry. While it has a [`HistoryFeed`], it also keeps
 //! its newest commits in memory, so that a watcher that has caught up never reads the engine.
@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::{Shard, ShardState, Shards, records};
 use crate::history::{self, Commit, HistoryRead};
+use crate::intents::IntentFeed;
 use crate::lease_table::ShardLeases;
 use crate::stored::{ShardHead, unreadable};
 
@@ -44,6 +45,7 @@ pub(super) type TailSender = watch::Sender<Option<Tail>>;
 struct LiveShard {
     tail: Weak<TailSender>,
     leases: ShardLeases,
+    intents: IntentFeed,
 }
 
 #[derive(Default)]
@@ -110,8 +112,12 @@ impl Shards {
     ) {
         let mut shards = self.live.shards.write();
         shards.retain(|_, shard| shard.tail.strong_count() > 0);
-        for ShardState { head, tail, leases, .. } in states {
-            let shard = LiveShard { tail: Arc::downgrade(tail), leases: leases.reader(head) };
+        for ShardState { head, tail, leases, intents, .. } in states {
+            let shard = LiveShard {
+                tail: Arc::downgrade(tail),
+                leases: leases.reader(head),
+                intents: intents.feed(),
+            };
             shards.insert((group, head.prefix), shard);
         }
     }
@@ -125,6 +131,7 @@ impl Shards {
         let mut have_leases_changed = false;
         for state in states {
             have_leases_changed |= state.leases.take_news();
+            state.intents.publish();
             publish_history(state, group_time_ms);
         }
         if have_leases_changed {
@@ -148,6 +155,17 @@ impl Shards {
         let shards = self.live.shards.read();
         let live = shards.get(&(shard.group, shard.prefix))?;
         (live.tail.strong_count() > 0).then(|| live.leases.clone())
+    }
+
+    /// Reads the transactions of a shard; `None` if it was replaced or has left its group.
+    pub(crate) fn with_intents<T>(
+        &self,
+        shard: &Shard,
+        read: impl FnOnce(&IntentFeed) -> T,
+    ) -> Option<T> {
+        let shards = self.live.shards.read();
+        let live = shards.get(&(shard.group, shard.prefix))?;
+        (live.tail.strong_count() > 0).then(|| read(&live.intents))
     }
 
     fn tail(&self, shard: &Shard) -> Option<Arc<TailSender>> {

@@ -2,13 +2,14 @@
 
 use std::collections::{HashMap, HashSet};
 
-use annulus_engine::EngineError;
 use annulus_engine::key::{self, Prefix};
+use annulus_engine::{Batch, Change, EngineError};
 use annulus_runtime::blocking::in_place;
-use annulus_types::{NamespaceId, token_of};
+use annulus_types::{NamespaceId, Revision, token_of};
 use bytes::Bytes;
 
-use super::Shards;
+use super::{Shards, decode_value};
+use crate::intents::Part;
 use crate::operation::{Op, Scope};
 use crate::stored::{Value, unreadable};
 use crate::txn::{KeyState, RowKey, parse_number};
@@ -61,6 +62,27 @@ impl Shards {
             })
         })
     }
+
+    /// Reads the given version of a key, which an earlier operation of the entry may have added to `batch`.
+    pub(super) fn load_value(
+        &self,
+        row_key: &Bytes,
+        version: Revision,
+        batch: &Batch,
+    ) -> Result<Value, EngineError> {
+        let stored = match self.engine.peek(&[row_key])?.pop().flatten() {
+            Some(stored) => stored,
+            None => in_place(|| self.engine.get(&[row_key]))?.pop().flatten(),
+        };
+        if let Some(value) = decode_value(stored)?.filter(|value| value.revision == version) {
+            return Ok(value);
+        }
+        let written = batch.changes.iter().rev().find_map(|change| match change {
+            Change::Put(key, row) if key == row_key => Some(row.clone()),
+            _ => None,
+        });
+        decode_value(written)?.ok_or_else(|| unreadable("a key is missing at its cached version"))
+    }
 }
 
 /// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would
@@ -80,8 +102,15 @@ pub(super) fn row_key(prefix: Prefix, namespace: NamespaceId, user_key: &[u8]) -
     RowKey { token, bytes: key::data(prefix, namespace, token, user_key) }
 }
 
-/// The engine keys that a mutation names.
+pub(super) fn part_keys(part: &Part, prefix: Prefix) -> Vec<RowKey> {
+    part.keys().map(|key| row_key(prefix, NamespaceId(part.namespace), key)).collect()
+}
+
+/// The engine keys that an operation names.
 pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
+    if let Op::Prepare(prepare) = op {
+        return part_keys(&prepare.part, prefix);
+    }
     match op.scope() {
         Scope::Key(namespace, key) => vec![row_key(prefix, namespace, key)],
         Scope::Keys(namespace, keys) => {

@@ -11,13 +11,14 @@ use bytes::Bytes;
 
 use super::Shards;
 use super::live::TailSender;
-use super::load::row_keys;
+use super::load::{part_keys, row_keys};
 use crate::expiry::ExpiryIndex;
 use crate::history::History;
+use crate::intents::IntentTable;
 use crate::lease_table::LeaseTable;
-use crate::operation::{Op, Scope};
+use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
-use crate::stored::ShardHead;
+use crate::stored::{ShardHead, Value};
 use crate::txn::{KeyState, RowKey, Txn};
 use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
 
@@ -28,6 +29,7 @@ pub(super) struct ShardState {
     pub(super) deadlines: ExpiryIndex,
     pub(super) history: History,
     pub(super) leases: LeaseTable,
+    pub(super) intents: IntentTable,
     pub(super) tail: Arc<TailSender>,
 }
 
@@ -54,6 +56,8 @@ pub(super) struct Entry<'a> {
     pub(super) expiries_left: usize,
     /// How many more keys of ended leases may be removed.
     pub(super) leased_keys_left: usize,
+    /// How many more bytes of values may be read and rewritten to change their TTLs.
+    pub(super) rewritten_bytes_left: u64,
     pub(super) key_states: HashMap<Bytes, Option<KeyState>>,
     /// The keys that may exist according to `key_states`, in order. Built only if an append searches them.
     pub(super) sorted_keys: Option<BTreeSet<Bytes>>,
@@ -65,6 +69,14 @@ impl Entry<'_> {
     pub(super) fn load(&mut self, keys: Vec<Bytes>) -> Result<(), EngineError> {
         self.shards.load_states(keys, &HashSet::new(), &mut self.key_states)
     }
+
+    /// Loads the value whose TTL `op` changes, if any.
+    fn load_rewritten(&mut self, op: &Op, keys: &[RowKey]) -> Result<Option<Value>, EngineError> {
+        let (Op::Expire(_), Some(key)) = (op.unfenced(), keys.last()) else { return Ok(None) };
+        let Some(Some(state)) = self.key_states.get(&key.bytes) else { return Ok(None) };
+        self.rewritten_bytes_left = self.rewritten_bytes_left.saturating_sub(state.value_bytes);
+        self.shards.load_value(&key.bytes, state.version, self.batch).map(Some)
+    }
 }
 
 impl ShardState {
@@ -75,6 +87,7 @@ impl ShardState {
             deadlines: ExpiryIndex::default(),
             history: History::default(),
             leases: LeaseTable::default(),
+            intents: IntentTable::default(),
             tail: Arc::default(),
         }
     }
@@ -84,6 +97,7 @@ impl ShardState {
         self.deadlines = ExpiryIndex::load(engine, self.head.prefix)?;
         self.history = History::load(engine, self.head.prefix)?;
         self.leases = LeaseTable::load(engine, self.head.prefix)?;
+        self.intents = IntentTable::load(engine, self.head.prefix)?;
         Ok(())
     }
 
@@ -129,6 +143,8 @@ impl ShardState {
             deadlines: &mut self.deadlines,
             history: &mut self.history,
             leases: &mut self.leases,
+            intents: &mut self.intents,
+            old_value: None,
             states: &mut entry.key_states,
             batch: &mut *entry.batch,
             shard_time_ms,
@@ -139,8 +155,14 @@ impl ShardState {
         }
     }
 
-    fn run(&mut self, op: Op, keys: &[RowKey], entry: &mut Entry<'_>) -> Outcome {
-        let mut txn = self.txn(entry);
+    fn run(
+        &mut self,
+        op: Op,
+        keys: &[RowKey],
+        old_value: Option<Value>,
+        entry: &mut Entry<'_>,
+    ) -> Outcome {
+        let mut txn = Txn { old_value, ..self.txn(entry) };
         let outcome = op.apply(&mut txn, keys);
         txn.finish();
         outcome
@@ -159,11 +181,17 @@ impl ShardState {
         keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Result<Outcome, EngineError> {
+        // The keys are not loaded yet if the shard was created earlier in this log entry.
+        let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
         match op.scope() {
             Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
             Scope::Shard(token) if self.head.owns(token) => {
-                let keys = self.load_leased_keys(&op, entry)?;
-                Ok(self.run(op, &keys, entry))
+                let keys = match &op {
+                    Op::Prepare(_) => keys,
+                    Op::Finish(finish) => self.load_intent_keys(finish, entry)?,
+                    _ => self.load_leased_keys(&op, entry)?,
+                };
+                Ok(self.run(op, &keys, None, entry))
             }
             Scope::Shard(_) | Scope::None => Ok(Outcome::NotHere),
         }
@@ -183,15 +211,44 @@ impl ShardState {
             .collect())
     }
 
+    fn load_intent_keys(
+        &self,
+        finish: &Finish,
+        entry: &mut Entry<'_>,
+    ) -> Result<Vec<RowKey>, EngineError> {
+        let intent = self.intents.held_by(Token(finish.token), finish.attempt);
+        let keys =
+            intent.map(|intent| part_keys(&intent.part, self.head.prefix)).unwrap_or_default();
+        entry.load(keys.iter().map(|key| key.bytes.clone()).collect())?;
+        Ok(keys)
+    }
+
+    /// The outcome of a mutation that cannot run in this entry. It is not stored, so a retry can succeed.
+    fn obstacle(&mut self, op: &Op, keys: &[RowKey], entry: &mut Entry<'_>) -> Option<Outcome> {
+        let mut holds = None;
+        if let Op::Decide(decide) = op {
+            if decide.decision.leadership() != entry.leadership {
+                return Some(Outcome::NotHere);
+            }
+            holds = decide.decision.holds_locks.then_some(decide.decision.attempt);
+        }
+        if entry.rewritten_bytes_left == 0
+            && matches!(op.unfenced(), Op::Expire(_))
+            && !self.intents.is_locked(keys[0].token)
+        {
+            self.intents.lock_for_entry(keys[0].token);
+        }
+        let locked = keys.iter().find(|key| self.intents.is_locked(key.token))?;
+        self.txn(entry).obstacle(locked.token, holds, false)
+    }
+
     fn mutate(
         &mut self,
         mutation: Option<MutationId>,
         op: Op,
-        keys: Vec<RowKey>,
+        mut keys: Vec<RowKey>,
         entry: &mut Entry<'_>,
     ) -> Result<Outcome, EngineError> {
-        // The keys are not loaded yet if the shard was created earlier in this log entry.
-        let mut keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
         // An operation id names the key hash of all keys, or for a purge that of the first key.
         let named = if matches!(op, Op::Purge(_)) { 1 } else { keys.len() };
         let matches_id = mutation
@@ -207,7 +264,7 @@ impl ShardState {
             }
             match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
                 Verdict::Fresh => {}
-                Verdict::Replay(first) => return Ok(first),
+                Verdict::Replay(first) => return Ok(self.txn(entry).replay(first)),
                 Verdict::Rejected(Rejection::OpIdReused) => return Ok(Outcome::OpIdReused),
                 Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
                 Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),
@@ -218,13 +275,17 @@ impl ShardState {
                 return Ok(Outcome::ResultsFull);
             }
         }
+        if let Some(obstacle) = self.obstacle(&op, &keys, entry) {
+            return Ok(obstacle);
+        }
         keys.extend(self.load_appended_key(&op, &keys, entry)?);
         if let Some(sorted) = &mut entry.sorted_keys {
             sorted.extend(keys.iter().map(|key| key.bytes.clone()));
         }
-        let outcome = self.run(op, &keys, entry);
+        let old_value = entry.load_rewritten(&op, &keys)?;
+        let outcome = self.run(op, &keys, old_value, entry);
         if let Some(mutation) = &mutation {
-            self.writers.record(&mutation.id, mutation.hash, outcome);
+            self.writers.record(&mutation.id, mutation.hash, outcome.clone());
         }
         Ok(outcome)
     }

@@ -5,6 +5,7 @@
 //!          version u8 = 2 | owner 16 bytes | the fields of version 1
 //! slot     seq u64 | 0 u8: blocked
 //!          seq u64 | 1 u8 | hash 16 bytes | length u8 | outcome
+//!          seq u64 | 2 u8 | hash 16 bytes | length u16 | outcome of more than 255 bytes
 //! ```
 //!
 //! Integers are big-endian, and outcomes are encoded as in [`crate::outcome`].
@@ -23,12 +24,13 @@ const ROW_VERSION: u8 = 1;
 const OWNED_ROW_VERSION: u8 = 2;
 const BLOCKED: u8 = 0;
 const RESULT: u8 = 1;
+const LONG_RESULT: u8 = 2;
 
 /// The size of a writer's row without its owner and its per-sequence-number slots.
 pub(super) const ROW_HEADER_BYTES: usize = 21;
 
 /// The stored state of one sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Slot {
     Result { hash: RequestHash, outcome: Outcome },
     Blocked,
@@ -38,7 +40,10 @@ impl Slot {
     /// The encoded size.
     pub(super) fn bytes(&self) -> u64 {
         match self {
-            Self::Result { outcome, .. } => 26 + outcome.encoded_len() as u64,
+            Self::Result { outcome, .. } => {
+                let length = outcome.encoded_len() as u64;
+                26 + length + u64::from(length > 255)
+            }
             Self::Blocked => 9,
         }
     }
@@ -101,7 +106,7 @@ impl Writer {
         }
         match self.slot(id.seq) {
             Some(Slot::Result { hash: first, outcome }) if *first == hash => {
-                Verdict::Replay(*outcome)
+                Verdict::Replay(outcome.clone())
             }
             Some(_) => Verdict::Rejected(Rejection::OpIdReused),
             None => {
@@ -134,10 +139,13 @@ impl Writer {
             match slot {
                 Slot::Blocked => out.put_u8(BLOCKED),
                 Slot::Result { hash, outcome } => {
-                    out.put_u8(RESULT);
+                    // The longest outcome has about 2 KiB.
+                    let length = outcome.encoded_len() as u64;
+                    let (kind, length_bytes) =
+                        if length > 255 { (LONG_RESULT, 2) } else { (RESULT, 1) };
+                    out.put_u8(kind);
                     out.put_u128(hash.0);
-                    // The longest outcome has 51 bytes.
-                    out.put_u8(u8::try_from(outcome.encoded_len()).unwrap_or(u8::MAX));
+                    out.put_uint(length, length_bytes);
                     outcome.encode_into(&mut out);
                 }
             }
@@ -159,9 +167,10 @@ impl Writer {
             let seq = bytes.try_get_u64().map_err(short)?;
             let slot = match bytes.try_get_u8().map_err(short)? {
                 BLOCKED => Slot::Blocked,
-                RESULT => {
+                kind @ (RESULT | LONG_RESULT) => {
                     let hash = RequestHash(bytes.try_get_u128().map_err(short)?);
-                    let length = usize::from(bytes.try_get_u8().map_err(short)?);
+                    let length_bytes = if kind == RESULT { 1 } else { 2 };
+                    let length = bytes.try_get_uint(length_bytes).map_err(short)? as usize;
                     if bytes.len() < length {
                         return Err(Undecodable("writer"));
                     }

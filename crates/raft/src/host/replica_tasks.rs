@@ -20,12 +20,14 @@ impl Opener {
     pub(super) fn spawn_replica_tasks(&self, group: &Arc<Group>, existed: bool) {
         let (batcher, raft) = (Arc::clone(&group.batcher), group.raft.clone());
         let (replica, tasks) = (Arc::clone(&group.replica), self.env.tasks.clone());
+        let machine = Arc::clone(&group.machine);
         let pacer = ExpiryPacer {
             engine: Arc::clone(&self.stores.engine),
             max_backlog_bytes: self.options.backlog_bytes,
         };
         self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
-            let batching = AssertUnwindSafe(proposer::run(batcher, raft, pacer)).catch_unwind();
+            let batching =
+                AssertUnwindSafe(proposer::run(batcher, raft, machine, pacer)).catch_unwind();
             tokio::select! {
                 // The node cannot work without the batcher, whether it returned or panicked.
                 _ = batching => tasks.request_stop("the batcher task exited"),

@@ -14,6 +14,8 @@
 //! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
 //! - Rejected because openraft's own lease has expired: it returns to the front of the queue.
+//! - Blocked by a lock when it is applied: it is parked, and returns to the front of the queue once the lock is gone.
+//!   Without room or time it fails with `Overloaded` (not applied).
 //! - In flight when the deadline passes or the term ends: it fails with `OutcomeUnknown`.
 //!
 //! # Parts
@@ -158,7 +160,8 @@ impl Batcher {
 
     /// Fails the queued operations whose deadline has passed. They will never be proposed.
     fn reject_expired(&self) {
-        let late = self.queue.lock().take_expired(self.replica.clock.monotonic_us());
+        let (late, parked) = self.queue.lock().take_expired(self.replica.clock.monotonic_us());
+        refuse_blocked(parked);
         refuse(late.into_iter().map(|next| next.answer), &Error::refused(ErrorKind::NoQuorum));
     }
 
@@ -184,6 +187,11 @@ impl Batcher {
             refuse(waiting.into_iter().map(|next| next.answer), &self.replica.not_leader());
         }
     }
+}
+
+/// Fails operations that cannot wait for a lock any longer.
+fn refuse_blocked(blocked: Vec<QueuedOperation>) {
+    refuse(blocked.into_iter().map(|next| next.answer), &Error::overloaded(Limit::LockedKey, 20));
 }
 
 #[cfg(test)]

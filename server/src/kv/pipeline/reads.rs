@@ -2,7 +2,7 @@
 //! valid, and every other group gets its own job, so waiting for one group delays no other.
 //!
 //! At most [`MAX_RUNNING`] jobs run at once. A job stops after [`MAX_JOB_BYTES`] of values, and its remaining keys are
-//! queued again.
+//! queued again. A get that waits for a transaction is a job outside that limit, so that it delays no other.
 //!
 //! A job that has to wait becomes a task. The stream is not polled while its client is not reading, and an unpolled job
 //! would keep its disk reader from every other client. Each scan is a task too.
@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use crate::kv::KvService;
 use crate::kv::admit::Context;
 use crate::kv::budget::{ReplyBudget, Reservation};
-use crate::kv::multi::{Part, ShardResult, plan, read_part};
+use crate::kv::multi::{Part, ShardResult, Unit, plan, read_part};
 use crate::kv::read::ReadScope;
 use crate::kv::readers::Readers;
 use crate::operation::{Scan, get};
@@ -51,13 +51,14 @@ pub(super) struct Reads<T> {
     waiting_scans: VecDeque<(T, Context, Scan)>,
     waiting: VecDeque<(Arc<Batch<T>>, Part)>,
     running: JoinSet<JobOutput<T>>,
+    locked: JoinSet<JobOutput<T>>,
 }
 
 impl<T: Copy + Send + Sync + 'static> Reads<T> {
     pub(super) fn new(service: KvService, budget: ReplyBudget) -> Self {
         let (scans, waiting_scans) = (JoinSet::new(), VecDeque::new());
         let (running, waiting) = (JoinSet::new(), VecDeque::new());
-        Self { service, budget, scans, waiting_scans, waiting, running }
+        Self { service, budget, scans, waiting_scans, waiting, running, locked: JoinSet::new() }
     }
 
     pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
@@ -71,9 +72,21 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         context: Context,
         (calls, keys): (Vec<T>, Vec<Bytes>),
     ) -> Results<T> {
-        let (parts, unroutable) = plan(&serving, &context.header, &keys);
+        let (parts, unroutable) = plan(&serving, &context.header, &keys, Unit::Key);
         let batch = Arc::new(Batch { serving, context, calls, keys });
-        self.waiting.extend(parts.into_iter().map(|part| (Arc::clone(&batch), part)));
+        for part in parts {
+            let batch = Arc::clone(&batch);
+            if matches!(part, Part::Locked(_)) {
+                self.locked.spawn(read(
+                    Arc::clone(&self.service.readers),
+                    self.budget.clone(),
+                    batch,
+                    part,
+                ));
+            } else {
+                self.waiting.push_back((batch, part));
+            }
+        }
         let rejected = unroutable.iter().flat_map(|(positions, error)| {
             positions.iter().map(|position| (batch.calls[*position], Err(error.clone())))
         });
@@ -109,20 +122,17 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                 (vec![(call, read)], charge.finish())
             });
         }
-        Poll::Ready(match ready!(self.scans.poll_join_next(cx)) {
-            Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
-            joined => joined.and_then(Result::ok),
-        })
+        poll_task(&mut self.scans, cx)
     }
 
     fn poll_job(&mut self, cx: &mut task::Context<'_>) -> Poll<Option<JobOutput<T>>> {
+        if let Poll::Ready(Some(output)) = poll_task(&mut self.locked, cx) {
+            return Poll::Ready(Some(output));
+        }
         loop {
             // Finished jobs come first: they hold reply memory.
-            match self.running.poll_join_next(cx) {
-                Poll::Ready(Some(Ok(output))) => return Poll::Ready(Some(output)),
-                Poll::Ready(Some(Err(error))) if error.is_panic() => {
-                    resume_unwind(error.into_panic())
-                }
+            match poll_task(&mut self.running, cx) {
+                Poll::Ready(Some(output)) => return Poll::Ready(Some(output)),
                 Poll::Pending if self.running.len() >= MAX_RUNNING => return Poll::Pending,
                 _ => {}
             }
@@ -161,6 +171,13 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         }
         results
     }
+}
+
+fn poll_task<T: 'static>(tasks: &mut JoinSet<T>, cx: &mut task::Context<'_>) -> Poll<Option<T>> {
+    Poll::Ready(match ready!(tasks.poll_join_next(cx)) {
+        Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
+        joined => joined.and_then(Result::ok),
+    })
 }
 
 async fn read<T>(

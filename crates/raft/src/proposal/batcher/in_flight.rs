@@ -3,6 +3,7 @@
 //! The entry may have reached a log, so an operation that times out here has an unknown outcome (W4). It keeps its
 //! position, because the state machine's replies are matched to operations by position.
 
+use std::cell::LazyCell;
 use std::sync::atomic::Ordering;
 
 use annulus_types::{Error, ErrorKind};
@@ -11,6 +12,7 @@ use openraft::raft::ClientWriteResponse;
 use parking_lot::Mutex;
 
 use crate::entry::{EntryBody, Operation};
+use crate::machine::Machine;
 use crate::metrics::stages::WriteStages;
 use crate::proposal::batcher::queue::{Queue, QueuedOperation};
 use crate::proposal::{Answer, Proposed, give, refuse};
@@ -68,6 +70,32 @@ impl InFlight {
                 queue.put_back(QueuedOperation { operation, queued_us, deadline_us, answer });
             }
         }
+    }
+
+    /// Takes the operations that the state machine has blocked, each with its reply, unless they have timed out.
+    pub(super) fn take_blocked(
+        &mut self,
+        body: &Bytes,
+        Reply(replies): &Reply,
+        machine: &dyn Machine,
+    ) -> Vec<(Bytes, QueuedOperation)> {
+        let entry = LazyCell::new(|| {
+            EntryBody::decode(body.clone()).expect("the proposer encoded the entry")
+        });
+        let mut blocked = Vec::new();
+        for (index, (next, reply)) in self.waiters.iter_mut().zip(replies).enumerate() {
+            if let Some(answer) = next.answer.take_if(|_| machine.parks(reply)) {
+                let Operation { shard, body } = &entry.operations[index];
+                // A copy does not keep the whole entry in memory.
+                let operation = Operation { shard: *shard, body: Bytes::copy_from_slice(body) };
+                let Waiter { queued_us, deadline_us, .. } = *next;
+                blocked.push((
+                    reply.clone(),
+                    QueuedOperation { operation, queued_us, deadline_us, answer },
+                ));
+            }
+        }
+        blocked
     }
 
     /// Answers each operation of the applied entry with its reply.

@@ -23,10 +23,11 @@ use tokio::sync::watch;
 
 use crate::entry::EntryBody;
 use crate::lease::LeaseView;
-use crate::proposal::batcher::Batcher;
+use crate::machine::Machine;
 use crate::proposal::batcher::expiry::{ExpiryPacer, NotBefore, is_overdue};
 use crate::proposal::batcher::in_flight::InFlight;
 use crate::proposal::batcher::queue::QueuedOperation;
+use crate::proposal::batcher::{Batcher, refuse_blocked};
 use crate::replica::AppliedAt;
 use crate::storage::state_machine::StateMachine;
 use crate::types::{Command, TypeConfig};
@@ -57,17 +58,28 @@ impl Drop for CloseOnExit<'_> {
 pub(crate) async fn run(
     batcher: Arc<Batcher>,
     raft: Raft<TypeConfig, StateMachine>,
+    machine: Arc<dyn Machine>,
     pacer: ExpiryPacer,
 ) {
     let _close_on_exit = CloseOnExit(&batcher);
     let (lease, not_before) = (batcher.replica.lease.watch(), NotBefore::default());
-    Proposer { batcher: &batcher, raft: &raft, pacer: &pacer, lease, not_before }.run().await;
+    Proposer {
+        batcher: &batcher,
+        raft: &raft,
+        machine: &*machine,
+        pacer: &pacer,
+        lease,
+        not_before,
+    }
+    .run()
+    .await;
 }
 
 /// The state that only the task uses.
 struct Proposer<'a> {
     batcher: &'a Batcher,
     raft: &'a Raft<TypeConfig, StateMachine>,
+    machine: &'a dyn Machine,
     pacer: &'a ExpiryPacer,
     lease: watch::Receiver<LeaseView>,
     not_before: NotBefore,
@@ -82,6 +94,10 @@ impl Proposer<'_> {
             match view.leading {
                 None => batcher.reject_all(),
                 Some(vote) if !batcher.is_paused() && self.may_propose() => {
+                    batcher
+                        .queue
+                        .lock()
+                        .release(|shard, reply| self.machine.still_blocks(shard, reply));
                     let time_ms = batcher.group_time(vote);
                     let now_us = batcher.replica.clock.monotonic_us();
                     let (until_entry, is_time_due) = self.until_next_entry(time_ms, now_us);
@@ -159,7 +175,7 @@ impl Proposer<'_> {
 
     /// Proposes one log entry, without operations if `taken` is empty. Returns whether it is known to be applied.
     async fn propose_one(&mut self, taken: Vec<QueuedOperation>, group_time_ms: u64) -> bool {
-        let Self { batcher, raft, lease, .. } = self;
+        let Self { batcher, raft, machine, lease, .. } = self;
         let (mut in_flight, operations) =
             InFlight::new(taken, batcher.replica.clock.monotonic_us());
         let mut late_us = in_flight.earliest_us();
@@ -202,6 +218,9 @@ impl Proposer<'_> {
         };
         match outcome {
             Some(Ok(response)) => {
+                let blocked = in_flight.take_blocked(&body, &response.data, *machine);
+                let rejected = batcher.queue.lock().park(blocked);
+                refuse_blocked(rejected);
                 in_flight.answer(response, &batcher.replica);
                 return true;
             }

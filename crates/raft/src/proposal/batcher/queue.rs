@@ -1,13 +1,16 @@
 //! The operations of one group that wait for a log entry.
 //!
 //! A queue is bounded by count, by size and by a budget that all groups of the node share. It reads no clock and answers
-//! no operation; the batcher does both.
+//! no operation; the batcher does both. Operations that wait for a lock are *parked*. They have a quarter of the
+//! limits, so that they cannot keep out the operation that frees the lock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use annulus_types::ShardId;
 use annulus_types::limits::{ENTRY_BYTES, GROUP_QUEUE_BYTES, GROUP_QUEUE_OPERATIONS};
+use bytes::Bytes;
 
 use crate::entry::{OPERATION_OVERHEAD, Operation};
 use crate::proposal::Answer;
@@ -23,6 +26,11 @@ pub(super) struct QueuedOperation {
 impl QueuedOperation {
     pub(super) fn size(&self) -> usize {
         self.operation.body.len() + OPERATION_OVERHEAD
+    }
+
+    /// A parked operation gives up early, because one that is released at its deadline gets an unknown outcome.
+    fn parked_until_us(&self) -> u64 {
+        self.deadline_us - (self.deadline_us - self.queued_us) / 8
     }
 }
 
@@ -41,8 +49,12 @@ impl QueueBudget {
 pub(super) struct Queue {
     waiting: VecDeque<QueuedOperation>,
     bytes: usize,
+    /// By the reply that blocked them.
+    parked: BTreeMap<(Bytes, ShardId), Vec<QueuedOperation>>,
+    parked_count: usize,
+    parked_bytes: usize,
     queue_budget: Arc<QueueBudget>,
-    /// A lower bound on the deadlines of the queued operations.
+    /// A lower bound on the deadlines of the waiting and parked operations.
     earliest_us: u64,
     /// The batcher task checks deadlines no later than this.
     next_check_us: u64,
@@ -65,6 +77,9 @@ impl Queue {
         Self {
             waiting: VecDeque::new(),
             bytes: 0,
+            parked: BTreeMap::new(),
+            parked_count: 0,
+            parked_bytes: 0,
             queue_budget,
             earliest_us: u64::MAX,
             next_check_us: u64::MAX,
@@ -126,7 +141,7 @@ impl Queue {
         let next = self.waiting.pop_front()?;
         self.bytes -= next.size();
         self.queue_budget.taken.fetch_sub(next.size(), Ordering::Relaxed);
-        if self.waiting.is_empty() {
+        if self.waiting.is_empty() && self.parked.is_empty() {
             self.earliest_us = u64::MAX;
         }
         Some(next)
@@ -148,31 +163,83 @@ impl Queue {
         taken
     }
 
+    /// Parks operations under the replies that blocked them, and returns those that do not fit. After one rejection the
+    /// rest are rejected too, so that operations on a key stay in order.
+    pub(super) fn park(&mut self, blocked: Vec<(Bytes, QueuedOperation)>) -> Vec<QueuedOperation> {
+        let max_bytes = GROUP_QUEUE_BYTES.min(self.queue_budget.max / 2) / 4;
+        let mut rejected = Vec::new();
+        for (reply, next) in blocked {
+            if !rejected.is_empty()
+                || self.parked_count >= GROUP_QUEUE_OPERATIONS / 4
+                || self.parked_bytes > max_bytes
+            {
+                rejected.push(next);
+                continue;
+            }
+            self.parked_count += 1;
+            self.parked_bytes += next.size();
+            self.queue_budget.taken.fetch_add(next.size(), Ordering::Relaxed);
+            self.earliest_us = self.earliest_us.min(next.parked_until_us());
+            self.parked.entry((reply, next.operation.shard)).or_default().push(next);
+        }
+        rejected
+    }
+
+    /// Returns the parked operations that are no longer blocked to the front of the queue.
+    pub(super) fn release(&mut self, is_blocked: impl Fn(ShardId, &Bytes) -> bool) {
+        let freed = self.parked.extract_if(.., |(reply, shard), _| !is_blocked(*shard, reply));
+        let freed = freed.flat_map(|(_, operations)| operations).collect();
+        for next in self.unparked(freed).into_iter().rev() {
+            self.put_back(next);
+        }
+    }
+
+    /// Accounts for operations that were removed from `parked`.
+    fn unparked(&mut self, operations: Vec<QueuedOperation>) -> Vec<QueuedOperation> {
+        for next in &operations {
+            self.parked_count -= 1;
+            self.parked_bytes -= next.size();
+            self.queue_budget.taken.fetch_sub(next.size(), Ordering::Relaxed);
+        }
+        operations
+    }
+
     pub(super) fn take_all(&mut self) -> VecDeque<QueuedOperation> {
+        self.release(|_, _| false);
+        self.take_waiting()
+    }
+
+    fn take_waiting(&mut self) -> VecDeque<QueuedOperation> {
         self.queue_budget.taken.fetch_sub(self.bytes, Ordering::Relaxed);
-        (self.bytes, self.earliest_us) = (0, u64::MAX);
+        let parked_until_us = self.parked.values().flatten().map(QueuedOperation::parked_until_us);
+        (self.bytes, self.earliest_us) = (0, parked_until_us.min().unwrap_or(u64::MAX));
         std::mem::take(&mut self.waiting)
     }
 
-    /// Removes the operations whose deadline has passed.
-    pub(super) fn take_expired(&mut self, now_us: u64) -> Vec<QueuedOperation> {
+    /// Removes the operations that are out of time: the waiting ones, and the parked ones.
+    pub(super) fn take_expired(
+        &mut self,
+        now_us: u64,
+    ) -> (Vec<QueuedOperation>, Vec<QueuedOperation>) {
         if now_us < self.earliest_us {
-            return Vec::new();
+            return (Vec::new(), Vec::new());
         }
+        let mut parked = Vec::new();
+        self.parked.retain(|_, operations| {
+            parked.extend(operations.extract_if(.., |next| next.parked_until_us() <= now_us));
+            !operations.is_empty()
+        });
         let (late, waiting): (Vec<_>, Vec<_>) =
-            self.take_all().into_iter().partition(|next| next.deadline_us <= now_us);
+            self.take_waiting().into_iter().partition(|next| next.deadline_us <= now_us);
         for next in waiting {
             self.push(next);
         }
-        late
+        (late, self.unparked(parked))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use annulus_types::ShardId;
-    use bytes::Bytes;
-
     use super::*;
 
     #[test]

@@ -1,4 +1,4 @@
-//! The calls of one stream that wait for a lease's home: keep-alives, inspections, and writes under a lease.
+//! The calls of one stream that wait for another shard: transactions, lease queries, and writes under a lease.
 //!
 //! A write under a lease is held until the lease is known to be alive. Later writes of the same message and routing key
 //! are held behind it, so that they keep their order. No other call waits.
@@ -15,7 +15,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use crate::kv::admit::{Context, Write};
+use crate::kv::admit::{Context, Distributed, Write};
 use crate::leases::Query;
 use crate::serving::Serving;
 
@@ -26,26 +26,39 @@ pub(super) struct HeldWrite<T> {
     pub(super) write: Write,
 }
 
-pub(super) enum LeaseResult<T> {
+pub(super) enum RemoteResult<T> {
     Answered(T, Result<Answer, Error>),
     /// Writes with one routing key, in order, each with the result of checking its lease.
     Checked(Vec<(HeldWrite<T>, Result<(), Error>)>),
 }
 
 /// The number of jobs is bounded by the stream's limit on open calls.
-pub(super) struct LeaseJobs<T> {
-    finished: Vec<LeaseResult<T>>,
-    running: JoinSet<LeaseResult<T>>,
+pub(super) struct RemoteJobs<T> {
+    finished: Vec<RemoteResult<T>>,
+    running: JoinSet<RemoteResult<T>>,
 }
 
-impl<T: Send + 'static> LeaseJobs<T> {
+impl<T: Send + 'static> RemoteJobs<T> {
     pub(super) fn new() -> Self {
         Self { finished: Vec::new(), running: JoinSet::new() }
     }
 
     pub(super) fn query(&mut self, serving: Arc<Serving>, call: T, context: Context, query: Query) {
         self.start(async move {
-            LeaseResult::Answered(call, serving.query_lease(&context, query).await)
+            RemoteResult::Answered(call, serving.query_lease(&context, query).await)
+        });
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        serving: Arc<Serving>,
+        call: T,
+        context: Context,
+        write: Write,
+        mutation: Distributed,
+    ) {
+        self.start(async move {
+            RemoteResult::Answered(call, serving.commit(&context, write, mutation).await)
         });
     }
 
@@ -58,11 +71,11 @@ impl<T: Send + 'static> LeaseJobs<T> {
                 checks.push(serving.check_lease(context, *token, *lease));
             }
             let results = join_all(checks).await;
-            LeaseResult::Checked(writes.into_iter().zip(results).collect())
+            RemoteResult::Checked(writes.into_iter().zip(results).collect())
         });
     }
 
-    fn start(&mut self, job: impl Future<Output = LeaseResult<T>> + Send + 'static) {
+    fn start(&mut self, job: impl Future<Output = RemoteResult<T>> + Send + 'static) {
         let mut job = Box::pin(job);
         match job.as_mut().now_or_never() {
             Some(result) => self.finished.push(result),
@@ -71,7 +84,7 @@ impl<T: Send + 'static> LeaseJobs<T> {
     }
 
     /// Returns the results that are ready, and registers for the others.
-    pub(super) fn take(&mut self, cx: &mut task::Context<'_>) -> Vec<LeaseResult<T>> {
+    pub(super) fn take(&mut self, cx: &mut task::Context<'_>) -> Vec<RemoteResult<T>> {
         while !self.running.is_empty()
             && let Poll::Ready(Some(joined)) = self.running.poll_join_next(cx)
         {

@@ -1,0 +1,89 @@
+//! The stored state of transactions. A row is a version byte and one of these protobuf messages:
+//!
+//! ```text
+//! Table::Intents        token u32       version u8 = 1 | Intent
+//! Table::CommitRecords  attempt id u64  version u8 = 1 | CommitRecord
+//! ```
+//!
+//! The operations in the log use the same messages, so a new field needs a new state machine version (W8).
+
+use annulus_proto::v1;
+use annulus_types::{Token, token_of};
+use bytes::{Buf as _, Bytes};
+use prost::Message;
+
+use crate::outcome::{Report, Undecodable};
+
+const ROW_VERSION: u8 = 1;
+
+/// One run of the commit protocol. Attempts are ordered by priority.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Attempt {
+    /// The number of earlier attempts of the same call.
+    #[prost(uint32, tag = "1")]
+    pub retries: u32,
+    /// Random, and never 0.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// The token whose leader coordinates the attempt.
+    #[prost(fixed32, tag = "3")]
+    pub home: u32,
+}
+
+/// The guards and items of one participant. A guard without a kind always holds, and every put has its checksum.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Part {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub guards: Vec<v1::TxnGuard>,
+    #[prost(message, repeated, tag = "3")]
+    pub items: Vec<v1::TxnItem>,
+}
+
+impl Part {
+    /// The keys of the guards, followed by those of the items.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.guards.iter().map(|guard| &guard.key).chain(self.items.iter().map(|item| &item.key))
+    }
+
+    pub(crate) fn token(&self) -> Token {
+        self.keys().next().map(|key| token_of(key)).unwrap_or_default()
+    }
+}
+
+/// An attempt's exclusive lock on a token, with the writes that a commit will apply.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Intent {
+    #[prost(message, required, tag = "1")]
+    pub(crate) attempt: Attempt,
+    /// The revision that prepared it. A delayed duplicate of the same attempt has another.
+    #[prost(uint64, tag = "2")]
+    pub(crate) revision: u64,
+    #[prost(message, required, tag = "3")]
+    pub(crate) part: Part,
+    #[prost(message, required, tag = "4")]
+    pub(crate) report: Report,
+}
+
+/// Proves that an attempt has committed, until all its writes are applied.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CommitRecord {
+    /// The revision of each intent that has writes, by token.
+    #[prost(btree_map = "fixed32, uint64", tag = "1")]
+    pub intents: std::collections::BTreeMap<u32, u64>,
+}
+
+pub(super) fn encode(message: &impl Message) -> Bytes {
+    let mut row = Vec::with_capacity(1 + message.encoded_len());
+    row.push(ROW_VERSION);
+    message.encode(&mut row).expect("a vector grows as needed");
+    row.into()
+}
+
+pub(super) fn decode<M: Message + Default>(mut row: Bytes) -> Result<M, Undecodable> {
+    if row.try_get_u8()? != ROW_VERSION {
+        return Err(Undecodable("transaction row version"));
+    }
+    Ok(M::decode(row)?)
+}

@@ -1,0 +1,125 @@
+//! Executes `TxnGet`.
+//!
+//! If two linearizable reads in succession find the same versions, all keys had them at the instant in between. That
+//! needs no log entry. Otherwise the keys are read under locks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_proto::convert::{Item, Items};
+use annulus_proto::v1;
+use annulus_types::limits::{TXN_BYTES, TXN_GET_BYTES};
+use annulus_types::{Consistency, Error, MayHaveApplied, Token, token_of};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::coordinator::{Coordinator, aborted_by};
+use super::steps::until;
+use crate::intents::{self, Part};
+use crate::kv::admit::Context;
+use crate::operation::get;
+use crate::serving::Serving;
+use crate::stored::Value;
+use crate::transactions::locked_key;
+
+/// Identifies the state of a key. A missing key may have come and gone, unless its whole shard is unchanged.
+fn state_of(read: &v1::GetReply) -> (u64, Option<u64>) {
+    (read.version, read.receipt.filter(|_| !read.found).map(|receipt| receipt.revision))
+}
+
+impl Serving {
+    pub(in crate::kv) async fn read_atomically(
+        self: &Arc<Self>,
+        context: &Context,
+        keys: Vec<Bytes>,
+    ) -> Result<Vec<v1::GetReply>, Error> {
+        if context.header.consistency != Consistency::Linearizable {
+            let message =
+                "must be linearizable for an atomic read; use a multi-get for other modes";
+            return Err(Error::bad_request("consistency", message));
+        }
+        let (home, namespace) = (token_of(&keys[0]), context.header.namespace.0);
+        let (_, group) = self.locate(home)?;
+        self.check_version(&group, intents::MIN_VERSION)?;
+        // A follower redirects the caller here, before it reads anything.
+        group.read_grant(false, context.remaining()).await?;
+        let memory = self.transactions.reserve(keys.iter().map(Bytes::len).sum(), keys.len())?;
+        let header =
+            v1::RequestHeader { namespace, strict: context.header.strict, ..Default::default() };
+        let request =
+            v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: TXN_BYTES as u32 };
+
+        let first = self.read_all(&request, context.deadline).await?;
+        if first.len() == 1 {
+            return Ok(first);
+        }
+        let states: Vec<_> = first.into_iter().map(|read| state_of(&read)).collect();
+        let second = self.read_all(&request, context.deadline).await?;
+        if second.iter().map(state_of).eq(states) {
+            return Ok(second);
+        }
+        drop(second);
+
+        let mut parts = BTreeMap::new();
+        for key in &request.keys {
+            let part =
+                parts.entry(token_of(key)).or_insert_with(|| Part { namespace, ..Part::default() });
+            part.guards.push(v1::TxnGuard { key: key.clone(), ..Default::default() });
+        }
+        let work = |mut coordinator: Coordinator| async move {
+            loop {
+                coordinator.begin().await?;
+                let result = coordinator.try_read(&parts, &request).await;
+                if let Some(result) = coordinator.end(result).await {
+                    return result;
+                }
+            }
+        };
+        Coordinator::new(self, group, home, context.deadline, memory)
+            .detach(work)
+            .await
+            .map_err(|error| Error { may_have_applied: MayHaveApplied::No, ..error })
+    }
+
+    /// Reads every key linearizably, with the node's own rights.
+    async fn read_all(
+        &self,
+        request: &v1::MultiGetRequest,
+        deadline: Instant,
+    ) -> Result<Vec<v1::GetReply>, Error> {
+        let too_large = || {
+            let message =
+                format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
+            Error::bad_request("keys", message)
+        };
+        let read =
+            self.forward.multi_get(request.clone(), until(deadline)).await.map_err(aborted_by)?;
+        if read.value_bytes() > TXN_GET_BYTES {
+            return Err(too_large());
+        }
+        let Items { receipts, errors, items } = read;
+        let reply = |item| match item {
+            Item::Found { receipt, version, crc, value, deadline_ms } => {
+                let value = Value { revision: version, deadline_ms, lease: None, crc, value };
+                Ok(get::reply(&receipts[receipt], Some(value)))
+            }
+            Item::Absent { receipt } => Ok(get::reply(&receipts[receipt], None)),
+            Item::Failed { error } => Err(aborted_by(errors[error].clone())),
+            Item::LeftOut => Err(too_large()),
+        };
+        items.into_iter().map(reply).collect()
+    }
+}
+
+impl Coordinator {
+    async fn try_read(
+        &mut self,
+        parts: &BTreeMap<Token, Part>,
+        request: &v1::MultiGetRequest,
+    ) -> Result<Vec<v1::GetReply>, Error> {
+        self.prepare(parts).await?;
+        let read = self.serving.read_all(request, self.step_deadline()).await?;
+        // After a leader change at the home, the resolver may have freed a key before it was read.
+        if self.release().await { Ok(read) } else { Err(locked_key()) }
+    }
+}

@@ -1,0 +1,176 @@
+//! Begins, locks, aborts and retries the attempts of one call.
+//!
+//! An attempt that meets a lock waits only for a lower priority, and otherwise aborts (T3). Each retry raises its
+//! priority, so a call eventually outranks all newer ones.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_raft::Group;
+use annulus_runtime::OnEnd;
+use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
+use futures_util::future::join_all;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::steps::until;
+use crate::intents::{Attempt, Part};
+use crate::operation::{Finish, Op, Prepare, Vote};
+use crate::outcome::Outcome;
+use crate::serving::Serving;
+use crate::transactions::locked_key;
+
+/// Bounds how long an unavailable participant keeps the others locked.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_BACKOFF_US: u64 = 1_000;
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
+/// A retry with less time would probably end with an unknown outcome.
+const MIN_RETRY_TIME: Duration = Duration::from_millis(100);
+
+pub(super) struct Coordinator {
+    pub(super) serving: Arc<Serving>,
+    /// The home's group.
+    pub(super) group: Arc<Group>,
+    pub(super) deadline: Instant,
+    /// The current attempt.
+    pub(super) attempt: Attempt,
+    /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
+    pub(super) votes: BTreeMap<Token, Vote>,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl Coordinator {
+    pub(super) fn new(
+        serving: &Arc<Serving>,
+        group: Arc<Group>,
+        home: Token,
+        deadline: Instant,
+        memory: OwnedSemaphorePermit,
+    ) -> Self {
+        let attempt = Attempt { retries: 0, id: 0, home: home.0 };
+        Self {
+            serving: Arc::clone(serving),
+            group,
+            deadline,
+            attempt,
+            votes: BTreeMap::new(),
+            _memory: memory,
+        }
+    }
+
+    /// Runs `work` in a task that outlives a caller who disconnects.
+    pub(super) async fn detach<T: Send + 'static, F>(
+        self,
+        work: impl FnOnce(Self) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let (reply, replied) = oneshot::channel();
+        let serving = Arc::clone(&self.serving);
+        let work = Box::pin(work(self));
+        serving
+            .env
+            .tasks
+            .spawn("transaction", OnEnd::Ignore, async move { drop(reply.send(work.await)) });
+        replied.await.unwrap_or_else(|_| Err(Error::unknown(ErrorKind::OutcomeUnknown)))
+    }
+
+    /// Begins an attempt under a valid leader lease, and returns the term. [`Self::end`] must follow.
+    pub(super) async fn begin(&mut self) -> Result<u64, Error> {
+        let grant = match self.group.read_grant_now() {
+            Some(grant) => grant,
+            None => Box::pin(self.group.read_grant(false, until(self.deadline))).await?,
+        };
+        self.attempt.id = self.serving.env.random.u64().max(1);
+        self.serving.transactions.begin(self.attempt.id);
+        Ok(grant.term)
+    }
+
+    /// The deadline of a step, which leaves as much time for the later ones.
+    pub(super) fn step_deadline(&self) -> Instant {
+        Instant::now() + STEP_TIMEOUT.min(until(self.deadline) / 2)
+    }
+
+    /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
+    pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
+        let (attempt, deadline, holds_locks) =
+            (self.attempt, self.step_deadline(), parts.len() > 1);
+        let steps = parts.iter().map(|(token, part)| {
+            let prepare = Prepare { attempt, part: part.clone(), holds_locks };
+            self.serving.step(*token, Op::Prepare(prepare), deadline)
+        });
+        let mut result = Ok(());
+        for (token, reply) in parts.keys().zip(join_all(steps).await) {
+            match reply {
+                Ok((Outcome::Transacted { report, at }, _)) => {
+                    let intent = (!report.has_failed_guard()).then_some(at.revision.0);
+                    self.votes.insert(*token, Vote { intent, report });
+                }
+                Ok(_) => result = result.and(Err(locked_key())),
+                Err(error) => result = Err(aborted_by(error)),
+            }
+        }
+        result
+    }
+
+    /// Aborts the intents of `votes`. Returns whether all are known to have been held until now.
+    pub(super) async fn release(&mut self) -> bool {
+        let (serving, attempt, deadline) = (&self.serving, self.attempt.id, self.step_deadline());
+        let held =
+            std::mem::take(&mut self.votes).into_iter().filter(|(_, vote)| vote.intent.is_some());
+        let steps: Vec<_> = held
+            .map(|(token, vote)| async move {
+                let finished = serving
+                    .finish(Finish { token: token.0, attempt, committed: 0 }, deadline)
+                    .await;
+                finished.is_ok_and(|(revision, _)| Some(revision) == vote.intent)
+            })
+            .collect();
+        !join_all(steps).await.contains(&false)
+    }
+
+    /// Ends the attempt. Returns its result if that is final, or `None` once it is time for a retry.
+    pub(super) async fn end<T>(&mut self, result: Result<T, Error>) -> Option<Result<T, Error>> {
+        self.serving.transactions.end(self.attempt.id);
+        if !self.votes.is_empty() {
+            self.release().await;
+        }
+        let Err(error @ Error { may_have_applied: MayHaveApplied::No, .. }) = &result else {
+            return Some(result);
+        };
+        let is_conflict = error.limit() == Some(Limit::LockedKey);
+        self.serving.transactions.stats.lock().conflicts += u64::from(is_conflict);
+        let is_transient = is_conflict
+            || matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. });
+        let max_us = MIN_BACKOFF_US << self.attempt.retries.min(MAX_BACKOFF_DOUBLINGS);
+        let backoff = Duration::from_micros(self.serving.env.random.below(max_us));
+        if !is_transient
+            || until(self.deadline) < backoff + MIN_RETRY_TIME
+            || self.serving.env.tasks.is_stopping()
+        {
+            return Some(result);
+        }
+        self.attempt.retries += 1;
+        sleep(backoff).await;
+        None
+    }
+}
+
+/// The error of an attempt that gives up before its `Decide`. A participant's redirect would mislead the caller.
+pub(super) fn aborted_by(error: Error) -> Error {
+    match error.kind {
+        ErrorKind::NotLeader { .. } | ErrorKind::StaleRoute { .. } | ErrorKind::NotReady { .. } => {
+            Error::refused(ErrorKind::NoQuorum)
+        }
+        ErrorKind::DeadlineExceeded { .. } | ErrorKind::OutcomeUnknown => {
+            late("waiting for the keys of a transaction")
+        }
+        _ => Error { may_have_applied: MayHaveApplied::No, ..error },
+    }
+}
+
+pub(super) fn late(stage: &str) -> Error {
+    Error::refused(ErrorKind::DeadlineExceeded { stage: stage.to_owned() })
+}

@@ -1,0 +1,13 @@
+//! Reads keys at one instant. `kv::transactions` executes it.
+
+use annulus_proto::v1;
+use annulus_types::Error;
+use annulus_types::limits::TXN_KEYS;
+
+use super::fields::check_count;
+use super::{Origin, Scan, Work};
+
+pub(super) fn validate(request: v1::TxnGetRequest, _: Origin) -> Result<Work, Error> {
+    check_count("keys", request.keys.len(), 1..=TXN_KEYS)?;
+    Ok(Work::Scan(Box::new(Scan::Atomic(request.keys))))
+}

@@ -1,0 +1,199 @@
+//! The steps of the commit protocol around `decide`. All are idempotent, and only `Prepare` waits for a lock.
+//!
+//! ```text
+//! kind u8 | message Prepare, Finish, Resolve or Forget
+//! ```
+
+use std::sync::Arc;
+
+use annulus_proto::v1;
+use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_types::limits::{KEY_BYTES, TXN_KEYS};
+use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
+
+use super::fields::{check_count, message_codec};
+use super::{Op, Operation, Origin, Scope, Work};
+use crate::intents::{Attempt, Intent, MIN_VERSION, Part};
+use crate::outcome::{Outcome, Point};
+use crate::txn::{RowKey, Txn};
+
+pub(super) const PREPARE: u8 = 28;
+pub(super) const FINISH: u8 = 29;
+pub(super) const RESOLVE: u8 = 30;
+pub(super) const FORGET: u8 = 31;
+
+/// Stores an intent unless a guard fails. The outcome has the intent's revision.
+///
+/// A failed increment locks the token too, so that it is reported only if all other guards hold at the same time.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Prepare {
+    #[prost(message, required, tag = "1")]
+    pub attempt: Attempt,
+    #[prost(message, required, tag = "2")]
+    pub part: Part,
+    /// Whether the attempt may have other intents, so that waiting could deadlock (T3).
+    #[prost(bool, tag = "3")]
+    pub holds_locks: bool,
+}
+
+/// Removes an attempt's intent. The outcome's version is the intent's revision, or 0 if there was none.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Finish {
+    #[prost(fixed32, tag = "1")]
+    pub token: u32,
+    #[prost(fixed64, tag = "2")]
+    pub attempt: u64,
+    /// The writes are applied only if the intent has this revision. 0 aborts.
+    #[prost(uint64, tag = "3")]
+    pub committed: u64,
+}
+
+/// Asks the home about an attempt that has ended. The outcome's version is the participant's [`Finish::committed`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Resolve {
+    #[prost(message, required, tag = "1")]
+    pub attempt: Attempt,
+    #[prost(fixed32, tag = "2")]
+    pub participant: u32,
+}
+
+/// Deletes a commit record whose intents are all finished.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Forget {
+    /// Selects the home's shard.
+    #[prost(fixed32, tag = "1")]
+    pub token: u32,
+    #[prost(fixed64, tag = "2")]
+    pub attempt: u64,
+}
+
+/// Without TLS anyone can send a step, so it must not store what a `Txn` could not.
+pub(super) fn validate(
+    request: v1::TxnStepRequest,
+    Origin { namespace, .. }: Origin,
+) -> Result<Work, Error> {
+    let invalid = || {
+        Error::bad_request("operation", "is not a valid step; only nodes send TxnStep, so use Txn")
+    };
+    if !matches!(request.operation.first(), Some(&(PREPARE | FINISH | RESOLVE))) {
+        return Err(invalid());
+    }
+    let (mut op, token) =
+        (Op::decode(request.operation).map_err(|_| invalid())?, Token(request.token));
+    if let Op::Prepare(Prepare { part, .. }) = &mut op {
+        // The fence is one more guard.
+        check_count("operation", part.keys().count(), 1..=2 * TXN_KEYS + 1)?;
+        part.check_items()?;
+        let are_own =
+            part.keys().all(|key| (1..=KEY_BYTES).contains(&key.len()) && token_of(key) == token);
+        if !are_own || NamespaceId(part.namespace) != namespace {
+            return Err(invalid());
+        }
+    }
+    Ok(Work::Propose { op, shard: None, answer: Box::new(answer) })
+}
+
+pub(crate) fn answer(outcome: Outcome, receipt: v1::Receipt) -> Option<Answer> {
+    Some(Answer::TxnStepped(v1::TxnStepReply { receipt: Some(receipt), outcome: outcome.encode() }))
+}
+
+impl Operation for Prepare {
+    const MIN_VERSION: u16 = MIN_VERSION;
+
+    message_codec!(PREPARE);
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(self.part.token())
+    }
+
+    fn reads_number(&self) -> bool {
+        self.part.increments() > 0
+    }
+
+    fn grows(&self) -> bool {
+        self.part.grows()
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+        let (token, Self { attempt, part, holds_locks }) = (self.part.token(), self);
+        if let Some(intent) = txn.intents.held_by(token, attempt.id) {
+            let at = Point { revision: Revision(intent.revision), ..txn.point() };
+            return Outcome::Transacted { report: Arc::new(intent.report.clone()), at };
+        }
+        if let Some(obstacle) = txn.obstacle(token, holds_locks.then_some(attempt), true) {
+            return obstacle;
+        }
+        let mut report = part.evaluate(txn, keys);
+        if !report.has_failed_guard() {
+            let intent = Intent { attempt, revision: txn.advance_revision().0, part, report };
+            txn.intents.lock(txn.head.prefix, token, &intent, txn.batch);
+            txn.set_expiring(keys, false);
+            report = intent.report;
+        }
+        Outcome::Transacted { report: Arc::new(report), at: txn.point() }
+    }
+}
+
+impl Operation for Finish {
+    const MIN_VERSION: u16 = MIN_VERSION;
+
+    message_codec!(FINISH);
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(Token(self.token))
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+        let Some(intent) = txn.intents.held_by(Token(self.token), self.attempt) else {
+            return txn.done(Revision(0));
+        };
+        txn.intents.unlock(txn.head.prefix, Token(self.token), txn.batch);
+        // This precedes the writes, which remove the deadlines that they replace.
+        txn.set_expiring(keys, true);
+        if intent.revision == self.committed {
+            intent.part.write(&intent.report, txn, keys);
+        }
+        txn.done(Revision(intent.revision))
+    }
+}
+
+impl Operation for Resolve {
+    const MIN_VERSION: u16 = MIN_VERSION;
+
+    message_codec!(RESOLVE);
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(Token(self.attempt.home))
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        txn.done(Revision(txn.intents.committed(self.attempt.id, self.participant).unwrap_or(0)))
+    }
+}
+
+impl Operation for Forget {
+    const MIN_VERSION: u16 = MIN_VERSION;
+
+    message_codec!(FORGET);
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Shard(Token(self.token))
+    }
+
+    fn grows(&self) -> bool {
+        false
+    }
+
+    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+        txn.intents.set_record(txn.head.prefix, self.attempt, None, txn.batch);
+        txn.done(Revision(0))
+    }
+}
