@@ -7,7 +7,7 @@ with annulus.connect("localhost:7400") as client:
 import pkgutil
 
 from . import aio
-from ._blocking import Client, Election, Keys, Lease, Lock, Observer, Session, Watch, connect
+from ._blocking import Client, Election, Keys, Lease, Lock, Observer, Session, Transaction, Watch, connect
 from ._errors import (
     BadRequest,
     ChecksumMismatch,
@@ -33,6 +33,7 @@ from ._errors import (
 )
 from ._types import (
     Bounded,
+    Committed,
     Consistency,
     Data,
     Delete,
@@ -43,9 +44,11 @@ from ._types import (
     Expect,
     Fence,
     Identity,
+    Incr,
     Leader,
     OpStatus,
     Put,
+    TxnResult,
 )
 
 # Stubs that a program generates itself are in `annulus.v1`, which this package would otherwise hide.
@@ -57,6 +60,7 @@ __all__ = [
     "ChecksumMismatch",
     "Client",
     "Closed",
+    "Committed",
     "Compacted",
     "Consistency",
     "Data",
@@ -75,6 +79,7 @@ __all__ = [
     "HistoryLost",
     "Keys",
     "Identity",
+    "Incr",
     "Leader",
     "Lease",
     "LeaseEnded",
@@ -90,6 +95,8 @@ __all__ = [
     "Put",
     "Session",
     "TooStale",
+    "Transaction",
+    "TxnResult",
     "Unauthenticated",
     "Unavailable",
     "Unimplemented",

@@ -1,6 +1,7 @@
 """The blocking client. Its methods run those of the asyncio client on the `Threads` runtime."""
 
 import functools
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
@@ -142,8 +143,26 @@ class Election:
         self._inner = inner
 
 
+class Transaction:
+    """One run of the function of `transact`, for one thread. Reads are repeatable, and see the run's buffered writes.
+
+    A failed read, a rejected increment or an exceeded limit fails the transaction even if the function catches it.
+    """
+
+    get = _blocking(aio.Transaction.get)
+    get_many = _blocking(aio.Transaction.get_many)
+    put = _adapt(aio.Transaction.put, lambda _: None)
+    delete = _adapt(aio.Transaction.delete, lambda _: None)
+    incr = _adapt(aio.Transaction.incr, lambda _: None)
+
+    def __init__(self, inner: aio.Transaction) -> None:
+        self._inner = inner
+
+
 class Keys:
     """Reads and writes keys. Durations are in seconds, and `timeout` replaces the client's for one call."""
+
+    _inner: Any
 
     get = _blocking(aio.Keys.get)
     multi_get = _blocking(aio.Keys.multi_get)
@@ -156,13 +175,31 @@ class Keys:
     append = _blocking(aio.Keys.append)
     batch = _blocking(aio.Keys.batch)
     delete_range = _blocking(aio.Keys.delete_range)
+    expire = _blocking(aio.Keys.expire)
+    persist = _blocking(aio.Keys.persist)
+    txn = _blocking(aio.Keys.txn)
+    txn_get = _blocking(aio.Keys.txn_get)
+
+    def transact(
+        self, function: Callable[[Transaction], T], *, fence: Fence | None = None, timeout: Duration | None = None
+    ) -> T:
+        async def adapted(tx: aio.Transaction) -> T:
+            result = function(Transaction(tx))
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError("transact in the blocking client needs a plain function; `async def` needs annulus.aio")
+            return result
+
+        return run(aio.Keys.transact(self._inner, adapted, fence=fence, timeout=timeout))
+
+    transact.__doc__ = aio.Keys.transact.__doc__
 
 
 class Session(Keys):
     """Reads from any replica, yet sees its own writes and never goes back in time."""
 
     def __init__(self, inner: aio.Session) -> None:
-        self._inner = inner
+        self._inner: aio.Session = inner
 
     @property
     def token(self) -> bytes:
@@ -172,6 +209,8 @@ class Session(Keys):
 
 class Client(Keys, _Resource[aio.Client]):
     """A connection to a cluster, created by `connect`. Threads can share it."""
+
+    _inner: aio.Client
 
     session = _adapt(aio.Client.session, Session)
     who_am_i = _blocking(aio.Client.who_am_i)

@@ -29,12 +29,14 @@ from ._errors import (
     Overloaded,
     PreconditionFailed,
     Unavailable,
+    Unimplemented,
     WriterExpired,
     from_rpc,
     invalid,
+    needs_upgrade,
 )
 from ._router import Metadata, Router
-from ._runtime import Runtime, Work, now
+from ._runtime import Runtime, Signal, Work, now
 from ._types import Duration, seconds
 
 Reply = TypeVar("Reply", bound=Message)
@@ -142,6 +144,8 @@ class Cluster:
         self.current = 0
         self.resources: set[Callable[[], Awaitable[None]]] = set()
         """Closes each lease and watch that is open."""
+        self.reruns: dict[bytes | None, Signal] = {}
+        """The last call of `transact` in the queue of each contended key."""
         self.closes_at = math.inf
         """Limits the calls that are made while the client closes."""
         self.closer: object = None
@@ -319,7 +323,11 @@ class Cluster:
             stub, metadata = self.prepare(node, "unary_unary", method, request, reply)
             return await self.runtime.call(stub, request, timeout=retry.limit(), metadata=metadata)
         except grpc.RpcError as error:
-            raise from_rpc(error, self.endpoints[node]) from None
+            failure = from_rpc(error, self.endpoints[node])
+            # A node that lacks the method gives no advice.
+            if isinstance(failure, Unimplemented) and method.startswith("Kv/"):
+                failure = needs_upgrade(f"{method} at {self.endpoints[node]}")
+            raise failure from None
         except (asyncio.CancelledError, ValueError):
             # gRPC raises these if the channel is closed during the call.
             if self._is_closed:

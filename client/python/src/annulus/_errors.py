@@ -50,21 +50,28 @@ class DiskFull(Error):
 class PreconditionFailed(Error):
     """A key was not in the expected state. `version` is its version, or `None` if it does not exist."""
 
-    def __init__(self, message: str, version: int | None = None) -> None:
+    def __init__(self, message: str, version: int | None = None, key: bytes | None = None) -> None:
         super().__init__(message)
         self.version = version
+        self.key = key
+        """The key whose guard failed. Only a transaction reports it."""
 
 
 class OutOfBounds(Error):
-    """An increment would have left its bounds. `value` is the unchanged number."""
+    """An increment of `key` would have left its bounds. `value` is the unchanged number."""
 
-    def __init__(self, message: str, value: int = 0) -> None:
+    def __init__(self, message: str, value: int = 0, key: bytes | None = None) -> None:
         super().__init__(message)
         self.value = value
+        self.key = key
 
 
 class NotANumber(Error):
-    """The value to increment is not a 64-bit decimal integer."""
+    """The value of `key` cannot be incremented, because it is not a 64-bit decimal integer."""
+
+    def __init__(self, message: str = "", key: bytes | None = None) -> None:
+        super().__init__(message)
+        self.key = key
 
 
 class Fenced(Error):
@@ -116,7 +123,7 @@ class Unimplemented(Error):
 
 
 class Closed(Error):
-    """The client or watch has been closed."""
+    """The client or watch has been closed, or the run of a transaction has ended."""
 
 
 _KINDS: dict[str, type[Error]] = {
@@ -143,6 +150,10 @@ _REFUSALS: dict[grpc.StatusCode, type[Error]] = {
 
 def invalid(field: str, problem: str) -> BadRequest:
     return BadRequest(f"{field} {problem}", field)
+
+
+def needs_upgrade(feature: str) -> Unimplemented:
+    return Unimplemented(f"{feature} is not available yet; upgrade all nodes, and then run `kvctl upgrade finish`")
 
 
 def from_detail(detail: pb.ErrorDetail, text: str = "") -> Error:

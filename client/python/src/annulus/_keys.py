@@ -2,15 +2,18 @@
 
 import math
 import zlib
-from collections.abc import AsyncIterator, Iterable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any, TypeVar
 
 from . import _pb as pb
+from . import _txn
 from ._cluster import Cluster, Reply
-from ._errors import NotANumber, OutcomeUnknown, OutOfBounds, Unavailable, from_detail, invalid
+from ._errors import BadRequest, OutcomeUnknown, Unavailable, from_detail, invalid, needs_upgrade
 from ._session import Revisions
+from ._transact import Runs, Transaction
 from ._types import (
     Bounded,
+    Committed,
     Consistency,
     Data,
     Delete,
@@ -19,16 +22,22 @@ from ._types import (
     Exists,
     Expect,
     Fence,
+    Incr,
     Put,
+    TxnResult,
     routing_key,
     seconds,
     to_bytes,
+    to_keys,
     token_of,
     ttl_ms,
     verified,
 )
 from ._writers import Writers
 
+T = TypeVar("T")
+
+_MAX_KEY_BYTES = 4096
 _MAX_KEYS = 1000
 _MAX_REPLY_BYTES = 4 << 20
 
@@ -51,17 +60,13 @@ class Keys:
             request.header.CopyFrom(self._header(consistency))
         reply = await self._cluster.route(token_of(key), "Kv/Get", request, pb.GetReply, self._cluster.retry(timeout))
         self._observe([reply.receipt])
-        if not reply.found:
-            return None
-        return _entry(key, reply.value, reply.value_crc32, reply.version, reply.deadline_ms, reply.receipt)
+        return _found(key, reply)
 
     async def multi_get(
         self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> list[Entry | None]:
-        """Reads any number of keys, and returns the results in the same order. This is not a snapshot."""
-        if isinstance(keys, Data):
-            raise TypeError("keys must be a list of keys, not a single key")
-        wanted = [to_bytes("key", key) for key in keys]
+        """Reads any number of keys, and returns the results in the same order. For a snapshot, use `txn_get`."""
+        wanted = to_keys(keys)
         pending = sorted(dict.fromkeys(wanted), key=routing_key)
         found: dict[bytes, Entry] = {}
         retry = self._cluster.retry(timeout)
@@ -134,10 +139,19 @@ class Keys:
         *,
         ttl: Duration | None = None,
         lease: str | None = None,
+        keep_ttl: bool = False,
         fence: Fence | None = None,
         timeout: Duration | None = None,
     ) -> int:
-        """Sets a key, and returns its version. Without a `ttl` or the id of a `lease`, it never expires."""
+        """Sets a key, and returns its version. Without a `ttl` or the id of a `lease`, it never expires.
+
+        With `keep_ttl`, an existing key keeps its expiry time or lease instead.
+        """
+        if keep_ttl:
+            if lease is not None:
+                raise invalid("keep_ttl", "cannot be combined with lease")
+            # Older nodes would ignore a new field of a put, and silently remove the TTL.
+            return (await self.txn([Put(key, value, ttl, keep_ttl)], fence=fence, timeout=timeout)).version
         request = pb.PutRequest(key=to_bytes("key", key), **_stored(value, ttl, lease))
         return (await self._write("Kv/Put", request, pb.WriteReply, request.key, fence, timeout)).version
 
@@ -162,6 +176,27 @@ class Keys:
         """Deletes a key if it exists. With a `version`, raises `PreconditionFailed` unless the key has it."""
         request = pb.DeleteRequest(key=to_bytes("key", key), expected_version=version)
         await self._write("Kv/Delete", request, pb.WriteReply, request.key, fence, timeout)
+
+    async def expire(
+        self,
+        key: Data,
+        ttl: Duration,
+        *,
+        version: int | None = None,
+        fence: Fence | None = None,
+        timeout: Duration | None = None,
+    ) -> int:
+        """Sets the TTL of a key that has no lease, and returns its new version.
+
+        Raises `PreconditionFailed` if the key does not exist, or does not have `version`.
+        """
+        return await self._set_ttl(key, seconds("ttl", ttl), version, fence, timeout)
+
+    async def persist(
+        self, key: Data, *, version: int | None = None, fence: Fence | None = None, timeout: Duration | None = None
+    ) -> int:
+        """Like `expire`, but removes the TTL. A key without one keeps its version."""
+        return await self._set_ttl(key, None, version, fence, timeout)
 
     async def incr(
         self,
@@ -209,30 +244,63 @@ class Keys:
         timeout: Duration | None = None,
     ) -> int:
         """Atomically changes keys that share a `{tag}`, if all conditions hold. Returns the version of the puts."""
-        request = pb.BatchRequest()
-        for item in items:
-            if isinstance(item, Put | Delete):
-                value, ttl = (to_bytes("value", item.value), item.ttl) if isinstance(item, Put) else (b"", None)
-                request.keys.append(to_bytes("key", item.key))
-                request.kinds.append(pb.BATCH_KIND_PUT if isinstance(item, Put) else pb.BATCH_KIND_DELETE)
-                request.values.append(value)
-                request.value_crc32s.append(zlib.crc32(value))
-                request.ttls_ms.append(ttl_ms(ttl) or 0)
-            elif isinstance(item, Expect | Exists):
-                kind, version = pb.GUARD_KIND_PRESENT, None
-                if isinstance(item, Expect):
-                    kind, version = (
-                        pb.GUARD_KIND_ABSENT if item.version is None else pb.GUARD_KIND_VERSION,
-                        item.version,
-                    )
-                request.guard_keys.append(to_bytes("key", item.key))
-                request.guard_kinds.append(kind)
-                request.guard_versions.append(version or 0)
-            else:
-                raise TypeError(f"a batch consists of Put, Delete, Expect and Exists, not {type(item).__name__}")
-        if not request.keys:
-            raise invalid("items", "must include at least one Put or Delete")
+        encoded, request = _txn.encode(items), pb.BatchRequest()
+        for item in encoded.items:
+            if item.kind == pb.TXN_KIND_INCR or item.keep_ttl:
+                raise invalid("items", "of a batch cannot include Incr or keep_ttl; use `txn`")
+            request.keys.append(item.key)
+            request.kinds.append(pb.BATCH_KIND_PUT if item.kind == pb.TXN_KIND_PUT else pb.BATCH_KIND_DELETE)
+            request.values.append(item.value)
+            request.value_crc32s.append(item.value_crc32)
+            request.ttls_ms.append(item.ttl_ms)
+        for guard in encoded.guards:
+            request.guard_keys.append(guard.key)
+            request.guard_kinds.append(guard.kind)
+            request.guard_versions.append(guard.version)
         return (await self._write("Kv/Batch", request, pb.BatchReply, request.keys[0], fence, timeout)).receipt.revision
+
+    async def txn(
+        self,
+        items: Iterable[Put | Delete | Incr | Expect | Exists],
+        *,
+        results: bool = False,
+        fence: Fence | None = None,
+        timeout: Duration | None = None,
+    ) -> Committed:
+        """Atomically changes up to 1,000 distinct keys of any tags, if all conditions and bounds hold.
+
+        Otherwise it raises `PreconditionFailed`, `OutOfBounds` or `NotANumber` with the `key`. Asking for `results`
+        allows at most 100 increments, and needs read access to all keys.
+        """
+        request = _txn.encode(items)
+        request.results = results
+        return await self._commit(request, fence, timeout)
+
+    async def txn_get(self, keys: Iterable[Data], *, timeout: Duration | None = None) -> list[Entry | None]:
+        """Reads up to 1,000 keys with 3 MiB of values at one instant. It is linearizable in a session too."""
+        if not (wanted := to_keys(keys)):
+            return []
+        if len(wanted) > _MAX_KEYS:
+            raise invalid("keys", f"must be at most {_MAX_KEYS}, got {len(wanted)}; `multi_get` reads any number")
+        request = pb.TxnGetRequest(keys=wanted)
+        reply = await self._cluster.call("Kv/TxnGet", request, pb.TxnGetReply, self._cluster.retry(timeout))
+        self._observe(it.receipt for it in reply.results)
+        return [_found(*it) for it in zip(wanted, reply.results, strict=True)]
+
+    async def transact(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        fence: Fence | None = None,
+        timeout: Duration | None = None,
+    ) -> T:
+        """Runs `function` as a strictly serializable transaction, and returns its result. An exception aborts it.
+
+        The function is rerun if a key that it read has changed, so it must have no side effects. A run can see an
+        inconsistent state, but its result or exception is then discarded. `timeout` covers all runs, and conflicts
+        that outlast it raise `PreconditionFailed`. `OutcomeUnknown` never causes a rerun.
+        """
+        return await Runs(self, fence, timeout).run(function)
 
     async def delete_range(
         self,
@@ -269,12 +337,44 @@ class Keys:
         self._observe(reply.receipts)
         return reply
 
+    async def _set_ttl(
+        self, key: Data, ttl: Duration | None, version: int | None, fence: Fence | None, timeout: Duration | None
+    ) -> int:
+        request = pb.ExpireRequest(key=to_bytes("key", key), ttl_ms=ttl_ms(ttl), expected_version=version)
+        return (await self._write("Kv/Expire", request, pb.WriteReply, request.key, fence, timeout)).version
+
+    async def _commit(self, request: pb.TxnRequest, fence: Fence | None, timeout: Duration | None) -> Committed:
+        first = request.items[0]
+        # A status request has only the receipt of the first key, without the results.
+        needs_receipts = self._session is not None and len({token_of(it.key) for it in request.items}) > 1
+        needs_reply = request.results or needs_receipts
+        reply = await self._write("Kv/Txn", request, pb.TxnReply, first.key, fence, timeout, needs_reply)
+        if not reply.committed:
+            raise _txn.failure(reply.failure)
+        self._observe(reply.receipts)
+        results = tuple(TxnResult(it.existed, it.value if it.HasField("value") else None) for it in reply.results)
+        return Committed(0 if first.kind == pb.TXN_KIND_DELETE else reply.receipt.revision, results)
+
     async def _write(
-        self, method: str, request: Any, reply: type[Reply], key: bytes, fence: Fence | None, timeout: Duration | None
+        self,
+        method: str,
+        request: Any,
+        reply: type[Reply],
+        key: bytes,
+        fence: Fence | None,
+        timeout: Duration | None,
+        needs_reply: bool = False,
     ) -> Reply:
         if fence is not None:
             request.header.fence.CopyFrom(pb.Fence(key=to_bytes("fence", fence.key), token=fence.token))
-        answer = await self._writers.write(method, request, reply, token_of(key), timeout)
+        try:
+            answer = await self._writers.write(method, request, reply, token_of(key), timeout, needs_reply)
+        except BadRequest as error:
+            # Only a node of an older release rejects a valid fence, and only for its tag.
+            lock = request.header.fence
+            if error.field == "fence" and lock.token and 0 < len(lock.key) <= _MAX_KEY_BYTES:
+                raise needs_upgrade("a fence with another tag than the key") from error
+            raise
         self._observe([answer.receipt])  # type: ignore[attr-defined]
         return answer
 
@@ -321,6 +421,12 @@ def _stored(value: Data, ttl: Duration | None, lease: str | None) -> dict[str, A
     return {**fields, "lease": lease}
 
 
+def _found(key: bytes, reply: pb.GetReply) -> Entry | None:
+    if not reply.found:
+        return None
+    return _entry(key, reply.value, reply.value_crc32, reply.version, reply.deadline_ms, reply.receipt)
+
+
 def _entry(key: bytes, value: bytes, crc32: int, version: int, deadline_ms: int, receipt: pb.Receipt) -> Entry:
     expires_in = max(deadline_ms - receipt.shard_time_ms, 0) / 1000 if deadline_ms else None
     staleness = receipt.staleness_bound_us / 1e6 if receipt.HasField("staleness_bound_us") else None
@@ -329,7 +435,7 @@ def _entry(key: bytes, value: bytes, crc32: int, version: int, deadline_ms: int,
 
 def _number(key: bytes, reply: pb.IncrReply) -> int:
     if reply.result == pb.INCR_RESULT_OUT_OF_BOUNDS:
-        raise OutOfBounds(f"the counter {key!r} would leave its bounds", reply.value)
+        raise _txn.out_of_bounds(key, reply.value)
     if reply.result == pb.INCR_RESULT_NOT_A_NUMBER:
-        raise NotANumber(f"the value of {key!r} is not a 64-bit decimal integer")
+        raise _txn.not_a_number(key)
     return reply.value

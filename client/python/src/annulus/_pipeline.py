@@ -23,6 +23,8 @@ _FIELDS = {
     "Kv/IncrWithTtl": "incr_with_ttl",
     "Kv/Append": "append",
     "Kv/Batch": "batch",
+    "Kv/Txn": "txn",
+    "Kv/Expire": "expire",
 }
 MAX_CALL_BYTES = 64 << 10
 _MAX_BYTES = 256 << 10

@@ -2,6 +2,7 @@
 
 import math
 import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Literal, SupportsFloat
@@ -98,23 +99,35 @@ class Leader:
 
 @dataclass(frozen=True)
 class Put:
-    """Sets a key in a batch."""
+    """Sets a key in a batch or transaction."""
 
     key: Data
     value: Data = field(repr=False)
     ttl: Duration | None = None
+    keep_ttl: bool = False
+    """Keeps the key's expiry time or lease. Only for transactions."""
+
+
+@dataclass(frozen=True)
+class Incr:
+    """Adds to a counter in a transaction, which fails if the sum is below `min` or above `max`."""
+
+    key: Data
+    delta: int = 1
+    min: int | None = None
+    max: int | None = None
 
 
 @dataclass(frozen=True)
 class Delete:
-    """Deletes a key in a batch."""
+    """Deletes a key in a batch or transaction."""
 
     key: Data
 
 
 @dataclass(frozen=True)
 class Expect:
-    """Requires in a batch that a key has this version, or does not exist if `version` is `None`."""
+    """Requires in a batch or transaction that a key has this version, or does not exist if `version` is `None`."""
 
     key: Data
     version: int | None
@@ -122,15 +135,41 @@ class Expect:
 
 @dataclass(frozen=True)
 class Exists:
-    """Requires in a batch that a key exists."""
+    """Requires in a batch or transaction that a key exists."""
 
     key: Data
+
+
+@dataclass(frozen=True)
+class TxnResult:
+    """The result of one change in a transaction."""
+
+    existed: bool
+    """Whether the key existed before."""
+    value: int | None
+    """The sum of an increment."""
+
+
+@dataclass(frozen=True)
+class Committed:
+    """The result of a transaction."""
+
+    version: int
+    """The new version of the first changed key, or 0 if it was deleted. Keys with another tag have other versions."""
+    results: tuple[TxnResult, ...]
+    """One result per change if they were asked for, and otherwise empty."""
 
 
 def to_bytes(name: str, data: Data) -> bytes:
     if not isinstance(data, Data):
         raise TypeError(f"{name} must be str or bytes, not {type(data).__name__}")
     return data.encode() if isinstance(data, str) else bytes(data)
+
+
+def to_keys(keys: Iterable[Data]) -> list[bytes]:
+    if isinstance(keys, Data):
+        raise TypeError("keys must be a list of keys, not a single key")
+    return [to_bytes("key", key) for key in keys]
 
 
 def _number(name: str, value: Duration) -> float:

@@ -79,10 +79,19 @@ class Writers:
         self._opening: dict[int, Signal] = {}
         self._finalizer = cluster.when_dropped(self, functools.partial(_close, cluster, self._writers))
 
-    async def write(self, method: str, request: Any, reply: type[Reply], token: int, timeout: Duration | None) -> Reply:
+    async def write(
+        self,
+        method: str,
+        request: Any,
+        reply: type[Reply],
+        token: int,
+        timeout: Duration | None,
+        needs_reply: bool = False,
+    ) -> Reply:
+        """With `needs_reply`, the little that a status request reports cannot replace a lost reply."""
         # A larger message fails in gRPC, which does not say that it was not applied.
         if request.ByteSize() > _MAX_REQUEST_BYTES:
-            raise invalid("value", "must be at most 1 MiB, and a batch at most 8 MiB")
+            raise invalid("value", "must be at most 1 MiB, a transaction at most 4 MiB, and a batch at most 8 MiB")
         self._cluster.check_open()
         retry = self._cluster.retry(timeout)
         await self._cluster.check_role(retry)
@@ -102,7 +111,7 @@ class Writers:
             except OutcomeUnknown as error:
                 query = pb.OpStatusRequest(token=token, shard=writer.shard, writer=writer.id, seq=op.seq)
                 status = await self._status(query, max(retry.deadline - now(), 0) + reserve)
-                if status.state == pb.OP_STATE_APPLIED:
+                if status.state == pb.OP_STATE_APPLIED and not needs_reply:
                     return _recover(reply, status)
                 if status.state in (pb.OP_STATE_FAILED, pb.OP_STATE_NOT_APPLIED):
                     last = error.__cause__
@@ -176,5 +185,7 @@ def _recover(reply: type[Reply], status: pb.OpStatusReply) -> Reply:
         answer.version = status.version
     if isinstance(answer, pb.IncrReply):
         answer.result, answer.value = pb.INCR_RESULT_DONE, status.value
+    if isinstance(answer, pb.TxnReply):
+        answer.committed = True
     recovered: Reply = answer
     return recovered

@@ -16,11 +16,12 @@ from ._lease import Lease, lease_call
 from ._lock import Lock, PendingLock
 from ._runtime import Asyncio, Opening, now
 from ._session import Revisions
+from ._transact import Transaction
 from ._types import Data, Duration, Identity, OpStatus, to_bytes, ttl_ms
 from ._watch import Watch
 from ._writers import Writers, parse_op_id
 
-__all__ = ["Client", "Election", "Keys", "Lease", "Lock", "Observer", "Session", "Watch", "connect"]
+__all__ = ["Client", "Election", "Keys", "Lease", "Lock", "Observer", "Session", "Transaction", "Watch", "connect"]
 
 _CLOSE_TIMEOUT_S = 3
 _OP_STATES: dict[int, Any] = {

@@ -1,0 +1,210 @@
+"""Optimistic transactions: runs a function, commits its writes with a guard on every read, and reruns it on conflict.
+
+Invariants:
+- The caller only gets the result or exception of a run whose reads were all current at one instant. The guards prove
+  that for a commit, and an atomic read for a run that raises or writes nothing.
+- The function is rerun only after a definite conflict, never after an unknown outcome.
+
+Backoff alone favours new calls over those that have lost before. The calls of one client that lose on the same key
+therefore queue. The queue affects only fairness, so it needs no mutex, and a call that waits too long skips it.
+"""
+
+import inspect
+import random
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+from ._buffer import Buffer
+from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable
+from ._runtime import Signal, now
+from ._txn import change, failed_guard
+from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, to_keys
+
+if TYPE_CHECKING:
+    from ._keys import Keys
+
+T = TypeVar("T")
+Snapshot = dict[bytes, Entry | None]
+
+# A backoff takes at most this fraction of the remaining time, so that older calls retry more often.
+_MAX_BACKOFF_SHARE = 1 / 16
+_NEEDS_COROUTINE = "transact in annulus.aio needs an `async def` function, which awaits `tx.get` and `tx.get_many`"
+
+
+class Transaction:
+    """One run of the function of `transact`. Reads are repeatable, and see the run's own buffered writes.
+
+    A failed read, a rejected increment or an exceeded limit fails the transaction even if the function catches it.
+    """
+
+    def __init__(self, keys: "Keys", deadline: float, snapshot: Snapshot) -> None:
+        self._keys = keys
+        self._deadline = deadline
+        self._snapshot = snapshot
+        self._buffer = Buffer()
+        self._has_fetched = self._has_ended = False
+        self._failure: Error | None = None
+
+    async def get(self, key: Data) -> Entry | None:
+        """Reads a key, which must then be unchanged at the commit. Its `version` is 0 if this run has written it."""
+        return (await self.get_many([key]))[0]
+
+    async def get_many(self, keys: Iterable[Data]) -> list[Entry | None]:
+        """Like `get`, for several keys in one request."""
+        wanted = to_keys(keys)
+        with self._using() as buffer:
+            unknown = buffer.unknown(wanted)
+            fetched = await self._fetch([it for it in unknown if it not in self._snapshot])
+        # Another task may have failed or ended the run meanwhile.
+        with self._using() as buffer:
+            self._has_fetched |= bool(fetched)
+            for key in unknown:
+                buffer.add_read(key, fetched[key] if key in fetched else self._snapshot[key])
+            return [buffer.entry(it) for it in wanted]
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, keep_ttl: bool = False) -> None:
+        """Sets a key at the commit, which is also when its `ttl` starts."""
+        self._write(Put(key, value, ttl, keep_ttl))
+
+    def delete(self, key: Data) -> None:
+        """Deletes a key at the commit, if it exists."""
+        self._write(Delete(key))
+
+    def incr(self, key: Data, delta: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+        """Adds to a counter. If the run does nothing else with the key, it is not read, and cannot cause a rerun."""
+        self._write(Incr(key, delta, min, max))
+
+    def _write(self, item: Put | Delete | Incr) -> None:
+        with self._using() as buffer:
+            buffer.add_write(change(item))
+
+    @contextmanager
+    def _using(self) -> Iterator[Buffer]:
+        """Gives access to the buffer of a live run, and makes its first error final."""
+        if self._has_ended:
+            raise Closed("this run has ended; use the transaction only inside its function")
+        if self._failure:
+            raise self._failure
+        try:
+            yield self._buffer
+        except Error as error:
+            self._failure = self._failure or error
+            raise
+
+    async def _fetch(self, keys: list[bytes]) -> Snapshot:
+        if len(keys) <= 1:
+            # Unlike a multi-get, this goes directly to the leader.
+            return {it: await self._keys.get(it, consistency="linearizable", timeout=self._time_left()) for it in keys}
+        entries = await self._keys.multi_get(keys, consistency="linearizable", timeout=self._time_left())
+        return dict(zip(keys, entries, strict=True))
+
+    def _time_left(self) -> float:
+        if (left := self._deadline - now()) <= 0:
+            raise Unavailable("the transaction timed out before its commit; raise its timeout")
+        return left
+
+    async def _run(self, function: Callable[["Transaction"], Awaitable[T]]) -> T:
+        try:
+            result = await _start(function, self)
+            with self._using() as buffer:
+                while keys := buffer.uncombined():
+                    await self.get_many(keys)
+            return result
+        finally:
+            self._has_ended = True
+
+
+def _start(function: Callable[[Transaction], Awaitable[T]], tx: Transaction) -> Awaitable[T]:
+    """Only the call tells a lambda that returns a coroutine from a function that expects blocking reads."""
+    try:
+        running = function(tx)
+    except (AttributeError, TypeError) as error:
+        raise TypeError(f"{error}; {_NEEDS_COROUTINE}") from error
+    if not inspect.isawaitable(running):
+        raise TypeError(_NEEDS_COROUTINE)
+    return running
+
+
+class Runs:
+    """The state of one call of `transact` across the runs of its function."""
+
+    def __init__(self, keys: "Keys", fence: Fence | None, timeout: Duration | None) -> None:
+        self._keys = keys
+        self._cluster = keys._cluster
+        self._fence = fence
+        self._deadline = self._cluster.retry(timeout).deadline
+        # A commit just before the deadline would probably end with an unknown outcome.
+        self._last_start = self._deadline - min(1.0, (self._deadline - now()) / 4)
+        self._conflicts = 0
+        self._snapshot: Snapshot = {}
+        """The atomic read that invalidated the last run. The next run reads from it."""
+        self._turn: tuple[bytes | None, Signal] | None = None
+
+    async def run(self, function: Callable[[Transaction], Awaitable[T]]) -> T:
+        try:
+            while True:
+                self._cluster.check_open()
+                tx, start = Transaction(self._keys, self._deadline, self._snapshot), now()
+                self._snapshot = {}
+                try:
+                    result = await tx._run(function)
+                except Exception as error:
+                    is_final = isinstance(error, OutcomeUnknown | Unavailable)
+                    if is_final or not (conflict := await self._validate(tx)):
+                        raise
+                else:
+                    if not (conflict := await self._commit(tx)):
+                        return result
+                await self._back_off(conflict, now() - start)
+        finally:
+            self._leave_queue()
+
+    async def _commit(self, tx: Transaction) -> PreconditionFailed | None:
+        request = tx._buffer.request()
+        if not request.items:
+            return await self._validate(tx)
+        try:
+            await self._keys._commit(request, self._fence, tx._time_left())
+        except PreconditionFailed as conflict:
+            return conflict
+        return None
+
+    async def _validate(self, tx: Transaction) -> PreconditionFailed | None:
+        """Checks that the reads of a run without a commit were all current at one instant, under the fence."""
+        seen = tx._buffer.versions()
+        if len(seen) > 1 and tx._has_fetched:
+            current = dict(zip(seen, await self._keys.txn_get(seen, timeout=tx._time_left()), strict=True))
+            for key, entry in current.items():
+                if (version := entry.version if entry else None) != seen[key]:
+                    self._snapshot = current
+                    return failed_guard(key, version)
+        if self._fence:
+            # A token never becomes current again, so one that is current after the reads was current during them.
+            (lock,) = (await tx._fetch([to_bytes("fence", self._fence.key)])).values()
+            if not lock or lock.version != self._fence.token:
+                raise Fenced(f"the lock {self._fence.key!r} is no longer held with token {self._fence.token}")
+        return None
+
+    async def _back_off(self, conflict: PreconditionFailed, took: float) -> None:
+        """Waits until the next run may start. The duration of a run reflects both the network and the contention."""
+        self._conflicts += 1
+        if self._snapshot and self._conflicts == 1:
+            return
+        left = max(self._last_start - now(), 0)
+        await self._cluster.closed.wait(random.uniform(0, min(took * self._conflicts, left * _MAX_BACKOFF_SHARE)))
+        if not self._turn and not self._snapshot:
+            key, own = self._turn = conflict.key, self._cluster.runtime.signal()
+            previous, self._cluster.reruns[key] = self._cluster.reruns.get(key), own
+            if previous:
+                await previous.wait(left / 2)
+        if now() >= self._last_start:
+            message = f"the transaction timed out after {self._conflicts} conflicts; {conflict}"
+            raise PreconditionFailed(message, conflict.version, conflict.key)
+
+    def _leave_queue(self) -> None:
+        if self._turn:
+            key, own = self._turn
+            own.set()
+            if self._cluster.reruns.get(key) is own:
+                self._cluster.reruns.pop(key, None)

@@ -1,0 +1,80 @@
+"""The wire form of the changes and guards of transactions and batches, and of a transaction's failure."""
+
+import zlib
+from collections.abc import Iterable
+
+from . import _pb as pb
+from ._errors import Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
+from ._types import Delete, Exists, Expect, Incr, Put, to_bytes, ttl_ms
+
+MIN_NUMBER, MAX_NUMBER = -(2**63), 2**63 - 1
+
+
+def encode(items: Iterable[Put | Delete | Incr | Expect | Exists]) -> pb.TxnRequest:
+    request = pb.TxnRequest()
+    for item in items:
+        if isinstance(item, Put | Delete | Incr):
+            request.items.append(change(item))
+        elif isinstance(item, Expect | Exists):
+            request.guards.append(guard(item))
+        else:
+            raise TypeError(f"items must be Put, Delete, Expect, Exists or, in a txn, Incr, not {type(item).__name__}")
+    if not request.items:
+        raise invalid("items", "must include at least one change, such as a Put or Delete")
+    return request
+
+
+def change(item: Put | Delete | Incr) -> pb.TxnItem:
+    key = to_bytes("key", item.key)
+    if isinstance(item, Delete):
+        return pb.TxnItem(key=key, kind=pb.TXN_KIND_DELETE)
+    if isinstance(item, Incr):
+        _check_numbers(item)
+        return pb.TxnItem(key=key, kind=pb.TXN_KIND_INCR, delta=item.delta, min=item.min, max=item.max)
+    if item.keep_ttl and item.ttl is not None:
+        raise invalid("keep_ttl", "cannot be combined with ttl")
+    value, ttl = to_bytes("value", item.value), ttl_ms(item.ttl)
+    return pb.TxnItem(
+        key=key, kind=pb.TXN_KIND_PUT, value=value, value_crc32=zlib.crc32(value), ttl_ms=ttl, keep_ttl=item.keep_ttl
+    )
+
+
+def _check_numbers(item: Incr) -> None:
+    for name, number in [("delta", item.delta), ("min", item.min), ("max", item.max)]:
+        if number is None and name != "delta":
+            continue
+        if number is None or not hasattr(number, "__index__"):
+            raise TypeError(f"{name} must be an integer, not {type(number).__name__}")
+        if not MIN_NUMBER <= number <= MAX_NUMBER:
+            raise invalid(name, f"must be a signed 64-bit integer, got {number}")
+    if item.min is not None and item.max is not None and item.min > item.max:
+        raise invalid("max", f"must be at least min ({item.min}), got {item.max}")
+
+
+def guard(item: Expect | Exists) -> pb.TxnGuard:
+    key = to_bytes("key", item.key)
+    if isinstance(item, Exists):
+        return pb.TxnGuard(key=key, kind=pb.GUARD_KIND_PRESENT)
+    kind = pb.GUARD_KIND_ABSENT if item.version is None else pb.GUARD_KIND_VERSION
+    return pb.TxnGuard(key=key, kind=kind, version=item.version)
+
+
+def out_of_bounds(key: bytes, value: int) -> OutOfBounds:
+    return OutOfBounds(f"the counter {key!r} would leave its bounds", value, key)
+
+
+def not_a_number(key: bytes) -> NotANumber:
+    return NotANumber(f"the value of {key!r} is not a 64-bit decimal integer", key)
+
+
+def failed_guard(key: bytes, version: int | None) -> PreconditionFailed:
+    state = f"at version {version}" if version else "absent"
+    return PreconditionFailed(f"the guard on {key!r} failed: the key is {state}", version, key)
+
+
+def failure(failed: pb.TxnFailure) -> Error:
+    if failed.kind == pb.TXN_FAILURE_KIND_OUT_OF_BOUNDS:
+        return out_of_bounds(failed.key, failed.value)
+    if failed.kind == pb.TXN_FAILURE_KIND_NOT_A_NUMBER:
+        return not_a_number(failed.key)
+    return failed_guard(failed.key, failed.version or None)
