@@ -2,13 +2,14 @@
 //!
 //! While each cut is taken, one writer puts numbered keys, each after the previous one was acknowledged. The keys are
 //! spread over all groups, so a cut whose groups are captured at different instants has a gap. A backup may fail under
-//! faults, but one that is read completely must be correct.
+//! faults, but one that is read completely must be correct. That includes the bank of the transfer workload.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_client::{Backup, Client as Library, Error};
+use annulus_client::{Backup, BackupEntry, Client as Library, Error};
+use annulus_harness::workloads::transfer;
 use annulus_runtime::Random;
 use annulus_types::ShardId;
 use futures_util::TryStreamExt as _;
@@ -69,9 +70,13 @@ pub(crate) async fn take(world: &World, library: &Library) -> Result<(), Error> 
     let backup = backup?;
     let copied = Box::pin(read(&backup)).await;
     Box::pin(backup.release()).await;
-    let copied = copied?;
-    let keys: usize = copied.iter().map(|shard| shard.keys.len()).sum();
-    world.trace.line("backup", format_args!("has {keys} keys"));
+    let (copied, entries) = copied?;
+    match transfer::check_backup(&entries) {
+        Ok(count) => world
+            .trace
+            .line("backup", format_args!("has {} keys and {count} transfers", entries.len())),
+        Err(error) => world.violation(Violation::new(backups::RULE, format!("{error:#}"))),
+    }
     if let Some(violation) = backups::check(&copied, &min_revisions, min_length..=max_length) {
         world.violation(violation);
     }
@@ -94,15 +99,16 @@ async fn extend_sequence(world: &World, library: &Library, stop: &AtomicBool) {
     }
 }
 
-async fn read(backup: &Backup) -> Result<Vec<CopiedShard>, Error> {
-    let mut copied = Vec::new();
+async fn read(backup: &Backup) -> Result<(Vec<CopiedShard>, Vec<BackupEntry>), Error> {
+    let (mut copied, mut entries) = (Vec::new(), Vec::new());
     for shard in backup.shards() {
         let (mut pages, mut keys) = (backup.read(shard, None), Vec::new());
         while let Some(page) = pages.try_next().await? {
-            keys.extend(page.entries.into_iter().map(|entry| entry.key));
+            keys.extend(page.entries.iter().map(|entry| entry.key.clone()));
+            entries.extend(page.entries);
         }
         let tokens = shard.first_token..=shard.last_token;
         copied.push(CopiedShard { id: shard.id, tokens, revision: shard.revision, keys });
     }
-    Ok(copied)
+    Ok((copied, entries))
 }

@@ -1,18 +1,21 @@
-//! Runs the harness's watch, lease, lock, append and bank workloads under faults, and then their checkers.
+//! Runs the harness's watch, lease, lock, append, bank, transfer and cycle workloads under faults, and checks them.
 //!
 //! Their histories go to the trace. A violation's rule is the name of its workload.
+
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_client::Client;
+use annulus_client::{Client, TxnError};
 use annulus_harness::workloads::lock::Locks;
 use annulus_harness::workloads::{ClientContext, Kind, Run, Shape, Workload};
 use annulus_runtime::Random;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::clients::{OP_TIMEOUT, workload_client};
 use crate::invariants::Violation;
@@ -21,8 +24,11 @@ use crate::world::World;
 use crate::{Bug, Options};
 
 const KINDS: [Kind; 4] = [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Append];
+const TRANSACTION_KINDS: [Kind; 2] = [Kind::Transfer, Kind::Cycle];
 const CLIENTS: u64 = 2;
 const KEYS: u64 = 8;
+/// Few enough that the transactions of two clients often conflict.
+const TRANSACTION_KEYS: u64 = 5;
 /// Enough accounts to catch a node that reads them in several steps.
 const ACCOUNTS: u64 = 12;
 /// The bank workload outlasts a short run until this many operations have succeeded, so that its history has reads.
@@ -30,6 +36,9 @@ const MIN_BANK_OPERATIONS: u64 = 40;
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 /// Time allowed for the clients and the final reads after the faults have ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// A workload with the rule that its violations get.
+type Named = (&'static str, Box<dyn Workload>);
 
 pub(crate) async fn run(world: &World, options: &Options) {
     // These workloads read through scans, so they would only repeat the scan checker's finding.
@@ -46,32 +55,57 @@ pub(crate) async fn run(world: &World, options: &Options) {
         bank.stop();
     };
     let working = async {
-        let mut clients = Vec::new();
-        for number in 0..CLIENTS {
-            clients.push(workload_client(world, number, true).await);
-        }
+        let clients = connect(world, CLIENTS).await;
+        let run_kinds = async |kinds: &[Kind], keys, run| {
+            let shape = shape_of(world, keys);
+            let workloads: Vec<_> =
+                kinds.iter().map(|kind| begin(world, *kind, shape, options.bug)).collect();
+            Box::pin(run_and_check(world, &workloads, shape, &clients, run)).await;
+        };
         tokio::join!(
-            Box::pin(run_and_check(world, options.bug, &KINDS, KEYS, &clients, &run)),
-            Box::pin(run_and_check(world, options.bug, &[Kind::Bank], ACCOUNTS, &clients, &bank)),
+            run_kinds(&KINDS, KEYS, &run),
+            run_kinds(&[Kind::Bank], ACCOUNTS, &bank),
+            run_kinds(&TRANSACTION_KINDS, TRANSACTION_KEYS, &run),
         )
     };
     let working = timeout(options.active + FINISH_TIMEOUT, Box::pin(working));
     if tokio::join!(working, stopping).0.is_err() {
-        let detail = "a watch, lease, lock, append or bank call hangs";
+        let detail = "a call of the harness's workloads hangs";
         world.violation(Violation::new("liveness", detail));
     }
 }
 
+async fn connect(world: &World, count: u64) -> Vec<Client> {
+    let mut clients = Vec::new();
+    for number in 0..count {
+        clients.push(workload_client(world, number, true).await);
+    }
+    clients
+}
+
+fn shape_of(world: &World, keys: u64) -> Shape {
+    let nodes = world.plan.size.initial_nodes;
+    Shape { clients: CLIENTS, keys, nodes, deadline: OP_TIMEOUT, max_pause: MAX_PAUSE }
+}
+
+fn begin(world: &World, kind: Kind, shape: Shape, bug: Option<Bug>) -> Named {
+    let sink = Box::new(TraceSink { trace: world.trace.clone(), name: kind.name() });
+    let workload: Box<dyn Workload> = match (kind, bug) {
+        (Kind::Lock, Some(Bug::FenceIsOmitted)) => {
+            Box::new(Locks::new(world.clock.clone(), sink).without_fences())
+        }
+        _ => kind.begin(shape, world.clock.clone(), sink),
+    };
+    (kind.name(), workload)
+}
+
 async fn run_and_check(
     world: &World,
-    bug: Option<Bug>,
-    kinds: &[Kind],
-    keys: u64,
+    workloads: &[Named],
+    shape: Shape,
     clients: &[Client],
     run: &Arc<Run>,
 ) {
-    let nodes = world.plan.size.initial_nodes;
-    let shape = Shape { clients: CLIENTS, keys, nodes, deadline: OP_TIMEOUT, max_pause: MAX_PAUSE };
     let context = |process: u64| ClientContext {
         process,
         client: clients[process as usize].clone(),
@@ -80,29 +114,31 @@ async fn run_and_check(
         shape,
         run: Arc::clone(run),
     };
-    let workloads = kinds.iter().map(|&kind| {
-        let sink = Box::new(TraceSink { trace: world.trace.clone(), name: kind.name() });
-        let workload: Box<dyn Workload> = match (kind, bug) {
-            (Kind::Lock, Some(Bug::FenceIsOmitted)) => {
-                Box::new(Locks::new(world.clock.clone(), sink).without_fences())
-            }
-            _ => kind.begin(shape, world.clock.clone(), sink),
-        };
-        (kind.name(), workload)
-    });
-    let workloads: Vec<_> = workloads.collect();
     let mut loops = FuturesUnordered::new();
-    for (name, workload) in &workloads {
-        if let Err(error) = workload.open(context(0)).await {
+    for (name, workload) in workloads {
+        if let Err(error) = open(workload.as_ref(), context(0)).await {
             return world.violation(Violation::new(name, format!("{error:#}")));
         }
-        loops.extend((0..CLIENTS).map(|process| workload.client(context(process))));
+        loops.extend((0..shape.clients).map(|process| workload.client(context(process))));
     }
     loops.collect::<()>().await;
-    for (name, workload) in &workloads {
-        match finish(workload.as_ref(), context(CLIENTS - 1)).await {
+    for (name, workload) in workloads {
+        match finish(workload.as_ref(), context(shape.clients - 1)).await {
             Ok(verdict) => world.trace.line(name, verdict),
             Err(error) => world.violation(Violation::new(name, format!("{error:#}"))),
+        }
+    }
+}
+
+/// Repeats a setup whose transaction fails, because faults have begun and the cluster may still have an older version.
+async fn open(workload: &dyn Workload, context: ClientContext) -> anyhow::Result<()> {
+    let deadline = Instant::now() + FINISH_TIMEOUT / 2;
+    loop {
+        match workload.open(context.clone()).await {
+            Err(error) if error.is::<TxnError>() && Instant::now() < deadline => {
+                sleep(MAX_PAUSE).await
+            }
+            result => return result,
         }
     }
 }

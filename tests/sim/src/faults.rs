@@ -91,6 +91,7 @@ async fn inject(world: Arc<World>, fault: Fault) {
                 heal(&world, node, *other);
             }
         }
+        Fault::Pause { node, for_ms } => pause(&world, node, for_ms).await,
         Fault::SlowNetwork { latency_ms, for_ms } => {
             slow_network(&world, latency_ms, for_ms).await;
         }
@@ -116,6 +117,20 @@ async fn inject(world: Arc<World>, fault: Fault) {
             tokio::time::sleep(ms(for_ms)).await;
             machine.set_stall(0);
         }
+    }
+}
+
+async fn pause(world: &World, node: NodeId, for_ms: u64) {
+    let peers = world.plan.size.machine_ids().filter(|other| *other != node);
+    let others: Vec<_> = peers.map(host_of).chain([client_host()]).collect();
+    for other in &others {
+        world.net.cut(host_of(node), *other, Cut::Hold);
+    }
+    world.machine(node).set_stall(for_ms);
+    tokio::time::sleep(ms(for_ms)).await;
+    world.machine(node).set_stall(0);
+    for other in others {
+        world.net.heal(host_of(node), other);
     }
 }
 

@@ -1,6 +1,7 @@
-//! Checks that splits and moves leave nothing behind in an idle cluster.
+//! Checks that splits, moves and transactions leave nothing behind in an idle cluster.
 //!
 //! - Each node stores exactly the shards that the manager's table assigns to it, with the same groups and epochs (S9).
+//! - No shard has an intent, which would lock its keys, or a commit record.
 //! - No child of a split is still waiting to be opened (S3).
 //! - No engine has data that belongs to none of these shards (E3).
 //! - No replica pins log segments beyond the budget (E1), if all engines survive restarts.
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_engine::key::{self, Prefix};
+use annulus_engine::key::{self, Prefix, Table};
 use annulus_node::Node;
 use annulus_proto::v1;
 use annulus_shard_manager::state::{StateExt as _, members_on};
@@ -76,6 +77,10 @@ fn check_node(
         let head = head.with_context(|| format!("shard {} has no record", shard.id))?;
         stored.insert((shard.id.0, shard.group.0, head.epoch.0));
         prefixes.insert(head.prefix);
+        for table in [Table::Intents, Table::CommitRecords] {
+            let rows = node.engine().rows(key::table_range(head.prefix, table, &[]), 1)?;
+            ensure!(rows.is_empty(), "shard {} still has {table:?}: {rows:?}", shard.id);
+        }
     }
     ensure!(
         stored == assigned,

@@ -3,8 +3,8 @@
 //! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
 //! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans, backups,
-//! watches, leases and locks run, processes are killed, power and syncs fail, and links are partitioned or delayed.
-//! Half of the clients route their calls, and the others let any node forward them.
+//! watches, leases, locks and transactions run, processes are killed or paused, power and syncs fail, and links are
+//! partitioned or delayed. Half of the clients route their calls, and the others let any node forward them.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -32,6 +32,7 @@
 //!
 //! - Real disk engines do their own file I/O, so `engine` models their crash behaviour instead. Races between threads,
 //!   command line flags and signals are not covered either; `tests/jepsen-style` runs real processes.
+//! - A paused node has no network and no log, but its timers still fire.
 //! - The manager is replaced only while all nodes are up and no move is in progress.
 //! - No seed removes a node, changes a weight, keeps a node down long enough to be replaced, or loses a majority
 //!   permanently. Recovery and splits of large groups are tested only without other faults.

@@ -97,6 +97,8 @@ pub(crate) enum Fault {
     Cut { from: NodeId, to: NodeId, both: bool, how: Cut, for_ms: u64 },
     /// Blocks all paths between a node and the other nodes.
     Isolate { node: NodeId, how: Cut, for_ms: u64 },
+    /// Holds all messages of a node, including those of clients, and stalls its log.
+    Pause { node: NodeId, for_ms: u64 },
     /// Increases network latency.
     SlowNetwork { latency_ms: Span, for_ms: u64 },
     /// Delays the messages between a node and another node or, without `peer`, the clients. Each direction has its own
@@ -137,6 +139,7 @@ impl fmt::Display for Fault {
             Self::Isolate { node, how, for_ms } => {
                 write!(f, "paths of node {node} {} for {for_ms} ms", word(how))
             }
+            Self::Pause { node, for_ms } => write!(f, "pause of node {node} for {for_ms} ms"),
             Self::SlowNetwork { latency_ms, for_ms } => {
                 write!(f, "messages take {latency_ms} ms for {for_ms} ms")
             }
@@ -386,7 +389,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
     let for_ms = Span { min: 100, max: 2500 }.draw(random);
     // Stall more leadership transfers in larger groups, which can elect a leader without two of their voters.
     let transfers = 2 * u64::from(size.voters.saturating_sub(2));
-    match random.below(19 + transfers) {
+    match random.below(21 + transfers) {
         0..=2 => Fault::Kill { node, down_ms },
         3 | 4 => Fault::PowerCut { node, after_changes: None, down_ms },
         5 | 6 => Fault::PowerCut { node, after_changes: Some(random.below(8)), down_ms },
@@ -409,6 +412,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
             let peer = (random.below(3) > 0).then_some(other);
             Fault::SlowLink { node, peer, out_ms, in_ms, for_ms: long_ms + for_ms }
         }
+        19 | 20 => Fault::Pause { node, for_ms },
         _ => {
             let group_percent = usize::try_from(random.below(100)).unwrap_or(0);
             Fault::StalledTransfer { group_percent, to: node, for_ms }
@@ -476,11 +480,12 @@ mod tests {
                     Fault::StalledTransfer { .. } => 10,
                     Fault::SlowLink { peer: Some(_), .. } => 11,
                     Fault::SlowLink { peer: None, .. } => 12,
+                    Fault::Pause { .. } => 13,
                     Fault::CheckpointCut { .. } => panic!("only splits attract this fault"),
                 };
                 kinds.insert(kind);
             }
         }
-        assert_eq!(kinds.len(), 13);
+        assert_eq!(kinds.len(), 14);
     }
 }

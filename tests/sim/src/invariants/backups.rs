@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::Violation;
 
-const RULE: &str = "R6 a backup is one cut";
+pub(crate) const RULE: &str = "R6 a backup is one cut";
 const SEQUENCE_PREFIX: &str = "sequence-";
 
 /// A shard as read from a backup.
