@@ -11,6 +11,7 @@ mod chains;
 mod files;
 mod model;
 mod packing;
+mod transactions;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
