@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    append, auth, backup, batch, bench, completions, delete, doctor, elect, explain, export, get,
-    hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance, recover,
-    restore, ring, scan, settings, status, unlock, upgrade, verify, watch, what_if,
+    append, auth, backup, batch, bench, completions, delete, doctor, elect, expire, explain,
+    export, get, hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance,
+    recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify, watch, what_if,
 };
 use crate::options::Global;
 
@@ -73,7 +73,16 @@ pub enum Action {
     /// Store a value under the next number of a queue or event log
     #[command(after_help = append::HELP)]
     Append(append::Append),
-    /// Change several keys atomically
+    /// Set the TTL of a key; exits with 1 if the key does not exist
+    #[command(after_help = expire::HELP)]
+    Expire(expire::Expire),
+    /// Remove the TTL of a key; exits with 1 if the key does not exist
+    #[command(after_help = expire::HELP)]
+    Persist(expire::TtlTarget),
+    /// Change any keys atomically; exits with 1 if a condition or increment fails
+    #[command(after_help = txn::HELP)]
+    Txn(txn::Txn),
+    /// Change keys that share a {tag} atomically
     #[command(after_help = batch::HELP)]
     Batch(batch::Batch),
     /// Print the changes of a key or prefix as they happen

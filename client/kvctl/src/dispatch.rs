@@ -7,9 +7,10 @@ use clap::CommandFactory as _;
 
 use crate::cli::{Action, Cli};
 use crate::commands::{
-    append, auth, backup, batch, bench, completions, delete, doctor, elect, explain, export, get,
-    hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance, recover,
-    restore, ring, scan, settings, status, unlock, upgrade, verify, version, watch, what_if,
+    append, auth, backup, batch, bench, completions, delete, doctor, elect, expire, explain,
+    export, get, hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance,
+    recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify, version, watch,
+    what_if,
 };
 use crate::context::Context;
 use crate::output::{Answer, Format};
@@ -76,6 +77,9 @@ async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
         Action::Elect(args) => Box::pin(elect::elect(context, args)).await,
         Action::Auth(args) => auth::auth(context, args).await,
         Action::Batch(args) => batch::batch(context, args).await,
+        Action::Txn(args) => txn::txn(context, args).await,
+        Action::Expire(args) => expire::set_ttl(context, &args.target, Some(args.ttl)).await,
+        Action::Persist(args) => expire::set_ttl(context, args, None).await,
         Action::Import(args) => import::import(context, args).await,
         Action::Export(args) => export::export(context, args).await,
         Action::Backup(args) => backup::backup(context, args).await,

@@ -74,9 +74,15 @@ pub fn no_role(error: &Error, format: Format, user: &str) -> Answer {
         "{}: user {user:?} has no role; an admin can grant one with `kvctl auth user add {user:?} ROLE`",
         error.kind
     );
+    refusal(error, format, message, ())
+}
+
+/// Formats an `error` that applied nothing with the command's own message, and adds the `details` to its JSON.
+#[must_use]
+pub fn refusal(error: &Error, format: Format, message: String, details: impl Serialize) -> Answer {
     let err = match format {
         Format::Table | Format::Value => format!("error: {message}; nothing was applied\n"),
-        Format::Json | Format::Jsonl => document_with(error, message),
+        Format::Json | Format::Jsonl => document_with(error, message, details),
     };
     Answer { err, code: exit_code(error), ..Answer::default() }
 }
@@ -223,12 +229,12 @@ fn document(error: &Error) -> String {
         ErrorKind::BadRequest { message, .. } => message.clone(),
         _ => cause(error),
     };
-    document_with(error, message)
+    document_with(error, message, ())
 }
 
-fn document_with(error: &Error, message: String) -> String {
+fn document_with(error: &Error, message: String, details: impl Serialize) -> String {
     #[derive(Serialize)]
-    struct Document<'a> {
+    struct Document<'a, T> {
         kind: &'a str,
         message: String,
         may_have_applied: &'a str,
@@ -241,6 +247,8 @@ fn document_with(error: &Error, message: String) -> String {
         limit: Option<&'a str>,
         #[serde(flatten)]
         own: Map<String, Value>,
+        #[serde(flatten)]
+        details: T,
     }
     let own = match StorageFailure::of(error) {
         Some((failure, message)) => {
@@ -258,6 +266,7 @@ fn document_with(error: &Error, message: String) -> String {
         op: error.op.map(|op| op.to_string()),
         limit: error.limit().map(Limit::name),
         own,
+        details,
     })
 }
 

@@ -5,6 +5,7 @@ use annulus_client::Error;
 use crate::cli::Action;
 use crate::commands::change::AdminChange;
 use crate::commands::settings::{Settings, SettingsCommand};
+use crate::commands::txn::Txn;
 use crate::consent::Consent;
 use crate::input::Input;
 
@@ -90,7 +91,9 @@ impl Action {
                 is_bounded: false,
                 ..admin(Some(&args.consent), "check `kvctl status`")
             },
-            Self::Incr(_) => Properties { has_value: true, ..key_write },
+            Self::Incr(_) | Self::Expire(_) | Self::Persist(_) => {
+                Properties { has_value: true, ..key_write }
+            }
             Self::Append(args) => Properties {
                 has_value: true,
                 check_hint: "list the keys with `kvctl scan`",
@@ -111,7 +114,7 @@ impl Action {
                 is_bounded: args.consent().is_none(),
                 ..admin(args.consent(), "check `kvctl auth status` and the lists of `kvctl auth`")
             },
-            Self::Batch(args) => Properties {
+            Self::Batch(args) | Self::Txn(Txn { batch: args, .. }) => Properties {
                 check_hint: "read the keys",
                 input: Some(Input::File(&args.file)),
                 ..key_write

@@ -9,7 +9,7 @@
 
 use std::path::Path;
 
-use annulus_client::{Error, MayHaveApplied, Session};
+use annulus_client::{Client, Error, Fence, MayHaveApplied, Session, Txn};
 use annulus_types::limits::SESSION_TOKEN_BYTES;
 
 use crate::context::Context;
@@ -22,6 +22,7 @@ const FIELD: &str = "session";
 #[derive(Debug)]
 pub struct CommandSession<'a> {
     pub session: Session,
+    client: Client,
     file: Option<&'a Path>,
 }
 
@@ -38,7 +39,13 @@ impl<'a> CommandSession<'a> {
         };
         let client = context.connect().await?;
         let session = Session::from_token(&client, &token.unwrap_or_default())?;
-        Ok(Self { session, file })
+        Ok(Self { session, client, file })
+    }
+
+    /// Starts a transaction. Without a file it bypasses the session, so that a status request can replace a lost reply.
+    pub fn txn(&self, fence: Option<Fence>) -> Txn {
+        let txn = if self.file.is_some() { self.session.txn() } else { self.client.txn() };
+        fence.into_iter().fold(txn, Txn::fence)
     }
 
     /// Saves the session token. `applied` is whether the command has changed data, and goes into the error if the file

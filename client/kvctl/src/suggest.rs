@@ -111,7 +111,7 @@ fn argument(all: &clap::Command, word: &str, line: &[&str]) -> Option<String> {
             )),
             ("delete", _) => Some(format!(
                 "unexpected argument {word:?}: `kvctl delete K` takes one key; use `--prefix P` or \
-                    `kvctl batch -f FILE` to delete several"
+                    `kvctl txn -f FILE` to delete several"
             )),
             _ => None,
         };

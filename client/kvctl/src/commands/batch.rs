@@ -1,19 +1,18 @@
 //! `batch`: applies the changes in a JSON file atomically.
 //!
-//! The whole file is parsed before anything is sent. The client library checks that the keys share a routing key.
-
-mod file;
+//! The whole file is checked before anything is sent. A file that needs a transaction gets a pointer to `txn`.
 
 use std::path::PathBuf;
 
 use annulus_client::{Batch as Call, BatchWritten, Error, ErrorKind, MayHaveApplied, Session};
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, numbers, words};
+use annulus_types::routing_key;
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
 
-use self::file::{Step, parse};
+use crate::commands::batch_file::{Step, error_at, parse};
 use crate::context::Context;
 use crate::options::WriteOptions;
 use crate::output::{Answer, Format};
@@ -30,6 +29,7 @@ FILE holds one JSON object per line, or a JSON array of objects. \"op\" (case-in
   expect_version  apply the batch only if \"key\" is at \"version\"
 
 All keys must have the same routing key: the text inside their first pair of braces.
+For any other keys, and for increments, use `kvctl txn`.
 Limits: 1,000 changes, 1,000 conditions, 8 MiB of keys and values, and 1 MiB per value.
 --hex and --base64 also apply to the keys and values in FILE.
 
@@ -69,10 +69,11 @@ struct KeyView {
 
 pub async fn batch(context: &Context, args: &Batch) -> Result<Answer, Error> {
     let lines = parse(context.input.as_deref().unwrap_or_default(), context.encoding)?;
+    check_tags(&lines, context.encoding)?;
     let steps: Vec<Step> = lines.iter().map(|(_, step)| step.clone()).collect();
     let fence = args.write.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.write.session.as_deref()).await?;
-    let mut call = call(&stored.session, &steps).deadline(context.mutation_budget());
+    let mut call = call(&stored.session, &lines)?.deadline(context.mutation_budget());
     if let Some(fence) = fence {
         call = call.fence(fence);
     }
@@ -102,24 +103,38 @@ fn with_line(error: Error, lines: &[(usize, Step)]) -> Error {
     }
 }
 
-fn call(session: &Session, steps: &[Step]) -> Call {
-    steps.iter().cloned().fold(session.batch(), |batch, step| match step {
-        Step::Put(key, value, None) => batch.put(key, value),
-        Step::Put(key, value, Some(ttl)) => batch.put_with_ttl(key, value, ttl),
-        Step::Delete(key) => batch.delete(key),
-        Step::ExpectAbsent(key) => batch.expect_absent(key),
-        Step::ExpectPresent(key) => batch.expect_present(key),
-        Step::ExpectVersion(key, version) => batch.expect_version(key, version),
+fn check_tags(lines: &[(usize, Step)], encoding: Encoding) -> Result<(), Error> {
+    let mut pairs = lines.iter().zip(lines.iter().skip(1));
+    let differing = pairs.find(|((_, a), (_, b))| routing_key(a.key()) != routing_key(b.key()));
+    let Some(((_, previous), (line, step))) = differing else { return Ok(()) };
+    let why = format!(
+        "line {line}: {} does not share a routing key with {}, as a batch requires; give them a common {{tag}}, or \
+         change any keys with `kvctl txn -f FILE` and read them with `kvctl get --atomic`",
+        step.name(encoding),
+        previous.name(encoding)
+    );
+    Err(Error::bad_request("keys", why))
+}
+
+fn call(session: &Session, lines: &[(usize, Step)]) -> Result<Call, Error> {
+    lines.iter().cloned().try_fold(session.batch(), |batch, (line, step)| {
+        Ok(match step {
+            Step::Put(key, value, None) => batch.put(key, value),
+            Step::Put(key, value, Some(ttl)) => batch.put_with_ttl(key, value, ttl),
+            Step::Delete(key) => batch.delete(key),
+            Step::ExpectAbsent(key) => batch.expect_absent(key),
+            Step::ExpectPresent(key) => batch.expect_present(key),
+            Step::ExpectVersion(key, version) => batch.expect_version(key, version),
+            Step::PutKeepTtl(..) | Step::Incr { .. } => {
+                return Err(error_at(line, "\"incr\" and \"keep_ttl\" need `kvctl txn -f FILE`"));
+            }
+        })
     })
 }
 
 /// The changed keys in file order, which is also the order of the versions in the response.
 fn changed(steps: &[Step]) -> Vec<Bytes> {
-    let keys = steps.iter().filter_map(|step| match step {
-        Step::Put(key, ..) | Step::Delete(key) => Some(key.clone()),
-        Step::ExpectAbsent(_) | Step::ExpectPresent(_) | Step::ExpectVersion(..) => None,
-    });
-    keys.collect()
+    steps.iter().filter(|step| step.is_change()).map(|step| step.key().clone()).collect()
 }
 
 fn batch_answer(
@@ -221,6 +236,14 @@ mod tests {
             (r#"{"op": "put", "key": "k", "value": "v", "tll": "1s"}"#, "tll"),
             ("{“op”: “delete”, “key”: “k”}", "typographic"),
             (r#"{"op": "delete", "key": 5}"#, "at column"),
+            (r#"{"op": "incr", "key": "k", "by": null}"#, "by: is required"),
+            (r#"{"op": "incr", "key": "k", "by": 1.5}"#, "by: must be a 64-bit integer"),
+            (r#"{"op": "incr", "key": "k", "by": 1, "min": "0"}"#, "min: must be"),
+            (r#"{"op": "incr", "key": "k", "by": 9223372036854775808}"#, "by: must be"),
+            (
+                r#"{"op": "put", "key": "k", "value": "", "ttl": "1s", "keep_ttl": true}"#,
+                "combined",
+            ),
             (r#"{"op": "fly", "key": "k"}"#, "fly"),
             (r#"{"op": "put", "key": "k"}"#, "value"),
             (r#"{"op": "put", "key": "k", "value": "v", "ttl": "30"}"#, "ttl"),

@@ -25,6 +25,7 @@ pub const HELP: &str = "\
 Examples:
   kvctl get user:1
   kvctl get user:1 user:2 user:3
+  kvctl get --atomic account:ada account:bob
   NAME=$(kvctl get user:1 -o value)
   kvctl get user:1 --receipt
   kvctl get user:1 --consistency any -o json
@@ -37,6 +38,10 @@ pub struct Get {
     /// Keys to read
     #[arg(value_name = "K", required = true, allow_negative_numbers = true)]
     pub keys: Vec<String>,
+    /// Read all keys at one instant, so that no transaction is seen in part; always linearizable. At most 1,000 keys
+    /// with 3 MiB of values
+    #[arg(long)]
+    pub atomic: bool,
     /// Read consistency. linearizable: the latest acknowledged value; session: at least as new as anything --session
     /// has seen; bounded:TIME: at most TIME out of date; any: from any replica that has caught up at least once
     /// [default: linearizable, or session with --session]
@@ -55,6 +60,20 @@ pub struct Get {
 }
 
 impl Get {
+    fn check(&self) -> Result<(), Error> {
+        if self.atomic && !matches!(self.consistency, None | Some(Consistency::Linearizable)) {
+            return Err(Error::bad_request("consistency", "must be linearizable with --atomic"));
+        }
+        if self.keys.len() > 1 && (self.raw || self.receipt) {
+            let option = if self.raw { "raw" } else { "receipt" };
+            let why = format!(
+                "--{option} works with a single key only; use -o json for the details of each key"
+            );
+            return Err(Error::bad_request(option, why));
+        }
+        Ok(())
+    }
+
     /// The requested consistency, or the default.
     #[must_use]
     pub fn mode(&self) -> Consistency {
@@ -83,13 +102,22 @@ struct GetView {
 }
 
 pub async fn get(context: &Context, args: &Get) -> Result<Answer, Error> {
-    let [key] = args.keys.as_slice() else { return multi_get(context, args).await };
-    let key = context.encoding.decode_key(key)?;
+    args.check()?;
+    let keys = args.keys.iter().map(|key| context.encoding.decode_key(key));
+    let keys: Vec<Bytes> = keys.collect::<Result<_, _>>()?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
-    let call = stored.session.get(key.clone()).consistency(args.mode());
-    let found = call.deadline(context.budget()).await?;
+    let (session, budget) = (&stored.session, context.budget());
+    let found = match keys.as_slice() {
+        _ if args.atomic => session.txn_get(keys.clone()).deadline(budget).await?,
+        [key] => vec![session.get(key.clone()).consistency(args.mode()).deadline(budget).await?],
+        _ => session.multi_get(keys.clone()).consistency(args.mode()).deadline(budget).await?,
+    };
     stored.save(MayHaveApplied::No).await?;
-    let read = Read::new(&key, &found);
+    let reads: Vec<Read<'_>> =
+        keys.iter().zip(&found).map(|(key, found)| Read::new(key, found)).collect();
+    let [read] = reads[..] else {
+        return Ok(multi_answer(context.format, context.encoding, &reads));
+    };
     Ok(if args.raw {
         raw_answer(&read, args.receipt)
     } else {
@@ -198,27 +226,6 @@ fn get_answer(format: Format, encoding: Encoding, read: &Read<'_>, receipt: bool
         out
     });
     Answer { err, code: read.code(), ..answer }
-}
-
-/// Reads several keys in one multi-get. The results are in argument order.
-async fn multi_get(context: &Context, args: &Get) -> Result<Answer, Error> {
-    if args.raw || args.receipt {
-        let option = if args.raw { "raw" } else { "receipt" };
-        let why = format!(
-            "--{option} works with a single key only; use -o json for the details of each key"
-        );
-        return Err(Error::bad_request(option, why));
-    }
-    let keys: Result<Vec<Bytes>, Error> =
-        args.keys.iter().map(|key| context.encoding.decode_key(key)).collect();
-    let keys = keys?;
-    let stored = CommandSession::open(context, args.session.as_deref()).await?;
-    let call = stored.session.multi_get(keys.clone()).consistency(args.mode());
-    let found = call.deadline(context.budget()).await?;
-    stored.save(MayHaveApplied::No).await?;
-    let reads: Vec<Read<'_>> =
-        keys.iter().zip(&found).map(|(key, found)| Read::new(key, found)).collect();
-    Ok(multi_answer(context.format, context.encoding, &reads))
 }
 
 fn multi_answer(format: Format, encoding: Encoding, reads: &[Read<'_>]) -> Answer {

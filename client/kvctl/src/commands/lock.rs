@@ -32,7 +32,7 @@ pub const HELP: &str = r#"The lock is held until the command and every process t
 which start a new session and close their inherited file descriptors, do not count.
 
 The command gets these environment variables:
-  ANNULUS_FENCE       KEY@TOKEN, for the --fence option of writes
+  ANNULUS_FENCE       KEY@TOKEN, for the --fence option of writes to any key
   ANNULUS_LOCK_KEY    the lock's key
   ANNULUS_LOCK_TOKEN  the fencing token
   ANNULUS_LOCK_LEASE  the lock's lease
@@ -41,7 +41,7 @@ The command gets these environment variables:
 
 Examples:
   kvctl lock nightly-report --ttl 30s -- ./report.sh
-  kvctl lock '{stock}/lock' --try -- sh -c 'kvctl put "{stock}/n" 7 --fence "$ANNULUS_FENCE"'
+  kvctl lock restock --try -- sh -c 'kvctl put stock 7 --fence "$ANNULUS_FENCE"'
 
 The exit code is that of the command, or:
   1    the lock is taken (--try, --wait)

@@ -20,6 +20,7 @@ Examples:
   kvctl put user:1 Ada --if-absent
   kvctl put user:1 Grace --if-version 12
   kvctl put code:1 4711 --ttl 30s
+  kvctl put code:1 4712 --keep-ttl
   kvctl put services/web/1 10.0.0.7 --lease 5c1e09af-8d20b7e4-12
   kvctl put sign -- -
   kvctl put report - < report.pdf
@@ -42,13 +43,16 @@ pub struct Put {
     /// Write only if the key is at this version
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub if_version: Option<u64>,
-    /// Expire the key after this time, such as 500ms, 30s, 5m, 1h or 7d. Without --ttl the key never expires, even if
-    /// it had a TTL before
+    /// Expire the key after this time, such as 500ms, 30s, 5m, 1h or 7d. Without --ttl or --keep-ttl the key never
+    /// expires, even if it had a TTL before
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub ttl: Option<Duration>,
     /// Delete the key when this lease ends; see `kvctl lease`
     #[arg(long, value_name = "ID", conflicts_with = "ttl")]
     pub lease: Option<LeaseId>,
+    /// Keep the key's expiry time or lease
+    #[arg(long, conflicts_with_all = ["ttl", "lease"])]
+    pub keep_ttl: bool,
     #[command(flatten)]
     pub write: WriteOptions,
 }
@@ -79,19 +83,35 @@ pub async fn put(context: &Context, args: &Put) -> Result<Answer, Error> {
             if let Some(fence) = fence {
                 call = call.fence(fence);
             }
-            call.await?
+            let written = call.await?;
+            (written.version, written.receipt)
         }};
     }
-    let written = if args.if_absent || args.if_version.is_some() {
+    let (version, receipt) = if args.keep_ttl {
+        // Only a transaction combines this with a condition.
+        let mut call = stored.txn(fence).put_keep_ttl(key.clone(), value);
+        if let Some(version) = args.if_version {
+            call = call.expect_version(key.clone(), Revision(version));
+        } else if args.if_absent {
+            call = call.expect_absent(key.clone());
+        }
+        let receipt = call.deadline(context.mutation_budget()).await?.receipt;
+        (receipt.revision, receipt)
+    } else if args.if_absent || args.if_version.is_some() {
         send!(stored.session.cas(key.clone(), args.if_version.map(Revision), value))
     } else {
         send!(stored.session.put(key.clone(), value))
     };
     stored.save(MayHaveApplied::Yes).await?;
-    Ok(put_answer(context.format, &key, written.version, &written.receipt))
+    Ok(put_answer(context.format, &key, version, &receipt))
 }
 
-fn put_answer(format: Format, key: &Bytes, version: Revision, receipt: &Receipt) -> Answer {
+pub(super) fn put_answer(
+    format: Format,
+    key: &Bytes,
+    version: Revision,
+    receipt: &Receipt,
+) -> Answer {
     let view = write_view(key, version, receipt);
     let label = if format == Format::Value { "" } else { "version " };
     Answer::one(format, &view, |_| format!("{label}{}\n", version.0))

@@ -9,7 +9,7 @@ use crate::values::Encoding;
 #[derive(Debug, Args)]
 pub struct FenceOption {
     /// Write only while this lock is held with this fencing token; `kvctl lock` puts both in ANNULUS_FENCE. The lock
-    /// needs the same {tag} as the key
+    /// can be any key, but the write is faster if they share a {tag}
     #[arg(long, value_name = "LOCK@TOKEN")]
     fence: Option<String>,
 }

@@ -22,13 +22,13 @@ pub(super) const COMMANDS: Suggestions = &[
     (&["exists"], "`kvctl get K` exits with 1 if the key is absent"),
     (&["ttl", "pttl"], "`kvctl get K --receipt` shows when the key expires"),
     (
-        &["expire", "pexpire", "expireat", "persist", "touch"],
-        "set the TTL with the value: `kvctl put K V --ttl 10s`; omit --ttl for no expiry",
+        &["pexpire", "expireat", "pexpireat", "touch"],
+        "`kvctl expire K 10s` sets a TTL, and `kvctl persist K` removes it",
     ),
     (&["publish", "lpush", "rpush", "xadd"], "`kvctl append {queue}/ V` adds to a queue or log"),
     (
-        &["mset", "msetnx", "txn", "multi", "exec"],
-        "`kvctl batch -f FILE` changes several keys atomically",
+        &["mset", "msetnx", "transaction", "transact", "begin", "commit", "multi", "exec"],
+        "`kvctl txn -f FILE` changes several keys atomically",
     ),
     (&["decr", "decrby"], "use `kvctl incr K -1` to decrement"),
     (&["incrbyfloat"], "only integers are supported: `kvctl incr K 5`"),
@@ -84,6 +84,8 @@ pub(super) const OPTIONS: Suggestions = &[
     (&["--rev"], "only the latest version of a key is stored"),
     (&["--prev-kv"], "read the previous value first with `kvctl get K`"),
     (&["--ex", "--px"], "use `kvctl put K V --ttl 60s` to make a key expire"),
+    (&["--ignore-lease"], "`kvctl put K V --keep-ttl` keeps the key's TTL or lease"),
+    (&["--ignore-value"], "`kvctl expire K 60s` changes only the TTL"),
     (&["-w", "--write-out"], "use `-o json` or `-o table` to choose the format"),
     (&["--print-value-only"], "`kvctl get K -o value` prints only the value"),
     (
@@ -105,6 +107,7 @@ pub(super) const OPTIONS: Suggestions = &[
 pub(super) const PUT_WORDS: Suggestions = &[
     (&["ex"], "use `kvctl put K V --ttl 10s` to expire the key after ten seconds"),
     (&["px"], "use `kvctl put K V --ttl 500ms` to expire the key after half a second"),
+    (&["keepttl"], "use `kvctl put K V --keep-ttl`"),
     (&["nx"], "use `kvctl put K V --if-absent`"),
     (
         &["xx"],

@@ -1,4 +1,4 @@
-//! Parses batch files: JSON objects one after another, usually one per line, or JSON arrays of them.
+//! Parses the files of `batch` and `txn`: JSON objects one after another, usually one per line, or arrays of them.
 //!
 //! serde_json parses each object. This module walks the text between the objects, so that every operation keeps the
 //! line on which it starts. Unknown and duplicate fields are errors, because ignoring one could drop a condition.
@@ -11,6 +11,7 @@ use annulus_text::units::parse_duration;
 use bytes::Bytes;
 use serde::de::IntoDeserializer as _;
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use crate::values::Encoding;
 
@@ -21,10 +22,35 @@ const QUOTES_HINT: &str = "; replace the typographic quotes with straight ones (
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Put(Bytes, Bytes, Option<Duration>),
+    PutKeepTtl(Bytes, Bytes),
     Delete(Bytes),
+    Incr { key: Bytes, by: i64, min: Option<i64>, max: Option<i64> },
     ExpectAbsent(Bytes),
     ExpectPresent(Bytes),
     ExpectVersion(Bytes, Revision),
+}
+
+impl Step {
+    pub(super) fn key(&self) -> &Bytes {
+        match self {
+            Self::Put(key, ..)
+            | Self::PutKeepTtl(key, _)
+            | Self::Delete(key)
+            | Self::Incr { key, .. }
+            | Self::ExpectAbsent(key)
+            | Self::ExpectPresent(key)
+            | Self::ExpectVersion(key, _) => key,
+        }
+    }
+
+    /// Names the key in a message.
+    pub(super) fn name(&self, encoding: Encoding) -> String {
+        format!("the key \"{}\"", encoding.cell(self.key()).0)
+    }
+
+    pub(super) fn is_change(&self) -> bool {
+        !matches!(self, Self::ExpectAbsent(_) | Self::ExpectPresent(_) | Self::ExpectVersion(..))
+    }
 }
 
 /// One JSON object in the file.
@@ -36,7 +62,11 @@ struct Record {
     key: String,
     value: Option<String>,
     ttl: Option<String>,
+    keep_ttl: Option<bool>,
     version: Option<u64>,
+    by: Option<Value>,
+    min: Option<Value>,
+    max: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -44,6 +74,7 @@ struct Record {
 enum RecordOp {
     Put,
     Delete,
+    Incr,
     ExpectAbsent,
     ExpectPresent,
     ExpectVersion,
@@ -51,6 +82,12 @@ enum RecordOp {
 
 fn op_in_any_case<'de, D: Deserializer<'de>>(input: D) -> Result<RecordOp, D::Error> {
     RecordOp::deserialize(String::deserialize(input)?.to_ascii_lowercase().into_deserializer())
+}
+
+fn integer(field: &str, number: Option<Value>) -> Result<Option<i64>, Error> {
+    let invalid =
+        || Error::bad_request(field, "must be a 64-bit integer without quotes or decimals");
+    number.map(|number| number.as_i64().ok_or_else(invalid)).transpose()
 }
 
 impl Record {
@@ -62,8 +99,21 @@ impl Record {
                 let value = self.value.take().ok_or_else(|| missing("value"))?;
                 let ttl = self.ttl.take().as_deref().map(parse_duration).transpose();
                 let ttl = ttl.map_err(|why| Error::bad_request("ttl", why))?;
-                Step::Put(key, encoding.decode("value", &value)?, ttl)
+                let value = encoding.decode("value", &value)?;
+                match (self.keep_ttl.take(), ttl) {
+                    (Some(true), None) => Step::PutKeepTtl(key, value),
+                    (Some(true), Some(_)) => {
+                        return Err(Error::bad_request("keep_ttl", "cannot be combined with ttl"));
+                    }
+                    _ => Step::Put(key, value, ttl),
+                }
             }
+            RecordOp::Incr => Step::Incr {
+                key,
+                by: integer("by", self.by.take())?.ok_or_else(|| missing("by"))?,
+                min: integer("min", self.min.take())?,
+                max: integer("max", self.max.take())?,
+            },
             RecordOp::Delete => Step::Delete(key),
             RecordOp::ExpectAbsent => Step::ExpectAbsent(key),
             RecordOp::ExpectPresent => Step::ExpectPresent(key),
@@ -76,6 +126,10 @@ impl Record {
             Self { value: Some(_), .. } => ("value", "put"),
             Self { ttl: Some(_), .. } => ("ttl", "put"),
             Self { version: Some(_), .. } => ("version", "expect_version"),
+            Self { keep_ttl: Some(_), .. } => ("keep_ttl", "put"),
+            Self { by: Some(_), .. } => ("by", "incr"),
+            Self { min: Some(_), .. } => ("min", "incr"),
+            Self { max: Some(_), .. } => ("max", "incr"),
             _ => return Ok(step),
         };
         Err(Error::bad_request(unused, format!("is allowed only with \"op\": \"{op}\"")))
@@ -95,14 +149,14 @@ pub(super) fn parse(file: &[u8], encoding: Encoding) -> Result<Vec<(usize, Step)
 
 /// Parses an operation in the array form `["delete", "k"]`, which older releases accept. Also returns its length.
 fn positional(text: &str) -> Option<(Record, usize)> {
-    let mut arrays = serde_json::Deserializer::from_str(text).into_iter::<Vec<serde_json::Value>>();
+    let mut arrays = serde_json::Deserializer::from_str(text).into_iter::<Vec<Value>>();
     let fields = arrays.next()?.ok().filter(|fields| fields.len() <= 4)?;
     let third = if fields.first()? == "expect_version" { "version" } else { "value" };
     let object = ["op", "key", third, "ttl"].into_iter().zip(fields).collect();
     Some((serde_json::from_value(object).ok()?, arrays.byte_offset()))
 }
 
-fn error_at(line: usize, why: &str) -> Error {
+pub(super) fn error_at(line: usize, why: &str) -> Error {
     Error::bad_request("file", format!("line {line}: {why}"))
 }
 
@@ -199,7 +253,7 @@ impl Parser<'_> {
 #[cfg(test)]
 mod tests {
     use annulus_runtime::Random;
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -214,7 +268,16 @@ mod tests {
         let (key, value, version) = (text(), text(), random.u64());
         let bytes = || Bytes::from(key.clone());
         let put = |ttl| Step::Put(bytes(), value.clone().into(), ttl);
+        let number = || pick(random, &[i64::MIN, 0, i64::MAX, random.u64().cast_signed()]);
+        let bound = || pick(random, &[None, Some(number())]);
+        let (by, min, max) = (number(), bound(), bound());
+        let incr = |min, max| Step::Incr { key: bytes(), by, min, max };
+        let keep = Step::PutKeepTtl(bytes(), value.clone().into());
         let choices = [
+            ("incr", incr(None, None), json!({"by": by})),
+            ("incr", incr(min, max), json!({"by": by, "min": min, "max": max})),
+            ("put", keep, json!({"value": value, "keep_ttl": true})),
+            ("put", put(None), json!({"value": value, "keep_ttl": false})),
             ("put", put(None), json!({"value": value})),
             ("put", put(Some(Duration::from_secs(3))), json!({"value": value, "ttl": "3s"})),
             ("delete", Step::Delete(bytes()), json!({})),
@@ -230,6 +293,20 @@ mod tests {
         let op: String = op.chars().map(|c| pick(random, &[c, c.to_ascii_uppercase()])).collect();
         (object["op"], object["key"]) = (op.into(), key.into());
         (step, object)
+    }
+
+    #[test]
+    fn no_field_is_ignored() {
+        let fields = json!({"value": "?", "ttl": "9s", "keep_ttl": true, "version": 9, "by": 9, "min": 9, "max": 9});
+        for seed in 0..100 {
+            let (step, object) = random_step(&Random::seeded(seed));
+            for (name, value) in fields.as_object().unwrap() {
+                let mut changed = object.clone();
+                changed[name] = value.clone();
+                let parsed = parse(changed.to_string().as_bytes(), Encoding::Text);
+                assert_eq!(parsed == Ok(vec![(1, step.clone())]), changed == object, "{changed}");
+            }
+        }
     }
 
     #[test]
