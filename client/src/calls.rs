@@ -166,9 +166,10 @@ impl<'a, C: Call> Prepared<'a, C> {
         if needs_leader { Selector::Leader } else { self.call.selector(turn) }
     }
 
-    /// See [`Call::MAY_BE_SLOW`]. An atomic read is recognized by its message, so that a forwarded one counts too.
+    /// See [`Call::MAY_BE_SLOW`]. A transaction is recognized by its message, so that a forwarded one counts too.
     pub(crate) fn may_be_slow(&self) -> bool {
-        C::MAY_BE_SLOW || matches!(self.message, Message::TxnGet(_))
+        C::MAY_BE_SLOW
+            || matches!(self.message, Message::Txn(_) | Message::TxnGet(_) | Message::TxnStep(_))
     }
 
     /// Reconstructs the lost reply of an applied mutation from the reply to a status request. The result carries the

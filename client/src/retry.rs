@@ -83,8 +83,12 @@ impl TimeBudget {
     /// Returns `None` once only the reserved time remains, even if no outcome is unknown, because such a late attempt
     /// would probably end with an unknown outcome.
     pub(crate) fn attempt(self, left: Duration) -> Option<Duration> {
-        let usable = left.saturating_sub(self.reserve).max(left / 2);
-        (left > self.reserve).then(|| Access::WriteWithId.attempt_limit(usable))
+        (left > self.reserve).then(|| Access::WriteWithId.attempt_limit(self.usable(left)))
+    }
+
+    /// The part of `left` that attempts may use.
+    pub(crate) fn usable(self, left: Duration) -> Duration {
+        left.saturating_sub(self.reserve).max(left / 2)
     }
 }
 

@@ -3,12 +3,12 @@
 //! Invariant (T2): an attempt is active for as long as its `Decide` may still leave the group's queue. It is therefore
 //! ended explicitly and not on drop: a coordinator that is cancelled by a shutdown leaves it active.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use annulus_types::{Error, Limit, ShardId, Token};
+use annulus_types::{Error, GroupId, Limit, ShardId, Token};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
@@ -18,6 +18,8 @@ use crate::shards::Shards;
 
 /// The memory that a coordinator counts as for each participant.
 const PARTICIPANT_KIB: usize = 4;
+/// How many attempts with one participant wait at its leader. Each release of the lock logs all of them again.
+const TURNS_PER_TOKEN: usize = 2;
 const RETRY_AFTER_MS: u32 = 20;
 
 /// The counters start with the process. The other fields describe the shards that this node leads.
@@ -79,6 +81,9 @@ pub struct Transactions {
     /// Sends the steps that free locks. It has its own limits and connections, which waiting calls cannot fill.
     pub(crate) unlocking: Arc<dyn Forward>,
     pub(crate) stats: Mutex<TransactionStats>,
+    /// The groups that did not answer their last `Prepare`.
+    pub(crate) unavailable: Mutex<BTreeSet<GroupId>>,
+    turns: Mutex<BTreeMap<Token, Weak<Semaphore>>>,
     shards: Arc<Shards>,
     /// One permit is 1 KiB.
     memory: Arc<Semaphore>,
@@ -107,6 +112,8 @@ impl Transactions {
             locking: forwarder(),
             unlocking: forwarder(),
             stats: Mutex::default(),
+            unavailable: Mutex::default(),
+            turns: Mutex::default(),
             shards,
             memory: Arc::new(Semaphore::new(max_bytes / 1_024)),
             max_kib: max_bytes / 1_024,
@@ -131,6 +138,21 @@ impl Transactions {
     ) -> Result<OwnedSemaphorePermit, Error> {
         let kib = (bytes / 1_024 + participants * PARTICIPANT_KIB).min(self.max_kib / 2);
         Arc::clone(&self.memory).try_acquire_many_owned(kib as u32).map_err(|_| too_many())
+    }
+
+    /// The queue of this node's attempts whose only participant is `token`.
+    pub(crate) fn turns(&self, token: Token) -> Arc<Semaphore> {
+        let mut turns = self.turns.lock();
+        let known = turns.entry(token).or_default();
+        known.upgrade().unwrap_or_else(|| {
+            let new = Arc::new(Semaphore::new(TURNS_PER_TOKEN));
+            *known = Arc::downgrade(&new);
+            new
+        })
+    }
+
+    pub(crate) fn drop_unused_turns(&self) {
+        self.turns.lock().retain(|_, turns| turns.strong_count() > 0);
     }
 
     pub(crate) fn begin(&self, attempt: u64) {

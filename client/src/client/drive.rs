@@ -96,10 +96,9 @@ impl Inner {
                     let Some(mut limit) = state.limit(call.access) else { break };
                     let attempts = state.retry.attempts() + 1;
                     if call.may_be_slow() {
-                        limit = Limits::new(
-                            limit.work.saturating_mul(attempts.saturating_pow(2)),
-                            limit.total,
-                        );
+                        let work = limit.work.saturating_mul(attempts.saturating_pow(2));
+                        let usable = state.budget.map_or(work, |it| it.usable(limit.total));
+                        limit = Limits::new(work.min(usable), limit.total);
                     }
                     if state.is_counted {
                         self.counters.attempt(&mut state.sent);

@@ -68,6 +68,11 @@ impl KvService {
     ) -> Result<v1::ScanSlicesReply, Error> {
         let serving = self.serving.get(&context.header)?;
         let (pacer, yields) = (&serving.shards.scan_pacer, may_yield(&scan));
+        let is_linearizable = context.header.consistency == Consistency::Linearizable;
+        if yields && is_linearizable {
+            // A scan that waits for a stuck transaction must not hold the turn of all others.
+            serving.wait_for_range(&serving.locate(scan.token)?.0, &scan, context.deadline).await?;
+        }
         let _turn = if yields { Box::pin(pacer.wait_turn(context.deadline)).await } else { None };
         let (shard, group) = serving.locate(scan.token)?;
         let started = serving.env.clock.boot();
@@ -77,7 +82,7 @@ impl KvService {
         let proven = GroupRead { scope, group: Arc::clone(&group) }.run(&[no_keys]).await.pop();
         let proven =
             proven.ok_or_else(|| serving.internal_error("scan failed", &MissingResult))??;
-        if context.header.consistency == Consistency::Linearizable {
+        if is_linearizable {
             serving.wait_for_range(&shard, &scan, context.deadline).await?;
         }
 

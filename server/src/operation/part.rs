@@ -68,9 +68,13 @@ impl Part {
         })
     }
 
+    /// The total size of the keys and values.
+    pub(super) fn bytes(&self) -> usize {
+        self.keys().chain(self.items.iter().map(|item| &item.value)).map(Bytes::len).sum()
+    }
+
     pub(super) fn check_size(&self) -> Result<(), Error> {
-        let values = self.items.iter().map(|item| &item.value);
-        let bytes: usize = self.keys().chain(values).map(Bytes::len).sum();
+        let bytes = self.bytes();
         if bytes > TXN_BYTES {
             let message = format!(
                 "keys and values must total at most {TXN_BYTES} bytes, got {bytes}; split the transaction"

@@ -56,10 +56,16 @@ impl Operation for RevokeLease {
     }
 
     fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        match txn.leases.get(self.lease) {
-            Some(lease) if !may_use(lease.owner, txn.caller) => return Outcome::Forbidden,
-            Some(_) => txn.set_lease(self.lease, None),
-            None => {}
+        let lease = txn.leases.get(self.lease);
+        if lease.is_some_and(|lease| !may_use(lease.owner, txn.caller)) {
+            return Outcome::Forbidden;
+        }
+        // A lock's key must go with its release, or its fence would still hold.
+        if let Some(blocked) = keys.iter().find_map(|key| txn.obstacle(key.token, None, false)) {
+            return blocked;
+        }
+        if lease.is_some() {
+            txn.set_lease(self.lease, None);
         }
         txn.purge_lease(self.lease, keys);
         txn.done(Revision(0))

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_types::limits::{KEY_BYTES, TXN_KEYS};
+use annulus_types::limits::{KEY_BYTES, TXN_BYTES, TXN_KEYS};
 use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
 
-use super::fields::{check_count, message_codec};
+use super::fields::message_codec;
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::intents::{Attempt, Intent, MIN_VERSION, Part};
 use crate::outcome::{Outcome, Point};
@@ -67,6 +67,29 @@ pub struct Forget {
     pub attempt: u64,
 }
 
+/// Counts the keys of a [`Prepare`] without allocating. Decoding would turn two bytes into a whole item.
+#[derive(prost::Message)]
+struct PrepareOutline {
+    #[prost(message, required, tag = "2")]
+    part: PartOutline,
+}
+
+#[derive(prost::Message)]
+struct PartOutline {
+    #[prost(message, repeated, tag = "2")]
+    guards: Vec<()>,
+    #[prost(message, repeated, tag = "3")]
+    items: Vec<()>,
+}
+
+fn has_valid_counts(prepare: &[u8]) -> bool {
+    prost::Message::decode_length_delimited(prepare).is_ok_and(|outline: PrepareOutline| {
+        let (guards, items) = (outline.part.guards.len(), outline.part.items.len());
+        // The fence is one more guard.
+        guards + items > 0 && guards <= TXN_KEYS + 1 && items <= TXN_KEYS
+    })
+}
+
 /// Without TLS anyone can send a step, so it must not store what a `Txn` could not.
 pub(super) fn validate(
     request: v1::TxnStepRequest,
@@ -75,18 +98,20 @@ pub(super) fn validate(
     let invalid = || {
         Error::bad_request("operation", "is not a valid step; only nodes send TxnStep, so use Txn")
     };
-    if !matches!(request.operation.first(), Some(&(PREPARE | FINISH | RESOLVE))) {
-        return Err(invalid());
+    match &request.operation[..] {
+        [PREPARE, prepare @ ..] if has_valid_counts(prepare) => {}
+        [FINISH | RESOLVE, ..] => {}
+        _ => return Err(invalid()),
     }
     let (mut op, token) =
         (Op::decode(request.operation).map_err(|_| invalid())?, Token(request.token));
     if let Op::Prepare(Prepare { part, .. }) = &mut op {
-        // The fence is one more guard.
-        check_count("operation", part.keys().count(), 1..=2 * TXN_KEYS + 1)?;
         part.check_items()?;
         let are_own =
             part.keys().all(|key| (1..=KEY_BYTES).contains(&key.len()) && token_of(key) == token);
-        if !are_own || NamespaceId(part.namespace) != namespace {
+        // The key of a fence does not count towards the size of a transaction.
+        let fits = part.bytes() <= TXN_BYTES + KEY_BYTES;
+        if !are_own || !fits || NamespaceId(part.namespace) != namespace {
             return Err(invalid());
         }
     }

@@ -29,6 +29,8 @@ use crate::operation::{Scan, get};
 use crate::serving::Serving;
 
 const MAX_RUNNING: usize = 32;
+/// Atomic reads mostly wait for other nodes, so they have a higher limit, and do not count against that of scans.
+const MAX_ATOMIC_READS: usize = 256;
 const MAX_JOB_BYTES: usize = 1024 * 1024;
 
 /// The results of some reads, each with the stream's handle for the call.
@@ -44,11 +46,18 @@ struct Batch<T> {
 
 type JobOutput<T> = (Arc<Batch<T>>, Vec<ShardResult>, Option<Reservation>);
 
+/// Calls that each run as a task.
+struct Tasks<T> {
+    waiting: VecDeque<(T, Context, Scan)>,
+    running: JoinSet<(Results<T>, Option<Reservation>)>,
+    max_running: usize,
+}
+
 pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
-    scans: JoinSet<(Results<T>, Option<Reservation>)>,
-    waiting_scans: VecDeque<(T, Context, Scan)>,
+    scans: Tasks<T>,
+    atomic_reads: Tasks<T>,
     waiting: VecDeque<(Arc<Batch<T>>, Part)>,
     running: JoinSet<JobOutput<T>>,
     locked: JoinSet<JobOutput<T>>,
@@ -56,13 +65,17 @@ pub(super) struct Reads<T> {
 
 impl<T: Copy + Send + Sync + 'static> Reads<T> {
     pub(super) fn new(service: KvService, budget: ReplyBudget) -> Self {
-        let (scans, waiting_scans) = (JoinSet::new(), VecDeque::new());
+        let tasks =
+            |max_running| Tasks { waiting: VecDeque::new(), running: JoinSet::new(), max_running };
+        let (scans, atomic_reads) = (tasks(MAX_RUNNING), tasks(MAX_ATOMIC_READS));
         let (running, waiting) = (JoinSet::new(), VecDeque::new());
-        Self { service, budget, scans, waiting_scans, waiting, running, locked: JoinSet::new() }
+        Self { service, budget, scans, atomic_reads, waiting, running, locked: JoinSet::new() }
     }
 
     pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
-        self.waiting_scans.push_back((call, context, scan));
+        let tasks =
+            if matches!(scan, Scan::Atomic(_)) { &mut self.atomic_reads } else { &mut self.scans };
+        tasks.waiting.push_back((call, context, scan));
     }
 
     /// Queues reads that share a header and deadline. Returns the ones that are rejected immediately.
@@ -111,18 +124,23 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
-        while self.scans.len() < MAX_RUNNING
-            && let Some((call, context, scan)) = self.waiting_scans.pop_front()
-        {
-            let (service, budget) = (self.service.clone(), self.budget.clone());
-            self.scans.spawn(async move {
-                let charge = budget.charge();
-                let attempt = || service.run_scan(&context, scan.clone(), &charge);
-                let read = charge.run(context.deadline, attempt).await.flatten();
-                (vec![(call, read)], charge.finish())
-            });
+        for tasks in [&mut self.atomic_reads, &mut self.scans] {
+            while tasks.running.len() < tasks.max_running
+                && let Some((call, context, scan)) = tasks.waiting.pop_front()
+            {
+                let (service, budget) = (self.service.clone(), self.budget.clone());
+                tasks.running.spawn(async move {
+                    let charge = budget.charge();
+                    let attempt = || service.run_scan(&context, scan.clone(), &charge);
+                    let read = charge.run(context.deadline, attempt).await.flatten();
+                    (vec![(call, read)], charge.finish())
+                });
+            }
+            if let Poll::Ready(Some(output)) = poll_task(&mut tasks.running, cx) {
+                return Poll::Ready(Some(output));
+            }
         }
-        poll_task(&mut self.scans, cx)
+        Poll::Pending
     }
 
     fn poll_job(&mut self, cx: &mut task::Context<'_>) -> Poll<Option<JobOutput<T>>> {

@@ -43,7 +43,6 @@ impl Serving {
         self.check_version(&group, intents::MIN_VERSION)?;
         // A follower redirects the caller here, before it reads anything.
         group.read_grant(false, context.remaining()).await?;
-        let memory = self.transactions.reserve(keys.iter().map(Bytes::len).sum(), keys.len())?;
         let header =
             v1::RequestHeader { namespace, strict: context.header.strict, ..Default::default() };
         let request =
@@ -58,7 +57,8 @@ impl Serving {
         if second.iter().map(state_of).eq(states) {
             return Ok(second);
         }
-        drop(second);
+        let values = second.into_iter().map(|read| read.value.len());
+        let bytes = values.chain(request.keys.iter().map(Bytes::len)).sum();
 
         let mut parts = BTreeMap::new();
         for key in &request.keys {
@@ -66,6 +66,7 @@ impl Serving {
                 parts.entry(token_of(key)).or_insert_with(|| Part { namespace, ..Part::default() });
             part.guards.push(v1::TxnGuard { key: key.clone(), ..Default::default() });
         }
+        let memory = self.transactions.reserve(bytes, parts.len())?;
         let work = |mut coordinator: Coordinator| async move {
             loop {
                 coordinator.begin().await?;

@@ -7,7 +7,6 @@
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -26,8 +25,6 @@ use crate::outcome::Outcome;
 use crate::serving::Serving;
 use crate::transactions::locked_key;
 
-/// Bounds how long a locked or slow home keeps the other participants locked.
-const DECIDE_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSED: &str = "a backup paused transactions";
 
 /// The reply to `Decide`, and the receipts of the other participants that were written.
@@ -87,13 +84,15 @@ impl Coordinator {
             Decision { attempt, term, leader: self.group.replica().0, ..Decision::default() };
         let (body, _) =
             plan.decide(decision, &self.votes).encode_for(*id, Token(attempt.home), *owner);
-        let limit = DECIDE_TIMEOUT.min(until(self.deadline) * 3 / 4);
+        let limit = STEP_TIMEOUT.min(until(self.deadline) * 3 / 4);
         let decided = self.group.propose(shard, body, limit).await.and_then(|decided| {
             Ok((
                 Outcome::decode(decided.reply.clone()).map_err(|_| self.serving.invalid_step())?,
                 decided,
             ))
         });
+        // From here on, a participant that this node cannot reach may resolve its own intent.
+        self.serving.transactions.end(attempt.id);
         if decided.as_ref().is_err_and(|error| error.may_have_applied != MayHaveApplied::No) {
             self.votes.clear();
         }

@@ -12,7 +12,7 @@ use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
 use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::until;
 use crate::intents::{Attempt, Part};
@@ -21,8 +21,8 @@ use crate::outcome::Outcome;
 use crate::serving::Serving;
 use crate::transactions::locked_key;
 
-/// Bounds how long an unavailable participant keeps the others locked.
-pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bounds how long a locked, slow or unavailable participant keeps the others locked.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_BACKOFF_US: u64 = 1_000;
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 /// A retry with less time would probably end with an unknown outcome.
@@ -37,7 +37,7 @@ pub(super) struct Coordinator {
     pub(super) attempt: Attempt,
     /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
     pub(super) votes: BTreeMap<Token, Vote>,
-    _memory: OwnedSemaphorePermit,
+    memory: OwnedSemaphorePermit,
 }
 
 impl Coordinator {
@@ -55,7 +55,7 @@ impl Coordinator {
             deadline,
             attempt,
             votes: BTreeMap::new(),
-            _memory: memory,
+            memory,
         }
     }
 
@@ -88,15 +88,39 @@ impl Coordinator {
         Ok(grant.term)
     }
 
-    /// The deadline of a step, which leaves as much time for the later ones.
+    /// The deadline of a step, which leaves as much time for the later ones. A large transaction gets 1 s more per MiB.
     pub(super) fn step_deadline(&self) -> Instant {
-        Instant::now() + STEP_TIMEOUT.min(until(self.deadline) / 2)
+        let limit = STEP_TIMEOUT + Duration::from_millis(self.memory.num_permits() as u64);
+        Instant::now() + limit.min(until(self.deadline) / 2)
+    }
+
+    /// Waits for the participants in groups that were unavailable, so that the others are not locked in vain.
+    async fn probe(&self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
+        let unavailable = &self.serving.transactions.unavailable;
+        for token in parts.keys() {
+            if let Some(group) =
+                self.serving.group_of(*token).filter(|group| unavailable.lock().contains(group))
+            {
+                let nothing = Finish { token: token.0, attempt: 0, committed: 0 };
+                self.serving.finish(nothing, self.step_deadline()).await.map_err(aborted_by)?;
+                unavailable.lock().remove(&group);
+            }
+        }
+        Ok(())
     }
 
     /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
     pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
-        let (attempt, deadline, holds_locks) =
-            (self.attempt, self.step_deadline(), parts.len() > 1);
+        Box::pin(self.probe(parts)).await?;
+        let holds_locks = parts.len() > 1;
+        let _turn = match parts.keys().next() {
+            Some(only) if !holds_locks => {
+                let turn = self.serving.transactions.turns(*only).acquire_owned();
+                Some(timeout(until(self.deadline) * 3 / 4, turn).await.map_err(|_| locked_key())?)
+            }
+            _ => None,
+        };
+        let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
             let prepare = Prepare { attempt, part: part.clone(), holds_locks };
             self.serving.step(*token, Op::Prepare(prepare), deadline)
@@ -109,7 +133,17 @@ impl Coordinator {
                     self.votes.insert(*token, Vote { intent, report });
                 }
                 Ok(_) => result = result.and(Err(locked_key())),
-                Err(error) => result = Err(aborted_by(error)),
+                Err(error) => {
+                    let error = aborted_by(error);
+                    if is_timeout(&error) {
+                        self.serving
+                            .transactions
+                            .unavailable
+                            .lock()
+                            .extend(self.serving.group_of(*token));
+                    }
+                    result = Err(error);
+                }
             }
         }
         result
@@ -142,8 +176,7 @@ impl Coordinator {
         };
         let is_conflict = error.limit() == Some(Limit::LockedKey);
         self.serving.transactions.stats.lock().conflicts += u64::from(is_conflict);
-        let is_transient = is_conflict
-            || matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. });
+        let is_transient = is_conflict || is_timeout(error);
         let max_us = MIN_BACKOFF_US << self.attempt.retries.min(MAX_BACKOFF_DOUBLINGS);
         let backoff = Duration::from_micros(self.serving.env.random.below(max_us));
         if !is_transient
@@ -156,6 +189,10 @@ impl Coordinator {
         sleep(backoff).await;
         None
     }
+}
+
+fn is_timeout(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::NoQuorum | ErrorKind::DeadlineExceeded { .. })
 }
 
 /// The error of an attempt that gives up before its `Decide`. A participant's redirect would mislead the caller.

@@ -58,6 +58,7 @@ pub async fn resolve_transactions(serving: Arc<Serving>) {
                 }
             }
             _ = ticks.tick() => {
+                serving.transactions.drop_unused_turns();
                 let due = serving.survey(&mut seen).into_iter().filter(|(id, _)| running.insert(*id));
                 jobs.extend(due.map(|(id, leftover)| serving.resolve(id, leftover)));
             }
@@ -93,16 +94,13 @@ impl Serving {
 
     /// Updates `seen` and the statistics, and returns what was also there on the last tick.
     fn survey(&self, seen: &mut BTreeMap<LeftoverId, Sighting>) -> Vec<(LeftoverId, Leftover)> {
-        let (mut before, now, table) =
-            (std::mem::take(seen), Instant::now(), self.tables.current());
+        let (mut before, now) = (std::mem::take(seen), Instant::now());
         let (mut due, mut per_group) = (Vec::new(), BTreeMap::new());
         for (shard, group, feed) in self.led_shards() {
             let mut note = |id, waits_for, leftover: &dyn Fn() -> Leftover| {
                 let known = before.remove(&id);
                 if let Some(Sighting { waits_for, .. }) = known {
-                    let awaited =
-                        table.as_ref().and_then(|table| Some(table.shard_of(waits_for)?.group));
-                    let jobs = per_group.entry(awaited).or_insert(0);
+                    let jobs = per_group.entry(self.group_of(waits_for)).or_insert(0);
                     *jobs += 1;
                     due.extend((*jobs <= MAX_JOBS).then(|| (id, leftover())));
                 }

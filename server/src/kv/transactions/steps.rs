@@ -4,7 +4,7 @@ use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::{Error, Role, Token};
+use annulus_types::{Error, GroupId, Role, Token};
 use tokio::time::Instant;
 
 use crate::kv::admit::Write;
@@ -63,6 +63,10 @@ impl Serving {
             (Outcome::Done { version, .. }, receipt) => Ok((version.0, receipt)),
             _ => Err(self.invalid_step()),
         }
+    }
+
+    pub(super) fn group_of(&self, token: Token) -> Option<GroupId> {
+        Some(self.tables.current()?.shard_of(token)?.group)
     }
 
     pub(super) fn invalid_step(&self) -> Error {

@@ -44,6 +44,10 @@ impl QueueBudget {
     pub(crate) fn new(max: usize) -> Self {
         Self { max, taken: AtomicUsize::new(0) }
     }
+
+    pub(super) fn left(&self) -> usize {
+        self.max.saturating_sub(self.taken.load(Ordering::Relaxed))
+    }
 }
 
 pub(super) struct Queue {
@@ -112,10 +116,7 @@ impl Queue {
     pub(super) fn is_full(&self, more: usize) -> bool {
         // A group may queue no more than what remains free of the shared budget, so that a stuck group cannot starve
         // the others. An empty queue is exempt.
-        let left = || {
-            self.queue_budget.max.saturating_sub(self.queue_budget.taken.load(Ordering::Relaxed))
-        };
-        let is_crowded = || self.bytes + more > left();
+        let is_crowded = || self.bytes + more > self.queue_budget.left();
         self.waiting.len() >= GROUP_QUEUE_OPERATIONS
             || self.bytes + more > GROUP_QUEUE_BYTES
             || (!self.waiting.is_empty() && is_crowded())
@@ -166,12 +167,15 @@ impl Queue {
     /// Parks operations under the replies that blocked them, and returns those that do not fit. After one rejection the
     /// rest are rejected too, so that operations on a key stay in order.
     pub(super) fn park(&mut self, blocked: Vec<(Bytes, QueuedOperation)>) -> Vec<QueuedOperation> {
-        let max_bytes = GROUP_QUEUE_BYTES.min(self.queue_budget.max / 2) / 4;
         let mut rejected = Vec::new();
         for (reply, next) in blocked {
+            // The share shrinks with the free budget, because one outage can block writes in every group.
+            let max_bytes = GROUP_QUEUE_BYTES.min(self.queue_budget.left() / 2) / 4;
             if !rejected.is_empty()
                 || self.parked_count >= GROUP_QUEUE_OPERATIONS / 4
                 || self.parked_bytes > max_bytes
+// One stuck transaction can block writes in many groups.
+|| self.queue_budget.taken.load(Ordering::Relaxed) > self.queue_budget.max / 4 * 3
             {
                 rejected.push(next);
                 continue;
