@@ -163,12 +163,22 @@ impl<'a> Runs<'a> {
 
     /// Commits or validates a run. On success, the closure's result stands.
     async fn settle(&mut self, tx: &Transaction, is_ok: bool) -> Result<(), TxnError> {
+        let is_shared = tx.is_shared();
         let buffer = tx.end(is_ok).await;
+        if is_ok && is_shared {
+            // A task that outlives the closure could write after the commit.
+            let message = "is still in use; drop every clone before the closure returns";
+            return Err(Error::bad_request("transaction", message).into());
+        }
         if let Err(failure) = buffer.check() {
             return match self.validate(tx, &buffer).await {
                 Err(conflict @ TxnError::Guard { .. }) => Err(conflict),
                 // A rejected increment proves nothing unless the reads were consistent.
                 Err(error) if failure.key().is_some() => Err(error),
+                Ok(()) if failure.key().is_some() => {
+                    self.check_fence(tx).await?;
+                    Err(failure)
+                }
                 _ => Err(failure),
             };
         }

@@ -19,8 +19,8 @@ impl Client {
     /// Reads 1 to 1,000 keys at one instant, and returns the results in the order of `keys`. The read is linearizable
     /// and never sees part of a transaction. The values may total at most 3 MiB.
     ///
-    /// If a key is missing or changes during the read, the node briefly locks all keys. That takes longer than a get,
-    /// so raise the [deadline](TxnGet::deadline) for hundreds of busy keys.
+    /// If a key, or the shard of a missing key, changes during the read, the node briefly locks all keys. That takes
+    /// longer than a get, so raise the [deadline](TxnGet::deadline) for hundreds of busy keys.
     pub fn txn_get(&self, keys: impl IntoIterator<Item = impl Into<Bytes>>) -> TxnGet {
         let keys = keys.into_iter().map(Into::into).collect();
         TxnGet { client: self.clone(), deadline: None, keys }

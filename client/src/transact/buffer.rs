@@ -116,9 +116,7 @@ impl Buffer {
     }
 
     pub(super) fn write(&mut self, item: TxnItem) {
-        if self.has_ended {
-            tracing::error!("ignored a write to a transaction whose closure has already returned");
-        } else if self.failure.is_none() {
+        if !self.has_ended && self.failure.is_none() {
             self.failure = self.add_write(item).err();
         }
     }

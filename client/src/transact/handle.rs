@@ -19,7 +19,7 @@ use crate::error::Error;
 /// Bounds the replies that can still arrive once a run has reached its size limit.
 const MAX_CONCURRENT_READS: usize = 128;
 
-/// One run of the closure of [`Client::transact`]. Clones belong to the same run, and are useless after it.
+/// One run of the closure of [`Client::transact`]. It commits only if no clone outlives the closure.
 ///
 /// Reads are repeatable and see the run's own writes. Writes are buffered, and may change a key several times. A run
 /// can read 1,000 keys with 3 MiB of values, and write 1,000 keys with 4 MiB.
@@ -147,6 +147,10 @@ impl Transaction {
             };
             self.load_all(keys).await;
         }
+    }
+
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
     }
 
     pub(super) fn time_left(&self) -> Result<Duration, Error> {

@@ -299,7 +299,7 @@ class Cluster:
         is_in_doubt: bool = False,
     ) -> Reply:
         """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
-        if method.startswith("Kv/"):
+        if method.startswith(("Kv/Txn", "Kv/Expire")):
             await self.check_role(retry)
         while True:
             try:

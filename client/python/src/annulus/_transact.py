@@ -24,6 +24,9 @@ from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, t
 if TYPE_CHECKING:
     from ._keys import Keys
 
+# Bounds the values that arrive after a run has reached its size limit.
+_KEYS_PER_READ = 128
+
 T = TypeVar("T")
 Snapshot = dict[bytes, Entry | None]
 
@@ -51,8 +54,12 @@ class Transaction:
         return (await self.get_many([key]))[0]
 
     async def get_many(self, keys: Iterable[Data]) -> list[Entry | None]:
-        """Like `get`, for several keys in one request."""
+        """Like `get`, for several keys at once."""
         wanted = to_keys(keys)
+        starts = range(0, len(wanted), _KEYS_PER_READ)
+        return [entry for start in starts for entry in await self._read(wanted[start : start + _KEYS_PER_READ])]
+
+    async def _read(self, wanted: list[bytes]) -> list[Entry | None]:
         with self._using() as buffer:
             unknown = buffer.unknown(wanted)
             fetched = await self._fetch([it for it in unknown if it not in self._snapshot])

@@ -105,7 +105,8 @@ impl Cycles {
             Method::Get | Method::TxnGet => return self.read(ctx, method, &keys).await.map(drop),
             // The last key is only read.
             Method::Txn => 1 + below(count - 1),
-            Method::Cas | Method::Transact => 1 + below(count),
+            Method::Cas => 1,
+            Method::Transact => below(count + 1),
         };
         let mut found = Vec::new();
         if method != Method::Transact {
