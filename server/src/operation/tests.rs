@@ -1,11 +1,14 @@
 //! Checks that the encodings of operations and outcomes do not change.
 
+mod transactions;
+
 use std::num::NonZeroU64;
 
 use annulus_types::{Epoch, ErrorKind, Fence, ReplicaId, Revision};
 
+use self::transactions::decided;
 use super::*;
-use crate::outcome::{MutationStatus, Point};
+use crate::outcome::{MutationStatus, Point, Report};
 
 const DEFAULT: NamespaceId = NamespaceId(0);
 
@@ -33,7 +36,7 @@ const OWNER: Owner = Owner(*b"0123456789abcdef");
 
 /// Every kind of operation with its encoding in the log.
 fn pinned() -> Vec<(Op, &'static [u8])> {
-    [pinned_for_keys_and_writers(), pinned_for_locks_and_watches()].concat()
+    [pinned_for_keys_and_writers(), pinned_for_locks_and_watches(), transactions::pinned()].concat()
 }
 
 fn pinned_for_locks_and_watches() -> Vec<(Op, &'static [u8])> {
@@ -197,7 +200,7 @@ fn truncated_input_and_trailing_bytes_are_rejected() {
         // These operations end with a field of arbitrary length.
         let open_end = match op {
             Op::Put(Put { .. }) | Op::Cas(Cas { .. }) => Some(1),
-            Op::Fenced(_) | Op::Leased(_) | Op::Append(_) => Some(1),
+            Op::Fenced(_) | Op::Leased(_) | Op::Append(_) | Op::Decide(_) => Some(1),
             Op::Identified(_) | Op::Owned(_) => Some(put().encode().len()),
             _ => None,
         };
@@ -211,13 +214,30 @@ fn truncated_input_and_trailing_bytes_are_rejected() {
 }
 
 #[test]
+fn operation_with_a_changed_byte_is_rejected_or_round_trips() {
+    for (_, bytes) in pinned() {
+        for (index, byte) in (0..bytes.len()).flat_map(|index| (0..=255).map(move |it| (index, it)))
+        {
+            let mut changed = bytes.to_vec();
+            changed[index] = byte;
+            if let Ok(op) = Op::decode(changed.into()) {
+                assert_eq!(Op::decode(op.encode()), Ok(op));
+            }
+        }
+    }
+}
+
+#[test]
 fn encoding_with_an_operation_id_equals_wrapping_and_then_encoding() {
     let token = Token(0x0102_0304);
     for (op, _) in pinned().into_iter().filter(|(op, _)| op.is_mutation()) {
         let named = Op::Identified(Identified { id: id(), token, body: op.encode() });
         assert_eq!(op.encode_for(Some(id()), token, None), (named.encode(), op.min_version()));
         let owned = Op::Owned(Owned { owner: OWNER, body: named.encode() });
-        assert_eq!(op.encode_for(Some(id()), token, Some(OWNER)), (owned.encode(), 3));
+        assert_eq!(
+            op.encode_for(Some(id()), token, Some(OWNER)),
+            (owned.encode(), op.min_version().max(3))
+        );
         assert_eq!(op.encode_for(None, token, Some(OWNER)).0, op.encode(), "no writer is involved");
     }
 }
@@ -227,9 +247,18 @@ fn wrappers_accept_only_the_operations_that_they_are_made_for() {
     let fenced = |op| Op::Fenced(Fenced { fence: Fence::new("l", Revision(3)), op: Box::new(op) });
     let lease = LeaseKey { token: Token(5), revision: Revision(6) };
     let leased = |op| Op::Leased(Leased { lease, op: Box::new(op) });
-    assert!(Op::decode(fenced(leased(put())).encode()).is_ok());
+    assert!(Op::decode(decided(fenced(leased(put()))).encode()).is_ok());
     let open = Op::OpenWriter(OpenWriter { token: Token(0) });
-    for op in [fenced(fenced(put())), fenced(open), leased(fenced(put())), leased(leased(put()))] {
+    for op in [
+        decided(decided(put())),
+        decided(open.clone()),
+        fenced(decided(put())),
+        leased(decided(put())),
+        fenced(fenced(put())),
+        fenced(open),
+        leased(fenced(put())),
+        leased(leased(put())),
+    ] {
         assert!(Op::decode(op.encode()).is_err(), "{op:?}");
     }
 }
@@ -265,7 +294,7 @@ fn bad_fences_leases_and_prefixes_are_rejected_with_their_field() {
     let lease = "01010101-00000005-6";
     for (call, lock, expected) in [
         (put(lease, None), Some("{a}/lock"), None),
-        (put("", None), Some("lock"), Some("fence")),
+        (put("", None), Some("lock"), None),
         (put("6", None), None, Some("lease")),
         (put(lease, Some(5)), None, Some("ttl_ms")),
         (append("{a}/"), Some("a"), None),
@@ -298,6 +327,12 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
     let applied =
         |number| MutationStatus::Applied { version: Revision(5), revision: Revision(6), number };
     let with_point = |before: &[u8], after: &[u8]| [before, &point[..], after].concat();
+    let failure =
+        Some(v1::TxnFailure { kind: 2, key: Bytes::new(), index: 3, version: 4, value: -1 });
+    let report =
+        Report { attempt: 2, failure, failed_token: 5, existed: vec![true, false], sums: vec![-2] };
+    let reported = b"\x1f\x09\x02\0\0\0\0\0\0\0\x12\x08\x08\x02\x18\x03\x20\x04\x28\x01\x1d\
+        \x05\0\0\0\x22\x02\x01\0\x2a\x01\x03";
     let pinned = [
         (Outcome::done(Revision(5), at), with_point(b"\0\0\0\0\0\0\0\0\x05", b"")),
         (Outcome::PreconditionFailed { current: None }, b"\x01\0\0\0\0\0\0\0\0\0".to_vec()),
@@ -316,6 +351,12 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::LeasesFull, b"\x0e".to_vec()),
         (Outcome::WritersActive, b"\x0f".to_vec()),
         (Outcome::ResultsFull, b"\x10".to_vec()),
+        (Outcome::Transacted { report: report.into(), at }, with_point(b"\x11", reported)),
+        (Outcome::Blocked { takes_lock: true, token: Token(5) }, b"\x12\x01\0\0\0\x05".to_vec()),
+        (Outcome::Conflict { at }, with_point(b"\x13", b"")),
+        (Outcome::Unfinished, b"\x14".to_vec()),
+        (Outcome::IntentsFull, b"\x15".to_vec()),
+        (Outcome::HasLease, b"\x16".to_vec()),
         (
             Outcome::Counted { number: -2, at },
             with_point(b"\x07\xff\xff\xff\xff\xff\xff\xff\xfe", b""),
@@ -343,5 +384,5 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         }
         assert_eq!(Outcome::decode(Bytes::from(bytes)), Ok(outcome));
     }
-    assert!(Outcome::decode(Bytes::from_static(b"\x11")).is_err());
+    assert!(Outcome::decode(Bytes::from_static(b"\x17")).is_err());
 }

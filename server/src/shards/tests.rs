@@ -13,6 +13,8 @@ mod owners;
 mod purge_and_advance;
 mod reads;
 mod split;
+mod transactions;
+mod ttl_changes;
 
 use annulus_engine::MemoryEngine;
 use annulus_types::{Epoch, Owner, ReplicaId, Revision};

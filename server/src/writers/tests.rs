@@ -4,7 +4,7 @@ use annulus_types::Epoch;
 
 use super::writer::ROW_HEADER_BYTES;
 use super::*;
-use crate::outcome::Point;
+use crate::outcome::{Point, Report};
 
 const WRITER: Revision = Revision(5);
 
@@ -61,7 +61,7 @@ fn retry_gets_the_original_failed_precondition() {
     let mut writers = table();
     let failed = Outcome::PreconditionFailed { current: None };
     assert_eq!(writers.admit(&id(1, 1), hash("cas"), 0), Verdict::Fresh);
-    writers.record(&id(1, 1), hash("cas"), failed);
+    writers.record(&id(1, 1), hash("cas"), failed.clone());
     assert_eq!(writers.admit(&id(1, 1), hash("cas"), 0), Verdict::Replay(failed));
 }
 
@@ -292,6 +292,22 @@ fn row_encoding_is_stable_and_restores_the_session_table() {
     }
     row.push(0);
     assert!(Writers::default().restore(WRITER, Bytes::from(row)).is_err());
+}
+
+#[test]
+fn outcome_of_more_than_255_bytes_has_a_long_slot() {
+    for (items, kind, length) in [(225, b"\x01", &b"\xff"[..]), (226, b"\x02", &b"\x01\0"[..])] {
+        let report = Report { existed: vec![true; items], ..Report::default() }.into();
+        let outcome = Outcome::Transacted { report, at: result(6).point().unwrap() };
+        let (mut writers, request) = (table(), hash("txn"));
+        writers.record(&id(1, 1), request, outcome.clone());
+        let slot =
+            [&1_u64.to_be_bytes()[..], kind, &request.0.to_be_bytes(), length, &outcome.encode()]
+                .concat();
+        assert_eq!(writers.rows().next().unwrap().1[ROW_HEADER_BYTES..], slot);
+        assert_eq!(writers.result_bytes as usize, slot.len());
+        assert_eq!(restored(&writers).status(WRITER, 1), Lookup::Executed(outcome));
+    }
 }
 
 #[test]

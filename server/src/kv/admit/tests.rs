@@ -24,7 +24,7 @@ fn write(request: impl Pipelined) -> Result<Write, Error> {
     let id = call.header().and_then(|header| header.op);
     match admit(&context(call.header())?, ClusterId([1; 16]), id.as_ref(), call)? {
         Admitted::Write(write) => Ok(write),
-        Admitted::Read(_) | Admitted::Scan(_) | Admitted::Lease(_) => panic!("not a write"),
+        _ => panic!("not a write to one token"),
     }
 }
 

@@ -76,7 +76,7 @@ fn retry_in_the_same_or_a_later_log_entry_gets_the_original_outcome() {
         (SHARD, original.clone()),
     ]);
     assert_eq!(version(&outcomes[0]), 2);
-    assert_eq!((outcomes[1], outcomes[3]), (outcomes[0], outcomes[0]));
+    assert_eq!((&outcomes[1], &outcomes[3]), (&outcomes[0], &outcomes[0]));
     assert_eq!(fixture.one(original), outcomes[0], "a retry gets the original outcome");
     let seen = fixture.read("a");
     assert_eq!(seen.value.unwrap().value.as_ref(), b"2");

@@ -212,7 +212,7 @@ impl World {
                     "{:?} ran after its status was \"not applied\"",
                     name
                 );
-                let first = *self.results.entry(name).or_insert(reply);
+                let first = self.results.entry(name).or_insert_with(|| reply.clone()).clone();
                 prop_assert_eq!(reply, first, "{:?}", name);
             }
             Outcome::OpIdReused => {

@@ -28,7 +28,7 @@ fn visit(writer: Revision) -> Op {
 fn clients_that_never_close_do_not_stop_others_and_each_counts_once() {
     let mut fixture = Fixture { version: 4, ..Fixture::new() };
     let writers = open_many(&mut fixture, (SHARD, 0), 50_000);
-    let first = fixture.all(writers.iter().copied().map(visit))[0];
+    let first = fixture.all(writers.iter().copied().map(visit)).remove(0);
     let another = open(&mut fixture);
     assert_eq!(counted(fixture.one(visit(another))), 50_001);
 
@@ -105,7 +105,7 @@ fn stored_outcomes_stop_growing_at_their_limit_from_version_4() {
     fixture.version = 4;
     let ahead = with_id(writer, 3, 1, &incr("visits", 1));
     let query = Op::OpStatus(op::OpStatus { token: Token(0), writer, seq: 4 });
-    assert_eq!(fixture.all([opening(0), query]), [Outcome::ResultsFull; 2]);
+    assert_eq!(fixture.all([opening(0), query]), vec![Outcome::ResultsFull; 2]);
     assert_eq!(fixture.one(ahead.clone()), Outcome::ResultsFull);
     fixture.later_ms += MINUTE_MS;
     assert_eq!(counted(fixture.one(ahead)), 2, "the rejection is not stored");

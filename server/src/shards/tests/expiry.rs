@@ -100,7 +100,7 @@ fn keys_expire_before_the_operations_of_a_log_entry_run() {
     ]);
     assert_eq!(outcomes[0], Outcome::PreconditionFailed { current: None });
     assert_eq!(version(&outcomes[1]), 5, "each of the two expired keys advances the revision");
-    assert_eq!(counted(outcomes[2]), 1, "the counter restarts at 0");
+    assert_eq!(counted(outcomes[2].clone()), 1, "the counter restarts at 0");
     assert_eq!((index_of(&fixture), fixture.machine.next_expiry_ms()), (vec![], None));
     assert_eq!((fixture.read("a").head.keys, fixture.revision()), (2, 6));
 }
@@ -331,7 +331,7 @@ fn retry_does_not_extend_a_ttl() {
     let stored = fixture.read("a");
     assert_eq!(deadline(&fixture, "a"), 531);
     fixture.later_ms += 400;
-    assert_eq!(fixture.apply(vec![(SHARD, original.clone()), (SHARD, original)]), [first, first]);
+    assert_eq!(fixture.apply(vec![(SHARD, original.clone()), (SHARD, original)]), vec![first; 2]);
     assert_eq!((fixture.read("a"), index_of(&fixture)), (stored, vec![(531, "a".to_owned())]));
     go_to(&mut fixture, 531);
     fixture.apply(Vec::new());

@@ -44,7 +44,7 @@ fn write_of_a_previous_holder_is_fenced() {
             fenced(1, put("{q}data", "2")),
         ]);
         assert_eq!(version(&outcomes[1]), 2);
-        (outcomes[3], fixture.read("{q}data").value.unwrap().value)
+        (outcomes[3].clone(), fixture.read("{q}data").value.unwrap().value)
     };
     assert_eq!(late_write(Weakened::default()), (Outcome::Fenced, "1".into()));
     assert_eq!(late_write(Weakened::by(Weaken::IgnoreFence)).1, "2");
@@ -95,7 +95,7 @@ fn append_of_version_3_changes_nothing_if_its_counter_was_tampered_with() {
     assert_eq!(outcomes[1], Outcome::PreconditionFailed { current: Some(Revision(1)) });
     assert_eq!(fixture.read("{q}").value, None);
     for counter in ["-1", "9223372036854775807"] {
-        let outcome = fixture.all([put("{q}", counter), append("b", 0)])[1];
+        let outcome = fixture.all([put("{q}", counter), append("b", 0)]).remove(1);
         assert!(matches!(outcome, Outcome::OutOfBounds { .. }), "{outcome:?}");
     }
     assert!(matches!(
@@ -129,7 +129,7 @@ fn append_continues_after_the_highest_entry_if_its_counter_is_missing_or_behind(
             let outcomes =
                 fixture.all([&changes[stored..], &[append("a", 0), append("b", 0)]].concat());
             let numbers: Vec<i64> =
-                outcomes[changes.len() - stored..].iter().copied().map(number).collect();
+                outcomes[changes.len() - stored..].iter().cloned().map(number).collect();
             assert_eq!(numbers, [expected, expected + 1], "{changes:?}, {stored} stored");
             assert_eq!(fixture.read("{q}").value.unwrap().value, (expected + 1).to_string());
             assert_eq!(fixture.read(&item(expected.unsigned_abs())).value.unwrap().value, "a");

@@ -9,7 +9,7 @@ use super::*;
 use crate::history::{Change, Commit, SUBSCRIPTION_MS};
 use crate::stored::LeaseKey;
 
-fn subscribe(prefix: &str) -> Op {
+pub(super) fn subscribe(prefix: &str) -> Op {
     Op::Subscribe(op::Subscribe { token: Token(0), prefix: prefix.to_owned().into() })
 }
 
@@ -19,7 +19,7 @@ impl Fixture {
     }
 
     /// Each commit after a revision, as its revision and its events.
-    fn events(&self, after: u64) -> Vec<String> {
+    pub(super) fn events(&self, after: u64) -> Vec<String> {
         let describe = |commit: &Arc<Commit>| {
             let events = commit.events.iter().map(|event| {
                 let key = String::from_utf8_lossy(&event.key);
@@ -36,7 +36,7 @@ impl Fixture {
         self.history(after, usize::MAX).commits.iter().map(describe).collect()
     }
 
-    fn table(&self, table: Table) -> Vec<Vec<u8>> {
+    pub(super) fn table(&self, table: Table) -> Vec<Vec<u8>> {
         let rows = self.engine.rows(key::table_range(self.shard().prefix, table, &[]), usize::MAX);
         let join = |(name, row): &Row| [&name[key::TABLE_HEADER..], b"=", &row[..]].concat();
         rows.unwrap().iter().map(join).collect()

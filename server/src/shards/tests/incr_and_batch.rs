@@ -54,9 +54,9 @@ fn increments_compute_exact_sums_and_store_them_as_decimal_text() {
         (SHARD, incr("n", 2)),
         (SHARD, incr("n", 0)),
     ]);
-    assert_eq!(counted(outcomes[0]), 5);
-    assert_eq!(counted(outcomes[1]), -7);
-    assert_eq!((counted(outcomes[3]), counted(outcomes[4])), (42, 42));
+    assert_eq!(counted(outcomes[0].clone()), 5);
+    assert_eq!(counted(outcomes[1].clone()), -7);
+    assert_eq!((counted(outcomes[3].clone()), counted(outcomes[4].clone())), (42, 42));
     let Outcome::Counted { at, .. } = outcomes[4] else { panic!("{outcomes:?}") };
     assert_eq!((at.revision, at.epoch, at.shard_time_ms), (Revision(5), Epoch(1), 20));
     // The read also verifies the checksum.
@@ -133,7 +133,7 @@ fn batch_writes_all_of_its_keys_at_one_revision() {
         (SHARD, incr("{t}new", 1)),
     ]);
     assert_eq!((version(&outcomes[0]), version(&outcomes[1])), (3, 4));
-    assert_eq!(counted(outcomes[2]), 4, "later operations see what the batch did");
+    assert_eq!(counted(outcomes[2].clone()), 4, "later operations see what the batch did");
     let seen = fixture.read("{t}old");
     assert_eq!(seen.value.unwrap().revision, Revision(3));
     assert_eq!((seen.head.revision, seen.head.keys, seen.head.bytes), (Revision(5), 2, 14));

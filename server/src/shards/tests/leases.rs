@@ -8,22 +8,22 @@ use super::*;
 use crate::lease_table::{LIMIT_SLACK_MS, Lease, LeaseChanges, LeaseKey};
 
 const TTL_MS: u64 = 5_000;
-const GRANT: Op = Op::GrantLease(op::GrantLease { token: Token(7), ttl_ms: TTL_MS });
+pub(super) const GRANT: Op = Op::GrantLease(op::GrantLease { token: Token(7), ttl_ms: TTL_MS });
 
 /// The lease that [`GRANT`] creates at a revision.
-fn lease(revision: u64) -> LeaseKey {
+pub(super) fn lease(revision: u64) -> LeaseKey {
     LeaseKey { token: Token(7), revision: Revision(revision) }
 }
 
-fn put_under(lease: LeaseKey, key: &str) -> Op {
+pub(super) fn put_under(lease: LeaseKey, key: &str) -> Op {
     Op::Leased(op::Leased { lease, op: Box::new(put(key, "1")) })
 }
 
-fn revoke(lease: LeaseKey) -> Op {
+pub(super) fn revoke(lease: LeaseKey) -> Op {
     Op::RevokeLease(op::RevokeLease { lease })
 }
 
-fn purge(lease: LeaseKey) -> Op {
+pub(super) fn purge(lease: LeaseKey) -> Op {
     Op::PurgeLease(op::PurgeLease { token: Token(0), lease })
 }
 
@@ -50,7 +50,7 @@ fn revoking_deletes_only_the_keys_that_are_still_attached() {
     let before = fixture.revision();
     let outcomes =
         fixture.all([put("late", "2"), by(1, &revoke(lease(1))), put_under(lease(1), "x")]);
-    assert_eq!((outcomes[2], fixture.revision()), (Outcome::LeaseEnded, before + 2));
+    assert_eq!((&outcomes[2], fixture.revision()), (&Outcome::LeaseEnded, before + 2));
     let exists = ["counted", "detached", "moved", "late", "plain"]
         .map(|key| fixture.read(key).value.is_some());
     assert_eq!(exists, [false, true, true, true, false]);
@@ -74,7 +74,7 @@ fn only_the_deciding_leadership_can_end_a_lease() {
     let end = |term, leader| {
         Op::EndLease(op::EndLease { lease: lease(1), term, leader: ReplicaId(leader) })
     };
-    assert_eq!(fixture.all([end(0, 1), end(1, 2)]), [Outcome::NotHere; 2]);
+    assert_eq!(fixture.all([end(0, 1), end(1, 2)]), vec![Outcome::NotHere; 2]);
     assert!(fixture.read("a").value.is_some());
     fixture.one(end(1, 1));
     assert_eq!((fixture.leases().get(lease(1)), fixture.read("a").value), (Some(None), None));

@@ -31,7 +31,7 @@ fn purge_deletes_unchanged_keys_in_one_revision_and_updates_counts_and_expiry_ti
     assert_eq!(expiring, ["later"]);
 
     let outcomes = fixture.apply(vec![(SHARD, put("a", "again")), (SHARD, purge)]);
-    assert_eq!((counted(outcomes[1]), fixture.revision()), (0, 5));
+    assert_eq!((counted(outcomes[1].clone()), fixture.revision()), (0, 5));
     assert!(fixture.read("a").value.is_some());
 }
 
