@@ -174,8 +174,6 @@ impl Queue {
             if !rejected.is_empty()
                 || self.parked_count >= GROUP_QUEUE_OPERATIONS / 4
                 || self.parked_bytes > max_bytes
-// One stuck transaction can block writes in many groups.
-|| self.queue_budget.taken.load(Ordering::Relaxed) > self.queue_budget.max / 4 * 3
             {
                 rejected.push(next);
                 continue;
