@@ -81,6 +81,15 @@ fn batch(keys: &[&'static str], guards: &[&'static str]) -> v1::BatchRequest {
     }
 }
 
+fn txn(keys: &[&'static str], guards: &[&'static str]) -> v1::TxnRequest {
+    let (put, absent) = (v1::TxnKind::Put.into(), v1::GuardKind::Absent.into());
+    let items =
+        keys.iter().map(|&key| v1::TxnItem { key: key.into(), kind: put, ..Default::default() });
+    let guards =
+        guards.iter().map(|&key| v1::TxnGuard { key: key.into(), kind: absent, version: 0 });
+    v1::TxnRequest { items: items.collect(), guards: guards.collect(), ..Default::default() }
+}
+
 fn range(range: &KeyRange) -> Option<v1::KeyRange> {
     Some(range.into())
 }
@@ -94,6 +103,10 @@ async fn one_forbidden_key_refuses_the_whole_call(editor: &Stub) {
         put("{app}/partial", fenced(SECRET)).into_call(),
         v1::PurgeRequest { keys: keys.clone(), max_version: 1, ..Default::default() }.into_call(),
         counter_outside.into_call(),
+        put("{app}/partial", fenced("elsewhere")).into_call(),
+        txn(&["{app}/partial", "elsewhere"], &[]).into_call(),
+        txn(&["{app}/partial"], &[KEY, SECRET]).into_call(),
+        v1::TxnGetRequest { header: None, keys: keys.clone() }.into_call(),
     ] {
         assert_forbidden(editor.pipelined(vec![call]).await.remove(0));
     }
@@ -238,6 +251,16 @@ async fn conditions_need_read_access(fixture: &Fixture) {
     assert_forbidden(writer.kv::<()>("Delete", delete).await);
     assert_forbidden(writer.kv::<()>("Batch", batch(&[KEY], &[KEY])).await);
     assert_forbidden(writer.kv::<()>("Put", put(KEY, fenced(KEY))).await);
+    let mut incr = txn(&[KEY], &[]);
+    incr.items[0].set_kind(v1::TxnKind::Incr);
+    for request in [incr, txn(&[KEY], &[KEY]), v1::TxnRequest { results: true, ..txn(&[KEY], &[]) }]
+    {
+        assert_forbidden(writer.kv::<()>("Txn", request).await);
+    }
+    // The coordinator takes its steps with the rights of a node, not those of the caller.
+    let boss = fixture.stub(Role::Boss, 1).await;
+    let wide = txn(&["t1", "t2", "t3", "t4", "t5", "t6"], &["t7"]);
+    assert!(boss.kv::<v1::TxnReply>("Txn", wide).await.unwrap().committed);
 }
 
 async fn scans_reveal_nothing_outside_the_grant(fixture: &Fixture) {

@@ -26,10 +26,12 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
     const USERS: &[Role] =
         &[Reader, Writer, Editor, Other, Auditor, Monitor, Operator, Boss, Admin, Node];
     match (service, method) {
-        ("Kv", "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "GetKeyLease")
+        ("Kv", "Get" | "MultiGet" | "Scan" | "Count" | "ScanSlices" | "GetKeyLease" | "TxnGet")
         | ("Watch", "Watch" | "WatchShards") => &[Reader, Editor, Auditor, Boss, Admin, Node],
-        ("Kv", "Put" | "Delete" | "Batch" | "Pipeline") => &[Writer, Editor, Boss, Admin, Node],
-        ("Kv", "Cas" | "Append" | "Incr" | "IncrWithTtl" | "Purge" | "DeleteRange") => {
+        ("Kv", "Put" | "Delete" | "Batch" | "Txn" | "Pipeline") => {
+            &[Writer, Editor, Boss, Admin, Node]
+        }
+        ("Kv", "Cas" | "Append" | "Incr" | "IncrWithTtl" | "Purge" | "DeleteRange" | "Expire") => {
             &[Editor, Boss, Admin, Node]
         }
         ("Kv", "OpenWriter" | "CloseWriter" | "OpStatus")
@@ -39,6 +41,7 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
         ("Kv", "Advance") | ("Admin", "GetAuth" | "ChangeAuth" | "ExportManager") => {
             &[Boss, Admin, Node]
         }
+        ("Kv", "TxnStep") => &[Node],
         ("Backup", "Take" | "Read" | "Control") => &[Auditor, Boss, Admin, Node],
         ("Routes", "Get") | ("ServerReflection", "ServerReflectionInfo") => USERS,
         ("Health", "Check") => &ROLES,
@@ -77,13 +80,14 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
             "Kv",
             "Get" | "MultiGet" | "Put" | "Delete" | "Cas" | "Incr" | "IncrWithTtl" | "Purge",
         )
-        | ("Kv", "GetKeyLease")
+        | ("Kv", "GetKeyLease" | "TxnGet" | "Expire")
         | ("Watch", "Watch") => request!(GetRequest { key }),
         ("Kv", "Scan" | "Count" | "DeleteRange") => request!(ScanRequest { range }),
         ("Kv", "ScanSlices") => request!(ScanSlicesRequest { token, range, slices: 1 }),
         ("Kv", "Append") => request!(AppendValueRequest { prefix: "{app}/queue/".into() }),
         ("Kv", "Batch") => super::batch(&[KEY], &[]).encode_to_vec(),
-        ("Kv", "Advance" | "OpenWriter") => request!(OpenWriterRequest { token }),
+        ("Kv", "Txn") => super::txn(&[KEY], &[]).encode_to_vec(),
+        ("Kv", "Advance" | "OpenWriter" | "TxnStep") => request!(OpenWriterRequest { token }),
         ("Kv", "CloseWriter" | "OpStatus") => {
             request!(OpStatusRequest { token, writer: UNUSED_ID, seq: 1 })
         }
