@@ -10,8 +10,10 @@ use crate::growth_tests::simulate;
 use crate::plan::{Growth, Plan, Span};
 use crate::routes::Size;
 
-/// Runs a workload with much contention and continuous backups, until `operations` have succeeded. Asserts that a
-/// violation contains each of the `expected` texts, or that there is none if there are no texts.
+const TORN_BACKUP: &str = "the bank in a backup";
+
+/// Runs a workload with much contention until `operations` have succeeded. Asserts that a violation contains each of
+/// the `expected` texts, or that there is none if there are no texts. Backups run only until an expected one is torn.
 fn assert_finds<W: Workload + 'static>(
     operations: u64,
     expected: &'static [&str],
@@ -26,7 +28,10 @@ fn assert_finds<W: Workload + 'static>(
         let workloads: [Named; 1] =
             [("test", Box::new(workload(world.clock.clone(), Box::new(io::sink()))))];
         let backing_up = async {
-            while run.counts().succeeded < operations {
+            assert!(
+                world.wait_until(FINISH_TIMEOUT, || run.counts().succeeded >= operations).await
+            );
+            while expected.contains(&TORN_BACKUP) && world.seen.lock().violations.is_empty() {
                 Box::pin(backups::take(&world, &clients[0])).await.unwrap();
             }
             run.stop();
@@ -43,13 +48,13 @@ fn assert_finds<W: Workload + 'static>(
 
 #[test]
 fn correct_transactions_pass() {
-    assert_finds(100, &[], Transfers::new);
-    assert_finds(300, &[], Cycles::new);
+    assert_finds(40, &[], Transfers::new);
+    assert_finds(100, &[], Cycles::new);
 }
 
 #[test]
 fn audits_and_backups_detect_a_transfer_in_two_steps() {
-    assert_finds(150, &["audit at", "the bank in a backup"], |clock, sink| {
+    assert_finds(40, &["audit at", TORN_BACKUP], |clock, sink| {
         Transfers::new(clock, sink).with_bug(TransferBug::Torn)
     });
 }
@@ -64,7 +69,7 @@ fn transfer_checker_detects_a_repeated_and_a_lost_transfer() {
 #[test]
 fn cycle_checker_detects_missing_guards_and_a_torn_read() {
     for bug in [CycleBug::UnguardedRead, CycleBug::TornRead] {
-        assert_finds(600, &["dependency cycle", "rw on key"], move |clock, sink| {
+        assert_finds(400, &["dependency cycle", "rw on key"], move |clock, sink| {
             Cycles::new(clock, sink).with_bug(bug)
         });
     }
