@@ -6,6 +6,7 @@ mod cluster;
 mod reachability;
 mod slow_clients;
 mod slow_peers;
+mod transactions;
 mod wan;
 mod watches;
 

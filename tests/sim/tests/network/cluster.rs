@@ -1,11 +1,12 @@
 //! A three-node cluster on a simulated network.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use annulus_client::{Client, NodeState};
-use annulus_engine::EngineKind;
+use annulus_engine::{Engine, EngineKind};
 use annulus_node::{LogDriver, MemoryBudget, Node, Options};
 use annulus_peers::{DEFAULT_MACHINE_VERSION, Timing};
 use annulus_runtime::{Blocking, Clock, Env, OnEnd, Random, Tasks};
@@ -13,6 +14,7 @@ use annulus_simulated::Cut;
 use annulus_simulated::{SimDisk, SimWorld};
 use annulus_types::{NodeId, token_of};
 use annulus_wal::{Wal, Writer};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::ms;
@@ -20,7 +22,7 @@ use super::ms;
 /// The host on which clients run.
 pub const CLIENT: u8 = 200;
 
-fn host(id: u8) -> IpAddr {
+pub fn host(id: u8) -> IpAddr {
     IpAddr::from([10, 0, 0, id])
 }
 
@@ -49,10 +51,14 @@ pub struct Cluster {
     pub world: SimWorld,
     pub timing: Timing,
     pub memory: MemoryBudget,
+    /// Replaces the memory engine of each node.
+    pub engine: Option<fn() -> Arc<dyn Engine>>,
     /// The client address that a node advertises.
     pub advertise: fn(u8) -> String,
     /// One key for each of nodes 1 to 3, in a group that the node leads.
     pub keys: Vec<String>,
+    /// The running nodes.
+    pub nodes: Mutex<BTreeMap<u8, (Arc<Node>, Tasks)>>,
 }
 
 impl Default for Cluster {
@@ -74,7 +80,15 @@ impl Cluster {
             poll: ms(1_000) * scale,
         };
         let (world, memory) = (SimWorld::new(Random::seeded(1)), MemoryBudget::default_budget());
-        Self { world, timing, memory, advertise: addr, keys: Vec::new() }
+        Self {
+            world,
+            timing,
+            memory,
+            engine: None,
+            advertise: addr,
+            keys: Vec::new(),
+            nodes: Mutex::default(),
+        }
     }
 
     /// Bootstraps nodes 1 to 3 and waits until each leads its group.
@@ -148,7 +162,7 @@ impl Cluster {
             engine: EngineKind::Memory,
             timing: self.timing,
             memory: self.memory,
-            engine_override: None,
+            engine_override: self.engine.map(|open| open()),
             tls: None,
             auth: Default::default(),
             log: annulus_wal::Options {
@@ -165,7 +179,21 @@ impl Cluster {
             console_keys: None,
             target_machine_version: DEFAULT_MACHINE_VERSION,
         };
-        Box::pin(Node::start(self.env(id), options)).await.unwrap();
+        let env = self.env(id);
+        let node = Box::pin(Node::start(env.clone(), options)).await.unwrap();
+        self.nodes.lock().insert(id, (node, env.tasks));
+    }
+
+    pub fn node(&self, id: u8) -> Arc<Node> {
+        Arc::clone(&self.nodes.lock()[&id].0)
+    }
+
+    /// Kills node `id` for good. Its peers get a connection reset, unless it is frozen.
+    pub async fn kill(&self, id: u8) {
+        let (_, tasks) = self.nodes.lock().remove(&id).unwrap();
+        self.world.reset_host(host(id));
+        tasks.request_stop("the process was killed");
+        tasks.wind_down(ms(0)).await;
     }
 }
 

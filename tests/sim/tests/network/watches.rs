@@ -1,7 +1,5 @@
 //! Watches at nodes that cannot reach a leader, watchers of the same keys, and watchers that are not read.
 
-use std::net::IpAddr;
-
 use annulus_client::{Client, WatchEvent, Watcher};
 use annulus_node::MemoryBudget;
 use annulus_proto::v1;
@@ -14,17 +12,13 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::cluster::{CLIENT, Cluster, addr, until};
+use super::cluster::{CLIENT, Cluster, addr, host, until};
 use super::ms;
 use super::wan::{Destination, Wan};
 
 const MIB: usize = 1 << 20;
 
 type Replies = Streaming<v1::WatchReply>;
-
-fn host(id: u8) -> IpAddr {
-    IpAddr::from([10, 0, 0, id])
-}
 
 async fn connect(cluster: &Cluster, id: u8) -> Channel {
     annulus_peers::channel(&cluster.env(CLIENT), &addr(id)).await.unwrap()

@@ -1,0 +1,177 @@
+//! A cluster with one account per node, and the means to stop a transfer between any two of its steps.
+//!
+//! Account `n` is in group `n`, which node `n` leads at first. A test delays a step by holding the writes of its group,
+//! as a backup does, and watches the intents and commit records in the nodes' engines.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_client::Client;
+use annulus_engine::key::{self, Table};
+use annulus_proto::convert::error_of;
+use annulus_proto::v1;
+use annulus_proto::v1::kv_client::KvClient;
+use annulus_raft::Group;
+use annulus_raft::cut::Hold;
+use annulus_server::intents::{Attempt, Part};
+use annulus_server::operation::{Op, Prepare};
+use annulus_types::{Error, NodeId, Token, token_of};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep};
+use tonic::Request;
+use tonic::transport::Channel;
+
+use crate::network::cluster::{CLIENT, Cluster, addr, host};
+use crate::network::ms;
+
+/// Polls every simulated millisecond at first, so that it misses no step of a transaction.
+pub async fn reach(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < ms(30_000), "timed out waiting for: {what}");
+        sleep(ms(if began.elapsed() < ms(500) { 1 } else { 20 })).await;
+    }
+}
+
+pub fn within<T>(limit_ms: u64, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(ms(limit_ms));
+    request
+}
+
+fn incr(key: &str, delta: i64) -> v1::TxnItem {
+    let (key, kind) = (key.to_owned().into(), v1::TxnKind::Incr.into());
+    v1::TxnItem { key, kind, delta, ..Default::default() }
+}
+
+pub struct Bank {
+    pub cluster: Cluster,
+    /// Runs on the host of node 2.
+    pub client: Client,
+}
+
+impl Bank {
+    /// Every message takes 1 ms, and the nodes have already connected to each other for a transaction.
+    pub async fn open(cluster: Cluster) -> Self {
+        cluster.world.set_latency(ms(1)..=ms(1));
+        let cluster = Box::pin(cluster.start()).await;
+        let bank = Self { client: Box::pin(cluster.client(2)).await, cluster };
+        let keys = bank.cluster.keys.iter().cloned();
+        keys.fold(bank.client.txn(), |txn, key| txn.put(key, "0")).await.unwrap();
+        bank.settle().await;
+        bank
+    }
+
+    pub fn key(&self, account: u8) -> String {
+        self.cluster.keys[usize::from(account) - 1].clone()
+    }
+
+    fn token(&self, account: u8) -> Token {
+        token_of(self.key(account).as_bytes())
+    }
+
+    pub fn group(&self, account: u8, node: u8) -> Arc<Group> {
+        let node = self.cluster.node(node);
+        node.host().unwrap().group(node.shards().find(self.token(account)).unwrap().group).unwrap()
+    }
+
+    /// Keeps the writes of the account's group in the queue of its first leader, until the result is dropped.
+    pub fn hold(&self, account: u8) -> Hold {
+        let host = self.cluster.node(account).host().unwrap();
+        host.cuts().hold(&[self.group(account, account).id()], ms(60_000)).unwrap()
+    }
+
+    pub async fn move_leader(&self, account: u8, from: u8, to: u8) {
+        Box::pin(self.group(account, from).transfer(NodeId(to.into()), ms(1_000))).await.unwrap();
+        reach("the new leader serves", || self.group(account, to).read_grant_now().is_some()).await;
+    }
+
+    /// Counts the rows of `table` at the most advanced replica of each shard, because followers apply entries late.
+    pub fn rows(&self, table: Table) -> usize {
+        let mut newest = BTreeMap::new();
+        for (node, _) in self.cluster.nodes.lock().values() {
+            for shard in node.shards().all() {
+                let Some(group) = node.host().unwrap().group(shard.group) else { continue };
+                let Some(head) = node.shards().head(&shard).unwrap() else { continue };
+                let range = key::table_range(head.prefix, table, &[]);
+                let count = node.engine().rows(range, 1 << 10).unwrap().len();
+                let seen = (head.epoch, group.status().applied_index, count);
+                let known = newest.entry(shard.id).or_insert(seen);
+                *known = seen.max(*known);
+            }
+        }
+        newest.values().map(|(.., count)| count).sum()
+    }
+
+    pub async fn reach_rows(&self, table: Table, count: usize) {
+        reach(&format!("{count} {table:?}"), || self.rows(table) == count).await;
+    }
+
+    pub async fn settle(&self) {
+        self.reach_rows(Table::Intents, 0).await;
+        self.reach_rows(Table::CommitRecords, 0).await;
+    }
+
+    /// The balances once no transaction is in progress.
+    pub async fn balances(&self) -> Vec<String> {
+        self.settle().await;
+        let found = self.client.multi_get(self.cluster.keys.clone()).await.unwrap();
+        found.into_iter().map(|it| String::from_utf8(it.value.unwrap().into()).unwrap()).collect()
+    }
+
+    /// How many operations have waited for a lock at `node`, according to its metrics.
+    pub async fn waits(&self, node: u8) -> usize {
+        let (network, mut page) = (self.cluster.env(CLIENT).network, String::new());
+        let mut stream = network.connect(&format!("{}:7402", host(node))).await.unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
+        stream.read_to_string(&mut page).await.unwrap();
+        let line = page.lines().find(|line| line.starts_with("annulus_txn_waits_total")).unwrap();
+        line.rsplit(' ').next().unwrap().parse().unwrap()
+    }
+
+    pub async fn reach_waits(&self, node: u8, count: usize) {
+        let deadline = Instant::now() + ms(1_000);
+        while self.waits(node).await < count {
+            assert!(Instant::now() < deadline, "{count} operations must wait at node {node}");
+            sleep(ms(20)).await;
+        }
+    }
+
+    pub async fn connect(&self, node: u8) -> Channel {
+        annulus_peers::channel(&self.cluster.env(CLIENT), &addr(node)).await.unwrap()
+    }
+
+    /// Pays 1 from account 1 to each of the others. Sends one request to node 1, so no retry can hide a failure.
+    pub async fn transfer_once(&self, limit_ms: u64) -> Result<(), Error> {
+        let items = vec![incr(&self.key(1), -2), incr(&self.key(2), 1), incr(&self.key(3), 1)];
+        let request = within(limit_ms, v1::TxnRequest { items, ..Default::default() });
+        let reply = KvClient::new(self.connect(1).await).txn(request).await;
+        assert!(reply.map_err(|status| error_of(&status))?.get_ref().committed);
+        Ok(())
+    }
+
+    /// Makes the same transfer through the client, which retries it.
+    pub async fn transfer(&self) {
+        let txn = self.client.txn().incr(self.key(1), -2);
+        txn.incr(self.key(2), 1).incr(self.key(3), 1).await.unwrap();
+    }
+
+    /// Locks a key of group 1 for an abandoned attempt with the lowest priority. The lock stays while group 3 is held.
+    pub async fn lock(&self, key: &str) {
+        let attempt = Attempt { retries: 0, id: 1, home: self.token(3).0 };
+        let part = Part { items: vec![incr(key, 100)], ..Part::default() };
+        let operation = Op::Prepare(Prepare { attempt, part, holds_locks: false }).encode();
+        let step =
+            v1::TxnStepRequest { header: None, token: token_of(key.as_bytes()).0, operation };
+        KvClient::new(self.connect(1).await).txn_step(step).await.unwrap();
+    }
+
+    /// Lets a starting transfer commit, and holds its `Finish` at account 2.
+    pub async fn half_apply(&self) -> Hold {
+        self.reach_rows(Table::Intents, 2).await;
+        let hold = self.hold(2);
+        self.reach_rows(Table::CommitRecords, 1).await;
+        self.reach_rows(Table::Intents, 1).await;
+        hold
+    }
+}
