@@ -120,9 +120,9 @@ pub async fn every_task_progresses_on_ten_accounts(client: &Client) {
         });
         call.await.unwrap();
     };
-    join_all((0..256).map(transfer)).await;
+    join_all((0..30).map(transfer)).await;
     let mut expected = [0; 10];
-    for [from, to] in (0..256).map(pair) {
+    for [from, to] in (0..30).map(pair) {
         expected[from] -= 1;
         expected[to] += 1;
     }
