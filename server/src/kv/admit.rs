@@ -88,6 +88,8 @@ pub(super) struct Distributed {
     pub(super) plan: Box<Plan>,
     pub(super) id: Option<OpId>,
     pub(super) owner: Option<Owner>,
+    /// How often the client has sent it before.
+    pub(super) resends: u8,
 }
 
 /// A call that goes through the log.
@@ -150,7 +152,8 @@ pub(super) fn check(
     let id = op_for(request.spec().effect, &context.header, op)?;
     request.try_for_each_key(|field, key| {
         if key.is_empty() || key.len() > KEY_BYTES {
-            let message = format!("must have 1 to {KEY_BYTES} bytes, has {}", key.len());
+            let subject = if matches!(field, "items" | "guards") { "each key " } else { "" };
+            let message = format!("{subject}must have 1 to {KEY_BYTES} bytes, has {}", key.len());
             return Err(Error::bad_request(field, message));
         }
         Ok(())
@@ -186,6 +189,7 @@ pub(super) fn admit(
         Call::RevokeLease(_) if context.caller.is_admin() => None,
         _ => context.caller.owner(),
     };
+    let resends = op.map_or(0, |op| u8::try_from(op.attempt).unwrap_or(u8::MAX));
     let notable = Notable::of(&context.caller, &call);
     Ok(match operation::validate(call, &context.header, cluster)? {
         Work::Read(key) => Admitted::Read(key),
@@ -214,7 +218,9 @@ pub(super) fn admit(
                 ..Write::new(spec, token, &op, body, answer)
             };
             match plan {
-                Some(plan) => Admitted::Transaction(write, Distributed { plan, id, owner }),
+                Some(plan) => {
+                    Admitted::Transaction(write, Distributed { plan, id, owner, resends })
+                }
                 None => Admitted::Write(write),
             }
         }

@@ -299,11 +299,14 @@ class Cluster:
         is_in_doubt: bool = False,
     ) -> Reply:
         """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
-        if method.startswith(("Kv/Txn", "Kv/Expire")):
+        if method.startswith("Kv/"):
             await self.check_role(retry)
         while True:
             try:
                 retry.node = self.current
+                if method == "Kv/Txn" and request.header.HasField("op"):
+                    # A transaction that is sent again keeps its priority over newer ones.
+                    request.header.op.attempt += 1
                 answer: Reply = await self._attempt(retry.node, method, request, reply, retry)
                 return answer
             except Exception as error:
@@ -325,7 +328,7 @@ class Cluster:
         except grpc.RpcError as error:
             failure = from_rpc(error, self.endpoints[node])
             # A node that lacks the method gives no advice.
-            if isinstance(failure, Unimplemented) and method.startswith("Kv/"):
+            if isinstance(failure, Unimplemented) and method.startswith(("Kv/Txn", "Kv/Expire")):
                 failure = needs_upgrade(f"{method} at {self.endpoints[node]}")
             raise failure from None
         except (asyncio.CancelledError, ValueError):

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::Proposed;
-use annulus_types::{Error, ErrorKind, MayHaveApplied, ShardId, Token};
+use annulus_types::{Error, ErrorKind, MayHaveApplied, Role, ShardId, Token};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::time::timeout_at;
@@ -25,6 +25,8 @@ use crate::outcome::Outcome;
 use crate::serving::Serving;
 use crate::transactions::locked_key;
 
+/// The priority that a call gains each time its client sends it again, so that it does not start over.
+const RETRIES_PER_RESEND: u32 = 4;
 const PAUSED: &str = "a backup paused transactions";
 
 /// The reply to `Decide`, and the receipts of the other participants that were written.
@@ -57,10 +59,13 @@ impl Serving {
 
 impl Coordinator {
     async fn commit(&mut self, shard: ShardId, mutation: &Distributed) -> Result<Decided, Error> {
+        self.attempt.retries = RETRIES_PER_RESEND * u32::from(mutation.resends);
         loop {
-            timeout_at(self.deadline, self.serving.transactions.resumed())
-                .await
-                .map_err(|_| late(PAUSED))?;
+            // A follower redirects the caller at once.
+            if self.group.role().0 == Role::Leader {
+                let resumed = self.serving.transactions.resumed();
+                timeout_at(self.deadline, resumed).await.map_err(|_| late(PAUSED))?;
+            }
             let term = self.begin().await?;
             let result = self.try_commit(shard, mutation, term).await;
             if let Some(result) = self.end(result).await {
@@ -75,7 +80,7 @@ impl Coordinator {
         mutation: &Distributed,
         term: u64,
     ) -> Result<Decided, Error> {
-        let (Distributed { plan, id, owner }, attempt) = (mutation, self.attempt);
+        let (Distributed { plan, id, owner, .. }, attempt) = (mutation, self.attempt);
         self.prepare(&plan.parts).await?;
         if !self.serving.transactions.enter_commit(attempt.id) {
             return Err(late(PAUSED));

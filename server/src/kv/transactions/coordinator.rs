@@ -23,6 +23,8 @@ use crate::transactions::locked_key;
 
 /// Bounds how long a locked, slow or unavailable participant keeps the others locked.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// A call that keeps failing then lets the others of its participant go first.
+const MAX_TURN: Duration = Duration::from_secs(1);
 const MIN_BACKOFF_US: u64 = 1_000;
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 /// A retry with less time would probably end with an unknown outcome.
@@ -37,6 +39,8 @@ pub(super) struct Coordinator {
     pub(super) attempt: Attempt,
     /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
     pub(super) votes: BTreeMap<Token, Vote>,
+    /// The turn at the only participant, and when it began. Retries keep it, so that a call queues once.
+    turn: Option<(OwnedSemaphorePermit, Instant)>,
     memory: OwnedSemaphorePermit,
 }
 
@@ -55,6 +59,7 @@ impl Coordinator {
             deadline,
             attempt,
             votes: BTreeMap::new(),
+            turn: None,
             memory,
         }
     }
@@ -113,13 +118,12 @@ impl Coordinator {
     pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
         Box::pin(self.probe(parts)).await?;
         let holds_locks = parts.len() > 1;
-        let _turn = match parts.keys().next() {
-            Some(only) if !holds_locks => {
-                let turn = self.serving.transactions.turns(*only).acquire_owned();
-                Some(timeout(until(self.deadline) * 3 / 4, turn).await.map_err(|_| locked_key())?)
-            }
-            _ => None,
-        };
+        if let (Some(only), false, None) = (parts.keys().next(), holds_locks, &self.turn) {
+            let turn = self.serving.transactions.turns(*only).acquire_owned();
+            let turn =
+                timeout(until(self.deadline) * 3 / 4, turn).await.map_err(|_| locked_key())?;
+            self.turn = turn.ok().map(|turn| (turn, Instant::now()));
+        }
         let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
             let prepare = Prepare { attempt, part: part.clone(), holds_locks };
@@ -136,11 +140,8 @@ impl Coordinator {
                 Err(error) => {
                     let error = aborted_by(error);
                     if is_timeout(&error) {
-                        self.serving
-                            .transactions
-                            .unavailable
-                            .lock()
-                            .extend(self.serving.group_of(*token));
+                        let group = self.serving.group_of(*token);
+                        self.serving.transactions.unavailable.lock().extend(group);
                     }
                     result = Err(error);
                 }
@@ -186,6 +187,7 @@ impl Coordinator {
             return Some(result);
         }
         self.attempt.retries += 1;
+        self.turn.take_if(|(_, since)| since.elapsed() > MAX_TURN);
         sleep(backoff).await;
         None
     }
