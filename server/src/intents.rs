@@ -1,7 +1,7 @@
 //! A shard's intents and commit records: the replicated state of the transactions in progress.
 //!
 //! Both are rows in the shard's data range, so snapshots, digests and splits carry them. They are also kept in memory,
-//! where readers and the leader follow them through an [`IntentFeed`].
+//! where readers and the leader follow them through an `IntentFeed`.
 //!
 //! # Invariants
 //!
