@@ -91,7 +91,7 @@ pub trait Machine: Send + Sync + 'static {
         false
     }
 
-    /// Whether the operations that were parked with `reply` must keep waiting. Those that are released together are
+    /// Whether the operations that were parked with `reply` must keep waiting. Released operations are
     /// proposed again in the order of their replies, and then of their arrival.
     fn still_blocks(&self, _shard: ShardId, _reply: &Bytes) -> bool {
         false

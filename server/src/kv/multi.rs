@@ -57,7 +57,7 @@ pub(super) enum Part {
     Locked(GroupKeys),
 }
 
-/// What waits together with a key that a transaction is writing.
+/// The keys of a read that wait when a transaction is writing one of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
     Key,

@@ -26,7 +26,7 @@ pub struct Transact {
     /// Whether the outcome keeps the results of the items.
     #[prost(bool, tag = "2")]
     pub results: bool,
-    /// What the other participants found.
+    /// The combined report of the other participants.
     #[prost(message, required, tag = "3")]
     pub others: Report,
 }

@@ -2,7 +2,7 @@
 
 use annulus_proto::v1;
 
-/// What the guards and items of one or more participants found.
+/// The result of evaluating the guards and items of one or more participants.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Report {
     /// The attempt that produced the outcome, by which a coordinator recognises a replay. 0 without a coordinator.
