@@ -48,8 +48,6 @@ use crate::stats::{Counters, Stats};
 const INIT_DEADLINE: Duration = Duration::from_secs(30);
 /// How many writers are closed at once: enough to overlap the round trips to many shards, without causing a burst.
 const MAX_CONCURRENT_CLOSES: usize = 64;
-/// Keys share this many rerun queues, by hash.
-const RERUN_QUEUES: usize = 256;
 
 /// A client for one cluster. Cheap to clone; clones share routes, connections and writers.
 #[derive(Clone, Debug)]
@@ -77,7 +75,7 @@ struct Inner {
     watch_links: crate::watch_link::Links,
     retry_budget: RetryBudget,
     near_caches: Caches,
-    rerun_queues: Vec<tokio::sync::Mutex<()>>,
+    rerun_queues: crate::transact::RerunQueues,
     counters: Counters,
 }
 
@@ -250,9 +248,8 @@ impl Client {
         deadline.unwrap_or(self.inner.deadline).min(limits::MAX_DEADLINE)
     }
 
-    /// The fair lock at which transactions queue after a conflict on `key`.
-    pub(crate) fn rerun_queue(&self, key: &[u8]) -> &tokio::sync::Mutex<()> {
-        &self.inner.rerun_queues[crc32fast::hash(key) as usize % RERUN_QUEUES]
+    pub(crate) fn rerun_queues(&self) -> &crate::transact::RerunQueues {
+        &self.inner.rerun_queues
     }
 
     pub(crate) fn is_session(&self) -> bool {

@@ -6,20 +6,25 @@
 //!   commit, and an atomic read for a run that fails or writes nothing.
 //! - The closure is rerun only after a definite conflict, never after an unknown outcome.
 //!
-//! Backoff alone favours new calls over those that have lost before. The calls of one client that lose on the same key
-//! therefore queue, and rerun one at a time. The queue affects only fairness, so a call that waits too long skips it.
+//! Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys
+//! that it updates, and a new call of the same client does not commit ahead of that queue.
 
 mod buffer;
 mod handle;
+mod queues;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_types::{Consistency, ErrorKind, Fence};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 pub use self::buffer::TxnValue;
 use self::buffer::{Buffer, Snapshot};
 pub use self::handle::Transaction;
+pub(crate) use self::queues::RerunQueues;
+use self::queues::Turn;
 use crate::calls::TxnError;
 use crate::channels::Deadline;
 use crate::client::Client;
@@ -136,8 +141,9 @@ struct Runs<'a> {
     snapshot: Snapshot,
     started_us: u64,
     conflicts: u32,
-    /// Held while this call is at the head of a rerun queue.
-    turn: Option<tokio::sync::MutexGuard<'a, ()>>,
+    /// The keys that the last run read and wrote.
+    updated: BTreeSet<Bytes>,
+    turn: Option<Turn<'a>>,
 }
 
 impl<'a> Runs<'a> {
@@ -151,6 +157,7 @@ impl<'a> Runs<'a> {
             snapshot: Snapshot::new(),
             started_us: 0,
             conflicts: 0,
+            updated: BTreeSet::new(),
             turn: None,
         }
     }
@@ -183,6 +190,12 @@ impl<'a> Runs<'a> {
             };
         }
         if is_ok && buffer.has_writes() {
+            self.updated = buffer.updated();
+            if self.turn.is_none() && self.client.rerun_queues().has_any(&self.updated) {
+                self.take_turn(tx.time_left()?).await;
+                // The reads are probably stale by now, and a failed commit would take longer to tell.
+                self.compare(tx, &buffer).await?;
+            }
             let mut txn = buffer.add_to(self.client.txn().deadline(tx.time_left()?));
             if let Some(fence) = &self.fence {
                 txn = txn.fence(fence.clone());
@@ -195,9 +208,11 @@ impl<'a> Runs<'a> {
 
     /// Checks that the reads of a run without a commit were all current at one instant.
     async fn validate(&mut self, tx: &Transaction, buffer: &Buffer) -> Result<(), TxnError> {
-        if buffer.is_consistent() {
-            return Ok(());
-        }
+        if buffer.is_consistent() { Ok(()) } else { self.compare(tx, buffer).await }
+    }
+
+    /// Checks that all reads of a run are still current.
+    async fn compare(&mut self, tx: &Transaction, buffer: &Buffer) -> Result<(), TxnError> {
         let keys = || buffer.reads().map(|(key, _)| key.clone());
         let read = self.client.txn_get(keys()).deadline(tx.time_left()?);
         let current = read.await?;
@@ -222,6 +237,11 @@ impl<'a> Runs<'a> {
         }
     }
 
+    async fn take_turn(&mut self, left: Duration) {
+        let keys = std::mem::take(&mut self.updated);
+        self.turn = Some(self.client.rerun_queues().join(keys, left * 2 / 3).await);
+    }
+
     /// Waits until the next run may start. Returns `error` if it is not a conflict, or if too little time is left.
     async fn back_off(&mut self, error: TxnError) -> Result<(), TxnError> {
         let (TxnError::Guard { key, .. }, Some(left)) = (&error, self.deadline.left()) else {
@@ -237,8 +257,8 @@ impl<'a> Runs<'a> {
         let step = took.saturating_mul(self.conflicts).min(left / BACKOFFS_PER_DEADLINE);
         tokio::time::sleep(step * (env.random.u64() % 1_024) as u32 / 1_024).await;
         if self.turn.is_none() && self.snapshot.is_empty() {
-            self.turn =
-                tokio::time::timeout(left / 2, self.client.rerun_queue(key).lock()).await.ok();
+            self.updated.insert(key.clone());
+            self.take_turn(left).await;
         }
         // A commit just before the deadline would probably end with an unknown outcome.
         self.deadline.left().and_then(|left| self.budget.attempt(left)).map(drop).ok_or(error)

@@ -227,7 +227,7 @@ impl Builder {
             watch_links: crate::watch_link::Links::default(),
             writer_pool: WriterPool::default(),
             retry_budget: RetryBudget::new(self.retry_percent),
-            rerun_queues: (0..super::RERUN_QUEUES).map(|_| Default::default()).collect(),
+            rerun_queues: Default::default(),
             near_caches: Caches::default(),
             counters: Counters::default(),
             env,

@@ -126,6 +126,11 @@ impl Buffer {
         self.writes.iter().filter_map(|items| Some(items.get(1)?.key.clone())).collect()
     }
 
+    /// The keys that were both read and written.
+    pub(super) fn updated(&self) -> BTreeSet<Bytes> {
+        self.reads.keys().filter(|key| self.positions.contains_key(*key)).cloned().collect()
+    }
+
     pub(super) fn has_writes(&self) -> bool {
         !self.writes.is_empty()
     }

@@ -3,7 +3,7 @@
 A commit may change each key only once, so the writes of a key are combined. An increment of an unknown value cannot be
 computed: later writes queue behind it until the key has been read, so that every bound is checked in order.
 
-After an error, only `versions` may be used.
+After an error, only `versions` and `updated` may be used.
 """
 
 import re
@@ -35,6 +35,10 @@ class Buffer:
     def uncombined(self) -> list[bytes]:
         """The keys that must be read before the commit."""
         return [key for key, items in self._writes.items() if len(items) > 1]
+
+    def updated(self) -> set[bytes]:
+        """The keys that were both read and written."""
+        return self._reads.keys() & self._writes.keys()
 
     def add_read(self, key: bytes, entry: Entry | None) -> None:
         """Of concurrent reads of one key, the first counts."""

@@ -5,8 +5,9 @@ Invariants:
   that for a commit, and an atomic read for a run that raises or writes nothing.
 - The function is rerun only after a definite conflict, never after an unknown outcome.
 
-Backoff alone favours new calls over those that have lost before. The calls of one client that lose on the same key
-therefore queue. The queue affects only fairness, so it needs no mutex, and a call that waits too long skips it.
+Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys that it
+updates, and a new call of the same client does not commit ahead of that queue. Queues affect only fairness, so they
+need no mutex, and a call that waits too long goes ahead.
 """
 
 import inspect
@@ -146,7 +147,7 @@ class Runs:
         self._conflicts = 0
         self._snapshot: Snapshot = {}
         """The atomic read that invalidated the last run. The next run reads from it."""
-        self._turn: tuple[bytes | None, Signal] | None = None
+        self._turn: tuple[set[bytes], Signal] | None = None
 
     async def run(self, function: Callable[[Transaction], Awaitable[T]]) -> T:
         try:
@@ -163,7 +164,7 @@ class Runs:
                 else:
                     if not (conflict := await self._commit(tx)):
                         return result
-                await self._back_off(conflict, now() - start)
+                await self._back_off(conflict, tx._buffer.updated(), now() - start)
         finally:
             self._leave_queue()
 
@@ -171,6 +172,12 @@ class Runs:
         request = tx._buffer.request()
         if not request.items:
             return await self._validate(tx)
+        updated = tx._buffer.updated()
+        if not self._turn and any(key in self._cluster.reruns for key in updated):
+            await self._take_turn(updated)
+            # The reads are probably stale by now, and a failed commit would take longer to tell.
+            if stale := await self._compare(tx):
+                return stale
         try:
             await self._keys._commit(request, self._fence, tx._time_left())
         except PreconditionFailed as conflict:
@@ -179,13 +186,8 @@ class Runs:
 
     async def _validate(self, tx: Transaction) -> PreconditionFailed | None:
         """Checks that the reads of a run without a commit were all current at one instant, under the fence."""
-        seen = tx._buffer.versions()
-        if len(seen) > 1 and tx._has_fetched:
-            current = dict(zip(seen, await self._keys.txn_get(seen, timeout=tx._time_left()), strict=True))
-            for key, entry in current.items():
-                if (version := entry.version if entry else None) != seen[key]:
-                    self._snapshot = current
-                    return failed_guard(key, version)
+        if len(tx._buffer.versions()) > 1 and tx._has_fetched and (conflict := await self._compare(tx)):
+            return conflict
         if self._fence:
             # A token never becomes current again, so one that is current after the reads was current during them.
             (lock,) = (await tx._fetch([to_bytes("fence", self._fence.key)])).values()
@@ -193,7 +195,17 @@ class Runs:
                 raise Fenced(f"the lock {self._fence.key!r} is no longer held with token {self._fence.token}")
         return None
 
-    async def _back_off(self, conflict: PreconditionFailed, took: float) -> None:
+    async def _compare(self, tx: Transaction) -> PreconditionFailed | None:
+        """Checks that all reads of a run are still current."""
+        seen = tx._buffer.versions()
+        current = dict(zip(seen, await self._keys.txn_get(seen, timeout=tx._time_left()), strict=True))
+        for key, entry in current.items():
+            if (version := entry.version if entry else None) != seen[key]:
+                self._snapshot = current
+                return failed_guard(key, version)
+        return None
+
+    async def _back_off(self, conflict: PreconditionFailed, updated: set[bytes], took: float) -> None:
         """Waits until the next run may start. The duration of a run reflects both the network and the contention."""
         self._conflicts += 1
         if self._snapshot and self._conflicts == 1:
@@ -201,17 +213,24 @@ class Runs:
         left = max(self._last_start - now(), 0)
         await self._cluster.closed.wait(random.uniform(0, min(took * self._conflicts, left * _MAX_BACKOFF_SHARE)))
         if not self._turn and not self._snapshot:
-            key, own = self._turn = conflict.key, self._cluster.runtime.signal()
-            previous, self._cluster.reruns[key] = self._cluster.reruns.get(key), own
-            if previous:
-                await previous.wait(left / 2)
+            await self._take_turn(updated | {conflict.key} if conflict.key else updated)
         if now() >= self._last_start:
             message = f"the transaction timed out after {self._conflicts} conflicts; {conflict}"
             raise PreconditionFailed(message, conflict.version, conflict.key)
 
+    async def _take_turn(self, keys: set[bytes]) -> None:
+        """Reads all queues before it joins any, so that two threads cannot wait for each other."""
+        last, limit = self._cluster.reruns, self._deadline - (self._deadline - now()) / 3
+        ahead = {last.get(key) for key in keys}
+        self._turn = keys, self._cluster.runtime.signal()
+        last.update(dict.fromkeys(*self._turn))
+        for call in filter(None, ahead):
+            await call.wait(max(limit - now(), 0))
+
     def _leave_queue(self) -> None:
         if self._turn:
-            key, own = self._turn
+            keys, own = self._turn
             own.set()
-            if self._cluster.reruns.get(key) is own:
-                self._cluster.reruns.pop(key, None)
+            for key in keys:
+                if self._cluster.reruns.get(key) is own:
+                    self._cluster.reruns.pop(key, None)
