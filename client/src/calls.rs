@@ -245,15 +245,6 @@ fn check_count(field: &'static str, actual: usize, expected: usize) -> Result<()
     Ok(())
 }
 
-fn check_bounds(min: Option<i64>, max: Option<i64>) -> Result<(), Error> {
-    match (min, max) {
-        (Some(min), Some(max)) if min > max => {
-            Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Converts a TTL to milliseconds, rounding up so that a key never expires early.
 fn ttl_ms(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)

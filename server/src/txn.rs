@@ -13,6 +13,7 @@ use std::num::NonZeroU64;
 
 use annulus_engine::Batch;
 use annulus_engine::key::DATA_HEADER;
+use annulus_types::counter::parse_number;
 use annulus_types::{Owner, ReplicaId, Revision, Token};
 use bytes::Bytes;
 
@@ -24,9 +25,6 @@ use crate::outcome::{Outcome, Point};
 use crate::stored::{LeaseKey, ShardHead, Value};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
-
-/// The length of the longest `i64` in decimal, with its sign.
-const MAX_NUMBER_BYTES: usize = 20;
 
 /// A user's key as the engine stores it.
 pub(crate) struct RowKey {
@@ -44,13 +42,6 @@ pub(crate) struct KeyState {
     /// When the key expires on the shard's replicated clock, or 0 for never.
     pub(crate) deadline_ms: u64,
     pub(crate) lease: Option<LeaseKey>,
-}
-
-pub(crate) fn parse_number(value: &[u8]) -> Option<i64> {
-    if value.len() > MAX_NUMBER_BYTES {
-        return None;
-    }
-    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// The length of the user's key within an engine key.

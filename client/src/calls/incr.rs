@@ -6,10 +6,11 @@ use annulus_proto::convert::{ConvertError, IncrResult, incr_result_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
+use annulus_types::counter::check_bounds;
 use annulus_types::{Error, Fence, Receipt, Revision};
 use bytes::Bytes;
 
-use super::{Call, check_bounds, check_key, check_ttl, receipt, ttl_ms, unexpected_answer};
+use super::{Call, check_key, check_ttl, receipt, ttl_ms, unexpected_answer};
 use crate::client::Client;
 use crate::session::Session;
 

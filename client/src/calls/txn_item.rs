@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use annulus_proto::v1::{TxnItem, TxnKind};
 use annulus_types::Error;
+use annulus_types::counter::check_bounds;
 use bytes::Bytes;
 
-use super::{check_bounds, check_key, check_ttl, ttl_ms};
+use super::{check_key, check_ttl, ttl_ms};
 
 pub(crate) fn put(key: Bytes, value: Bytes, ttl: Option<Duration>) -> TxnItem {
     let (value_crc32, ttl_ms) = (Some(crc32fast::hash(&value)), ttl.map(ttl_ms));

@@ -10,14 +10,12 @@ use std::time::Duration;
 
 use annulus_proto::v1::{TxnItem, TxnKind};
 use annulus_types::Revision;
+use annulus_types::counter::{parse_number, sum_within};
 use annulus_types::limits::{TXN_BYTES, TXN_GET_BYTES, TXN_KEYS};
 use bytes::Bytes;
 
 use crate::calls::{Found, Txn, TxnError, txn_item};
 use crate::error::Error;
-
-/// The length of `i64::MIN`. Nodes treat no longer value as a number, even with leading zeros.
-const MAX_NUMBER_BYTES: usize = 20;
 
 /// A key as a [`Transaction`](crate::Transaction) sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -212,13 +210,8 @@ fn sum(incr: &TxnItem, index: usize, before: &TxnValue) -> Result<i64, TxnError>
     let Some(value) = before.value.as_deref().map_or(Some(0), parse_number) else {
         return Err(TxnError::NotANumber { key, index, version });
     };
-    let bounds = incr.min.unwrap_or(i64::MIN)..=incr.max.unwrap_or(i64::MAX);
-    let sum = value.checked_add(incr.delta).filter(|sum| bounds.contains(sum));
+    let sum = sum_within(value, incr.delta, incr.min, incr.max);
     sum.ok_or(TxnError::OutOfBounds { key, index, version, value })
-}
-
-fn parse_number(value: &[u8]) -> Option<i64> {
-    str::from_utf8(value).ok().filter(|text| text.len() <= MAX_NUMBER_BYTES)?.parse().ok()
 }
 
 fn check_size(field: &str, count: usize, bytes: usize, max_bytes: usize) -> Result<(), Error> {

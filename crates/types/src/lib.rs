@@ -4,6 +4,7 @@
 //! are in `annulus-proto`, and disk encodings are next to the code that owns each file. The exception is the session
 //! token ([`session`]): client and server share its encoding, and it is opaque to everything in between.
 
+pub mod counter;
 pub mod error;
 pub mod ids;
 pub mod lease;

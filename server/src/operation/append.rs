@@ -11,6 +11,7 @@
 use std::num::NonZeroU64;
 
 use annulus_proto::v1;
+use annulus_types::counter::parse_number;
 use annulus_types::limits::{APPEND_DIGITS, KEY_BYTES};
 use annulus_types::{Error, NamespaceId, routing_key};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -18,7 +19,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::fields::{check_ttl, check_value, put_key, take_key};
 use super::{Expect, Incr, Op, Operation, Origin, Scope, Work, incr};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn, parse_number};
+use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 19;
 

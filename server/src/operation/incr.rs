@@ -8,6 +8,7 @@
 use std::num::NonZeroU64;
 
 use annulus_proto::v1;
+use annulus_types::counter::{check_bounds, sum_within};
 use annulus_types::{Error, NamespaceId};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -48,25 +49,6 @@ pub(super) fn reply(outcome: Outcome, receipt: Option<v1::Receipt>) -> Option<v1
         _ => return None,
     };
     Some(v1::IncrReply { receipt, result: result.into(), value, version })
-}
-
-pub(super) fn check_bounds(min: Option<i64>, max: Option<i64>) -> Result<(), Error> {
-    if let (Some(min), Some(max)) = (min, max)
-        && min > max
-    {
-        return Err(Error::bad_request("max", format!("must be at least min ({min}), got {max}")));
-    }
-    Ok(())
-}
-
-pub(super) fn sum_within(
-    number: i64,
-    delta: i64,
-    min: Option<i64>,
-    max: Option<i64>,
-) -> Option<i64> {
-    let bounds = min.unwrap_or(i64::MIN)..=max.unwrap_or(i64::MAX);
-    number.checked_add(delta).filter(|sum| bounds.contains(sum))
 }
 
 impl Operation for Incr {

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use annulus_proto::v1::{self, GuardKind, TxnFailureKind, TxnKind};
+use annulus_types::counter::{check_bounds, sum_within};
 use annulus_types::limits::TXN_BYTES;
 use annulus_types::{Error, ErrorKind, Revision};
 use bytes::Bytes;
 
 use super::fields::{Expect, check_ttl, check_value};
-use super::incr::{check_bounds, sum_within};
 use crate::intents::Part;
 use crate::outcome::Report;
 use crate::txn::{RowKey, Txn};

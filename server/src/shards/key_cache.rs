@@ -1,4 +1,5 @@
 //! Caches the version, length and deadline of recently written keys, which is all that a write needs of the old row.
+//! A counter without a deadline has its number cached instead, for increments.
 //!
 //! A key takes 32 bytes, so the cache holds far more keys than the engine's caches. It stores a 96-bit fingerprint
 //! instead of the key. The hash is keyed with a per-process secret, so clients cannot aim for a collision, and the
@@ -24,16 +25,18 @@ use crate::txn::KeyState;
 
 const STRIPES: usize = 256;
 const WAYS: usize = 8;
+const IS_NUMBER: u32 = 1 << 31;
 
 type Fingerprint = [u32; 3];
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
     fingerprint: Fingerprint,
+    /// Includes the flag [`IS_NUMBER`].
     value_bytes: u32,
     /// 0 in an empty slot. Versions start at 1.
     version: u64,
-    deadline_ms: u64,
+    deadline_or_number: u64,
 }
 
 /// The used slots come first, newest first.
@@ -66,17 +69,20 @@ impl KeyCache {
         (fingerprint, &self.stripes[(hash >> 96) as usize % STRIPES])
     }
 
-    /// The state of an existing key, without its number. `None` means that the engine must be asked.
+    /// The state of an existing key, with its number if that is known. `None` means that the engine must be asked.
     pub(super) fn get(&self, row_key: &[u8]) -> Option<KeyState> {
         let (fingerprint, stripe) = self.locate(row_key);
         let mut stripe = stripe.lock();
         let mut used = bucket_of(&mut stripe, fingerprint).iter().take_while(|it| it.version != 0);
-        used.find(|slot| slot.fingerprint == fingerprint).map(|slot| KeyState {
-            version: Revision(slot.version),
-            value_bytes: slot.value_bytes.into(),
-            number: None,
-            deadline_ms: slot.deadline_ms,
-            lease: None,
+        used.find(|slot| slot.fingerprint == fingerprint).map(|slot| {
+            let is_number = slot.value_bytes & IS_NUMBER != 0;
+            KeyState {
+                version: Revision(slot.version),
+                value_bytes: (slot.value_bytes & !IS_NUMBER).into(),
+                number: is_number.then_some(slot.deadline_or_number.cast_signed()),
+                deadline_ms: if is_number { 0 } else { slot.deadline_or_number },
+                lease: None,
+            }
         })
     }
 
@@ -89,17 +95,25 @@ impl KeyCache {
             bucket.copy_within(at + 1.., at);
             bucket[WAYS - 1] = Slot::default();
         }
-        let Some(KeyState { version, value_bytes, deadline_ms, lease: None, .. }) = state else {
+        let Some(KeyState { version, value_bytes, number, deadline_ms, lease: None }) = state
+        else {
             return;
         };
-        let Ok(value_bytes) = u32::try_from(value_bytes) else { return };
+        let Ok(value_bytes @ ..IS_NUMBER) = u32::try_from(value_bytes) else { return };
+        let (value_bytes, deadline_or_number) = match number {
+            Some(number) if deadline_ms == 0 => (value_bytes | IS_NUMBER, number.cast_unsigned()),
+            _ => (value_bytes, deadline_ms),
+        };
         if bucket[WAYS - 1].version != 0 && stripe.len() < self.max_buckets_per_stripe {
             let buckets = (stripe.len() * 2).min(self.max_buckets_per_stripe);
             let old = std::mem::replace(&mut *stripe, vec![Bucket::default(); buckets]);
             let oldest_first = old.into_iter().flatten().rev().filter(|slot| slot.version != 0);
             oldest_first.for_each(|slot| insert(&mut stripe, slot));
         }
-        insert(&mut stripe, Slot { fingerprint, value_bytes, version: version.0, deadline_ms });
+        insert(
+            &mut stripe,
+            Slot { fingerprint, value_bytes, version: version.0, deadline_or_number },
+        );
     }
 }
 
@@ -124,11 +138,12 @@ mod tests {
             let key = random.below(keys).to_be_bytes();
             let known = model.get(&key).copied().flatten();
             assert!(cache.get(&key).is_none_or(|cached| Some(cached) == known), "step {step}");
-            let (value_bytes, deadline_ms) = (random.below(1 << 20), random.u64());
+            let number = (random.below(2) == 0).then(|| random.u64().cast_signed());
+            let deadline_ms = if number.is_some() { 0 } else { random.u64() };
             let state = KeyState {
                 version: Revision(step),
-                value_bytes,
-                number: None,
+                value_bytes: random.below(1 << 20),
+                number,
                 deadline_ms,
                 lease: None,
             };

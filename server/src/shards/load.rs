@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Change, EngineError};
 use annulus_runtime::blocking::in_place;
+use annulus_types::counter::parse_number;
 use annulus_types::{NamespaceId, Revision, token_of};
 use bytes::Bytes;
 
@@ -12,7 +13,7 @@ use super::{Shards, decode_value};
 use crate::intents::Part;
 use crate::operation::{Op, Scope};
 use crate::stored::{Value, unreadable};
-use crate::txn::{KeyState, RowKey, parse_number};
+use crate::txn::{KeyState, RowKey};
 
 /// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
 const VALUES_PER_READ: usize = 32;
@@ -33,7 +34,11 @@ impl Shards {
         keys.sort_unstable();
         keys.dedup();
         keys.retain(|row_key| {
-            let cached = self.keys.get(row_key).filter(|_| !numeric.contains(row_key));
+            // The state must be the one that the engine would give, because the caches of replicas differ.
+            let cached = match self.keys.get(row_key) {
+                cached if numeric.contains(row_key) => cached.filter(|it| it.number.is_some()),
+                cached => cached.map(|state| KeyState { number: None, ..state }),
+            };
             key_states.extend(cached.map(|state| (row_key.clone(), Some(state))));
             cached.is_none()
         });

@@ -8,12 +8,13 @@
 
 use annulus_engine::EngineError;
 use annulus_runtime::blocking::in_place;
+use annulus_types::counter::parse_number;
 use annulus_types::limits::APPEND_DIGITS;
 
 use super::load::row_key;
 use super::state::{Entry, ShardState};
 use crate::operation::{Append, Op};
-use crate::txn::{RowKey, parse_number};
+use crate::txn::RowKey;
 
 const REPAIR_VERSION: u16 = 4;
 /// The search for the highest entry gives up after this many other keys that sort among the entries.
