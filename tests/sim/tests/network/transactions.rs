@@ -15,8 +15,8 @@ use annulus_simulated::Cut;
 use annulus_types::token_of;
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use tokio::join;
 use tokio::time::{Instant, sleep, timeout};
+use tokio::{join, select};
 
 use self::bank::{Bank, reach, within};
 use super::cluster::{CLIENT, Cluster, host};
@@ -196,6 +196,54 @@ async fn stream_of_fenced_transactions_does_not_keep_an_expired_lock() {
     let commits = timeout(TTL * 2, join_all(workers)).await.unwrap();
     assert!(bank.waits(3).await >= commits.iter().sum(), "the lock's key must always have a queue");
     assert_eq!(client.get(lock).await.unwrap().value, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_of_a_lock_waits_for_a_fenced_transaction_and_fences_the_next() {
+    let bank = Bank::open(Cluster::default()).await;
+    let (client, lock) = (&bank.client, bank.key(3));
+    let lease = client.grant_lease(ms(30_000)).near(&lock).await.unwrap().id;
+    let token = client.put(lock.clone(), "holder").lease(lease).await.unwrap().version;
+    let txn = client.txn().incr(bank.key(1), -1).incr(bank.key(2), 1);
+    let txn = txn.fence(Fence::new(lock, token));
+    let slow_prepare = bank.hold(2);
+    let (first, next) = join!(txn.clone().into_future(), async {
+        bank.reach_rows(Intents, 1).await;
+        let mut release = client.revoke_lease(lease).into_future();
+        select! {
+            biased;
+            _ = &mut release => panic!("the release returned while its fence still held"),
+            () = bank.reach_waits(3, 1) => drop(slow_prepare),
+        }
+        release.await.unwrap();
+        txn.clone().await
+    });
+    first.unwrap();
+    let error = Error::from(next.unwrap_err());
+    assert!(matches!(error.kind, ErrorKind::Fenced { .. }), "{error}");
+    assert_eq!(client.get(bank.key(2)).await.unwrap().value.unwrap(), "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfers_to_an_unavailable_group_stop_locking_the_other_accounts() {
+    let bank = Bank::open(Cluster::default()).await;
+    let outage = bank.hold(3);
+    // The coordinator learns of the outage from this transfer, which does lock account 2.
+    let (first, ()) = join!(bank.transfer_once(1_000), bank.reach_rows(Intents, 1));
+    first.unwrap_err();
+    bank.settle().await;
+    for _ in 0..2 {
+        select! {
+            biased;
+            () = bank.reach_rows(Intents, 1) => panic!("account 2 was locked again"),
+            result = bank.transfer_once(1_000) => {
+                assert_eq!(result.unwrap_err().may_have_applied, MayHaveApplied::No);
+            }
+        }
+    }
+    drop(outage);
+    bank.transfer_once(1_000).await.unwrap();
+    assert_eq!(bank.balances().await, PAID);
 }
 
 #[tokio::test(start_paused = true)]
