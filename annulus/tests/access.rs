@@ -42,6 +42,7 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(silent_clients_do_not_block_handshakes(&fixture)).await;
     Box::pin(hot_keys_are_named_only_to_their_readers(&fixture)).await;
     Box::pin(conditions_need_read_access(&fixture)).await;
+    Box::pin(only_nodes_pause_writes_for_a_backup(&fixture)).await;
     Box::pin(scans_reveal_nothing_outside_the_grant(&fixture)).await;
     Box::pin(leased_writes_keep_their_order(&fixture)).await;
     Box::pin(rate_limit_counts_each_pipelined_call(&fixture)).await;
@@ -261,6 +262,18 @@ async fn conditions_need_read_access(fixture: &Fixture) {
     let boss = fixture.stub(Role::Boss, 1).await;
     let wide = txn(&["t1", "t2", "t3", "t4", "t5", "t6"], &["t7"]);
     assert!(boss.kv::<v1::TxnReply>("Txn", wide).await.unwrap().committed);
+}
+
+/// The matrix shows that these roles may call `Control` with other actions.
+async fn only_nodes_pause_writes_for_a_backup(fixture: &Fixture) {
+    for role in [Role::Auditor, Role::Boss, Role::Admin] {
+        let stub = fixture.stub(role, 1).await;
+        for action in [v1::BackupAction::Drain, v1::BackupAction::Hold, v1::BackupAction::Cut] {
+            let request =
+                v1::ControlBackupRequest { node: 1, action: action.into(), ..Default::default() };
+            assert_forbidden(stub.unary::<()>("/annulus.v1.Backup/Control", request).await);
+        }
+    }
 }
 
 async fn scans_reveal_nothing_outside_the_grant(fixture: &Fixture) {
