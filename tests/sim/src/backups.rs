@@ -51,12 +51,12 @@ pub(crate) async fn run(world: &World, random: Random, stop: &AtomicBool) {
 
 /// Takes, reads and checks one backup.
 pub(crate) async fn take(world: &World, library: &Library) -> Result<(), Error> {
-    let (min_length, min_revisions, splits_before) = {
+    let (min_length, min_accounts, min_revisions, splits_before) = {
         let seen = world.seen.lock();
         let shards = (0..u64::from(world.plan.shards)).map(ShardId);
         let revisions: BTreeMap<_, _> =
             shards.map(|shard| (shard, seen.revisions.min_revision(shard))).collect();
-        (seen.sequence_length, revisions, seen.counts.splits.total)
+        (seen.sequence_length, seen.opened_accounts, revisions, seen.counts.splits.total)
     };
     let is_cut = AtomicBool::new(false);
     let cutting = async {
@@ -77,7 +77,8 @@ pub(crate) async fn take(world: &World, library: &Library) -> Result<(), Error> 
             .line("backup", format_args!("has {} keys and {count} transfers", entries.len())),
         Err(error) => world.violation(Violation::new(backups::RULE, format!("{error:#}"))),
     }
-    if let Some(violation) = backups::check(&copied, &min_revisions, min_length..=max_length) {
+    let violation = backups::check(&copied, &min_revisions, min_length..=max_length);
+    if let Some(violation) = violation.or_else(|| backups::check_accounts(&copied, min_accounts)) {
         world.violation(violation);
     }
     let counts = &mut world.seen.lock().counts;

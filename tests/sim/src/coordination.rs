@@ -119,6 +119,9 @@ async fn run_and_check(
         if let Err(error) = open(workload.as_ref(), context(0)).await {
             return world.violation(Violation::new(name, format!("{error:#}")));
         }
+        if *name == Kind::Transfer.name() {
+            world.seen.lock().opened_accounts = shape.keys;
+        }
         loops.extend((0..shape.clients).map(|process| workload.client(context(process))));
     }
     loops.collect::<()>().await;

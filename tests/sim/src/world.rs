@@ -69,6 +69,8 @@ pub(crate) struct Observations {
     pub(crate) scan_writes: Writes,
     /// The number of acknowledged writes of the backup workload.
     pub(crate) sequence_length: u64,
+    /// The number of accounts of the transfer workload, once their creation is acknowledged.
+    pub(crate) opened_accounts: u64,
     pub(crate) owners: Owners,
     pub(crate) disruptions: Disruptions,
     pub(crate) voters: Voters,

@@ -1,7 +1,8 @@
 //! R6: a backup is one consistent cut, even if groups split while it is taken.
 //!
 //! It has every shard exactly once, with all writes that were acknowledged before it was requested. Of a sequence of
-//! writes that each waited for the previous one, it has a prefix without gaps.
+//! writes that each waited for the previous one, it has a prefix without gaps. It has all accounts of the
+//! transfer workload, if they were opened before it was requested.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -38,6 +39,16 @@ pub(crate) fn check(
     let problem =
         shard_problem(shards, min_revisions).or_else(|| sequence_problem(shards, lengths));
     problem.map(|detail| Violation::new(RULE, detail))
+}
+
+/// Checks that a backup has at least the `opened` accounts of the transfer workload. An empty bank would pass that
+/// workload's own check.
+pub(crate) fn check_accounts(shards: &[CopiedShard], opened: u64) -> Option<Violation> {
+    let keys = shards.iter().flat_map(|shard| &shard.keys);
+    let balances = keys.filter(|key| key.starts_with(b"transfer/") && key.ends_with(b"/balance"));
+    let found = balances.count() as u64;
+    (found < opened)
+        .then(|| Violation::new(RULE, format!("expected {opened} accounts, got {found}")))
 }
 
 fn shard_problem(
@@ -95,6 +106,19 @@ mod tests {
         assert!(is_violation(&[shard(0, 4, &[0, 1]), shard(1, 0, &[])]));
         let narrow = CopiedShard { tokens: Token(0)..=Token(0), ..shard(0, 5, &[0, 1]) };
         assert!(is_violation(&[narrow, shard(1, 0, &[])]));
+    }
+
+    #[test]
+    fn empty_or_partial_bank_is_a_violation_once_the_accounts_are_open() {
+        let checked = |accounts: u64, opened| {
+            let keys =
+                (0..accounts).map(|it| Bytes::from(format!("transfer/{{account-{it}}}/balance")));
+            let bank = CopiedShard { keys: keys.collect(), ..shard(0, 9, &[]) };
+            check_accounts(&[bank, shard(1, 9, &[0, 1])], opened).is_some()
+        };
+        assert!(!checked(0, 0) && !checked(2, 0) && !checked(2, 2));
+        assert!(checked(0, 2), "empty");
+        assert!(checked(1, 2), "partial");
     }
 
     #[test]
