@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio::{join, select};
 
 use self::bank::{Bank, reach, within};
-use super::cluster::{CLIENT, Cluster, host};
+use super::cluster::{CLIENT, Cluster, host, until};
 use super::ms;
 
 const UNPAID: [&str; 3] = ["0", "0", "0"];
@@ -73,7 +73,9 @@ async fn parked_decide_keeps_its_locks_and_commits_after_the_caller_disconnects(
         lock
     });
     result.unwrap_err();
-    sleep(RESOLVER_ROUNDS).await;
+    // Each of the two participants sends one `Resolve` per round.
+    let two_rounds = bank.steps(1).await + 4;
+    until("the participants ask the home", async || bank.steps(1).await >= two_rounds).await;
     assert_eq!((bank.rows(Intents), bank.rows(CommitRecords)), (3, 0));
     drop(lock);
     assert_eq!(bank.balances().await, PAID);

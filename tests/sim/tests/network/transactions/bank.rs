@@ -119,14 +119,24 @@ impl Bank {
         found.into_iter().map(|it| String::from_utf8(it.value.unwrap().into()).unwrap()).collect()
     }
 
-    /// How many operations have waited for a lock at `node`, according to its metrics.
-    pub async fn waits(&self, node: u8) -> usize {
+    /// Sums the series of the counter `name` at `node` that contain `label`.
+    async fn counter(&self, node: u8, name: &str, label: &str) -> usize {
         let (network, mut page) = (self.cluster.env(CLIENT).network, String::new());
         let mut stream = network.connect(&format!("{}:7402", host(node))).await.unwrap();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
         stream.read_to_string(&mut page).await.unwrap();
-        let line = page.lines().find(|line| line.starts_with("annulus_txn_waits_total")).unwrap();
-        line.rsplit(' ').next().unwrap().parse().unwrap()
+        let series = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap()).sum()
+    }
+
+    /// How many operations have waited for a lock at `node`.
+    pub async fn waits(&self, node: u8) -> usize {
+        self.counter(node, "annulus_txn_waits_total", "").await
+    }
+
+    /// How many steps of transactions `node` has received from other hosts.
+    pub async fn steps(&self, node: u8) -> usize {
+        self.counter(node, "annulus_requests_total", "txn_step").await
     }
 
     pub async fn reach_waits(&self, node: u8, count: usize) {
