@@ -79,6 +79,7 @@ pub use batch::{Batch, BatchWritten};
 pub use expire::Expire;
 pub use incr::{Counted, Incr};
 pub use lease_lookup::ListedLease;
+pub(crate) use multi::CountValues;
 pub use multi::{KeyError, MultiGet};
 pub use read::{Found, Get};
 pub use status::{OpReport, OpStatus};

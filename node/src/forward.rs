@@ -18,7 +18,7 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::Host;
 use annulus_runtime::{Env, Listener, Network, Stream, Tasks};
 use annulus_server::Tables;
-use annulus_server::kv::{Forward, Updates};
+use annulus_server::kv::{CountValues, Forward, Updates};
 use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, Limit, NodeId};
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -173,14 +173,16 @@ impl Forward for Forwarder {
         })
     }
 
-    fn multi_get(
-        &self,
+    fn multi_get<'a>(
+        &'a self,
         request: v1::MultiGetRequest,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<Items, Error>> {
+        count: CountValues<'a>,
+    ) -> BoxFuture<'a, Result<Items, Error>> {
         Box::pin(async move {
             let _permit = self.in_flight.reserve(request.keys.iter().map(|key| key.len()).sum())?;
-            let read = async { self.client(limit).await?.forward_multi_get(request, limit).await };
+            let read =
+                async { self.client(limit).await?.forward_multi_get(request, limit, count).await };
             read.await.map_err(without_op)
         })
     }

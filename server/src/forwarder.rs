@@ -18,6 +18,9 @@ pub type Updates<T> = BoxStream<'static, Result<T, Error>>;
 /// Waits for a number of bytes of the budget for forwarded events.
 pub type Reserve = Arc<dyn Fn(usize) -> BoxFuture<'static, OwnedSemaphorePermit> + Send + Sync>;
 
+/// Counts the bytes of values that have arrived. An error ends the read.
+pub type CountValues<'a> = &'a (dyn Fn(usize) -> Result<(), Error> + Sync);
+
 /// Sends calls to the nodes that can serve them.
 pub trait Forward: Send + Sync {
     /// Forwards a call and waits at most `limit` for the reply.
@@ -25,11 +28,12 @@ pub trait Forward: Send + Sync {
 
     /// Reads keys within `limit`, those of each shard from one state. It stops once the values reach the request's
     /// `max_reply_bytes`, but may return more.
-    fn multi_get(
-        &self,
+    fn multi_get<'a>(
+        &'a self,
         request: v1::MultiGetRequest,
         limit: Duration,
-    ) -> BoxFuture<'_, Result<Items, Error>>;
+        count: CountValues<'a>,
+    ) -> BoxFuture<'a, Result<Items, Error>>;
 
     /// Collects one page of a scan from all shards, within `limit`.
     fn scan(

@@ -54,7 +54,7 @@ use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
 pub use self::transactions::resolve_transactions;
-pub use crate::forwarder::{Forward, Updates};
+pub use crate::forwarder::{CountValues, Forward, Updates};
 pub use crate::serving::{Serving, ServingCell};
 
 /// The implementation of the `Kv` gRPC service.

@@ -43,14 +43,18 @@ impl Client {
         &self,
         request: v1::MultiGetRequest,
         deadline: Duration,
+        count: CountValues<'_>,
     ) -> Result<Items, Error> {
         let header = shared_header_of(request.header.as_ref())?;
         let call = self.multi_get(request.keys).consistency(header.consistency.clone());
         let call = MultiGet { forwarded: Some(Box::new(header)), ..call };
         let room = request.max_reply_bytes as usize;
-        Ok(self.read_items(&call, Some(deadline), Some(room)).await?.0)
+        Ok(self.read_items(&call, Some(deadline), Some(room), count).await?.0)
     }
 }
+
+/// Counts the bytes of values that have arrived. An error ends the read.
+pub(crate) type CountValues<'a> = &'a (dyn Fn(usize) -> Result<(), annulus_types::Error> + Sync);
 
 impl Session {
     /// Like [`Client::multi_get`], but defaults to session consistency.

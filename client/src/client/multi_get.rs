@@ -28,13 +28,13 @@ use annulus_types::{
     Error as AttemptError, ErrorKind, GroupId, NodeId, Receipt, Revision, Token, limits,
 };
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 
 use self::round::Round;
 use super::drive::should_try_next_replica;
 use super::measure::Measurement;
 use super::{Client, Inner};
-use crate::calls::{Found, KeyError, MultiGet, expires_in};
+use crate::calls::{CountValues, Found, KeyError, MultiGet, expires_in};
 use crate::channels::Deadline;
 use crate::error::Error;
 use crate::retry::{Access, Failure, Retry};
@@ -101,7 +101,7 @@ impl Client {
         deadline: Option<Duration>,
     ) -> Result<Vec<Found>, KeyError> {
         let (Items { receipts, errors, items }, attempts) =
-            self.read_items(call, deadline, None).await?;
+            self.read_items(call, deadline, None, &|_| Ok(())).await?;
         for (index, item) in items.iter().enumerate() {
             if let Item::Failed { error } = item {
                 return Err(key_error(call, index, errors[*error].clone().into()));
@@ -137,6 +137,7 @@ impl Client {
         call: &MultiGet,
         deadline: Option<Duration>,
         room: Option<usize>,
+        count: CountValues<'_>,
     ) -> Result<(Items, Vec<u32>), KeyError> {
         call.check()?;
         let keys = call.keys().len();
@@ -169,9 +170,14 @@ impl Client {
                 .await;
             let shares = round.shares(&batches);
             let requests = batches.into_iter().zip(shares);
-            let requests = requests
-                .map(|(batch, share)| inner.send_batch(call, batch, share, selector, &deadline));
-            for received in join_all(requests).await {
+            let requests = requests.map(async |(batch, share)| {
+                let received = inner.send_batch(call, batch, share, selector, &deadline).await;
+                // Each reply counts at once, because it is kept for as long as the slowest node takes.
+                count(received.outcome.as_ref().map_or(0, Items::value_bytes))
+                    .map_err(|error| key_error(call, received.batch[0].0.index, error.into()))?;
+                Ok::<_, KeyError>(received)
+            });
+            for received in try_join_all(requests).await? {
                 self.record_reply(received, selector, &mut round)?;
             }
             let (again, pause) = round.next(inner.env.random.u64());

@@ -22,7 +22,7 @@ const MAX_CONCURRENT_READS: usize = 128;
 /// One run of the closure of [`Client::transact`]. It commits only if no clone outlives the closure.
 ///
 /// Reads are repeatable and see the run's own writes. Writes are buffered, and may change a key several times. A run
-/// can read 1,000 keys with 3 MiB of values, and write 1,000 keys with 4 MiB.
+/// can read 1,000 keys with 3 MiB of values, and write 1,000 keys with 4 MiB, including the keys that it read.
 ///
 /// A failed read, an invalid write or a rejected increment fails the transaction with that error, whatever the closure
 /// returns.

@@ -134,6 +134,11 @@ impl Charge<'_> {
         if state.is_rejected { Err(overloaded()) } else { Ok(()) }
     }
 
+    /// Counts from zero again, because the values so far were dropped. The reservation stays, for the next ones.
+    pub(super) fn restart(&self) {
+        self.state.lock().bytes = 0;
+    }
+
     /// Runs `read` until the budget covers its values, at most three times.
     ///
     /// # Errors

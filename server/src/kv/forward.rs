@@ -70,8 +70,8 @@ pub(super) async fn forward_missing(
     (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
     let keys = missing.iter().map(|position| request.keys[*position].clone()).collect();
     let request = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: room as u32 };
-    let remote = serving.forward.multi_get(request, context.remaining()).await;
-    let remote = remote.and_then(|remote| charge.add(remote.value_bytes()).map(|()| remote));
+    let count = |bytes| charge.add(bytes);
+    let remote = serving.forward.multi_get(request, context.remaining(), &count).await;
     for (index, position) in missing.into_iter().enumerate() {
         match &remote {
             Ok(remote) => items.copy(position, remote, index),

@@ -52,8 +52,9 @@ impl KvService {
                 charge.add(0)?;
                 let serving = self.serving.get(&context.header)?;
                 let reply = v1::TxnGetReply {
-                    results: Box::pin(serving.read_atomically(context, keys)).await?,
+                    results: Box::pin(serving.read_atomically(context, keys, charge)).await?,
                 };
+                charge.restart();
                 charge.add(prost::Message::encoded_len(&reply)).map(|()| Answer::TxnRead(reply))
             }
             Scan::Leases(lookup) => Box::pin(self.look_up_leases(context, lookup, charge)).await,

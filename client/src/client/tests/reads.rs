@@ -260,7 +260,8 @@ async fn forwarded_multi_get_keeps_its_header_and_fails_only_the_keys_of_a_faile
     let header =
         v1::RequestHeader { strict: true, on_behalf_of: "ada".into(), ..Default::default() };
     let request = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: 1 << 20 };
-    let items = client.forward_multi_get(request, Duration::from_secs(1)).await.unwrap();
+    let items =
+        client.forward_multi_get(request, Duration::from_secs(1), &|_| Ok(())).await.unwrap();
     let read: Vec<bool> = items.items.iter().map(|item| item.is_read()).collect();
     assert_eq!((read, items.receipts.len()), (vec![false, true, false, true], 1));
     assert_eq!(items.errors, [NodeError::refused(ErrorKind::NoQuorum)]);

@@ -15,8 +15,10 @@ use tokio::time::Instant;
 
 use super::coordinator::{Coordinator, aborted_by};
 use super::steps::until;
+use crate::forwarder::CountValues;
 use crate::intents::{self, Part};
 use crate::kv::admit::Context;
+use crate::kv::budget::Charge;
 use crate::operation::get;
 use crate::serving::Serving;
 use crate::stored::Value;
@@ -32,6 +34,7 @@ impl Serving {
         self: &Arc<Self>,
         context: &Context,
         keys: Vec<Bytes>,
+        charge: &Charge<'_>,
     ) -> Result<Vec<v1::GetReply>, Error> {
         if context.header.consistency != Consistency::Linearizable {
             let message =
@@ -48,12 +51,14 @@ impl Serving {
         let request =
             v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: TXN_BYTES as u32 };
 
-        let first = self.read_all(&request, context.deadline).await?;
+        let count = |bytes| charge.add(bytes);
+        let first = self.read_all(&request, context.deadline, &count).await?;
         if first.len() == 1 {
             return Ok(first);
         }
         let states: Vec<_> = first.into_iter().map(|read| state_of(&read)).collect();
-        let second = self.read_all(&request, context.deadline).await?;
+        charge.restart();
+        let second = self.read_all(&request, context.deadline, &count).await?;
         if second.iter().map(state_of).eq(states) {
             return Ok(second);
         }
@@ -87,14 +92,15 @@ impl Serving {
         &self,
         request: &v1::MultiGetRequest,
         deadline: Instant,
+        count: CountValues<'_>,
     ) -> Result<Vec<v1::GetReply>, Error> {
         let too_large = || {
             let message =
                 format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
             Error::bad_request("keys", message)
         };
-        let read =
-            self.forward.multi_get(request.clone(), until(deadline)).await.map_err(aborted_by)?;
+        let read = self.forward.multi_get(request.clone(), until(deadline), count);
+        let read = read.await.map_err(aborted_by)?;
         if read.value_bytes() > TXN_GET_BYTES {
             return Err(too_large());
         }
@@ -119,7 +125,8 @@ impl Coordinator {
         request: &v1::MultiGetRequest,
     ) -> Result<Vec<v1::GetReply>, Error> {
         self.prepare(parts).await?;
-        let read = self.serving.read_all(request, self.step_deadline()).await?;
+        // The coordinator's own reservation covers the values.
+        let read = self.serving.read_all(request, self.step_deadline(), &|_| Ok(())).await?;
         // After a leader change at the home, the resolver may have freed a key before it was read.
         if self.release().await { Ok(read) } else { Err(locked_key()) }
     }

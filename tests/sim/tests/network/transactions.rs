@@ -6,8 +6,9 @@ mod splittable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use annulus_client::{Error, ErrorKind, Fence, KeyRange, MayHaveApplied};
+use annulus_client::{Error, ErrorKind, Fence, KeyRange, Limit, MayHaveApplied};
 use annulus_engine::key::Table::{CommitRecords, Intents};
+use annulus_proto::convert::error_of;
 use annulus_proto::v1::backup_client::BackupClient;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_proto::v1::{self, BackupAction};
@@ -246,6 +247,31 @@ async fn transfers_to_an_unavailable_group_stop_locking_the_other_accounts() {
     drop(outage);
     bank.transfer_once(1_000).await.unwrap();
     assert_eq!(bank.balances().await, PAID);
+}
+
+#[tokio::test(start_paused = true)]
+async fn atomic_reads_that_wait_for_a_lock_hold_only_their_share_of_reply_memory() {
+    let bank = Bank::open(Cluster::default()).await;
+    bank.client.put(bank.key(2), vec![7; 1 << 20]).await.unwrap();
+    let outage = bank.hold(3);
+    bank.lock(&bank.key(1)).await;
+    let connection = KvClient::new(bank.connect(1).await);
+    let read = async |limit_ms, accounts: &[u8]| {
+        let keys = accounts.iter().map(|account| bank.key(*account).into()).collect();
+        let request = within(limit_ms, v1::TxnGetRequest { header: None, keys });
+        connection.clone().txn_get(request).await.map_err(|status| error_of(&status))
+    };
+    let (waiting, ()) = join!(join_all((0..9).map(|_| read(20_000, &[1, 2]))), async {
+        until("the share is full", async || {
+            read(200, &[2]).await.is_err_and(|error| error.limit() == Some(Limit::ReplyMemory))
+        })
+        .await;
+        read(200, &[3]).await.expect("a small read is free");
+        drop(outage);
+    });
+    for reply in waiting {
+        assert_eq!(reply.unwrap().get_ref().results[1].value.len(), 1 << 20);
+    }
 }
 
 #[tokio::test(start_paused = true)]
