@@ -49,7 +49,7 @@ def test_counters_sequences_and_batches(client: Client) -> None:
         client.incr(f"{{q}}/{2:020}")
 
     version = client.batch([Expect("{b}1", None), Put("{b}1", "x"), Put("{b}2", "y", ttl=100)])
-    for guard in Expect("{b}1", None), Expect("{b}1", version + 1), Exists("{b}3"):
+    for guard in Expect("{b}1", None), Expect("{b}1", version + 1), Exists("{b}3"), Expect("{b}3", 0):
         with pytest.raises(annulus.PreconditionFailed):
             client.batch([guard, Delete("{b}2")])
     client.batch([Expect("{b}1", version), Exists("{b}2"), Delete("{b}1")])

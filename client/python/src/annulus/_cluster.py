@@ -144,7 +144,7 @@ class Cluster:
         self.current = 0
         self.resources: set[Callable[[], Awaitable[None]]] = set()
         """Closes each lease and watch that is open."""
-        self.reruns: dict[bytes | None, Signal] = {}
+        self.reruns: dict[bytes, Signal] = {}
         """The last call of `transact` in the queue of each contended key."""
         self.closes_at = math.inf
         """Limits the calls that are made while the client closes."""
@@ -281,6 +281,8 @@ class Cluster:
                 is_in_doubt = isinstance(result, OutcomeUnknown)
                 if is_in_doubt and self.endpoints[current := self.current] == router.address(node):
                     self.fail_over(current)
+                if result:
+                    _count_attempt(method, request)
                 result = await self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
         finally:
             router.calls.discard(retry)
@@ -304,14 +306,12 @@ class Cluster:
         while True:
             try:
                 retry.node = self.current
-                if method == "Kv/Txn" and request.header.HasField("op"):
-                    # A transaction that is sent again keeps its priority over newer ones.
-                    request.header.op.attempt += 1
                 answer: Reply = await self._attempt(retry.node, method, request, reply, retry)
                 return answer
             except Exception as error:
                 is_in_doubt |= isinstance(error, OutcomeUnknown)
                 if await retry.again(error):
+                    _count_attempt(method, request)
                     continue
                 # A failed condition is the stored result of the operation id, so it also covers earlier attempts.
                 if writes and is_in_doubt and not isinstance(error, PreconditionFailed):
@@ -336,6 +336,12 @@ class Cluster:
             if self._is_closed:
                 raise OutcomeUnknown("the client was closed during the call") from None
             raise
+
+
+def _count_attempt(method: str, request: Any) -> None:
+    """A transaction or fenced write that is sent again keeps its priority over newer ones."""
+    if method.startswith("Kv/") and request.header.HasField("op"):
+        request.header.op.attempt += 1
 
 
 def is_transient(error: Exception) -> bool:

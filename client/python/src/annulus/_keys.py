@@ -274,6 +274,9 @@ class Keys:
         """
         request = _txn.encode(items)
         request.results = results
+        for guard in request.guards:
+            if guard.kind == pb.GUARD_KIND_VERSION and not guard.version:
+                guard.kind = pb.GUARD_KIND_ABSENT
         return await self._commit(request, fence, timeout)
 
     async def txn_get(self, keys: Iterable[Data], *, timeout: Duration | None = None) -> list[Entry | None]:

@@ -55,7 +55,7 @@ def guard(item: Expect | Exists) -> pb.TxnGuard:
     key = to_bytes("key", item.key)
     if isinstance(item, Exists):
         return pb.TxnGuard(key=key, kind=pb.GUARD_KIND_PRESENT)
-    kind = pb.GUARD_KIND_VERSION if item.version else pb.GUARD_KIND_ABSENT
+    kind = pb.GUARD_KIND_ABSENT if item.version is None else pb.GUARD_KIND_VERSION
     return pb.TxnGuard(key=key, kind=kind, version=item.version)
 
 
