@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error, Transaction, TxnError, TxnValue};
 use futures_util::future::join_all;
+use tokio::sync::Notify;
 
 use super::{HOUR, assert_refused, keys, read};
 
@@ -11,6 +12,7 @@ pub async fn check(client: &Client) {
     Box::pin(writes_of_one_key_apply_in_order(client)).await;
     Box::pin(failed_run_changes_nothing(client)).await;
     Box::pin(changed_read_causes_a_rerun(client)).await;
+    Box::pin(new_call_does_not_overtake_a_rerun(client)).await;
     Box::pin(result_of_an_inconsistent_run_is_discarded(client)).await;
 }
 
@@ -86,6 +88,37 @@ async fn changed_read_causes_a_rerun(client: &Client) {
     copy_after(2).await.unwrap();
     copy_after(i64::MAX).deadline(Duration::from_millis(200)).await.unwrap_err();
     assert_eq!(read(client, "copy").await, "2");
+}
+
+async fn new_call_does_not_overtake_a_rerun(client: &Client) {
+    let (mut runs, rerun_has_read, new_call_has_read) = (0, &Notify::new(), &Notify::new());
+    let double = client.transact(|tx| {
+        runs += 1;
+        async move {
+            let old = number(&tx.get("turns").await?);
+            if runs == 1 {
+                client.put("turns", "5").await?;
+            } else if runs == 2 {
+                rerun_has_read.notify_one();
+                new_call_has_read.notified().await;
+                // Without the queue, the new call's commit would precede this write in the same shard.
+                client.put("{turns}-later", "").await?;
+            }
+            tx.put("turns", (old * 2).to_string());
+            Ok::<_, TxnError>(())
+        }
+    });
+    let add_one = client.transact(|tx| async move {
+        tx.put("turns", (number(&tx.get("turns").await?) + 1).to_string());
+        new_call_has_read.notify_one();
+        Ok::<_, TxnError>(())
+    });
+    let later = async {
+        rerun_has_read.notified().await;
+        add_one.await
+    };
+    tokio::try_join!(double.into_future(), later).unwrap();
+    assert_eq!(read(client, "turns").await, "11");
 }
 
 async fn result_of_an_inconsistent_run_is_discarded(client: &Client) {

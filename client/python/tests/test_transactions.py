@@ -39,7 +39,7 @@ def test_a_txn_changes_all_keys_or_none(client: Client) -> None:
         with pytest.raises(kind, match="all/") as failed:
             client.txn([Incr(b), item])
         assert vars(pickle.loads(pickle.dumps(failed.value))) == fields
-    done = client.txn([Expect(a, version), Delete(c), Incr(a, -10, min=0), Incr(b, 10)], results=True)
+    done = client.txn([Expect(a, version), Expect(b, 0), Delete(c), Incr(a, -10, min=0), Incr(b, 10)], results=True)
     assert done == annulus.Committed(0, (TxnResult(True, None), TxnResult(True, 0), TxnResult(False, 10)))
     assert numbers(client.txn_get([*keys, b])) == [0, 10, None, 10] and client.txn_get([]) == []
 
@@ -256,6 +256,33 @@ def test_a_node_without_the_call_gets_the_advice_to_upgrade(cluster: Cluster, pr
     proxy.rules["Txn"] = unknown_method
     with pytest.raises(annulus.Unimplemented, match="kvctl upgrade finish"):
         proxied.put("old", "", keep_ttl=True)
+
+
+def test_a_new_call_does_not_overtake_a_rerun(cluster: Cluster) -> None:
+    async def main() -> None:
+        rerun_has_read, new_call_has_read = asyncio.Event(), asyncio.Event()
+
+        async def double(tx: annulus.aio.Transaction) -> None:
+            if not (old := number(await tx.get("turns"))):
+                await client.put("turns", "5")
+            else:
+                rerun_has_read.set()
+                await new_call_has_read.wait()
+                # Without the queue, the new call's commit would precede these writes in the same shard.
+                for _ in range(3):
+                    await client.put("{turns}-later", "")
+            tx.put("turns", str(old * 2))
+
+        async def add_one(tx: annulus.aio.Transaction) -> None:
+            await rerun_has_read.wait()
+            tx.put("turns", str(number(await tx.get("turns")) + 1))
+            new_call_has_read.set()
+
+        async with annulus.aio.connect(cluster.endpoints, timeout=PATIENCE) as client:
+            await asyncio.gather(client.transact(double), client.transact(add_one))
+            assert number(await client.get("turns")) == 11
+
+    asyncio.run(main())
 
 
 def test_concurrent_tasks_keep_the_total(cluster: Cluster) -> None:
