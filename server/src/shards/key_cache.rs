@@ -139,7 +139,7 @@ mod tests {
             let known = model.get(&key).copied().flatten();
             assert!(cache.get(&key).is_none_or(|cached| Some(cached) == known), "step {step}");
             let number = (random.below(2) == 0).then(|| random.u64().cast_signed());
-            let deadline_ms = if number.is_some() { 0 } else { random.u64() };
+            let deadline_ms = random.below(2) * random.u64();
             let state = KeyState {
                 version: Revision(step),
                 value_bytes: random.below(1 << 20),
@@ -149,6 +149,8 @@ mod tests {
             };
             let state = (random.below(5) > 0).then_some(state);
             cache.set(&key, state);
+            let number = number.filter(|_| deadline_ms == 0);
+            let state = state.map(|state| KeyState { number, ..state });
             assert_eq!(cache.get(&key), state);
             model.insert(key, state);
         }
