@@ -168,7 +168,7 @@ impl Servers {
             .add_service(peers);
         // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
         let peers_in = acceptor(peer, Port::Peer)
-            .incoming(ReplyBudget::new(reply_bytes), &self.peer_connections);
+            .incoming(ReplyBudget::for_peers(reply_bytes), &self.peer_connections);
         let served = peers.serve_with_incoming_shutdown(peers_in, stopping(env));
         run_server(env, "peer server", served);
         let page = self.http.run(console_kv, acceptor(http, Port::Http));

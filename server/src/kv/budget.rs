@@ -33,6 +33,7 @@ pub struct ReplyBudget {
     node: Arc<Semaphore>,
     connection: Arc<Semaphore>,
     share_bytes: u32,
+    atomic_reads: Option<Arc<Self>>,
 }
 
 impl ReplyBudget {
@@ -42,13 +43,35 @@ impl ReplyBudget {
         let share = (bytes / SHARES).max(MIN_SHARE_BYTES);
         let share_bytes = u32::try_from(share).unwrap_or(u32::MAX);
         let (node, connection) = (Semaphore::new(bytes.max(share)), Semaphore::new(share));
-        Self { node: Arc::new(node), connection: Arc::new(connection), share_bytes }
+        Self {
+            node: Arc::new(node),
+            connection: Arc::new(connection),
+            share_bytes,
+            atomic_reads: None,
+        }
+    }
+
+    /// A budget for the calls of other nodes. An atomic read holds memory while it reads from them, so it gets another
+    /// `bytes`. Otherwise two nodes could each hold the share that the other's read needs.
+    #[must_use]
+    pub fn for_peers(bytes: usize) -> Self {
+        Self { atomic_reads: Some(Arc::new(Self::new(bytes))), ..Self::new(bytes) }
     }
 
     /// Another connection's share of the same budget.
     #[must_use]
     pub fn for_connection(&self) -> Self {
-        Self { connection: Arc::new(Semaphore::new(self.share_bytes as usize)), ..self.clone() }
+        Self {
+            node: Arc::clone(&self.node),
+            connection: Arc::new(Semaphore::new(self.share_bytes as usize)),
+            share_bytes: self.share_bytes,
+            atomic_reads: self.atomic_reads.as_ref().map(|it| Arc::new(it.for_connection())),
+        }
+    }
+
+    /// The budget that a call uses.
+    pub(super) fn select(&self, is_atomic_read: bool) -> &Self {
+        self.atomic_reads.as_deref().filter(|_| is_atomic_read).unwrap_or(self)
     }
 
     /// Starts accounting for the memory of one reply.

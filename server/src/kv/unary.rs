@@ -52,7 +52,7 @@ impl KvService {
         if let Some(serving) = self.serving.peek() {
             serving.place_lease(&mut call);
         }
-        let charge = rpc.budget.charge();
+        let charge = rpc.budget.select(matches!(call, Call::TxnGet(_))).charge();
         let attempt = || async {
             let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
             match (self.execute(&rpc, &context, call.clone(), &charge).await, self.serving.peek()) {

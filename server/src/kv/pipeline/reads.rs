@@ -130,7 +130,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             {
                 let (service, budget) = (self.service.clone(), self.budget.clone());
                 tasks.running.spawn(async move {
-                    let charge = budget.charge();
+                    let charge = budget.select(matches!(scan, Scan::Atomic(_))).charge();
                     let attempt = || service.run_scan(&context, scan.clone(), &charge);
                     let read = charge.run(context.deadline, attempt).await.flatten();
                     (vec![(call, read)], charge.finish())

@@ -275,6 +275,20 @@ async fn atomic_reads_that_wait_for_a_lock_hold_only_their_share_of_reply_memory
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_atomic_reads_that_two_nodes_forward_to_each_other_do_not_deadlock() {
+    let bank = Bank::open(Cluster::default()).await;
+    for account in [1, 2] {
+        bank.client.put(bank.key(account), vec![7; 1 << 20]).await.unwrap();
+    }
+    let read = async |[home, entry]: [u8; 2]| {
+        let keys = vec![bank.key(home).into(), bank.key(entry).into()];
+        let request = within(1_400, v1::TxnGetRequest { header: None, keys });
+        KvClient::new(bank.connect(entry).await).txn_get(request).await.unwrap();
+    };
+    join_all([[1, 2], [2, 1]].repeat(6).into_iter().map(read)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn commit_by_another_leader_between_drain_and_hold_fails_the_cut() {
     let bank = Bank::open(Cluster::default()).await;
     let control = async |action: BackupAction| {
