@@ -41,7 +41,8 @@ impl Client {
     ///
     /// `body` is rerun if a key that it read has changed, so it must have no side effects. A run can see an
     /// inconsistent state, but its result is then discarded, even an error. If conflicts last until the deadline, the
-    /// call fails with [`TxnError::Guard`]. An unknown outcome is returned, and never causes a rerun.
+    /// call fails with [`TxnError::Guard`], or with [`ErrorKind::DeadlineExceeded`] if it was still waiting for its turn
+    /// among the calls of this client. An unknown outcome is returned, and never causes a rerun.
     ///
     /// ```no_run
     /// # use annulus_client::{Client, TxnError};
@@ -192,7 +193,7 @@ impl<'a> Runs<'a> {
         if is_ok && buffer.has_writes() {
             self.updated = buffer.updated();
             if self.turn.is_none() && self.client.rerun_queues().has_any(&self.updated) {
-                self.take_turn(tx.time_left()?).await;
+                self.take_turn().await?;
                 // The reads are probably stale by now, and a failed commit would take longer to tell.
                 self.compare(tx, &buffer).await?;
             }
@@ -237,9 +238,16 @@ impl<'a> Runs<'a> {
         }
     }
 
-    async fn take_turn(&mut self, left: Duration) {
-        let keys = std::mem::take(&mut self.updated);
-        self.turn = Some(self.client.rerun_queues().join(keys, left * 2 / 3).await);
+    /// Fails if the turn comes too late. Going ahead instead would make all waiting calls conflict at once.
+    async fn take_turn(&mut self) -> Result<(), Error> {
+        let limit = self.budget.usable(self.deadline.left().unwrap_or_default());
+        let turn = self.client.rerun_queues().join(std::mem::take(&mut self.updated));
+        let stage =
+            "waiting for this client's other transactions on the same keys; run fewer at once";
+        let late = |_| Error::refused(ErrorKind::DeadlineExceeded { stage: stage.to_owned() });
+        self.turn = Some(tokio::time::timeout(limit, turn).await.map_err(late)?);
+        self.started_us = self.client.env().clock.monotonic_us();
+        Ok(())
     }
 
     /// Waits until the next run may start. Returns `error` if it is not a conflict, or if too little time is left.
@@ -258,7 +266,7 @@ impl<'a> Runs<'a> {
         tokio::time::sleep(step * (env.random.u64() % 1_024) as u32 / 1_024).await;
         if self.turn.is_none() && self.snapshot.is_empty() {
             self.updated.insert(key.clone());
-            self.take_turn(left).await;
+            self.take_turn().await?;
         }
         // A commit just before the deadline would probably end with an unknown outcome.
         self.deadline.left().and_then(|left| self.budget.attempt(left)).map(drop).ok_or(error)

@@ -1,7 +1,7 @@
 //! Lets the calls of one client take turns at the keys that they contend for.
 //!
 //! A call joins the queues of all its keys at once, so all queues agree on the order, and cannot deadlock. They affect
-//! only fairness, so a call that waits too long goes ahead.
+//! only fairness, so a call that takes too long loses its turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,48 +10,67 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// The last call in the queue of each key. Its channel closes when it leaves.
+/// Limits how long a slow closure, or one that keeps losing to other clients, holds up the next call.
+const MAX_TURN: Duration = Duration::from_secs(1);
+
+/// A key and a ticket.
+type Place = (Bytes, u64);
+
 #[derive(Debug, Default)]
-pub(crate) struct RerunQueues(Mutex<BTreeMap<Bytes, watch::Receiver<()>>>);
+pub(crate) struct RerunQueues(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    last_ticket: u64,
+    /// Whether each call has its turn. The channel closes when the call leaves.
+    calls: BTreeMap<Place, watch::Receiver<bool>>,
+}
 
 /// Holds up the calls behind it until it is dropped.
 pub(super) struct Turn<'a> {
     queues: &'a RerunQueues,
-    keys: BTreeSet<Bytes>,
-    present: watch::Sender<()>,
+    places: Vec<Place>,
+    has_begun: watch::Sender<bool>,
 }
 
 impl RerunQueues {
     pub(super) fn has_any(&self, keys: &BTreeSet<Bytes>) -> bool {
-        let last = self.0.lock();
-        keys.iter().any(|key| last.contains_key(key))
+        keys.iter().any(|key| self.ahead_of((key.clone(), u64::MAX)).is_some())
     }
 
-    /// Waits up to `limit` for the earlier calls that share a key. Cancel-safe.
-    pub(super) async fn join(&self, keys: BTreeSet<Bytes>, limit: Duration) -> Turn<'_> {
-        let turn = Turn { queues: self, keys, present: watch::Sender::new(()) };
-        let ahead: Vec<_> = {
-            let mut last = self.0.lock();
-            let replace = |key: &Bytes| last.insert(key.clone(), turn.present.subscribe());
-            turn.keys.iter().filter_map(replace).collect()
+    fn ahead_of(&self, place: Place) -> Option<(Place, watch::Receiver<bool>)> {
+        let state = self.0.lock();
+        let (place, call) = state.calls.range((place.0.clone(), 0)..place).next_back()?;
+        Some((place.clone(), call.clone()))
+    }
+
+    /// Waits for the earlier calls that share a key. Cancel-safe.
+    pub(super) async fn join(&self, keys: BTreeSet<Bytes>) -> Turn<'_> {
+        let turn = {
+            let (mut state, has_begun) = (self.0.lock(), watch::Sender::new(false));
+            state.last_ticket += 1;
+            let places: Vec<_> = keys.into_iter().map(|key| (key, state.last_ticket)).collect();
+            state.calls.extend(places.iter().map(|place| (place.clone(), has_begun.subscribe())));
+            Turn { queues: self, places, has_begun }
         };
-        let have_left = async {
-            for mut call in ahead {
-                let _ = call.changed().await;
+        for own in &turn.places {
+            while let Some((place, mut call)) = self.ahead_of(own.clone()) {
+                if call.wait_for(|has_begun| *has_begun).await.is_ok() {
+                    let _ = tokio::time::timeout(MAX_TURN, call.changed()).await;
+                }
+                self.0.lock().calls.remove(&place);
             }
-        };
-        let _ = tokio::time::timeout(limit, have_left).await;
+        }
+        turn.has_begun.send_replace(true);
         turn
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let (own, mut last) = (self.present.subscribe(), self.queues.0.lock());
-        for key in &self.keys {
-            if last.get(key).is_some_and(|call| call.same_channel(&own)) {
-                last.remove(key);
-            }
+        let mut state = self.queues.0.lock();
+        for place in &self.places {
+            state.calls.remove(place);
         }
     }
 }
@@ -59,25 +78,28 @@ impl Drop for Turn<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use tokio::time::Instant;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn call_waits_only_for_earlier_calls_on_its_keys_and_within_its_limit() {
+    async fn calls_on_a_key_run_one_at_a_time_despite_cancelled_and_slow_ones() {
         let queues = RerunQueues::default();
-        let join = |keys: &'static str| {
-            let keys = keys.split(' ').map(Bytes::from).collect();
-            Box::pin(queues.join(keys, Duration::from_secs(1)))
-        };
+        let join =
+            |keys: &'static str| Box::pin(queues.join(keys.split(' ').map(Bytes::from).collect()));
         let (first, other) = (join("a b").now_or_never(), join("x").now_or_never());
         assert!(first.is_some() && other.is_some());
-        let (mut second, mut third) = (join("b c"), join("c"));
-        assert!(second.as_mut().now_or_never().is_none());
-        assert!(third.as_mut().now_or_never().is_none());
+        let [mut cancelled, mut slow, mut third, mut last] = ["b", "b c", "c", "c"].map(join);
+        for call in [&mut cancelled, &mut slow, &mut third, &mut last] {
+            assert!(call.now_or_never().is_none());
+        }
+        drop(cancelled);
+        assert!(slow.as_mut().now_or_never().is_none());
         drop(first);
-        let second = second.now_or_never().unwrap();
-        assert!(third.as_mut().now_or_never().is_none());
-        drop((third.await, second, other));
-        assert!(queues.0.lock().is_empty());
+        let (slow, began) = (slow.now_or_never().unwrap(), Instant::now());
+        let turns = tokio::join!(third, last);
+        assert_eq!(began.elapsed(), 2 * MAX_TURN);
+        drop((turns, slow, other));
+        assert!(queues.0.lock().calls.is_empty());
     }
 }

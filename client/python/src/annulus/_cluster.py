@@ -35,8 +35,9 @@ from ._errors import (
     invalid,
     needs_upgrade,
 )
+from ._queues import RerunQueues
 from ._router import Metadata, Router
-from ._runtime import Runtime, Signal, Work, now
+from ._runtime import Runtime, Work, now
 from ._types import Duration, seconds
 
 Reply = TypeVar("Reply", bound=Message)
@@ -144,8 +145,7 @@ class Cluster:
         self.current = 0
         self.resources: set[Callable[[], Awaitable[None]]] = set()
         """Closes each lease and watch that is open."""
-        self.reruns: dict[bytes, Signal] = {}
-        """The last call of `transact` in the queue of each contended key."""
+        self.reruns = RerunQueues()
         self.closes_at = math.inf
         """Limits the calls that are made while the client closes."""
         self.closer: object = None

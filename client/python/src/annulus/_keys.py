@@ -301,7 +301,8 @@ class Keys:
 
         The function is rerun if a key that it read has changed, so it must have no side effects. A run can see an
         inconsistent state, but its result or exception is then discarded. `timeout` covers all runs, and conflicts
-        that outlast it raise `PreconditionFailed`. `OutcomeUnknown` never causes a rerun.
+        that outlast it raise `PreconditionFailed`, or `Unavailable` if the call was still waiting for its turn among
+        those of this client. `OutcomeUnknown` never causes a rerun.
         """
         return await Runs(self, fence, timeout).run(function)
 

@@ -5,9 +5,8 @@ Invariants:
   that for a commit, and an atomic read for a run that raises or writes nothing.
 - The function is rerun only after a definite conflict, never after an unknown outcome.
 
-Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys that it
-updates, and a new call of the same client does not commit ahead of that queue. Queues affect only fairness, so they
-need no mutex, and a call that waits too long goes ahead.
+Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys that
+it updates, and a new call of the same client does not commit ahead of that queue.
 """
 
 import inspect
@@ -18,7 +17,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 from ._buffer import Buffer
 from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable
-from ._runtime import Signal, now
+from ._queues import Turn
+from ._runtime import now
 from ._txn import change, failed_guard
 from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, to_keys
 
@@ -33,6 +33,7 @@ Snapshot = dict[bytes, Entry | None]
 
 # A backoff takes at most this fraction of the remaining time, so that older calls retry more often.
 _MAX_BACKOFF_SHARE = 1 / 16
+_NO_TURN = "the transaction timed out behind others of this client on the same keys; run fewer, or raise its timeout"
 _NEEDS_COROUTINE = "transact in annulus.aio needs an `async def` function, which awaits `tx.get` and `tx.get_many`"
 
 
@@ -145,15 +146,16 @@ class Runs:
         # A commit just before the deadline would probably end with an unknown outcome.
         self._last_start = self._deadline - min(1.0, (self._deadline - now()) / 4)
         self._conflicts = 0
+        self._start = now()
         self._snapshot: Snapshot = {}
         """The atomic read that invalidated the last run. The next run reads from it."""
-        self._turn: tuple[set[bytes], Signal] | None = None
+        self._turn: Turn | None = None
 
     async def run(self, function: Callable[[Transaction], Awaitable[T]]) -> T:
         try:
             while True:
                 self._cluster.check_open()
-                tx, start = Transaction(self._keys, self._deadline, self._snapshot), now()
+                tx, self._start = Transaction(self._keys, self._deadline, self._snapshot), now()
                 self._snapshot = {}
                 try:
                     result = await tx._run(function)
@@ -164,16 +166,17 @@ class Runs:
                 else:
                     if not (conflict := await self._commit(tx)):
                         return result
-                await self._back_off(conflict, tx._buffer.updated(), now() - start)
+                await self._back_off(conflict, tx._buffer.updated(), now() - self._start)
         finally:
-            self._leave_queue()
+            if self._turn:
+                self._cluster.reruns.leave(self._turn)
 
     async def _commit(self, tx: Transaction) -> PreconditionFailed | None:
         request = tx._buffer.request()
         if not request.items:
             return await self._validate(tx)
         updated = tx._buffer.updated()
-        if not self._turn and any(key in self._cluster.reruns for key in updated):
+        if not self._turn and self._cluster.reruns.has_any(updated):
             await self._take_turn(updated)
             # The reads are probably stale by now, and a failed commit would take longer to tell.
             if stale := await self._compare(tx):
@@ -212,25 +215,14 @@ class Runs:
             return
         left = max(self._last_start - now(), 0)
         await self._cluster.closed.wait(random.uniform(0, min(took * self._conflicts, left * _MAX_BACKOFF_SHARE)))
+        if now() >= self._last_start:
+            message = f"the transaction timed out after conflict number {self._conflicts}; {conflict}"
+            raise PreconditionFailed(message, conflict.version, conflict.key)
         if not self._turn and not self._snapshot:
             await self._take_turn(updated | {conflict.key} if conflict.key else updated)
-        if now() >= self._last_start:
-            message = f"the transaction timed out after {self._conflicts} conflicts; {conflict}"
-            raise PreconditionFailed(message, conflict.version, conflict.key)
 
     async def _take_turn(self, keys: set[bytes]) -> None:
-        """Reads all queues before it joins any, so that two threads cannot wait for each other."""
-        last, limit = self._cluster.reruns, self._deadline - (self._deadline - now()) / 3
-        ahead = {last.get(key) for key in keys}
-        self._turn = keys, self._cluster.runtime.signal()
-        last.update(dict.fromkeys(*self._turn))
-        for call in filter(None, ahead):
-            await call.wait(max(limit - now(), 0))
-
-    def _leave_queue(self) -> None:
-        if self._turn:
-            keys, own = self._turn
-            own.set()
-            for key in keys:
-                if self._cluster.reruns.get(key) is own:
-                    self._cluster.reruns.pop(key, None)
+        self._turn = Turn(keys, self._cluster.runtime.signal(), self._cluster.runtime.signal())
+        if not await self._cluster.reruns.join(self._turn, self._last_start):
+            raise Unavailable(_NO_TURN)
+        self._start = now()
