@@ -39,6 +39,7 @@ use crate::cached::Caches;
 use crate::calls::{Call, CloseWriter, Prepared};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
+use crate::rerun_queues::RerunQueues;
 use crate::retry::{Access, Failure, RetryBudget};
 use crate::routes::{RouteCache, Selector};
 use crate::session::{Session, SessionState};
@@ -75,7 +76,7 @@ struct Inner {
     watch_links: crate::watch_link::Links,
     retry_budget: RetryBudget,
     near_caches: Caches,
-    rerun_queues: crate::transact::RerunQueues,
+    rerun_queues: RerunQueues,
     counters: Counters,
 }
 
@@ -248,7 +249,7 @@ impl Client {
         deadline.unwrap_or(self.inner.deadline).min(limits::MAX_DEADLINE)
     }
 
-    pub(crate) fn rerun_queues(&self) -> &crate::transact::RerunQueues {
+    pub(crate) fn rerun_queues(&self) -> &RerunQueues {
         &self.inner.rerun_queues
     }
 

@@ -123,6 +123,7 @@ mod lease;
 mod lock;
 mod op_id;
 mod pipeline;
+mod rerun_queues;
 mod retry;
 mod routes;
 mod scan;

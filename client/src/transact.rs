@@ -11,7 +11,6 @@
 
 mod buffer;
 mod handle;
-mod queues;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,12 +22,11 @@ use futures_util::future::BoxFuture;
 pub use self::buffer::TxnValue;
 use self::buffer::{Buffer, Snapshot};
 pub use self::handle::Transaction;
-pub(crate) use self::queues::RerunQueues;
-use self::queues::Turn;
 use crate::calls::TxnError;
 use crate::channels::Deadline;
 use crate::client::Client;
 use crate::error::Error;
+use crate::rerun_queues::Turn;
 use crate::retry::TimeBudget;
 use crate::session::Session;
 

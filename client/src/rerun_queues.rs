@@ -27,14 +27,14 @@ struct State {
 }
 
 /// Holds up the calls behind it until it is dropped.
-pub(super) struct Turn<'a> {
+pub(crate) struct Turn<'a> {
     queues: &'a RerunQueues,
     places: Vec<Place>,
     has_begun: watch::Sender<bool>,
 }
 
 impl RerunQueues {
-    pub(super) fn has_any(&self, keys: &BTreeSet<Bytes>) -> bool {
+    pub(crate) fn has_any(&self, keys: &BTreeSet<Bytes>) -> bool {
         keys.iter().any(|key| self.ahead_of((key.clone(), u64::MAX)).is_some())
     }
 
@@ -45,7 +45,7 @@ impl RerunQueues {
     }
 
     /// Waits for the earlier calls that share a key. Cancel-safe.
-    pub(super) async fn join(&self, keys: BTreeSet<Bytes>) -> Turn<'_> {
+    pub(crate) async fn join(&self, keys: BTreeSet<Bytes>) -> Turn<'_> {
         let turn = {
             let (mut state, has_begun) = (self.0.lock(), watch::Sender::new(false));
             state.last_ticket += 1;
