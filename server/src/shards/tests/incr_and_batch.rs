@@ -112,6 +112,8 @@ fn incrementing_a_corrupt_value_stops_the_replica() {
     let mut changes = Batch::default();
     changes.put(row_key, corrupt.encode());
     fixture.engine.apply(changes).unwrap();
+    // Until a restart, the key cache has the right number, and the row is not read.
+    let mut fixture = fixture.restarted();
     let at = fixture.next_entry();
     let operations = vec![Operation { shard: SHARD, body: incr("n", 1).encode() }];
     assert!(fixture.machine.apply(&at, operations, &mut Batch::default()).is_err());
