@@ -207,7 +207,7 @@ def test_a_failed_run_writes_nothing(client: Client) -> None:
     # On a slow machine, the time can also run out during a call.
     with pytest.raises((annulus.PreconditionFailed, annulus.Unavailable, annulus.OutcomeUnknown)):
         client.transact(always_lose, timeout=1)
-    assert client.get("failed/a") is None and not client._inner._cluster.reruns
+    assert client.get("failed/a") is None and not client._inner._cluster.reruns._queues
 
 
 def test_lost_replies_never_repeat_a_transaction(proxy: Proxy, proxied: Client) -> None:
