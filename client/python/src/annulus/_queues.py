@@ -37,7 +37,8 @@ class RerunQueues:
                 self._queues.setdefault(key, []).append(turn)
         for key in turn.keys:
             while ahead := self._ahead_of(key, turn):
-                await ahead.begun.wait(max(deadline - now(), 0))
+                if not await ahead.begun.wait(max(deadline - now(), 0)):
+                    return False
                 await ahead.left.wait(min(max(deadline - now(), 0), _MAX_TURN_S))
                 if now() >= deadline:
                     return False
