@@ -9,12 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 /// Limits how long a slow closure, or one that keeps losing to other clients, holds up the next call.
 const MAX_TURN: Duration = Duration::from_secs(1);
 
 /// A key and a ticket.
 type Place = (Bytes, u64);
+/// When a call's turn ends, once it has begun. The channel closes when the call leaves.
+type TurnEnd = watch::Receiver<Option<Instant>>;
 
 #[derive(Debug, Default)]
 pub(crate) struct RerunQueues(Mutex<State>);
@@ -22,15 +25,14 @@ pub(crate) struct RerunQueues(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     last_ticket: u64,
-    /// Whether each call has its turn. The channel closes when the call leaves.
-    calls: BTreeMap<Place, watch::Receiver<bool>>,
+    calls: BTreeMap<Place, TurnEnd>,
 }
 
 /// Holds up the calls behind it until it is dropped.
 pub(crate) struct Turn<'a> {
     queues: &'a RerunQueues,
     places: Vec<Place>,
-    has_begun: watch::Sender<bool>,
+    end: watch::Sender<Option<Instant>>,
 }
 
 impl RerunQueues {
@@ -38,7 +40,7 @@ impl RerunQueues {
         keys.iter().any(|key| self.ahead_of((key.clone(), u64::MAX)).is_some())
     }
 
-    fn ahead_of(&self, place: Place) -> Option<(Place, watch::Receiver<bool>)> {
+    fn ahead_of(&self, place: Place) -> Option<(Place, TurnEnd)> {
         let state = self.0.lock();
         let (place, call) = state.calls.range((place.0.clone(), 0)..place).next_back()?;
         Some((place.clone(), call.clone()))
@@ -47,21 +49,22 @@ impl RerunQueues {
     /// Waits for the earlier calls that share a key. Cancel-safe.
     pub(crate) async fn join(&self, keys: BTreeSet<Bytes>) -> Turn<'_> {
         let turn = {
-            let (mut state, has_begun) = (self.0.lock(), watch::Sender::new(false));
+            let (mut state, end) = (self.0.lock(), watch::Sender::new(None));
             state.last_ticket += 1;
             let places: Vec<_> = keys.into_iter().map(|key| (key, state.last_ticket)).collect();
-            state.calls.extend(places.iter().map(|place| (place.clone(), has_begun.subscribe())));
-            Turn { queues: self, places, has_begun }
+            state.calls.extend(places.iter().map(|place| (place.clone(), end.subscribe())));
+            Turn { queues: self, places, end }
         };
         for own in &turn.places {
             while let Some((place, mut call)) = self.ahead_of(own.clone()) {
-                if call.wait_for(|has_begun| *has_begun).await.is_ok() {
-                    let _ = tokio::time::timeout(MAX_TURN, call.changed()).await;
+                let end = call.wait_for(Option::is_some).await.ok().and_then(|end| *end);
+                if let Some(end) = end {
+                    let _ = timeout_at(end, call.changed()).await;
                 }
                 self.0.lock().calls.remove(&place);
             }
         }
-        turn.has_begun.send_replace(true);
+        turn.end.send_replace(Some(Instant::now() + MAX_TURN));
         turn
     }
 }
@@ -78,7 +81,6 @@ impl Drop for Turn<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use tokio::time::Instant;
 
     use super::*;
 
@@ -89,7 +91,7 @@ mod tests {
             |keys: &'static str| Box::pin(queues.join(keys.split(' ').map(Bytes::from).collect()));
         let (first, other) = (join("a b").now_or_never(), join("x").now_or_never());
         assert!(first.is_some() && other.is_some());
-        let [mut cancelled, mut slow, mut third, mut last] = ["b", "b c", "c", "c"].map(join);
+        let [mut cancelled, mut slow, mut third, mut last] = ["b", "b c d", "c d", "c"].map(join);
         for call in [&mut cancelled, &mut slow, &mut third, &mut last] {
             assert!(call.now_or_never().is_none());
         }

@@ -86,9 +86,14 @@ impl TimeBudget {
         (left > self.reserve).then(|| Access::WriteWithId.attempt_limit(self.usable(left)))
     }
 
+    /// How long a call may wait and still start an attempt.
+    pub(crate) fn spare(self, left: Duration) -> Duration {
+        left.saturating_sub(self.reserve)
+    }
+
     /// The part of `left` that attempts may use.
     pub(crate) fn usable(self, left: Duration) -> Duration {
-        left.saturating_sub(self.reserve).max(left / 2)
+        self.spare(left).max(left / 2)
     }
 }
 

@@ -238,7 +238,7 @@ impl<'a> Runs<'a> {
 
     /// Fails if the turn comes too late. Going ahead instead would make all waiting calls conflict at once.
     async fn take_turn(&mut self) -> Result<(), Error> {
-        let limit = self.budget.usable(self.deadline.left().unwrap_or_default());
+        let limit = self.budget.spare(self.deadline.left().unwrap_or_default());
         let turn = self.client.rerun_queues().join(std::mem::take(&mut self.updated));
         let stage =
             "waiting for this client's other transactions on the same keys; run fewer at once";
@@ -250,7 +250,7 @@ impl<'a> Runs<'a> {
 
     /// Waits until the next run may start. Returns `error` if it is not a conflict, or if too little time is left.
     async fn back_off(&mut self, error: TxnError) -> Result<(), TxnError> {
-        let (TxnError::Guard { key, .. }, Some(left)) = (&error, self.deadline.left()) else {
+        let (TxnError::Guard { .. }, Some(left)) = (&error, self.deadline.left()) else {
             return Err(error);
         };
         self.conflicts += 1;
@@ -263,7 +263,6 @@ impl<'a> Runs<'a> {
         let step = took.saturating_mul(self.conflicts).min(left / BACKOFFS_PER_DEADLINE);
         tokio::time::sleep(step * (env.random.u64() % 1_024) as u32 / 1_024).await;
         if self.turn.is_none() && self.snapshot.is_empty() {
-            self.updated.insert(key.clone());
             self.take_turn().await?;
         }
         // A commit just before the deadline would probably end with an unknown outcome.

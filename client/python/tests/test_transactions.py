@@ -285,6 +285,34 @@ def test_a_new_call_does_not_overtake_a_rerun(cluster: Cluster) -> None:
     asyncio.run(main())
 
 
+def test_a_stuck_rerun_holds_up_only_writers_and_only_for_one_turn(cluster: Cluster) -> None:
+    keys = [f"{{stuck}}/{n}" for n in range(2 * PATIENCE)]
+
+    async def main() -> None:
+        is_stuck = asyncio.Event()
+
+        async def update(tx: annulus.aio.Transaction) -> None:
+            await tx.get_many(keys)
+            for key in keys:
+                tx.put(key, "")
+
+        async def get_stuck(tx: annulus.aio.Transaction) -> None:
+            if await tx.get("stuck/setting"):
+                is_stuck.set()
+                await asyncio.Future()
+            await client.put("stuck/setting", "")
+            await update(tx)
+
+        async with annulus.aio.connect(cluster.endpoints, timeout=PATIENCE) as client:
+            stuck = asyncio.create_task(client.transact(get_stuck))
+            await is_stuck.wait()
+            assert set(client._cluster.reruns._queues) == {key.encode() for key in keys}
+            await client.transact(update)
+            stuck.cancel()
+
+    asyncio.run(main())
+
+
 def test_concurrent_tasks_keep_the_total(cluster: Cluster) -> None:
     accounts = [f"tasks/{n}" for n in range(4)]
 

@@ -244,8 +244,8 @@ async fn abandon_intent(world: &World, shard: &ShardRoute, key: &str, home: &str
 
 #[test]
 fn recovery_of_a_home_frees_its_intent_in_a_group_that_kept_its_majority() {
-    simulate(growing(5, 5), |world| async move {
-        settle(&world).await;
+    simulate(growing(3, 5), |world| async move {
+        join_and_settle(&world, &[4, 5]).await;
         let library = find_cluster(&world).await;
         let (table, leaders) = (library.routes().await.unwrap(), idle::leaders(&world.processes()));
         let shard_of = |key: &str| table.shard_of(token_of(key.as_bytes())).unwrap();

@@ -19,6 +19,7 @@ class Turn:
     begun: Signal
     """Also set if the call leaves before its turn."""
     left: Signal
+    ends_at: float = 0.0
 
 
 class RerunQueues:
@@ -39,10 +40,11 @@ class RerunQueues:
             while ahead := self._ahead_of(key, turn):
                 if not await ahead.begun.wait(max(deadline - now(), 0)):
                     return False
-                await ahead.left.wait(min(max(deadline - now(), 0), _MAX_TURN_S))
+                await ahead.left.wait(max(min(deadline, ahead.ends_at) - now(), 0))
                 if now() >= deadline:
                     return False
                 self._remove(key, ahead)
+        turn.ends_at = now() + _MAX_TURN_S
         turn.begun.set()
         return True
 

@@ -166,7 +166,7 @@ class Runs:
                 else:
                     if not (conflict := await self._commit(tx)):
                         return result
-                await self._back_off(conflict, tx._buffer.updated(), now() - self._start)
+                await self._back_off(conflict, tx._buffer.updated())
         finally:
             if self._turn:
                 self._cluster.reruns.leave(self._turn)
@@ -208,18 +208,18 @@ class Runs:
                 return failed_guard(key, version)
         return None
 
-    async def _back_off(self, conflict: PreconditionFailed, updated: set[bytes], took: float) -> None:
+    async def _back_off(self, conflict: PreconditionFailed, updated: set[bytes]) -> None:
         """Waits until the next run may start. The duration of a run reflects both the network and the contention."""
         self._conflicts += 1
         if self._snapshot and self._conflicts == 1:
             return
-        left = max(self._last_start - now(), 0)
+        took, left = now() - self._start, max(self._last_start - now(), 0)
         await self._cluster.closed.wait(random.uniform(0, min(took * self._conflicts, left * _MAX_BACKOFF_SHARE)))
         if now() >= self._last_start:
             message = f"the transaction timed out after conflict number {self._conflicts}; {conflict}"
             raise PreconditionFailed(message, conflict.version, conflict.key)
         if not self._turn and not self._snapshot:
-            await self._take_turn(updated | {conflict.key} if conflict.key else updated)
+            await self._take_turn(updated)
 
     async def _take_turn(self, keys: set[bytes]) -> None:
         self._turn = Turn(keys, self._cluster.runtime.signal(), self._cluster.runtime.signal())
