@@ -200,7 +200,11 @@ def seconds(name: str, value: Duration) -> float:
 
 def ttl_ms(ttl: Duration | None) -> int | None:
     """Rounds up, so that nothing expires early."""
-    return None if ttl is None else math.ceil(seconds("ttl", ttl) * 1000)
+    if ttl is None:
+        return None
+    if (length := _number("ttl", ttl)) > 100 * 365.25 * 86_400:
+        raise invalid("ttl", f"must be at most 100 years, got {length} seconds")
+    return math.ceil(seconds("ttl", length) * 1000)
 
 
 def verified(key: bytes, value: bytes, crc32: int) -> bytes:
