@@ -119,6 +119,25 @@ def test_the_child_of_an_asyncio_client_is_refused_only_where_grpc_fails(cluster
     assert (output.count("annulus.aio cannot work"), output.count("upgrade to grpcio")) == (1, IS_OLD_GRPC)
 
 
+def test_a_child_connects_right_after_its_parent_has_closed_every_client(cluster: Cluster) -> None:
+    program = """
+        async def get():
+            async with annulus.aio.connect(ENDPOINT) as client:
+                await client.get("child")
+
+        def child():
+            asyncio.run(get())
+            os._exit(0)
+
+        for _ in range(50):
+            asyncio.run(get())
+            assert in_child(child) == 0
+            connect_and_watch()
+            assert in_child(child) == 0
+    """
+    assert run(cluster, program) == ""
+
+
 def test_a_slow_call_stops_a_child_only_with_an_old_grpcio(cluster: Cluster) -> None:
     program = """
         import socket, threading

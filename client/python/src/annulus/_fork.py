@@ -6,12 +6,15 @@ frees the channels that it inherits.
 """
 
 import ctypes
+import functools
 import gc
 import os
+import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 import grpc
@@ -44,9 +47,32 @@ def open(create: Callable[[], T], *, is_asyncio: bool) -> T:
             f"asyncio client or a slow call; close that client before the fork, upgrade to grpcio 1.86, {_REMEDY}"
         )
     with _gate:
+        _keep_grpc_running()
         channel = create()
         _channels[channel] = is_asyncio
     return channel
+
+
+@functools.cache
+def _keep_grpc_running() -> None:
+    """Leaks a channel that never connects.
+
+    gRPC shuts down in the background once its last channel is gone. A fork meanwhile can hang the parent or the child.
+    """
+    _leak(grpc.insecure_channel("unix:idle"))
+    count_channel("decrement")
+
+
+def count_channel(change: str) -> None:
+    # While gRPC counts a channel under gevent, a thread waits for callbacks that this client never makes. A forked
+    # child would wait for that thread forever when it exits.
+    with suppress(AttributeError, KeyError):
+        if (cygrpc := sys.modules["grpc._cython.cygrpc"]).g_gevent_activated:
+            getattr(cygrpc, f"gevent_{change}_channel_count")()
+
+
+def _leak(it: object) -> None:
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(it))
 
 
 def begin(call: object, interrupt: Callable[[], object] | None = None) -> None:
@@ -88,7 +114,7 @@ def _in_child() -> None:
     _parent_waited |= bool(_calls)
     _calls.clear()
     for channel in list(_channels):
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(channel))
+        _leak(channel)
 
 
 if hasattr(os, "register_at_fork"):

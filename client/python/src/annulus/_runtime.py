@@ -201,23 +201,16 @@ class Threads:
 
     def open(self, create: Callable[[Any], T]) -> T:
         channel = _fork.open(lambda: create(grpc), is_asyncio=False)
-        self._count_channel("decrement")
+        _fork.count_channel("decrement")
         return channel
 
     async def close(self, channel: Any) -> None:
-        self._count_channel("increment")
+        _fork.count_channel("increment")
         try:
             _fork.begin(channel)
             channel.close()
         finally:
             _fork.end(channel)
-
-    def _count_channel(self, change: str) -> None:
-        # While gRPC counts a channel under gevent, a thread waits for callbacks that this client never makes. A forked
-        # child would wait for that thread forever when it exits.
-        if self._is_green:
-            with suppress(AttributeError, KeyError):
-                getattr(sys.modules["grpc._cython.cygrpc"], f"gevent_{change}_channel_count")()
 
     async def call(self, stub: Any, request: Any, **options: Any) -> Any:
         call = object()
