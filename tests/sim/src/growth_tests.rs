@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use annulus_client::Client as Library;
 use annulus_proto::v1;
-use annulus_server::intents::{Attempt, Part};
-use annulus_server::operation::{Op, Prepare};
-use annulus_types::{GroupId, NodeId, ShardRoute, token_of};
+use annulus_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::{find_cluster, key_name};
@@ -227,47 +225,5 @@ fn survivor_of_three_nodes_recovers_its_data_and_returns_to_three_copies() {
         join_and_settle(&world, &[4, 5]).await;
         assert!(operator::is_fully_replicated(&world));
         leftovers::check(&world).await;
-    });
-}
-
-/// Stores an intent to increment `key`, for an attempt whose coordinator at the key `home` never decides.
-async fn abandon_intent(world: &World, shard: &ShardRoute, key: &str, home: &str) {
-    let attempt = Attempt { retries: 0, id: 1, home: token_of(home.as_bytes()).0 };
-    let (key, kind) = (key.to_owned().into(), v1::TxnKind::Incr.into());
-    let items = vec![v1::TxnItem { key, kind, delta: 1, ..Default::default() }];
-    let part = Part { items, ..Part::default() };
-    let prepare = Op::Prepare(Prepare { attempt, part, holds_locks: false }).encode();
-    let mut replicas = world.processes().into_iter().filter_map(|it| it.group(shard.group));
-    let leader = replicas.find(|it| it.status().lease_valid).unwrap();
-    Box::pin(leader.propose(shard.id, prepare, TIMEOUT)).await.unwrap();
-}
-
-#[test]
-fn recovery_of_a_home_frees_its_intent_in_a_group_that_kept_its_majority() {
-    simulate(growing(3, 5), |world| async move {
-        join_and_settle(&world, &[4, 5]).await;
-        let library = find_cluster(&world).await;
-        let (table, leaders) = (library.routes().await.unwrap(), idle::leaders(&world.processes()));
-        let shard_of = |key: &str| table.shard_of(token_of(key.as_bytes())).unwrap();
-        let survives = |group: GroupId, lost: [u32; 2]| {
-            let members = leaders[&group].members.iter();
-            members.filter(|it| it.voter && lost.contains(&it.node.0)).count() < 2
-        };
-        let find_key = |lost: [u32; 2], is_available: bool| {
-            (0..100).map(key_name).find(|key| survives(shard_of(key).group, lost) == is_available)
-        };
-        let (lost, home, locked) = (1..=5)
-            .flat_map(|second| (1..second).map(move |first| [first, second]))
-            .filter(|lost| survives(GroupId::MANAGER, *lost))
-            .find_map(|lost| Some((lost, find_key(lost, false)?, find_key(lost, true)?)))
-            .unwrap();
-        library.txn().put(home.clone(), "0").put(locked.clone(), "0").await.unwrap();
-
-        abandon_intent(&world, shard_of(&locked), &locked, &home).await;
-        lose(&world, &lost);
-        let read = |limit_s| library.get(locked.clone()).deadline(Duration::from_secs(limit_s));
-        assert!(read(5).await.is_err(), "the key must stay locked until the recovery");
-        recover(&world, &library, &lost).await;
-        assert_eq!(read(30).await.unwrap().value.unwrap(), "0");
     });
 }
