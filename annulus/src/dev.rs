@@ -3,15 +3,18 @@
 //! Plain `annulus dev` is the supervisor (`up`). It starts the nodes, prints commands to try, reports nodes that exit,
 //! and stops them all on a signal. `add-node`, `stop-node` and `start-node` (`control`) act on that cluster from a
 //! second terminal. The processes share their state through one file (`state`).
+//! With `--redis`, the supervisor also runs a Redis gateway (`gateway`).
 //!
 //! This code serves no requests, so it does blocking disk I/O on runtime threads.
 //!
 //! Exit codes: 2 for a usage error, 3 if the cluster cannot run.
 
 mod control;
+mod gateway;
 mod state;
 mod up;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
@@ -23,6 +26,7 @@ const EXAMPLES: &str = "\
 Examples:
   annulus dev
   annulus dev --tls
+  annulus dev --redis
   annulus dev --nodes 5 --dir /tmp/five --zones a,b,c
   annulus dev stop-node 2 --dir /tmp/five --kill
   annulus dev start-node 2 --dir /tmp/five
@@ -70,6 +74,10 @@ struct ClusterOptions {
     /// Require TLS and access control, with certificates in DIR/certs; a resumed cluster keeps both
     #[arg(long)]
     tls: bool,
+    /// Also run a Redis gateway on this loopback address, for this run only [default: 127.0.0.1:6379]
+    #[arg(long, value_name = "ADDR", num_args = 0..=1, default_missing_value = "127.0.0.1:6379")]
+    #[arg(value_parser = gateway::parse_addr)]
+    redis: Option<SocketAddr>,
 }
 
 #[expect(clippy::enum_variant_names, reason = "the variants name the subcommands")]
@@ -160,6 +168,17 @@ mod tests {
         assert_eq!(args.options, options);
         assert!(parse("dev --nodes 0").is_err());
         assert!(parse("dev start-node").is_err());
+    }
+
+    #[test]
+    fn redis_address_is_optional_and_on_loopback() {
+        let redis = |line| parse(line).unwrap().options.redis.map(|addr| addr.to_string());
+        assert_eq!(redis("dev"), None);
+        assert_eq!(redis("dev --redis --tls").unwrap(), "127.0.0.1:6379");
+        assert_eq!(redis("dev --redis [::1]:6380").unwrap(), "[::1]:6380");
+        for addr in ["0.0.0.0:6379", "127.0.0.1:0", "6379"] {
+            assert!(parse(&format!("dev --redis {addr}")).is_err(), "{addr}");
+        }
     }
 
     #[tokio::test]

@@ -1,9 +1,11 @@
 //! `annulus init` and `annulus dev` on real processes: access control from the first request, private data directories,
-//! and what the commands say about missing nodes and ignored settings.
+//! what the commands say about missing nodes and ignored settings, and the dev cluster's Redis gateway.
 
 #![expect(clippy::disallowed_methods, reason = "the tests prepare real data directories")]
 
 use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, ErrorKind};
 use annulus_harness::cluster::{Cluster, Layout, READY};
-use annulus_harness::process::wait_until;
+use annulus_harness::process::{PortBlock, WorkDir, wait_until};
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::{Disk as _, RealDisk};
 use annulus_tls::ClientTls;
@@ -232,4 +234,58 @@ async fn dev_cluster_starts_closed_and_accounts_for_every_setting() {
     assert_eq!(status.nodes[0].info.as_ref().unwrap().weight, 250);
     signal(&supervisor.0, Signal::TERM);
     assert!(tokio::time::timeout(TIMEOUT, supervisor.0.wait()).await.unwrap().unwrap().success());
+}
+
+/// Sends an inline command to a Redis gateway, and returns the first line of the reply.
+fn redis(addr: &str, command: &str) -> String {
+    let mut stream = TcpStream::connect(addr).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(format!("{command}\r\n").as_bytes()).unwrap();
+    BufReader::new(stream).lines().next().unwrap().unwrap()
+}
+
+#[tokio::test]
+async fn dev_cluster_runs_a_redis_gateway_and_stops_it() {
+    let (dir, ports) = (WorkDir::new("dev-redis").unwrap(), PortBlock::reserve(1).unwrap());
+    let addr = format!("127.0.0.1:{}", ports.proxy(1));
+    let dev = |line: &str| {
+        let mut command = Command::new(program());
+        command.arg("dev").args(line.split_whitespace()).arg("--dir").arg(dir.path());
+        command.env("ANNULUS_CA", "missing.pem").stdout(Stdio::piped());
+        command
+    };
+    let options = format!("--nodes 1 --shards 4 --port-base {} --redis {addr}", ports.base());
+    let start = async |more: &str| {
+        let mut command = tokio::process::Command::from(dev(&format!("{options} {more}")));
+        let mut supervisor = Supervisor(command.spawn().unwrap());
+        let said = read_until(supervisor.0.stdout.as_mut().unwrap(), &["Ctrl-C"]).await;
+        assert!(said.contains(&format!("redis: {addr}")), "{said}");
+        supervisor
+    };
+    let stop = async |mut supervisor: Supervisor| {
+        signal(&supervisor.0, Signal::TERM);
+        let status = tokio::time::timeout(TIMEOUT, supervisor.0.wait()).await.unwrap().unwrap();
+        assert!(status.success());
+        assert!(TcpStream::connect(&addr).is_err(), "the gateway is still running");
+    };
+
+    let other_server = TcpListener::bind(&addr).unwrap();
+    run(dev(&options), TIMEOUT).await.assert(3, "another address with --redis");
+    assert!(!dir.path().join("node-1").exists(), "a node was started");
+    drop(other_server);
+
+    let mut supervisor = start("").await;
+    assert_eq!(redis(&addr, "PING"), "+PONG");
+    assert_eq!(redis(&addr, "SET greeting hello"), "+OK");
+    assert!(dir.path().join("redis.log").exists());
+
+    // The next run replaces the gateway of a killed supervisor.
+    run(dev("stop-node 1"), TIMEOUT).await.assert(0, "node 1");
+    supervisor.0.kill().await.unwrap();
+    let supervisor = start("").await;
+    assert_eq!(redis(&addr, "STRLEN greeting"), ":5");
+    stop(supervisor).await;
+
+    // The supervisor prints the address only after a reply over TLS.
+    stop(start("--tls").await).await;
 }

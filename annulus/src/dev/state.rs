@@ -6,6 +6,7 @@
 //! D/control/LOCK   held while dev.json is updated
 //! D/certs/         with TLS: the CA, and the certificates of the nodes and the admin
 //! D/node-ID/       a node's data directory
+//! D/redis.log      with --redis: the gateway's log
 //! ```
 //!
 //! Invariants:
@@ -67,6 +68,9 @@ pub(super) struct State {
     pub(super) starting: bool,
     /// Sorted by node id.
     pub(super) nodes: Vec<NodeRecord>,
+    /// The last known pid and command line of the Redis gateway.
+    #[serde(default)]
+    pub(super) gateway: Option<(u32, Vec<String>)>,
 }
 
 impl State {
@@ -82,6 +86,7 @@ impl State {
             variables: layout.variables.clone(),
             starting: true,
             nodes: layout.ids().map(record).collect(),
+            gateway: None,
         }
     }
 
@@ -97,7 +102,7 @@ impl State {
             node.args.iter().any(|arg| is_same(Path::new(arg)))
         };
         if !self.nodes.iter().all(is_own) {
-            (self.pid, self.starting) = (None, false);
+            (self.pid, self.starting, self.gateway) = (None, false, None);
             self.nodes.iter_mut().for_each(|node| node.pid = None);
         }
     }

@@ -8,6 +8,7 @@
 //! the cluster is not started when the cluster resumes.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use anyhow::{Context as _, anyhow, bail};
 use rustix::process::Signal;
 
 use super::ClusterOptions;
+use super::gateway::{self, Gateway};
 use super::state::{DevDir, State};
 use crate::certs;
 use crate::cluster::{
@@ -51,6 +53,10 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         bail!("a dev cluster is already running in {place}; stop it, or choose another --dir");
     };
     let former = dev_dir.load()?;
+    // A supervisor that was killed leaves its gateway running, and no other command can stop it.
+    if let Some((pid, args)) = former.as_ref().and_then(|state| state.gateway.clone()) {
+        gateway::stop(&Process { pid, args }).await;
+    }
     if let Some((id, process)) = former.as_ref().and_then(|state| state.running().pop()) {
         bail!(
             "node {id} from an earlier run is still running (process {}); stop it with `annulus dev stop-node {id} \
@@ -67,6 +73,9 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         .check_ports(env.network.as_ref())
         .await
         .context("choose other ports with --port-base, or stop the process that uses them")?;
+    if let Some(addr) = options.redis {
+        gateway::check_port(env.network.as_ref(), addr).await?;
+    }
     if layout.tls {
         certs::ensure_local(&layout.certs_dir())?;
     }
@@ -74,6 +83,7 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
         cluster: LocalCluster::new(&env, layout),
         env,
         dev_dir,
+        gateway: None,
         seen: BTreeMap::new(),
         is_unwritable: false,
     };
@@ -134,6 +144,7 @@ struct Dev {
     env: Env,
     dev_dir: DevDir,
     cluster: LocalCluster,
+    gateway: Option<Gateway>,
     /// Each node's pid at the last poll, or `None` if the node was down.
     seen: BTreeMap<u32, Option<u32>>,
     /// Whether the last update of dev.json failed and the failure was reported.
@@ -168,6 +179,15 @@ impl Dev {
                 return Ok(());
             }
         };
+        if let Some(addr) = options.redis {
+            tokio::select! {
+                served = Box::pin(self.start_gateway(&layout, addr)) => served?,
+                name = signals.next() => {
+                    eprintln!("{name}: stopping");
+                    return Ok(());
+                }
+            }
+        }
         print_instructions(&layout, &started, options, began_us, is_temporary);
         self.update_state(|state| state.starting = false).await;
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
@@ -183,6 +203,20 @@ impl Dev {
             // Poll outside the `select!`, so that an update of dev.json is not cancelled halfway.
             self.poll().await?;
         }
+    }
+
+    /// Starts the gateway and waits until it serves. If this is cancelled or fails, [`Dev::stop`] still stops it.
+    async fn start_gateway(&mut self, layout: &Layout, addr: SocketAddr) -> anyhow::Result<()> {
+        // A node or another process may have taken the port since the first check.
+        gateway::check_port(self.env.network.as_ref(), addr).await?;
+        let control = self.dev_dir.exclusive().await?;
+        let gateway = self.gateway.insert(Gateway::spawn(layout, addr)?);
+        if let Some(mut state) = self.dev_dir.load()? {
+            state.gateway = Some((gateway.process.pid, gateway.process.args.clone()));
+            control.store(&state)?;
+        }
+        drop(control);
+        gateway.wait_ready(&self.env, layout).await
     }
 
     /// Updates dev.json. A failure is only reported: the nodes share this disk and should keep running if it is full.
@@ -227,6 +261,11 @@ impl Dev {
 
     /// Reports changes since the last poll, and clears the pids of exited nodes.
     async fn poll(&mut self) -> anyhow::Result<()> {
+        if let Some(status) = self.gateway.as_mut().and_then(Gateway::exit_status) {
+            let log = gateway::log(self.cluster.layout());
+            eprintln!("the Redis gateway exited ({status}); see {}", log.display());
+            self.gateway = None;
+        }
         let Some(state) = self.dev_dir.load()? else {
             bail!("dev.json is missing from {}", self.dev_dir.dir().display());
         };
@@ -278,10 +317,14 @@ impl Dev {
         Ok(())
     }
 
-    /// Stops all running nodes, including those that other commands started.
+    /// Stops the gateway and all running nodes, including those that other commands started.
     async fn stop(&mut self) -> anyhow::Result<()> {
         // From here on `start-node` fails. Nodes that it started earlier are in dev.json.
         let retired = self.dev_dir.update(|state| state.pid = None).await;
+        // The gateway needs the nodes to finish its commands.
+        if let Some(running) = self.gateway.take() {
+            gateway::stop(&running.process).await;
+        }
         let mut ended = self.cluster.stop_all().await;
         if let Ok(Some(state)) = &retired {
             let others: Vec<Process> =
@@ -382,6 +425,9 @@ fn print_instructions(
     }
     let scheme = if layout.tls { "https" } else { "http" };
     println!("console: {scheme}://{}/", layout.addr(1, Port::Http));
+    if let Some(addr) = options.redis {
+        println!("redis: {addr}  log {}", gateway::log(layout).display());
+    }
     let first = ready.first_us.saturating_sub(began_us);
     let all = ready.all_us.saturating_sub(began_us);
     println!(
@@ -414,6 +460,9 @@ fn print_instructions(
     }
     println!("or without the {}:", if layout.tls { "variables" } else { "variable" });
     println!("  {program} kvctl --endpoints {endpoints}{credentials} put hello world");
+    if let Some(addr) = options.redis {
+        gateway::print_commands(layout, addr);
+    }
     if layout.nodes > 1 {
         println!("Kill a node and restart it:");
         println!("  {program} dev stop-node 2 --dir {dir} --kill");
