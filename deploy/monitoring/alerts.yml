@@ -14,7 +14,7 @@ groups:
       - record: annulus:up
         expr: |
           (
-            up{job=~"annulus.*|.*-annulus-peers"}
+            up{job=~"annulus.*|.*-annulus-peers", job!~".*-redis"}
             or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
           ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
 

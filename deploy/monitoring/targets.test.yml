@@ -27,12 +27,14 @@ tests:
               summary: Prometheus cannot scrape any node.
               runbook: docs/operations/alerts.md#annulusclusterdown
 
-  - name: a proxy that is down is no cluster
+  - name: a proxy or Redis gateway that is down is no cluster
     interval: 1m
     input_series:
       - series: up{job="annulus", instance="a"}
         values: 1x60
       - series: up{job="shop-annulus-proxy", instance="b"}
+        values: 0x60
+      - series: up{job="annulus-redis", instance="c"}
         values: 0x60
     promql_expr_test:
       - { expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: [] }

@@ -28,6 +28,7 @@ from kube.manifests import CHART, DEPLOY, HELM, KUBECTL, NAMESPACE, check_manife
 TOOLS = "helm kubectl kube-apiserver kube-controller-manager kube-scheduler etcd podman openssl ldd strip"
 DOMAIN = f"annulus-peers.{NAMESPACE}.svc.cluster.local"
 NODE_HOSTS = (f"*.{DOMAIN}", f"annulus.{NAMESPACE}.svc.cluster.local")
+REDIS_HOST = f"annulus-redis.{NAMESPACE}.svc.cluster.local"
 WAIT = ("--wait", f"--timeout={TIMEOUT_S}s")
 # Small, slow-ticking nodes, so that five of them and the control plane fit on a busy machine.
 SMALL = (
@@ -168,17 +169,29 @@ class Release:
         ):
             return tls.getpeercert(True) == ssl.PEM_cert_to_DER_cert((self.certs / "node.pem").read_text())
 
+    def redis(self, tls: bool, *commands: str) -> list[str]:
+        """Sends inline commands to a gateway. Returns the first word of each reply, which must have one line."""
+        wait_until("replaced gateways are gone", lambda: len(self.pods("redis")) == 2)
+        stream = socket.create_connection((self.pods("redis")[0]["status"]["podIP"], 6379), TIMEOUT_S)
+        if tls:
+            context = ssl.create_default_context(cafile=self.certs / "ca.pem")
+            stream = context.wrap_socket(stream, server_hostname=REDIS_HOST)
+        with stream, stream.makefile() as replies:
+            stream.sendall("".join(f"{command}\r\n" for command in commands).encode())
+            return [replies.readline().split()[0] for _ in commands]
+
 
 def check_plain_release(release: Release, released_chart: Path) -> None:
     release.install("settings.log-format=xml", chart=released_chart)
     wait_until("a node rejects its settings", lambda: "log-format" in release.log("0"))
-    release.upgrade("settings.log-format=text")
+    release.upgrade("settings.log-format=text,redis.enabled=true")
     expect("hooks let an upgrade repair a broken installation", True, "skipped" in release.log("drain"))
     release.kvctl("put user:1 Ada")
     release.expect_nodes("plain text", [1, 2, 3], [])
     for mode in ("accept", "dial", "require"):
         release.upgrade(f"tls.enabled=true,tls.mode={mode}")
         release.expect_nodes(f"rolling update to {mode}", [1, 2, 3], [])
+        expect(f"a gateway writes in mode {mode}", ["+OK"], release.redis(mode == "require", f"SET mode {mode}"))
 
     expect("init.auth fails an upgrade of an open cluster", 1, release.try_upgrade("init.auth=true", *WAIT))
     expect("its hook names the remedy", True, "kvctl auth enable" in release.log("check-auth"))
@@ -265,6 +278,18 @@ def check_eviction(release: Release) -> None:
     release.expect_nodes("eviction", [1, 2, 3], [4, 5, 1004, 1005])
 
 
+def check_gateways(release: Release) -> None:
+    nodes = release.processes(3)
+    release.upgrade("redis.enabled=true")
+    expect("enabling gateways restarts no node", nodes, release.processes(3))
+    token = release.kvctl("auth token create admin --yes")["token"]
+    replies = release.redis(True, "SET a 1", f"AUTH {token}", "SET a 1")
+    expect("a gateway needs a token, and passes it on", ["-NOAUTH", "+OK", "+OK"], replies)
+    url = f"https://{release.pods('redis')[0]['status']['podIP']}:7402/metrics"
+    with release.kubelet.prober.open(url, timeout=5) as reply:
+        expect("it serves metrics", True, "annulus_redis_ready 1" in reply.read().decode())
+
+
 def check_tls_release(release: Release) -> None:
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     release.kubelet.call("persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": claim})
@@ -284,6 +309,7 @@ def check_tls_release(release: Release) -> None:
     expect("neither renewal nor scaling restarts a pod", before, release.processes(3))
     check_eviction(release)
     check_lost_volume(release)
+    check_gateways(release)
 
 
 def main() -> None:
@@ -310,6 +336,7 @@ def main() -> None:
             run(release.annulus, "certs", "ca", f"--dir={release.certs}")
             release.issue_node_certificate()
             release.issue("admin", "client", "admin")
+            release.issue("redis", "node", REDIS_HOST, "--name=redis")
             check_tls_release(release)
             release.uninstall()
             check_plain_release(release, released_chart)

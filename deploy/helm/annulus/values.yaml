@@ -76,6 +76,23 @@ backup:
   # A backup that takes longer fails, so that it cannot block later ones.
   deadlineSeconds: 21600
 
+# Redis gateways, behind the Service NAME-redis. See docs/redis.md.
+redis:
+  enabled: false
+  replicas: 2
+  # With TLS: a Secret with tls.crt, tls.key and ca.crt. Defaults to NAME-redis-tls. The certificate must cover
+  # NAME-redis.NAMESPACE.svc.CLUSTER_DOMAIN, and must not be that of a node or a user.
+  tlsSecret: ""
+  # Use "[::]" for IPv6.
+  listenHost: 0.0.0.0
+  # Further flags of `annulus redis`, such as --log-format=json.
+  extraArgs: []
+  podAnnotations: {}
+  resources:
+    requests:
+      cpu: 250m
+      memory: 256Mi
+
 # The resources of the init, scale-down and backup jobs.
 jobResources:
   requests:
@@ -86,11 +103,12 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Restricts incoming connections to the nodes. The other nodes and the chart's jobs are always allowed.
+# Restricts incoming connections to the nodes and Redis gateways. The chart's own pods can always reach the nodes.
 networkPolicy:
   enabled: false
   # Further sources, as entries of a NetworkPolicy's `from`, such as `podSelector: {matchLabels: {app: shop}}`.
   # An empty list allows none. Clients may reach port 7400, and monitoring may reach the metrics and console on 7402.
+  # On the gateways, clients may reach port 6379, and monitoring 7402.
   clients: []
   monitoring: []
 
@@ -113,7 +131,7 @@ podSecurityContext:
   seccompProfile:
     type: RuntimeDefault
 
-# For all pods, including those of jobs.
+# For all pods, including those of jobs and Redis gateways.
 nodeSelector: {}
 tolerations: []
 

@@ -17,7 +17,8 @@ TIMEOUT_S = 300
 # The caller's KUBECONFIG, ANNULUS_* and proxy variables must not redirect anything.
 ENVIRONMENT = {name: os.environ[name] for name in ("PATH", "HOME", "CONTAINERS_CONF") if name in os.environ}
 CONTROLLERS = (
-    "statefulset,job,cronjob,disruption,garbagecollector,serviceaccount,persistentvolume-binder,pvc-protection"
+    "statefulset,job,cronjob,disruption,garbagecollector,serviceaccount,persistentvolume-binder,pvc-protection,"
+    "deployment,replicaset"
 )
 
 

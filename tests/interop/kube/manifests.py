@@ -29,6 +29,9 @@ VALID = {
     "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
     "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
     "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
+    "Redis gateways": "redis.enabled=true,networkPolicy.enabled=true",
+    "Redis gateways with TLS": f"redis.enabled=true,tls.enabled=true,networkPolicy.enabled=true,{SOURCES},"
+    "redis.replicas=3,redis.tlsSecret=s,redis.listenHost=[::],redis.extraArgs={--log-format=json}",
 }
 INVALID = {
     "replica=5": "replica",
@@ -43,6 +46,8 @@ INVALID = {
     "backup.keepWithin=30": "keepWithin",
     "backup.enabled=true": "exactly one",
     "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
+    "redis.enabled=true,redis.tlsSecret=release-name-annulus-node-tls": "separate server certificate",
+    "redis.enabled=true,redis.tlsSecret=s,tls.adminSecret=s": "separate server certificate",
     # Kubernetes would drop the unknown field, and the empty selector would match every pod.
     "networkPolicy.clients[0].podSelector.app=shop": "podSelector",
 }
@@ -73,17 +78,21 @@ def check_network_policy() -> None:
     def matches(source: Any, labels: dict[str, str]) -> bool:
         return bool(source["podSelector"]["matchLabels"].items() <= labels.items())
 
+    def rules_of(policy: Any) -> list[Any]:
+        return policy.get("ingress") or []
+
     def open_ports(policy: Any, labels: dict[str, str]) -> set[int]:
-        rules = [rule for rule in policy["ingress"] if any(matches(source, labels) for source in rule["from"])]
+        rules = [rule for rule in rules_of(policy) if any(matches(source, labels) for source in rule["from"])]
         return {port["port"] for rule in rules for port in rule["ports"]}
 
     every_job = "tls.enabled=true,init.auth=true,backup.enabled=true,backup.claim=backups"
-    others = render("other", every_job)
+    others = render("other", f"{every_job},redis.enabled=true")
     expect("no NetworkPolicy by default", False, any(item["kind"] == "NetworkPolicy" for item in others))
     for sources, chosen in {"": {}, SOURCES: {"shop": {7400}, "prometheus": {7402}}}.items():
-        objects = render("annulus", f"{every_job},networkPolicy.enabled=true,{sources}")
-        [policy] = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
-        expect("no rule allows everyone", True, all(rule.get("from") and rule["ports"] for rule in policy["ingress"]))
+        objects = render("annulus", f"{every_job},redis.enabled=true,networkPolicy.enabled=true,{sources}")
+        [policy, gateways] = [item["spec"] for item in objects if item["kind"] == "NetworkPolicy"]
+        rules = rules_of(policy) + rules_of(gateways)
+        expect("no rule allows everyone", True, all(rule.get("from") and rule["ports"] for rule in rules))
         own = pod_labels(objects)
         expect("the policy protects the nodes", ["node"], [name for name in own if matches(policy, own[name])])
         pods = own | {f"other {name}": labels for name, labels in pod_labels(others).items()}
@@ -91,6 +100,21 @@ def check_network_policy() -> None:
         allowed = {name: ports for name, labels in pods.items() if (ports := open_ports(policy, labels))}
         expected = {name: {7400} for name in own} | {"node": {7400, 7401, 7402}} | chosen
         expect(f"the policy admits only {', '.join(expected)}", expected, allowed)
+        expect("a second one protects the gateways", ["redis"], [name for name in own if matches(gateways, own[name])])
+        allowed = {name: ports for name, labels in pods.items() if (ports := open_ports(gateways, labels))}
+        expect("it admits only the listed sources", {"shop": {6379}, "prometheus": {7402}} if chosen else {}, allowed)
+
+
+def check_gateway_isolation() -> None:
+    without, objects = (render("annulus", f"tls.enabled=true,{values}") for values in ("", "redis.enabled=true"))
+    added = {item["kind"]: item["spec"] for item in objects if item not in without}
+    expect("gateways are off by default, and change no other object", ["Deployment", "Service"], sorted(added))
+    pod = added["Deployment"]["template"]
+    selectors = [item["spec"]["selector"] for item in without if "selector" in item.get("spec", {})]
+    matching = [it for it in selectors if it.get("matchLabels", it).items() <= pod["metadata"]["labels"].items()]
+    expect("no selector of the nodes matches a gateway", [], matching)
+    secrets = [volume["secret"]["secretName"] for volume in pod["spec"]["volumes"]]
+    expect("a gateway mounts only its own Secret", ["annulus-redis-tls"], secrets)
 
 
 def check_manifests(released_chart: Path) -> None:
@@ -105,3 +129,4 @@ def check_manifests(released_chart: Path) -> None:
     for values, message in INVALID.items():
         expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
     check_network_policy()
+    check_gateway_isolation()
