@@ -28,6 +28,7 @@ pub mod cluster;
 pub mod command;
 mod event_log;
 mod faults;
+mod gateways;
 pub mod history;
 pub mod journal;
 pub mod load;

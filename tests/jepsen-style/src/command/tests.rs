@@ -57,6 +57,14 @@ fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
 }
 
 #[test]
+fn redis_runs_the_workloads_that_it_supports() {
+    let workloads = |line| options(&format!("{line} --via redis --program BINARY")).workloads;
+    assert_eq!(workloads("campaign"), [Kind::Register, Kind::Counter, Kind::Transfer]);
+    assert_eq!(workloads("run --workload all"), workloads("campaign"));
+    assert_eq!(workloads("run --workload bank"), [Kind::Transfer]);
+}
+
+#[test]
 fn scenarios_accept_all_their_flags() {
     for line in [
         "load --nodes 1 --seconds 1 --clients 1 --reads 0 --value-bytes 1",
@@ -102,6 +110,8 @@ fn errors_name_the_flag_and_the_remedy() {
         ("run --via python --python /missing", "cannot run /missing"),
         ("run --via python --python false", "pip install"),
         ("run --via python --clients 65", "at most 64"),
+        ("run --via redis --workload bank,lock", "bank and transfer; got lock"),
+        ("run --via redis --endpoints a:1", "local cluster"),
         ("run --secnds 1", "--secnds"),
         ("run --prefix a/", "--endpoints"),
         ("run --endpoints db", "host:port"),

@@ -45,6 +45,7 @@ Examples:
   annulus-harness campaign --minutes 10
   annulus-harness run --workload bank,lock --nemesis kill,partition --seconds 30
   annulus-harness campaign --via python --python .venv/bin/python
+  annulus-harness run --via redis --workload register,counter,bank
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move.
@@ -71,6 +72,8 @@ enum ViaName {
     Forwarded,
     /// The Python package, with its blocking and its asyncio API
     Python,
+    /// Two Redis gateways, for register, counter and transfer; bank runs transfer
+    Redis,
 }
 
 #[derive(Debug, Args)]
@@ -149,9 +152,14 @@ pub(super) struct RunArgs {
 impl RunArgs {
     pub(super) fn into_options(self, preset: Preset, reports: &Path) -> Result<Options> {
         let usage = |error| clap::Error::raw(ErrorKind::ValueValidation, format!("{error:#}\n"));
-        let via = self.via().map_err(usage)?;
         let is_campaign = preset == Preset::Campaign;
         let is_mixed = is_campaign || !self.endpoints.is_empty();
+        let via = self.via().map_err(usage)?;
+        let default_workloads = if is_mixed { all_workloads() } else { vec![Kind::Register] };
+        let mut workloads = self.workload.as_deref().map_or(default_workloads, Vec::from);
+        if self.via == ViaName::Redis {
+            workloads = redis_workloads(&workloads).map_err(usage)?;
+        }
         let target = if self.endpoints.is_empty() {
             let faults = Nemesis::parse_list(if is_campaign { CAMPAIGN_FAULTS } else { "kill" });
             let mut faults = faults.unwrap_or_default();
@@ -170,12 +178,11 @@ impl RunArgs {
                 keeps_keys: self.keep_keys,
             }))
         };
-        let default_workloads = if is_mixed { all_workloads() } else { vec![Kind::Register] };
         let seconds = self.seconds.or(self.minutes).unwrap_or(if is_campaign { 120 } else { 60 });
         Ok(Options {
             target,
             via,
-            workloads: self.workload.map_or(default_workloads, Vec::from),
+            workloads,
             shape: Shape {
                 clients: self.clients,
                 keys: self.keys,
@@ -203,6 +210,13 @@ impl RunArgs {
             (_, Some(_)) => bail!("--python needs --via python"),
             (ViaName::Routed, None) => Ok(Via::Routed),
             (ViaName::Forwarded, None) => Ok(Via::Forwarded),
+            (ViaName::Redis, None) => {
+                ensure!(
+                    self.endpoints.is_empty(),
+                    "--via redis needs a local cluster, and cannot be used with --endpoints"
+                );
+                Ok(Via::Redis)
+            }
         }
     }
 
@@ -238,6 +252,25 @@ impl RunArgs {
 
 fn all_workloads() -> Vec<Kind> {
     Kind::NAMES.map(|(_, kind)| kind).to_vec()
+}
+
+/// Returns the workloads to run through Redis gateways. `transfer` stands in for `bank`, which needs revisions.
+fn redis_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
+    let is_all = requested == all_workloads();
+    let mut kinds = Vec::new();
+    for &kind in requested {
+        let kind = if kind == Kind::Bank { Kind::Transfer } else { kind };
+        let is_supported = matches!(kind, Kind::Register | Kind::Counter | Kind::Transfer);
+        ensure!(
+            is_supported || is_all,
+            "--via redis supports the workloads register, counter, bank and transfer; got {}",
+            kind.name()
+        );
+        if is_supported && !kinds.contains(&kind) {
+            kinds.push(kind);
+        }
+    }
+    Ok(kinds)
 }
 
 fn workloads(list: &str) -> Result<Box<[Kind]>, String> {

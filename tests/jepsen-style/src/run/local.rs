@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep};
 use super::interrupts::{Interrupted, Interrupts};
 use super::options::{Local, Options};
 use super::session::Session;
-use super::via::{Callers, Credentials};
+use super::via::{Callers, Credentials, Via};
 use crate::cluster::{Cluster, Layout};
+use crate::gateways;
 use crate::nemesis::{self, Nemesis, Step, StepContext};
 use crate::report::{Fault, Report};
 
@@ -41,7 +42,8 @@ impl Local {
         let credentials = Credentials::default();
         let connecting = Box::pin(Callers::connect(options, &endpoints, &credentials, &own));
         let callers = interrupts.guard(connecting).await?;
-        let mut session = Session::open(options, own, "", &report.dir)?;
+        let prefix = if matches!(options.via, Via::Redis) { gateways::PREFIX } else { "" };
+        let mut session = Session::open(options, own, prefix, &report.dir)?;
         let driving = Box::pin(self.drive(options, &mut cluster, &mut session, &callers, report));
         let result = interrupts.guard(callers.guard(driving)).await;
         session.evaluate(report);
@@ -63,12 +65,20 @@ impl Local {
         callers: &Callers,
         report: &mut Report,
     ) -> Result<()> {
+        let (gateways, mut guards) = match options.via {
+            Via::Redis => gateways::start(cluster, &callers.failures).await?,
+            _ => Default::default(),
+        };
+        session.own.run.gateways.get_or_init(|| gateways);
         session.start(callers).await?;
         let missing =
             Box::pin(self.inject_faults(options.length, cluster, session, report)).await?;
         // Use a new client, which knows about any nodes that were added during the run.
         session.own.client = cluster.client().await?;
         session.finish().await?;
+        for (gateway, _) in &mut guards {
+            ensure!(gateway.is_running(), "{} has exited", gateway.name());
+        }
         let missing: Vec<&str> = missing.into_iter().map(Nemesis::name).collect();
         ensure!(
             missing.is_empty(),

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Mutex, mpsc};
 
 use super::options::Options;
-use crate::python::{Interpreter, Object};
+use crate::python::{Failures, Interpreter, Object};
 
 /// Ends the wait for a Python process that has failed. The others close within 3 s.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,6 +27,8 @@ pub enum Via {
     Forwarded,
     /// The Python package. Even clients use its blocking API, and odd ones asyncio. Every second pair only forwards.
     Python(Interpreter),
+    /// The `redis` crate. Even clients call one gateway, and odd ones another. Only for a local cluster.
+    Redis,
 }
 
 impl fmt::Display for Via {
@@ -37,6 +39,7 @@ impl fmt::Display for Via {
             Self::Python(Interpreter { program, version }) => {
                 write!(f, "python: annulus {version} in {}", program.display())
             }
+            Self::Redis => f.write_str("redis: two gateways"),
         }
     }
 }
@@ -66,6 +69,7 @@ impl fmt::Debug for Credentials {
 pub(super) struct Callers {
     /// The Rust client of each, and the Python client that makes the calls instead.
     pub(super) clients: Vec<(Client, Option<Arc<Object>>)>,
+    pub(super) failures: Failures,
     failed: Mutex<mpsc::Receiver<anyhow::Error>>,
 }
 
@@ -86,6 +90,7 @@ impl Callers {
             let builder = match &options.via {
                 Via::Routed => builder,
                 Via::Forwarded => builder.forwarding(),
+                Via::Redis => return Ok((own.clone(), None)),
                 Via::Python(python) => {
                     let mut arguments = Value::Object(credentials.python.clone());
                     arguments["endpoints"] = json!(endpoints);
@@ -99,17 +104,18 @@ impl Callers {
             anyhow::Ok((Box::pin(builder.connect()).await?, None))
         };
         let connecting = try_join_all((0..usize::try_from(options.shape.clients)?).map(connect));
-        let mut callers = Self { clients: Vec::new(), failed: Mutex::new(failed) };
+        let mut callers =
+            Self { clients: Vec::new(), failures: failures.clone(), failed: Mutex::new(failed) };
         callers.clients = callers.guard(connecting).await.context("cannot connect the clients")?;
         Ok(callers)
     }
 
-    /// Runs `work`, unless a Python process fails first.
+    /// Runs `work`, unless a Python process or a gateway fails first.
     pub(super) async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             result = work => result,
             Some(error) = async { self.failed.lock().await.recv().await } => {
-                Err(error.context("a Python client failed"))
+                Err(error.context("a client failed"))
             }
         }
     }

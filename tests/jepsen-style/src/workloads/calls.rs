@@ -34,6 +34,11 @@ impl Stored {
         Self { value: value.map(|it| String::from_utf8_lossy(it).into_owned()), version: version.0 }
     }
 
+    /// Converts a reply of a Redis gateway, which has no version.
+    fn unversioned(value: Option<&[u8]>) -> Self {
+        Self::new(value, Revision(0))
+    }
+
     /// Converts the results of Python, which has `None` for an absent key.
     pub(super) fn or_absent(found: Vec<Option<Self>>) -> Vec<Self> {
         found.into_iter().map(Option::unwrap_or_default).collect()
@@ -68,6 +73,10 @@ pub(super) fn lease_id(text: &str) -> Result<LeaseId, Error> {
 impl ClientContext {
     pub(super) async fn get(&self, name: &str) -> Result<Stored, Error> {
         let key = self.run.key(name);
+        if let Some(gateway) = self.gateway() {
+            let value: Option<Vec<u8>> = gateway.command(&self.random, "GET", &key, None).await?;
+            return Ok(Stored::unversioned(value.as_deref()));
+        }
         if let Some(python) = &self.python {
             return get_in_python(python, key, python::consistency(&Consistency::Linearizable))
                 .await;
@@ -77,6 +86,10 @@ impl ClientContext {
 
     /// Reads keys at one instant. Unlike the other calls, it takes keys that have the run's prefix.
     pub(super) async fn txn_get(&self, keys: Vec<String>) -> Result<Vec<Stored>, Error> {
+        if let Some(gateway) = self.gateway() {
+            let values = gateway.mget(&keys).await?;
+            return Ok(values.iter().map(|it| Stored::unversioned(it.as_deref())).collect());
+        }
         if let Some(python) = &self.python {
             return python.call("txn_get", json!({"keys": keys})).await.map(Stored::or_absent);
         }
@@ -84,8 +97,12 @@ impl ClientContext {
         Ok(found.iter().map(Stored::from).collect())
     }
 
-    /// Returns the new version.
+    /// Returns the new version, or 0 through a Redis gateway.
     pub(super) async fn put(&self, name: &str, value: String) -> Result<u64, Error> {
+        if let Some(gateway) = self.gateway() {
+            let key = self.run.key(name);
+            return gateway.command(&self.random, "SET", &key, Some(value)).await.map(|()| 0);
+        }
         self.put_under(name, value, None, None).await
     }
 
@@ -137,6 +154,9 @@ impl ClientContext {
     /// Deletes a key, if it has `version` or that is `None`.
     pub(super) async fn delete(&self, name: &str, version: Option<u64>) -> Result<(), Error> {
         let key = self.run.key(name);
+        if let (Some(gateway), None) = (self.gateway(), version) {
+            return gateway.command(&self.random, "DEL", &key, None).await;
+        }
         if let Some(python) = &self.python {
             return python.call("delete", json!({"key": key, "version": version})).await;
         }

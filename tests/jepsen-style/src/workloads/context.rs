@@ -1,8 +1,8 @@
 //! The interface of a workload, and the state that its clients share.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use annulus_client::{Client, Error, Found, MayHaveApplied};
@@ -10,6 +10,7 @@ use annulus_runtime::Random;
 use anyhow::{Context as _, Result};
 use futures_util::future::BoxFuture;
 
+use crate::gateways::Gateway;
 use crate::journal::{Completion, Timing};
 use crate::python::Object;
 
@@ -92,6 +93,12 @@ impl fmt::Display for Counts {
 }
 
 impl ClientContext {
+    /// The Redis gateway that takes the workloads' calls instead of `client`.
+    pub(super) fn gateway(&self) -> Option<&Gateway> {
+        let gateways = self.run.gateways.get()?;
+        gateways.get((self.process as usize).checked_rem(gateways.len())?)
+    }
+
     /// Pauses for the run's think time, and returns whether to send another operation.
     pub(super) async fn proceeds(&self) -> bool {
         if !self.run.think.is_zero() {
@@ -103,6 +110,8 @@ impl ClientContext {
 
 /// State shared by the clients of one run.
 pub struct Run {
+    /// The Redis gateways, if any. They are set before the clients start.
+    pub(crate) gateways: OnceLock<Vec<Gateway>>,
     prefix: String,
     think: Duration,
     stop: AtomicBool,
@@ -128,6 +137,7 @@ impl Run {
     #[must_use]
     pub fn under(prefix: &str, think: Duration) -> Self {
         Self {
+            gateways: OnceLock::new(),
             prefix: prefix.to_owned(),
             think,
             stop: AtomicBool::new(false),

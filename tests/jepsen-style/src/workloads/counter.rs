@@ -80,6 +80,9 @@ fn value_of(found: &Stored) -> Response {
 
 async fn add(ctx: &ClientContext, name: &str, amount: i64) -> Result<Response, Error> {
     let key = ctx.run.key(name);
+    if let Some(gateway) = ctx.gateway() {
+        return gateway.command(&ctx.random, "INCRBY", &key, Some(amount.to_string())).await;
+    }
     match &ctx.python {
         Some(python) => python.call("incr", json!({"key": key, "delta": amount})).await,
         None => Ok(ctx.client.incr(key, amount).deadline(ctx.shape.deadline).await?.sum()),

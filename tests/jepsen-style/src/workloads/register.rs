@@ -2,7 +2,7 @@
 //!
 //! Most reads go to the leader. Some are strict reads at a random node, which a follower serves from its own state
 //! after getting a read index from the leader (R1 d). Both kinds must fit the same order. Each value is written once,
-//! so a version identifies a value.
+//! so a version identifies a value. Redis has no versions, so a swap through a gateway compares the value itself.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -82,6 +82,10 @@ pub(crate) fn outcome_of(error: &Error) -> Outcome {
     }
 }
 
+fn key_of(number: u64) -> String {
+    format!("register-{number}")
+}
+
 struct Worker {
     ctx: ClientContext,
     recorder: Recorder,
@@ -100,7 +104,7 @@ impl Worker {
         };
         while self.ctx.proceeds().await {
             let number = random.below(self.ctx.shape.keys);
-            let key = format!("register-{number}");
+            let key = key_of(number);
             let index = usize::try_from(number).unwrap_or(0);
             let outcome = match (random.below(20), self.seen[index]) {
                 (0..6, _) => self.read(key, index, None).await,
@@ -134,9 +138,14 @@ impl Worker {
         outcome
     }
 
-    /// Reads at `node`. A client without a routing table reads at its endpoint instead.
+    /// Reads at `node`. A client without a routing table reads at its endpoint instead, and one of a Redis gateway
+    /// reads the key together with another.
     async fn read_strictly(&self, name: &str, node: NodeId) -> Result<Stored, Error> {
         let key = self.ctx.run.key(name);
+        if self.ctx.gateway().is_some() {
+            let other = self.ctx.run.key(key_of(self.ctx.random.below(self.ctx.shape.keys)));
+            return Ok(self.ctx.txn_get(vec![other, key]).await?.pop().unwrap_or_default());
+        }
         if let Some(python) = &self.ctx.python {
             return get_in_python(python, key, "strict".into()).await;
         }
@@ -152,12 +161,19 @@ impl Worker {
     async fn swap(&mut self, key: String, index: usize, from: u64, version: u64) -> Outcome {
         let to = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
-        let outcome = match self.ctx.cas(&key, Some(version), to.to_string(), None).await {
-            Ok(version) => {
+        let swapped = if let Some(gateway) = self.ctx.gateway() {
+            let swapped = gateway.swap(&self.ctx.random, &self.ctx.run.key(&key), from, to).await;
+            swapped.map(|has_swapped| has_swapped.then_some(0))
+        } else {
+            self.ctx.cas(&key, Some(version), to.to_string(), None).await.map(Some)
+        };
+        let outcome = match swapped {
+            Ok(Some(version)) => {
                 self.seen[index] = Some((to, version));
                 Outcome::Ok(Value::Swapped(true))
             }
-            Err(Error {
+            Ok(None)
+            | Err(Error {
                 kind: ErrorKind::PreconditionFailed { .. },
                 may_have_applied: MayHaveApplied::No,
                 ..

@@ -1,5 +1,5 @@
 //! Transfer workload: a bank with a tag per account. Clients move money with `txn` and `transact`, and audit all
-//! accounts with `txn_get`.
+//! accounts with `txn_get`. Through a Redis gateway, they use `EVAL`, `WATCH` with `MULTI`, and `MGET` instead.
 //!
 //! An account's prefix holds its balance, and the counter of each transfer from it. The counter's key describes the
 //! transfer, so a backup can be checked without the history.
@@ -189,13 +189,19 @@ async fn perform(
     call: Call,
     bug: Option<TransferBug>,
 ) -> Result<Response, Error> {
-    let has_moved = match call {
-        Call::Audit => {
+    let has_moved = match (call, ctx.gateway()) {
+        (Call::Audit, _) => {
             let found = ctx.txn_get(balance_keys(ctx)).await?;
             return Ok(Response::Balances(found.iter().filter_map(Stored::number).collect()));
         }
-        Call::Transact(transfer) => by_transact(ctx, transfer).await?,
-        Call::Txn(transfer) => match by_txn(ctx, transfer, bug).await {
+        (Call::Txn(transfer), Some(gateway)) => {
+            gateway.transfer_by_script(&keys_of(ctx, transfer), transfer.amount).await?
+        }
+        (Call::Transact(transfer), Some(gateway)) => {
+            gateway.transfer_by_watch(&keys_of(ctx, transfer), transfer.amount).await?
+        }
+        (Call::Transact(transfer), None) => by_transact(ctx, transfer).await?,
+        (Call::Txn(transfer), None) => match by_txn(ctx, transfer, bug).await {
             Err(error) if matches!(error.kind, ErrorKind::PreconditionFailed { .. }) => false,
             result => result.map(|()| true)?,
         },
