@@ -100,7 +100,7 @@ pub enum Action {
     /// Take part in a leader election, or observe it
     #[command(after_help = elect::HELP)]
     Elect(elect::Elect),
-    /// Load keys from a directory, a .jsonl or .csv file, or an etcd or Consul dump
+    /// Load keys from a directory, a .jsonl or .csv file, an etcd or Consul dump, or a running Redis
     #[command(after_help = import::HELP)]
     Import(import::Import),
     /// Save keys to a directory, a .jsonl or .csv file, or standard output

@@ -3,7 +3,8 @@
 //! Invariant (W4): every failure exit code except 4 promises that nothing was applied, and is used only if the error
 //! guarantees that. Both an unknown outcome and an applied change whose result was lost exit with 4, because a blind
 //! retry would be wrong in either case. Read-only commands cannot apply anything, so their errors pass through
-//! [`nothing_applied`] first.
+//! [`nothing_applied`] first. An import from Redis that skips keys has not failed: it prints its result, and exits
+//! with 1.
 //!
 //! If the error has an operation id, every format includes it. The one-line message also gives the `op status` command
 //! that resolves it.
@@ -25,7 +26,8 @@ pub fn exit_code(error: &Error) -> u8 {
         return exit::UNKNOWN;
     }
     if let Some((failure, _)) = StorageFailure::of(error) {
-        return if failure == StorageFailure::Denied { exit::DENIED } else { exit::UNAVAILABLE };
+        let is_denied = matches!(failure, StorageFailure::Denied | StorageFailure::RedisDenied);
+        return if is_denied { exit::DENIED } else { exit::UNAVAILABLE };
     }
     match error.kind {
         ErrorKind::BadRequest { ref field, .. } if field == "tls" => exit::DENIED,
@@ -252,8 +254,10 @@ fn document_with(error: &Error, message: String, details: impl Serialize) -> Str
     }
     let own = match StorageFailure::of(error) {
         Some((failure, message)) => {
-            let reason = (failure == StorageFailure::Unavailable).then_some(("reason", message));
-            let fields = [("source", "storage")].into_iter().chain(reason);
+            let has_reason =
+                matches!(failure, StorageFailure::Unavailable | StorageFailure::RedisUnavailable);
+            let reason = has_reason.then_some(("reason", message));
+            let fields = [("source", failure.source())].into_iter().chain(reason);
             fields.map(|(name, value)| (name.to_owned(), value.into())).collect()
         }
         None => kind_fields(&error.kind),

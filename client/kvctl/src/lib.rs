@@ -37,6 +37,8 @@ mod values;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 
+use annulus_transfer::files::without_secrets;
+use annulus_transfer::import::redis;
 use clap::CommandFactory;
 
 pub use annulus_text::spelling::nearest;
@@ -78,7 +80,15 @@ async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answ
         }
         Err(error) => {
             let suggestion = suggest::suggestion(&command(), &error, args);
-            return errors::arguments(&error, suggestion, asks_for_json(args));
+            let mut answer = errors::arguments(&error, suggestion, asks_for_json(args));
+            // The message may quote a misplaced URL.
+            for url in args.iter().filter_map(|it| it.to_str()).filter(|it| redis::is_url(it)) {
+                let escaped = format!("{url:?}");
+                for form in [url, escaped.trim_matches('"')] {
+                    answer.err = answer.err.replace(form, &without_secrets(url));
+                }
+            }
+            return answer;
         }
     };
     let default = if terminal { Format::Table } else { Format::Json };

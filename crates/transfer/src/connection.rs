@@ -39,3 +39,13 @@ pub fn may_write(grants: &[PrefixGrant], key: &[u8], is_conditional: bool) -> bo
     grants.iter().any(|grant| grant.write && key.starts_with(&grant.prefix))
         && (!is_conditional || may_read(grants, key))
 }
+
+/// Selects the cryptography for TLS connections to S3 and Redis.
+pub fn install_tls_provider() {
+    // This fails only if a provider is already installed.
+    #[expect(
+        deprecated,
+        reason = "ring is the provider in this build; it lacks post-quantum key exchange"
+    )]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}

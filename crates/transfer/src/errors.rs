@@ -9,13 +9,15 @@ use std::path::Path;
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
 
-/// A failure of a local disk or an S3 bucket.
+/// A failure of a local disk, an S3 bucket, or the Redis server that an import reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StorageFailure {
     Full,
     Unavailable,
     Denied,
+    RedisUnavailable,
+    RedisDenied,
 }
 
 impl StorageFailure {
@@ -26,7 +28,14 @@ impl StorageFailure {
     /// Returns the class and the message of `error` if it is a storage failure.
     pub fn of(error: &Error) -> Option<(Self, &str)> {
         let ErrorKind::BadRequest { field, message } = &error.kind else { return None };
-        let mut all = [Self::Full, Self::Unavailable, Self::Denied].into_iter();
+        let mut all = [
+            Self::Full,
+            Self::Unavailable,
+            Self::Denied,
+            Self::RedisUnavailable,
+            Self::RedisDenied,
+        ]
+        .into_iter();
         Some((all.find(|failure| failure.field() == field)?, message))
     }
 
@@ -35,6 +44,16 @@ impl StorageFailure {
             Self::Full => "storage is full",
             Self::Unavailable => "storage is unavailable",
             Self::Denied => "storage denies access",
+            Self::RedisUnavailable => "source is unavailable",
+            Self::RedisDenied => "source denies access",
+        }
+    }
+
+    /// What failed, for the `source` of a JSON error.
+    pub fn source(self) -> &'static str {
+        match self {
+            Self::Full | Self::Unavailable | Self::Denied => "storage",
+            Self::RedisUnavailable | Self::RedisDenied => "redis",
         }
     }
 
@@ -42,8 +61,10 @@ impl StorageFailure {
     pub fn kind_name(self) -> &'static str {
         match self {
             Self::Full => ErrorKind::DiskFull.name(),
-            Self::Unavailable => ErrorKind::NotReady { reason: String::new() }.name(),
-            Self::Denied => ErrorKind::Forbidden.name(),
+            Self::Unavailable | Self::RedisUnavailable => {
+                ErrorKind::NotReady { reason: String::new() }.name()
+            }
+            Self::Denied | Self::RedisDenied => ErrorKind::Forbidden.name(),
         }
     }
 
@@ -52,6 +73,12 @@ impl StorageFailure {
             Self::Full => "free space there or raise its quota, or use another destination",
             Self::Unavailable => "try again once the storage is available",
             Self::Denied => "check the permissions of that path",
+            Self::RedisUnavailable => {
+                "check the server and its URL, which starts with rediss:// for TLS"
+            }
+            Self::RedisDenied => {
+                "check the password in the URL or REDISCLI_AUTH, the user's ACL, and for TLS the CA in SSL_CERT_FILE"
+            }
         }
     }
 }

@@ -72,7 +72,7 @@ pub fn check_local(field: &str, path: &Path) -> Result<(), Error> {
 }
 
 /// Cuts a URL down to its scheme if it may contain a password or a signature.
-pub(crate) fn without_secrets(url: &str) -> String {
+pub fn without_secrets(url: &str) -> String {
     match url.split_once(':') {
         Some((scheme, rest)) if rest.contains(['@', '?']) => format!("{scheme}://..."),
         _ => url.to_owned(),

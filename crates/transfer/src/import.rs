@@ -10,6 +10,8 @@
 //! - Memory use does not depend on the size of the input.
 //!
 //! A failed or killed import leaves its checkpoint, and the same import resumes from there.
+//!
+//! A running Redis is read only once, so [`redis`] has its own entry point and rules.
 
 #![expect(clippy::disallowed_methods, reason = "the user's files are never simulated")]
 
@@ -22,11 +24,13 @@ mod failure;
 mod json_file;
 mod load;
 mod neighbours;
+pub mod redis;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;
 mod text;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,6 +106,12 @@ pub struct Report {
     /// With `if_absent`, the number of records whose key existed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub existing: Option<u64>,
+    /// From Redis, the number of keys that expired or were deleted before they could be copied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expired: Option<u64>,
+    /// From Redis, the `skipped` keys by their type, or by the limit that they exceed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub skipped_by_reason: Option<BTreeMap<String, redis::Skipped>>,
     pub dry_run: bool,
     pub notes: Vec<String>,
 }
@@ -160,6 +170,8 @@ fn report(options: &Options, mut summary: Summary, resumed: u64, done: Option<Pr
         resumed,
         skipped: summary.notes.skipped,
         existing: conditional.map(|done| summary.records.saturating_sub(done.created)),
+        expired: None,
+        skipped_by_reason: None,
         dry_run: options.dry_run,
         notes: summary.notes.lines(),
     }

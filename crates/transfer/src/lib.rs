@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`backup`] | [`backup::take`], [`backup::list`], [`backup::verify()`] and [`backup::PrunePlan`] |
 //! | [`restore`] | [`restore::Plan`] |
-//! | [`import`] | [`import::run`] |
+//! | [`import`] | [`import::run`] and [`import::redis::run`] |
 //! | [`export`] | [`export::run`] |
 //!
 //! Every operation starts from a value that has checked the local side, such as a [`backup::Dest`], so a wrong path

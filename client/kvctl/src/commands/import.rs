@@ -1,15 +1,17 @@
-//! `import`: loads a directory, a JSON or CSV file, or an etcd or Consul dump.
+//! `import`: loads a directory, a JSON or CSV file, an etcd or Consul dump, or the keys of a running Redis.
 
 use std::path::PathBuf;
 
 use annulus_client::{Error, ErrorKind};
 use annulus_transfer::import::{
     self as library, Column, Delimiter, Encoding, Input, Options, Report, Source, parse_column,
-    parse_delimiter, parse_encoding,
+    parse_delimiter, parse_encoding, redis,
 };
+use annulus_transfer::{CopyError, StorageFailure};
 use clap::{Args, ValueEnum};
 
 use crate::context::Context;
+use crate::exit;
 use crate::output::{Answer, Format};
 use crate::progress::observer;
 use crate::transfer::{connect, failed, summary_line, with_notes};
@@ -20,26 +22,33 @@ PATH is one of:
   JSON lines   {\"key\": \"user:1\", \"value\": \"Ada\", \"ttl\": \"1h\"} on each line; ttl is optional
   a CSV file   with a header that names the columns key, value and optionally ttl
   a dump       from `etcdctl get --prefix \"\" -w json` or `consul kv export`
+  a Redis URL  redis://[USER:PASSWORD@]HOST[:PORT][/DB], or rediss:// for TLS
 Use key_base64 and value_base64 in place of key and value for binary data. A file may be compressed with gzip.
 With - as PATH, standard input is copied to a temporary file in TMPDIR and then imported.
 
 An exported file holds whole keys, so import it without --prefix.
 
-The whole input is validated before the first write. Existing keys are overwritten, and the last record of a
+A file or directory is validated before the first write. Existing keys are overwritten, and the last record of a
 repeated key wins. With --if-absent, existing keys stay, and the first record wins. Run an interrupted import again
 to resume it. --timeout applies to each write. The import slows down under a rate limit.
+
+From Redis, string keys are copied with their TTLs to redis/DB/, where `annulus redis` finds them. Without /DB, all
+databases are copied. The password may also be in REDISCLI_AUTH, and a private CA in SSL_CERT_FILE. Other types and
+oversized keys are skipped and reported, and the exit code is then 1. Of the import options, only --if-absent and
+--dry-run apply, and an interrupted import starts over.
 
 Examples:
   kvctl import users.csv --prefix user:
   kvctl import ./site --prefix www/
   kvctl import etcd.json
+  kvctl import redis://cache:6379/0 --dry-run
   kvctl import people.csv.gz --key-column email --value-column name --dry-run
   kvctl export - | kvctl import - --if-absent --endpoints other:7400";
 
 #[derive(Debug, Args)]
 #[expect(clippy::struct_excessive_bools, reason = "each one is a flag")]
 pub struct Import {
-    /// Directory or file to read, or - for standard input
+    /// Directory or file to read, - for standard input, or the URL of a Redis server
     #[arg(value_name = "PATH")]
     path: PathBuf,
     /// Add this prefix to every key
@@ -120,14 +129,35 @@ impl Import {
         source.csv.delimiter = self.csv.delimiter;
         Ok(source)
     }
+
+    /// The first option in use that applies only to files and directories.
+    fn file_option(&self) -> Option<&'static str> {
+        let options = [
+            ("prefix", self.prefix.is_some()),
+            ("format", self.format.is_some()),
+            ("encoding", self.encoding.is_some()),
+            ("files-from", self.files_from.is_some()),
+            ("key-column", self.csv.key_column.is_some()),
+            ("value-column", self.csv.value_column.is_some()),
+            ("ttl-column", self.csv.ttl_column.is_some()),
+            ("no-header", self.csv.no_header),
+            ("delimiter", self.csv.delimiter.is_some()),
+            ("skip-large", self.skip_large),
+            ("restart", self.restart),
+        ];
+        options.into_iter().find_map(|(name, is_used)| is_used.then_some(name))
+    }
 }
 
 pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
-    let source = args.source(context)?;
     let mut options = Options::default();
     options.if_absent = args.if_absent;
     options.dry_run = args.dry_run;
     options.restart = args.restart;
+    if redis::is_url(&args.path.to_string_lossy()) {
+        return Box::pin(from_redis(context, args, &options)).await;
+    }
+    let source = args.source(context)?;
     // A pipe delivers its content only once, so a wrong endpoint must fail before it is read.
     let early = if source.is_stdin() { Some(connect(context).await?) } else { None };
     let input = Input::open(source, observer()).await?;
@@ -137,15 +167,36 @@ pub async fn import(context: &Context, args: &Import) -> Result<Answer, Error> {
     };
     match Box::pin(library::run(&connection, &input, &options)).await {
         Ok(report) => Ok(answer(context.format, &report)),
-        Err(error) => {
-            let hint = match error.cause.kind {
-                ErrorKind::BadRequest { .. } => "check the input",
-                ErrorKind::Unauthenticated | ErrorKind::Forbidden => "check `kvctl auth whoami`",
-                _ => "check `kvctl status`",
-            };
-            failed(context, error, hint)
-        }
+        Err(error) => stopped(context, error),
     }
+}
+
+async fn from_redis(context: &Context, args: &Import, options: &Options) -> Result<Answer, Error> {
+    if let Some(name) = args.file_option() {
+        return Err(Error::bad_request(name, format!("--{name} does not apply to a Redis source")));
+    }
+    let (url, password) = (args.path.to_string_lossy(), std::env::var("REDISCLI_AUTH").ok());
+    let server = redis::Server::open(&url, password.as_deref(), context.limit).await?;
+    let connection = connect(context).await?;
+    match Box::pin(redis::run(&connection, server, options, &*observer())).await {
+        Ok(report) => {
+            let code = if report.skipped == 0 { exit::DONE } else { exit::NO };
+            Ok(Answer { code, ..answer(context.format, &report) })
+        }
+        Err(error) => stopped(context, error),
+    }
+}
+
+fn stopped(context: &Context, error: CopyError) -> Result<Answer, Error> {
+    let hint = match (StorageFailure::of(&error.cause), &error.cause.kind) {
+        (Some((StorageFailure::RedisUnavailable | StorageFailure::RedisDenied, _)), _) => {
+            "check the Redis server"
+        }
+        (_, ErrorKind::BadRequest { .. }) => "check the input",
+        (_, ErrorKind::Unauthenticated | ErrorKind::Forbidden) => "check `kvctl auth whoami`",
+        _ => "check `kvctl status`",
+    };
+    failed(context, error, hint)
 }
 
 fn answer(format: Format, view: &Report) -> Answer {
@@ -153,6 +204,9 @@ fn answer(format: Format, view: &Report) -> Answer {
     let mut parts =
         vec![summary_line(verb, view.imported, view.bytes, view.resumed).trim_end().to_owned()];
     parts.extend(view.existing.map(|count| format!("{count} already existed")));
+    parts.extend(
+        view.expired.filter(|count| *count > 0).map(|count| format!("{count} expired or deleted")),
+    );
     parts.extend((view.skipped > 0).then(|| format!("{} skipped", view.skipped)));
     with_notes(Answer::one(format, view, |_| parts.join(", ") + "\n"), format, &view.notes)
 }

@@ -51,7 +51,7 @@ pub struct Progress {
 }
 
 /// The shard and the new version of a written key.
-type Stored = (ShardId, Revision);
+pub type Stored = (ShardId, Revision);
 
 /// The calls of an import. Each one has its own deadline, within which it retries.
 pub trait Store {

@@ -213,7 +213,7 @@ pub fn explain(what: &str, error: &object_store::Error, has_answered: bool) -> E
         None => "; check the bucket name, AWS_ENDPOINT_URL and AWS_REGION",
         Some(StorageFailure::Denied) => "; check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         Some(StorageFailure::Unavailable) if !has_answered => "; check AWS_ENDPOINT_URL",
-        Some(StorageFailure::Unavailable | StorageFailure::Full) => "",
+        Some(_) => "",
     };
     let message = format!("{what}: {cause}{hint}");
     match failure {

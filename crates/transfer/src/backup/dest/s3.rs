@@ -12,6 +12,7 @@ use annulus_client::Error;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 
+use crate::connection::install_tls_provider;
 use crate::files::read_file;
 
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
@@ -31,12 +32,7 @@ pub async fn settings(
     let variables = variables();
     check(&variables, bucket, use_role).map_err(invalid)?;
     let endpoint = endpoint(&variables).map_err(invalid)?;
-    // This fails only if a provider is already installed.
-    #[expect(
-        deprecated,
-        reason = "ring is the provider in this build; it lacks post-quantum key exchange"
-    )]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_tls_provider();
     let mut options = ClientOptions::new()
         .with_connect_timeout(timeout)
         .with_timeout_disabled()
