@@ -16,7 +16,7 @@ use anyhow::Context as _;
 
 use crate::config::{Config, Flags, RestartCheck};
 use crate::statefulset::{Goal, Step, shrink};
-use crate::{allocator, certs, debug, demo, dev, init, logs, stderr, traces};
+use crate::{allocator, certs, debug, demo, dev, init, logs, redis, stderr, traces};
 
 /// Set by `build.rs`.
 const COMMIT: &str = env!("ANNULUS_BUILD_COMMIT");
@@ -38,6 +38,8 @@ enum Command {
     Init(init::InitArgs),
     /// Run a local cluster for development
     Dev(dev::DevArgs),
+    /// Serve Redis clients from a cluster
+    Redis(redis::RedisArgs),
     /// Create a CA, and issue node and client certificates
     Certs(certs::CertsArgs),
     /// Run a self-checking tour on a temporary cluster
@@ -170,6 +172,13 @@ pub fn main() -> ExitCode {
         },
         Command::Init(args) => block_on(init::run(args)),
         Command::Dev(args) => block_on(dev::run(args)),
+        Command::Redis(args) => {
+            logs::init(args.log_format, None);
+            let open_files = raise_file_limit();
+            let code = block_on(redis::run(args, open_files));
+            stderr::flush();
+            code
+        }
         Command::Certs(args) => ExitCode::from(certs::run(&args)),
         Command::Demo(args) => block_on(demo::run(args)),
         Command::Kvctl { args } => {
@@ -197,7 +206,7 @@ fn run_node(flags: Flags) -> ExitCode {
         Err(code) => return code,
     };
     allocator::tune(config.memory.budget().0);
-    logs::init(config.log_format, NodeId(config.node_id));
+    logs::init(config.log_format, Some(NodeId(config.node_id)));
     let code = traces::during(config.node_id, || block_on(start(config, flags)));
     stderr::flush();
     code
@@ -266,7 +275,8 @@ fn raised_soft_limit(limit: Rlimit, cap: Option<u64>) -> Option<u64> {
 }
 
 /// Raises the open file limit as far as permitted, because each client connection needs a file descriptor.
-fn raise_file_limit() {
+/// Returns the new limit, if there is one.
+fn raise_file_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: raised_soft_limit(limit, MAX_FILES_REQUESTED), ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
@@ -280,6 +290,7 @@ fn raise_file_limit() {
                 -Hn or LimitNOFILE"
         );
     }
+    getrlimit(Resource::Nofile).current
 }
 
 async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {

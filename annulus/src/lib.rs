@@ -17,6 +17,7 @@ pub mod demo;
 pub mod dev;
 pub mod init;
 pub mod logs;
+mod redis;
 mod statefulset;
 mod stderr;
 mod traces;

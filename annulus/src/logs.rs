@@ -1,4 +1,4 @@
-//! A node's log: text or JSON lines on a non-blocking stderr, each with the node's id.
+//! A server's log: text or JSON lines on a non-blocking stderr. A node adds its id to each.
 //!
 //! It includes panics, and the warnings and errors that the storage engines report through the `log` crate.
 
@@ -19,7 +19,7 @@ use crate::config::LogFormat;
 use crate::stderr;
 
 /// Initialises logging. Later calls have no effect.
-pub fn init(format: LogFormat, node: NodeId) {
+pub fn init(format: LogFormat, node: Option<NodeId>) {
     // Filter openraft, which logs each chunk of replayed log entries and each lost heartbeat.
     let targets = Targets::new()
         .with_default(Level::INFO)
@@ -64,7 +64,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
 
 /// Adds the node id to every line. A span would miss the tasks and threads that libraries start.
 struct WithNodeId<F> {
-    node: NodeId,
+    node: Option<NodeId>,
     lines: F,
 }
 
@@ -91,9 +91,10 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        let Some(node) = self.node else { return self.lines.format_event(context, writer, event) };
         let mut line = String::new();
         self.lines.format_event(context, Writer::new(&mut line), event)?;
-        writer.write_str(&with_node(&line, self.node))
+        writer.write_str(&with_node(&line, node))
     }
 }
 
@@ -108,7 +109,7 @@ mod tests {
         const CHILD: &str = "LOGS_TEST_CHILD";
         const LINES: usize = 1_000;
         if std::env::var_os(CHILD).is_some() {
-            init(LogFormat::Json, NodeId(3));
+            init(LogFormat::Json, Some(NodeId(3)));
             let blocked = std::io::stderr().lock();
             (0..LINES).for_each(|line| tracing::info!(line));
             drop(blocked);

@@ -40,6 +40,7 @@ mod once;
 mod pipeline;
 mod policy;
 mod recover;
+mod redis;
 mod restore;
 mod scan;
 mod shop;

@@ -11,6 +11,7 @@ mod merge;
 mod page_token;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -65,6 +66,7 @@ impl Client {
             delimiter: Bytes::new(),
             limit: u64::MAX,
             page_token: Bytes::new(),
+            slices: 0..MICRO_SLICES,
         }
     }
 }
@@ -146,6 +148,11 @@ struct Partition {
 }
 
 impl Partition {
+    fn clip(self, to: &Range<u32>) -> Option<Self> {
+        let (first, end) = (self.first.max(to.start), to.end.min(self.first + self.slices));
+        (first < end).then(|| Self { first, slices: end - first })
+    }
+
     fn request(self, range: &KeyRange) -> v1::ScanSlicesRequest {
         let token = Token::of_micro_slice(self.first as u16).0;
         let range = Some(range.into());
@@ -202,6 +209,7 @@ pub struct Scan {
     delimiter: Bytes,
     limit: u64,
     page_token: Bytes,
+    slices: Range<u32>,
 }
 
 impl Scan {
@@ -236,6 +244,12 @@ impl Scan {
     /// does not expire. The range, order and delimiter must be the same.
     pub fn page_token(self, page_token: impl Into<Bytes>) -> Self {
         Self { page_token: page_token.into(), ..self }
+    }
+
+    /// Reads only these micro-slices. A forwarding client ignores this. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn slices(self, slices: Range<u32>) -> Self {
+        Self { slices, ..self }
     }
 
     /// Sets the read consistency, which applies to each shard separately. Defaults to [`Consistency::Linearizable`], or
@@ -304,6 +318,7 @@ impl Scan {
     async fn start(self) -> Result<Pager, Error> {
         let order = self.order()?;
         let partitions = self.source.partitions(SCAN_SLICES.into()).await?;
+        let partitions: Vec<_> = partitions.iter().filter_map(|it| it.clip(&self.slices)).collect();
         let query = page_token::query_hash(&self.source.range, order, &self.delimiter, &partitions);
         let last = page_token::decode(&self.page_token, query)?;
         let merge = Merge::new(&partitions, &self.source.range, order, last.as_ref());

@@ -72,6 +72,10 @@ const EDGES: &[(&str, Allowed)] = &[
     ("annulus-text", Allowed::Only(&["annulus-types"])),
     ("annulus-load", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-client"])),
     (
+        "annulus-redis",
+        Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-client", "annulus-tls"]),
+    ),
+    (
         "annulus-transfer",
         Allowed::Only(&[
             "annulus-types",
@@ -159,6 +163,7 @@ const NEVER_USED: &[&str] = &["annulus-sim", "annulus-xtask"];
 /// Pairs of an external crate (with its `name-*` subcrates) and the only package that may depend on it.
 const CONFINED: &[(&str, &str)] = &[
     ("openraft", "annulus-raft"),
+    ("mlua", "annulus-redis"),
     ("fjall", "annulus-engine"),
     ("lsm-tree", "annulus-engine"),
     ("sled", "annulus-engine"),

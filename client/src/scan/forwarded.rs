@@ -22,7 +22,16 @@ impl Client {
         let v1::ScanRequest { reverse, unordered, keys_only, delimiter, page_token, .. } = request;
         let source = self.source_for(request.header, request.range, deadline)?;
         let limit = if request.limit == 0 { u64::MAX } else { request.limit.into() };
-        let scan = Scan { source, reverse, unordered, keys_only, delimiter, limit, page_token };
+        let scan = Scan {
+            slices: 0..annulus_types::token::MICRO_SLICES,
+            source,
+            reverse,
+            unordered,
+            keys_only,
+            delimiter,
+            limit,
+            page_token,
+        };
         let (entries, token, receipts) = scan.start().await?.next_page().await?;
         let receipts = receipts.iter().map(Into::into).collect();
         Ok(v1::ScanReply { entries, next_page_token: token.unwrap_or_default(), receipts })

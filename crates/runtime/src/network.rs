@@ -49,6 +49,9 @@ struct RealListener {
     is_exhausted: AtomicBool,
 }
 
+/// An accepted connection is probed after this long, so that a peer that has vanished does not hold it forever.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
+
 /// The delay before retrying an accept that failed for lack of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -78,6 +81,8 @@ impl Listener for RealListener {
                 self.is_exhausted.store(false, Ordering::Relaxed);
                 // Frames are written in one piece, so Nagle's algorithm would only add latency.
                 stream.set_nodelay(true)?;
+                let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
+                socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
                 return Ok((Box::new(stream) as Stream, peer));
             }
         })

@@ -3,6 +3,7 @@
 //!
 //! - [`ClientTls`] verifies nodes, and may present a client certificate.
 //! - [`NodeTls`] accepts connections on the three ports, dials other nodes, and reloads its files.
+//! - [`ServerTls`] accepts connections for a server that is not a node.
 //! - [`issue`] creates a CA and certificates.
 //!
 //! Invariants:
@@ -20,6 +21,7 @@ pub mod issue;
 mod node;
 mod pem;
 mod refuse;
+mod server;
 mod stream;
 mod trust;
 
@@ -28,6 +30,7 @@ pub use client::ClientTls;
 pub use error::{TlsError, handshake_failure};
 pub use node::{NodeTls, NodeTlsOptions, Port, RejectedFiles, TlsMode};
 pub use refuse::{TLS_REQUIRED, TLS_REQUIRED_HEADER};
+pub use server::ServerTls;
 pub use trust::{Remote, matches_name};
 
 #[cfg(test)]

@@ -37,11 +37,11 @@ use crate::trust::{Remote, expires_at_ms, unix_time};
 use crate::{dial, refuse, stream};
 
 /// A change takes two polls to apply.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The first byte of a TLS handshake record. No HTTP request starts with it.
-const HANDSHAKE_RECORD: u8 = 0x16;
+pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The phases of turning TLS on. A node may enter a phase once all nodes have reached the one before.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,283 @@
+//! The Redis gateway on a real cluster: its limits, ordering and life cycle. `tests/interop/redis_gateway.py` compares
+//! its replies with Valkey's.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{Shutdown, TcpStream};
+use std::thread;
+
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::{PortBlock, Process, wait_until};
+
+use crate::support::{connect, program, start_with_shards};
+
+struct Gateway {
+    process: Process,
+    addr: String,
+    http: String,
+    _ports: PortBlock,
+}
+
+impl Gateway {
+    async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
+        let ports = PortBlock::reserve(1).unwrap();
+        let [addr, http] = [ports.client(1), ports.http(1)].map(|port| format!("127.0.0.1:{port}"));
+        let endpoints = cluster.endpoints().join(",");
+        let line =
+            format!("redis --listen {addr} --http-listen {http} --endpoints {endpoints} {flags}");
+        let process =
+            Process::spawn(name, program(), line.split_whitespace(), cluster.path()).unwrap();
+        let gateway = Self { process, addr, http, _ports: ports };
+        gateway.wait_for("/readyz", "200 OK").await;
+        gateway
+    }
+
+    async fn wait_for(&self, path: &str, expected: &str) {
+        let get = || -> std::io::Result<String> {
+            let mut stream = TcpStream::connect(&self.http)?;
+            stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+            std::io::read_to_string(stream)
+        };
+        wait_until(expected, READY, || async { get().is_ok_and(|page| page.contains(expected)) })
+            .await
+            .unwrap();
+    }
+
+    fn connect(&self) -> Connection {
+        let stream = TcpStream::connect(&self.addr).unwrap();
+        stream.set_read_timeout(Some(READY)).unwrap();
+        Connection(BufReader::new(stream))
+    }
+}
+
+struct Connection(BufReader<TcpStream>);
+
+impl Connection {
+    fn send<'a>(&mut self, args: impl IntoIterator<Item = &'a str>) {
+        let args: Vec<_> =
+            args.into_iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
+        self.0
+            .get_mut()
+            .write_all(format!("*{}\r\n{}", args.len(), args.concat()).as_bytes())
+            .unwrap();
+    }
+
+    /// The next reply without its framing, with spaces between the elements of an array.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        match line.trim_end().split_at_checked(1) {
+            None => "closed".to_owned(),
+            Some(("$" | "*", "-1")) => "nil".to_owned(),
+            Some(("*", count)) => {
+                Vec::from_iter((0..count.parse().unwrap()).map(|_: u32| self.reply())).join(" ")
+            }
+            Some(("$", length)) => {
+                let text = self.0.by_ref().take(length.parse::<u64>().unwrap() + 2);
+                std::io::read_to_string(text).unwrap().trim_end().to_owned()
+            }
+            Some((_, text)) => text.to_owned(),
+        }
+    }
+
+    /// Pipelines the commands between semicolons, and returns the replies in the same form.
+    fn run(&mut self, commands: &str) -> String {
+        commands.split("; ").for_each(|command| self.send(command.split(' ')));
+        Vec::from_iter(commands.split("; ").map(|_| self.reply())).join("; ")
+    }
+
+    fn eval(&mut self, script: &str) -> String {
+        self.send(["eval", script, "1", "scripted"]);
+        self.reply()
+    }
+
+    #[track_caller]
+    fn expect(&mut self, commands: &str, part: &str) {
+        let replies = self.run(commands);
+        assert!(replies.contains(part), "expected {part:?} in {replies:.300}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateways_keep_their_guarantees_and_limits() {
+    let mut cluster = start_with_shards("redis", &Layout::default(), 8).await;
+    let mut first = Gateway::start(&cluster, "gateway-1", "").await;
+    let second = Gateway::start(&cluster, "gateway-2", "").await;
+
+    first.connect().expect("select 12; set name Ada", "OK; OK");
+    assert_eq!(connect(&cluster).await.get("redis/12/name").await.unwrap().value.unwrap(), "Ada");
+    pipelines_keep_the_order_of_each_key(&first);
+    increments_of_every_kind_count_once([&first, &second]);
+    scan_finds_each_key_once_on_any_gateway([&first, &second]);
+    limits_change_nothing(&first);
+    scripts_are_confined(&first);
+
+    let small = Gateway::start(&cluster, "gateway-3", "--max-connections 1").await;
+    let mut admitted = small.connect();
+    admitted.expect("ping", "PONG");
+    assert_eq!(small.connect().reply(), "ERR max number of clients reached");
+    small
+        .wait_for(
+            "/metrics",
+            "annulus_redis_closed_connections_total{reason=\"max_connections\"} 1",
+        )
+        .await;
+
+    let mut idle = first.connect();
+    idle.expect("ping", "PONG");
+    assert!(first.process.stop(READY).await.unwrap().success());
+    assert_eq!(idle.reply(), "closed");
+
+    cluster.kill_all().unwrap();
+    admitted.expect("get name", "TRYAGAIN");
+    small.wait_for("/readyz", "503").await;
+    small.wait_for("/healthz", "200 OK").await;
+}
+
+fn pipelines_keep_the_order_of_each_key(gateway: &Gateway) {
+    let round = "set a 1; incr a; mset a 5 b 6; getdel b; rename a b; mget a b; del a b";
+    let expected = "OK; 2; OK; 6; OK; nil 5; 1";
+    assert_eq!(gateway.connect().run(&[round; 30].join("; ")), [expected; 30].join("; "));
+
+    let mut leaving = gateway.connect();
+    (0..50).for_each(|_| leaving.send(["incr", "left"]));
+    leaving.0.get_ref().shutdown(Shutdown::Write).unwrap();
+    assert!(std::io::read_to_string(leaving.0).unwrap().ends_with(":50\r\n"));
+}
+
+fn increments_of_every_kind_count_once(gateways: [&Gateway; 2]) {
+    let ways =
+        ["incr hot", "multi; incr hot; exec", "eval return(redis.call('incr',KEYS[1])) 1 hot"];
+    let count = |index: usize| {
+        let mut connection = gateways[index % 2].connect();
+        let replies = std::iter::repeat_with(|| connection.run(ways[index % 3]));
+        let sums = replies.filter(|reply| !reply.contains("TRYAGAIN")).take(20);
+        Vec::from_iter(
+            sums.map(|reply| reply.rsplit(' ').next().unwrap().parse::<u32>().expect(&reply)),
+        )
+    };
+    let sums = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..12).map(|index| scope.spawn(move || count(index))));
+        BTreeSet::from_iter(threads.into_iter().flat_map(|thread| thread.join().unwrap()))
+    });
+    assert_eq!(sums, BTreeSet::from_iter(1..=240));
+}
+
+fn scan_finds_each_key_once_on_any_gateway(gateways: [&Gateway; 2]) {
+    let mut connections = gateways.map(Gateway::connect);
+    connections.iter_mut().for_each(|connection| connection.expect("select 3", "OK"));
+    // The tagged keys share a micro-slice, which takes several replies.
+    let mut keys =
+        Vec::from_iter((0..2_300).map(|n| format!("{}{n}", if n < 2_100 { "{tag}" } else { "" })));
+    for chunk in keys.chunks(300) {
+        connections[0].expect(&format!("mset {} v", chunk.join(" v ")), "OK");
+    }
+    let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
+    for turn in 0.. {
+        let reply = connections[turn % 2].run(&format!("scan {cursor} count 50"));
+        let mut words = reply.split_whitespace().map(str::to_owned);
+        cursor = words.next().unwrap();
+        assert!(words.clone().count() <= 1_000);
+        found.extend(words);
+        if cursor == "0" {
+            break;
+        }
+    }
+    keys.sort();
+    found.sort();
+    assert_eq!(found, keys);
+    connections[0].expect("dbsize; flushdb; dbsize; select 12; get name", "2300; OK; 0; OK; Ada");
+}
+
+fn limits_change_nothing(gateway: &Gateway) {
+    let mut connection = gateway.connect();
+    let (largest, keys) =
+        ("v".repeat(1 << 20), Vec::from_iter((0..1_000).map(|n| n.to_string())).join(" "));
+    connection.expect(
+        &format!("select 15; set big {largest}; set {} v", &largest[..4_087]),
+        "OK; OK; OK",
+    );
+    for (command, problem) in [
+        (format!("set k {largest}v"), "1048576 bytes"),
+        (format!("get {}", &largest[..4_088]), "4087 bytes"),
+        ("setex k 4000000000 v".to_owned(), "100 years"),
+        (format!("del kept {keys}"), "1000 keys"),
+        (format!("mget{}", " big".repeat(17)), "16777216 bytes"),
+        (
+            format!("mset{}", ["a", "b", "c", "d"].map(|key| format!(" {key} {largest}")).concat()),
+            "4194304 bytes",
+        ),
+        ("hset k f v".to_owned(), "unsupported"),
+    ] {
+        if !command.starts_with("mset") {
+            connection.expect(&command, problem);
+        }
+        connection.expect(&format!("multi; set kept 1; {command}; exec"), problem);
+        connection.expect("exists kept", "0");
+    }
+    connection.expect(&format!("watch kept {keys}; multi; set kept 1; exec"), "EXECABORT");
+    connection.run(&format!("multi; {}", ["incr kept"; 10_000].join("; ")));
+    connection.expect("incr kept", "10000 commands");
+    connection.expect("exec; exists kept", "previous errors.; 0");
+
+    for (request, problem) in
+        [("*1\r\n$9000000\r\n", "8388608 bytes"), ("POST / HTTP/1.1\r\nping\r\n", "not HTTP")]
+    {
+        let mut connection = gateway.connect();
+        connection.0.get_mut().write_all(request.as_bytes()).unwrap();
+        assert!(connection.reply().contains(problem));
+        assert_eq!(connection.reply(), "closed");
+    }
+}
+
+fn scripts_are_confined(gateway: &Gateway) {
+    let (mut connection, mut other) = (gateway.connect(), gateway.connect());
+    for script in [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "xpcall(error, function() while true do end end)",
+        "return ('x'):rep(2^30)",
+        "local t = {} while true do t[#t + 1] = ('x'):rep(1e5) .. #t end",
+        "local s = 'x' while true do pcall(function() s = s .. s end) end",
+        "local s, t = ('x'):rep(1e6), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
+        "local s = ('x'):rep(1e6) while true do s:upper() end",
+        "while true do redis.pcall('get', KEYS[1]) end",
+        "('a'):rep(1e4):find('a-a-a-a-b')",
+        "('a'):rep(40):find(('a?'):rep(40) .. 'b')",
+        "local t = {} t[1] = t return t",
+        "local t = {} for i = 1, 30 do t = {t, t} end return t",
+    ] {
+        connection.send([
+            "eval",
+            &format!("redis.call('set', KEYS[1], 1); {script}"),
+            "1",
+            "scripted",
+        ]);
+        other.expect("set other 1; eval return(7) 0", "OK; 7");
+        let reply = connection.reply();
+        assert!(reply.contains("the script was stopped"), "{script}: {reply}");
+        other.expect("exists scripted", "0");
+    }
+    for name in
+        "io os dofile loadfile loadstring load require debug coroutine getfenv newproxy print"
+            .split(' ')
+    {
+        assert!(
+            connection.eval(&format!("return {name}")).contains("nonexistent global"),
+            "{name}"
+        );
+    }
+    for (script, expected) in [
+        ("\x1bLuaQ", "Error compiling"),
+        ("return redis.call('get', 'undeclared')", "declare the key"),
+        ("local function f() return 1 + f() end return f()", "ERR"),
+        ("local function f() return ('x'):gsub('.', f) end return f()", "stack overflow"),
+        ("return unpack({}, -2^31, 2^31 - 1)", "out of range"),
+        ("table.insert({}, -2^31, 1)", "out of range"),
+        ("string.len = nil return #(''):rep(2^31 - 1)", "0"),
+        ("return string.len(('a:12'):match('^%a+:(%d+)$'))", "2"),
+    ] {
+        let reply = connection.eval(script);
+        assert!(reply.contains(expected), "{script}: {reply}");
+    }
+}

@@ -1,0 +1,131 @@
+//! A job: one data command, one script or one `MULTI` block, which takes effect atomically.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_client::Revision;
+use annulus_types::limits::TXN_KEYS;
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use crate::commands::{Command, Kind};
+use crate::limits::{KEY_BYTES, REPLY_BYTES};
+use crate::reply::{Outcome, Reply};
+use crate::script::{Budget, Scripts};
+use crate::view::{View, stored_key};
+
+/// The versions that `WATCH` has seen, by stored key.
+pub type Watched = BTreeMap<Bytes, Revision>;
+
+#[derive(Debug)]
+pub struct Job {
+    db: u8,
+    pub commands: Vec<Command>,
+    /// `Some` for a `MULTI` block.
+    pub watched: Option<Watched>,
+    /// The stored names of all keys that the job can touch, sorted and distinct.
+    pub keys: Vec<Bytes>,
+    /// The connection's share of the script threads, if the job has a script.
+    pub script_threads: Option<Arc<Semaphore>>,
+}
+
+/// Returns the stored names of `keys` and of the watched keys, sorted and distinct.
+pub fn stored_keys<'a>(
+    db: u8,
+    keys: impl Iterator<Item = &'a Bytes>,
+    watched: Option<&Watched>,
+) -> Outcome<Vec<Bytes>> {
+    let mut stored: Vec<Bytes> = watched.into_iter().flat_map(Watched::keys).cloned().collect();
+    for key in keys {
+        if key.len() > KEY_BYTES {
+            return Err(format!(
+                "ERR a key may have at most {KEY_BYTES} bytes, got {}; shorten or hash it",
+                key.len()
+            ));
+        }
+        stored.push(stored_key(db, key));
+    }
+    stored.sort_unstable();
+    stored.dedup();
+    if stored.len() > TXN_KEYS {
+        return Err(format!(
+            "ERR a command or transaction may use at most {TXN_KEYS} keys, got {}; split it, or pipeline without MULTI",
+            stored.len()
+        ));
+    }
+    Ok(stored)
+}
+
+impl Job {
+    pub fn new(
+        db: u8,
+        commands: Vec<Command>,
+        watched: Option<Watched>,
+        threads: &Arc<Semaphore>,
+    ) -> Outcome<Self> {
+        let keys = stored_keys(db, commands.iter().flat_map(Command::keys), watched.as_ref())?;
+        let has_script = commands.iter().any(|command| matches!(command.spec.kind, Kind::Script));
+        Ok(Self {
+            db,
+            commands,
+            watched,
+            keys,
+            script_threads: has_script.then(|| Arc::clone(threads)),
+        })
+    }
+
+    pub fn name(&self) -> &'static str {
+        self.commands
+            .first()
+            .filter(|_| self.watched.is_none())
+            .map_or("exec", |command| command.spec.name)
+    }
+
+    pub fn size(&self) -> usize {
+        self.commands.iter().map(Command::size).sum()
+    }
+
+    /// The job's command, unless it is a script or a `MULTI` block.
+    pub fn plain_command(&self) -> Option<&Command> {
+        self.commands.first().filter(|_| self.watched.is_none() && self.script_threads.is_none())
+    }
+
+    /// The keys that must be fetched before a run. A script is too costly to run just to learn what it reads.
+    pub fn prefetched(&self) -> impl Iterator<Item = &Bytes> {
+        let is_watched =
+            |key| self.watched.as_ref().is_some_and(|watched| watched.contains_key(key));
+        self.keys.iter().filter(move |key| self.script_threads.is_some() || is_watched(*key))
+    }
+
+    /// Applies the job to `view`. One that reaches a limit leaves no writes. Blocks if it has a script.
+    pub fn run(&self, view: &mut View, scripts: &Scripts) -> Reply {
+        if !self.watched.iter().flatten().all(|(key, version)| view.is_unchanged(key, *version)) {
+            return Reply::NullArray;
+        }
+        view.db = self.db;
+        let (before, budget) = (view.clone(), Budget::new());
+        let (mut replies, mut bytes) = (Vec::new(), 0);
+        for command in &self.commands {
+            let mut reply = Reply::from(match command.spec.kind {
+                Kind::Data(_, run) => run(view, &command.args),
+                Kind::Script | Kind::Other => scripts.run(command, view, &budget),
+            });
+            bytes += reply.size();
+            if bytes > REPLY_BYTES {
+                reply = view
+                    .exceed(format!("a reply may have at most {REPLY_BYTES} bytes; ask for less"))
+                    .into();
+            }
+            if let Some(problem) = view.exceeded.take() {
+                let wanted = std::mem::replace(view, before).wanted;
+                view.wanted = wanted;
+                return Reply::Error(problem);
+            }
+            if self.watched.is_none() {
+                return reply;
+            }
+            replies.push(reply);
+        }
+        Reply::Array(replies)
+    }
+}

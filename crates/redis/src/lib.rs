@@ -1,0 +1,34 @@
+//! A stateless gateway that serves Redis clients through the client library. `docs/redis.md` is its manual.
+//!
+//! A `connection` parses requests and orders them, and its `session` turns each into a local command or a `job`. The
+//! data commands in `strings` and the scripts run against a `view`, which is a local copy of their keys. `optimistic`
+//! fills the view and commits it, and `native` has shortcuts for the commonest commands.
+//!
+//! Invariants:
+//! - A reply that depends on data comes from one atomic read, which a commit then guards.
+//! - A job runs again only after a definite conflict, never after an unknown outcome.
+//! - `TRYAGAIN` means that nothing was changed.
+//! - The gateway has no credentials of its own.
+
+mod args;
+mod commands;
+mod connection;
+mod gateway;
+mod glob;
+mod http;
+mod job;
+mod keyspace;
+mod limits;
+mod local;
+mod metrics;
+mod native;
+mod optimistic;
+mod reply;
+mod request;
+mod script;
+mod server;
+mod session;
+mod strings;
+mod view;
+
+pub use server::{Options, Server, StartError};

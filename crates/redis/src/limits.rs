@@ -1,0 +1,37 @@
+//! The gateway's own limits, as listed in `docs/redis.md`.
+
+use std::time::Duration;
+
+const KIB: usize = 1024;
+const MIB: usize = KIB * KIB;
+
+pub const DATABASES: i64 = 16;
+/// Leaves room for the longest database prefix.
+pub const KEY_BYTES: usize = annulus_types::limits::KEY_BYTES - "redis/15/".len();
+pub const REQUEST_BYTES: usize = 8 * MIB;
+/// For an inline request, and for any request before a required `AUTH`.
+pub const SMALL_REQUEST_BYTES: usize = 64 * KIB;
+pub const REQUEST_ARGS: usize = 100_000;
+pub const REPLY_BYTES: usize = 16 * MIB;
+pub const QUEUED_COMMANDS: usize = 10_000;
+pub const RUNNING_COMMANDS: usize = 128;
+/// A connection stops taking requests while it has this much to send.
+pub const UNSENT_BYTES: usize = 32 * MIB;
+pub const UNSENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a job may keep losing to other writers, or wait for its turn.
+pub const RETRY_TIME: Duration = Duration::from_secs(5);
+pub const GLOB_BYTES: usize = KIB;
+pub const CLIENT_NAME_BYTES: usize = KIB;
+pub const TOKENS: usize = 256;
+
+pub const SCRIPT_BYTES: usize = 256 * KIB;
+pub const SCRIPT_CACHE_BYTES: usize = 32 * MIB;
+pub const SCRIPT_MEMORY_BYTES: usize = 32 * MIB;
+pub const SCRIPT_INSTRUCTIONS: u32 = 20_000_000;
+pub const SCRIPT_TIME: Duration = Duration::from_secs(2);
+pub const SCRIPT_REPLY_DEPTH: usize = 32;
+pub const SCRIPT_THREADS: usize = 8;
+/// Keeps one connection from taking all threads.
+pub const SCRIPT_THREADS_PER_CONNECTION: usize = 2;
+pub const LUA_PATTERN_BYTES: usize = 256;
+pub const LUA_PATTERN_STEPS: f64 = 1e8;

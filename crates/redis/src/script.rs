@@ -1,0 +1,105 @@
+//! The script cache, and the threads on which scripts run.
+
+mod budget;
+mod convert;
+mod sandbox;
+
+use annulus_client::{Error, ErrorKind};
+use annulus_runtime::Env;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quick_cache::Weighter;
+use quick_cache::unsync::Cache;
+use tokio::sync::{Semaphore, oneshot};
+
+pub use self::budget::Budget;
+use self::convert::sha1_hex;
+use crate::args::keyword;
+use crate::commands::Command;
+use crate::limits::{SCRIPT_BYTES, SCRIPT_CACHE_BYTES, SCRIPT_THREADS};
+use crate::reply::Outcome;
+use crate::view::View;
+
+/// Lua allows 200 nested C calls, and each can have a buffer of 8 KiB on the stack.
+const STACK_BYTES: usize = 16 * 1024 * 1024;
+
+#[derive(Debug)]
+pub struct Scripts {
+    env: Env,
+    /// Sources by their SHA-1.
+    cache: Mutex<Cache<String, Bytes, SourceSize>>,
+    threads: Semaphore,
+}
+
+#[derive(Clone, Debug)]
+struct SourceSize;
+
+impl Weighter<String, Bytes> for SourceSize {
+    fn weight(&self, _: &String, source: &Bytes) -> u64 {
+        256 + source.len() as u64
+    }
+}
+
+impl Scripts {
+    pub fn new(env: Env) -> Self {
+        let cache = Mutex::new(Cache::with_weighter(1_024, SCRIPT_CACHE_BYTES as u64, SourceSize));
+        Self { env, cache, threads: Semaphore::new(SCRIPT_THREADS) }
+    }
+
+    /// Caches a script without compiling it, and returns its SHA-1.
+    pub fn insert(&self, source: &Bytes) -> String {
+        let sha = sha1_hex(source);
+        if source.len() <= SCRIPT_BYTES {
+            self.cache.lock().insert(sha.clone(), source.clone());
+        }
+        sha
+    }
+
+    pub fn get(&self, sha: &[u8]) -> Option<Bytes> {
+        self.cache.lock().get(&keyword(sha)).cloned()
+    }
+
+    pub fn flush(&self) {
+        self.cache.lock().clear();
+    }
+
+    /// Caches a script if it compiles, and returns its SHA-1. Blocks.
+    pub fn load(&self, source: &Bytes) -> Outcome<String> {
+        sandbox::compile(source).map(|_| self.insert(source))
+    }
+
+    /// Runs `EVAL` or `EVALSHA`. Blocks.
+    pub fn run(&self, command: &Command, view: &mut View, budget: &Budget) -> Outcome {
+        let source = match command.spec.name {
+            "eval" => Some(command.args[1].clone()),
+            _ => self.get(&command.args[1]),
+        };
+        let missing = "NOSCRIPT No matching script.";
+        if source.is_none() && command.args[1].len() != 40 {
+            return Err(missing.to_owned());
+        }
+        let forget = |source: &[u8]| drop(self.cache.lock().remove(&sha1_hex(source)));
+        let (keys, argv) = command.script_args()?;
+        let source = source.ok_or(missing)?;
+        let script = sandbox::compile(&source).inspect_err(|_| forget(&source))?;
+        script.run(keys, argv, view, budget, self.env.random.u64() as i32)
+    }
+
+    /// Runs `work` on a thread of its own, once the connection's `share` and the gateway have one to spare.
+    pub async fn on_thread<T: Send + 'static>(
+        &self,
+        share: &Semaphore,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let _permits = (share.acquire().await, self.threads.acquire().await);
+        let (sender, result) = oneshot::channel();
+        let thread =
+            std::thread::Builder::new().name("redis script".to_owned()).stack_size(STACK_BYTES);
+        thread
+            .spawn(move || drop(sender.send(work())))
+            .map_err(|_| Error::refused(ErrorKind::Overloaded))?;
+        result.await.map_err(|_| {
+            Error::refused(ErrorKind::Internal { id: "a script's thread failed".to_owned() })
+        })
+    }
+}

@@ -1,0 +1,154 @@
+//! Runs one script in a fresh Lua state, so that no script can affect another. `sandbox.lua` sets up its globals.
+//!
+//! An error that Rust raises *stops* the script: it cannot be caught, and fails the whole job.
+
+use bytes::Bytes;
+use mlua::chunk::ChunkMode;
+use mlua::{
+    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
+};
+
+use super::budget::Budget;
+use super::convert::{sha1_hex, to_args, to_lua, to_reply};
+use crate::args::{shown, unsupported};
+use crate::commands::{Command, Kind, Spec};
+use crate::limits::{SCRIPT_BYTES, SCRIPT_MEMORY_BYTES};
+use crate::reply::Outcome;
+use crate::view::View;
+
+const CHUNK_NAME: &str = "@user_script";
+/// Small, because one instruction can copy megabytes.
+const HOOK_INSTRUCTIONS: u32 = 100;
+
+pub struct Script {
+    function: Function,
+    lua: Lua,
+}
+
+pub fn compile(source: &[u8]) -> Outcome<Script> {
+    if source.len() > SCRIPT_BYTES {
+        return Err(format!(
+            "ERR a script may have at most {SCRIPT_BYTES} bytes; pass data in ARGV"
+        ));
+    }
+    if source.starts_with(b"#!") {
+        return Err(unsupported("script header", b"#!"));
+    }
+    let load = || {
+        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::new())?;
+        lua.set_memory_limit(SCRIPT_MEMORY_BYTES)?;
+        // The parser of Lua 5.1 can use a string that the collector has freed (CVE-2025-49844).
+        lua.gc_stop();
+        // Bytecode is not verified, and could corrupt memory.
+        let function =
+            lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()?;
+        Ok(Script { function, lua })
+    };
+    load().map_err(|error| format!("ERR Error compiling script (new function): {}", cause(&error)))
+}
+
+impl Script {
+    pub fn run(
+        self,
+        keys: &[Bytes],
+        argv: &[Bytes],
+        view: &mut View,
+        budget: &Budget,
+        seed: i32,
+    ) -> Outcome {
+        let Self { lua, function } = self;
+        let result = lua.scope(|scope| {
+            let setup =
+                lua.load(include_str!("sandbox.lua")).set_name("=sandbox").into_function()?;
+            lua.gc_restart();
+            for (name, values) in [("KEYS", keys), ("ARGV", argv)] {
+                let table = lua.create_table()?;
+                values.iter().try_for_each(|value| table.raw_push(lua.create_string(value)?))?;
+                lua.globals().raw_set(name, table)?;
+            }
+            let dispatch = scope.create_function_mut(|lua, values: MultiValue| {
+                budget.spend(0).map_err(mlua::Error::runtime)?;
+                let outcome = to_args(&values).and_then(|args| call(args, keys, view));
+                match view.exceeded {
+                    Some(_) => Err(mlua::Error::runtime("a command reached a limit")),
+                    None => to_lua(lua, outcome.into()),
+                }
+            })?;
+            let allow_search = scope.create_function(
+                |_, (bytes, pattern, is_plain): (usize, LuaString, bool)| {
+                    budget
+                        .allow_search(bytes, &pattern.as_bytes(), is_plain)
+                        .map_err(mlua::Error::runtime)
+                },
+            )?;
+            let sha1 = lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+            let line = lua.create_function(|lua, ()| Ok(current_line(lua)))?;
+            let budget = budget.clone();
+            budget.spend(0).map_err(mlua::Error::runtime)?;
+            lua.set_hook(
+                HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS),
+                move |_, _| {
+                    budget
+                        .spend(HOOK_INSTRUCTIONS)
+                        .map(|()| VmState::Continue)
+                        .map_err(mlua::Error::runtime)
+                },
+            )?;
+            match setup.call((function, dispatch, allow_search, sha1, line, seed))? {
+                (false, Value::Error(stop)) => Err(*stop),
+                (false, _) => Err(mlua::Error::MemoryError(String::new())),
+                (true, value) => to_reply(&value, 0, &mut 0),
+            }
+        });
+        result.or_else(|error| {
+            view.exceed(format!("the script was stopped and changed nothing: {}", cause(&error)))
+        })
+    }
+}
+
+/// Runs a command for `redis.call`.
+fn call(args: Vec<Bytes>, declared: &[Bytes], view: &mut View) -> Outcome {
+    let name = args.first().ok_or("ERR Please specify at least one argument for this call")?;
+    let spec = Spec::find(name).ok_or_else(|| unsupported("command", name))?;
+    let command =
+        Command::parse(args).map_err(|_| "ERR Wrong number of args calling command from script")?;
+    let run = match spec.kind {
+        Kind::Data(_, run) if spec.name != "unwatch" => run,
+        _ => {
+            return view.exceed(format!(
+                "'{}' is unsupported within a script; nothing was changed",
+                spec.name
+            ));
+        }
+    };
+    if let Some(key) = command.keys().find(|key| !declared.contains(key)) {
+        return view.exceed(format!(
+            "a script must declare the key '{}' in KEYS; nothing was changed",
+            shown(key)
+        ));
+    }
+    run(view, &command.args)
+}
+
+/// The line that the innermost function of the script is at.
+fn current_line(lua: &Lua) -> Option<usize> {
+    let line_at = |level| {
+        lua.inspect_stack(level, |frame| {
+            frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME))
+        })
+    };
+    (0..16).map_while(line_at).flatten().next()
+}
+
+fn cause(error: &mlua::Error) -> String {
+    match error {
+        mlua::Error::CallbackError { cause: inner, .. } => cause(inner),
+        mlua::Error::MemoryError(_) => {
+            format!("it may use at most {SCRIPT_MEMORY_BYTES} bytes of memory")
+        }
+        mlua::Error::RuntimeError(message) | mlua::Error::SyntaxError { message, .. } => {
+            message.clone()
+        }
+        other => other.to_string(),
+    }
+}

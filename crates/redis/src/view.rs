@@ -1,0 +1,121 @@
+//! A local copy of some keys, against which commands run without I/O.
+//!
+//! A key that was not fetched reads as absent and is noted as *wanted*. The caller then discards the run, fetches the
+//! wanted keys and starts again. A command that only overwrites therefore needs no read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use annulus_client::{Found, Revision};
+use annulus_types::limits::{MAX_TTL_MS, TXN_BYTES, VALUE_BYTES};
+use bytes::Bytes;
+
+use crate::reply::Outcome;
+
+pub const ALL_DATABASES: &str = "redis/";
+
+/// The key under which the cluster stores `key` of database `db`.
+pub fn stored_key(db: u8, key: &[u8]) -> Bytes {
+    let digits = [b'0' + db / 10, b'0' + db % 10, b'/'];
+    [ALL_DATABASES.as_bytes(), &digits[usize::from(db < 10)..], key].concat().into()
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Entry {
+    pub value: Option<Bytes>,
+    pub ttl_ms: Option<u64>,
+    /// Whether the stored key's expiry time still applies. Writing `ttl_ms` instead would extend it.
+    pub keeps_ttl: bool,
+}
+
+/// Fetched keys, by their stored names.
+pub type Reads = Arc<BTreeMap<Bytes, Found>>;
+
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    pub db: u8,
+    pub wall_ms: i64,
+    reads: Reads,
+    pub writes: BTreeMap<Bytes, Entry>,
+    written_bytes: usize,
+    pub wanted: BTreeSet<Bytes>,
+    /// A limit that was reached. It fails the whole job, because Redis would not have skipped the command.
+    pub exceeded: Option<String>,
+}
+
+impl View {
+    pub fn new(reads: Reads) -> Self {
+        Self { reads, ..Self::default() }
+    }
+
+    pub fn get(&mut self, key: &[u8]) -> Entry {
+        let key = stored_key(self.db, key);
+        if let Some(written) = self.writes.get(&key) {
+            return written.clone();
+        }
+        let Some(found) = self.reads.get(&key) else {
+            self.wanted.insert(key);
+            return Entry::default();
+        };
+        let ttl_ms = found.expires_in.map(|ttl| ttl.as_millis() as u64);
+        Entry { value: found.value.clone(), ttl_ms, keeps_ttl: found.value.is_some() }
+    }
+
+    pub fn exists(&mut self, key: &[u8]) -> bool {
+        self.get(key).value.is_some()
+    }
+
+    /// Whether a fetched key is still at `version`.
+    pub fn is_unchanged(&self, stored_key: &Bytes, version: Revision) -> bool {
+        let is_current = self.reads.get(stored_key).is_some_and(|found| found.version == version);
+        is_current && !self.writes.contains_key(stored_key)
+    }
+
+    /// Sets a key, or deletes it if the TTL is not positive.
+    pub fn set(&mut self, key: &[u8], value: Bytes, ttl_ms: Option<i64>) -> Outcome<()> {
+        if ttl_ms.is_some_and(|ttl_ms| ttl_ms <= 0) {
+            return self.delete(key);
+        }
+        self.write(
+            key,
+            Entry { value: Some(value), ttl_ms: ttl_ms.map(i64::cast_unsigned), keeps_ttl: false },
+        )
+    }
+
+    pub fn set_keeping_ttl(&mut self, key: &[u8], value: Bytes) -> Outcome<()> {
+        let entry = Entry { value: Some(value), ..self.get(key) };
+        self.write(key, entry)
+    }
+
+    pub fn delete(&mut self, key: &[u8]) -> Outcome<()> {
+        self.write(key, Entry::default())
+    }
+
+    /// Fails the job.
+    pub fn exceed<T>(&mut self, problem: String) -> Outcome<T> {
+        Err(self.exceeded.get_or_insert(format!("ERR {problem}")).clone())
+    }
+
+    fn write(&mut self, key: &[u8], entry: Entry) -> Outcome<()> {
+        let size = |entry: &Entry| entry.value.as_ref().map_or(0, Bytes::len);
+        let bytes = size(&entry);
+        if bytes > VALUE_BYTES {
+            return self.exceed(format!(
+                "a value may have at most {VALUE_BYTES} bytes, got {bytes}; compress or split it"
+            ));
+        }
+        if entry.ttl_ms > Some(MAX_TTL_MS) && !entry.keeps_ttl {
+            return self.exceed(
+                "a TTL may be at most 100 years; omit it to keep the key forever".to_owned(),
+            );
+        }
+        let replaced = self.writes.insert(stored_key(self.db, key), entry);
+        self.written_bytes = self.written_bytes + bytes - replaced.as_ref().map_or(0, size);
+        if self.written_bytes > TXN_BYTES {
+            return self.exceed(format!(
+                "a command or transaction may write at most {TXN_BYTES} bytes; split it"
+            ));
+        }
+        Ok(())
+    }
+}
