@@ -181,6 +181,14 @@ impl Builder {
     /// Fails if an endpoint is not a valid `host:port`, or if none responds before the deadline. A TLS
     /// handshake that fails at every endpoint is `BadRequest` for the field `tls`, with the cause.
     pub async fn connect(self) -> Result<Client, Error> {
+        let client = self.connect_lazily()?;
+        client.inner.first_contact().await?;
+        Ok(client)
+    }
+
+    /// Like [`Builder::connect`], but contacts no node before the first call. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn connect_lazily(self) -> Result<Client, Error> {
         let endpoints = addresses(&self.endpoints)?;
         if self.tls.is_none() {
             let needs_tls = |what: &str| {
@@ -232,7 +240,6 @@ impl Builder {
             counters: Counters::default(),
             env,
         };
-        inner.first_contact().await?;
         Ok(Client { inner: Arc::new(inner), session: None })
     }
 }

@@ -110,6 +110,8 @@ impl Spec {
 pub struct Command {
     pub spec: &'static Spec,
     pub args: Vec<Bytes>,
+    /// The source of a script, once it has been looked up and found.
+    pub script: Option<Bytes>,
 }
 
 impl Command {
@@ -120,7 +122,7 @@ impl Command {
         if args.len() < least || (args.len() > least && spec.arity > 0) {
             return Err(wrong_arity(spec.name));
         }
-        Ok(Self { spec, args })
+        Ok(Self { spec, args, script: None })
     }
 
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {

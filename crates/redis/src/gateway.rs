@@ -1,8 +1,7 @@
 //! What all connections share, above all the clients of the cluster: an anonymous one, and one per token.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use annulus_client::{Builder, Client, ClientTls, Error, ErrorKind};
 use annulus_runtime::{Env, OnEnd};
@@ -15,7 +14,7 @@ use crate::optimistic::Executor;
 use crate::reply::{Outcome, failure};
 use crate::script::Scripts;
 
-pub const NO_AUTH: &str = "NOAUTH Authentication required.";
+const NO_AUTH: &str = "NOAUTH Authentication required.";
 const WRONG_PASS: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 /// Each first use of a token connects to the cluster.
 const MAX_CONCURRENT_LOGINS: usize = 8;
@@ -25,78 +24,74 @@ pub struct Gateway {
     pub env: Env,
     pub metrics: Metrics,
     pub scripts: Arc<Scripts>,
-    endpoints: Vec<String>,
-    tls: Option<ClientTls>,
-    /// Set once the cluster has been reached.
-    anonymous: OnceLock<Arc<Executor>>,
-    /// Guards what the gateway does itself, such as running scripts. The nodes guard the data.
-    requires_auth: AtomicBool,
+    /// Makes the client of a token, which needs TLS.
+    builder: Option<Builder>,
+    anonymous: Arc<Executor>,
+    /// Guards what the gateway does itself, such as running scripts; the nodes guard the data. `None` until one responds.
+    requires_auth: Mutex<Option<bool>>,
     by_token: Mutex<HashMap<String, Arc<Executor>>>,
     logins: Semaphore,
 }
 
 impl Gateway {
-    pub fn new(env: Env, metrics: Metrics, endpoints: Vec<String>, tls: Option<ClientTls>) -> Self {
-        Self {
-            scripts: Arc::new(Scripts::new(env.clone())),
+    pub fn new(
+        env: Env,
+        metrics: Metrics,
+        endpoints: Vec<String>,
+        tls: Option<ClientTls>,
+    ) -> Result<Self, Error> {
+        let plain = Client::builder().endpoints(endpoints);
+        let builder = tls.map(|tls| plain.clone().tls(tls));
+        let (client, scripts) = (
+            builder.clone().unwrap_or(plain).connect_lazily()?,
+            Arc::new(Scripts::new(env.clone())),
+        );
+        Ok(Self {
+            anonymous: Arc::new(Executor::new(
+                client,
+                env.clone(),
+                Arc::clone(&scripts),
+                metrics.conflicts.clone(),
+            )),
             env,
             metrics,
-            endpoints,
-            tls,
-            anonymous: OnceLock::new(),
-            requires_auth: AtomicBool::new(false),
+            scripts,
+            builder,
+            requires_auth: Mutex::new(None),
             by_token: Mutex::default(),
             logins: Semaphore::new(MAX_CONCURRENT_LOGINS),
-        }
-    }
-
-    async fn connect(&self, builder: Builder) -> Result<Arc<Executor>, Error> {
-        let builder = self
-            .tls
-            .clone()
-            .into_iter()
-            .fold(builder.endpoints(self.endpoints.clone()), Builder::tls);
-        let (client, conflicts) =
-            (Box::pin(builder.connect()).await?, self.metrics.conflicts.clone());
-        Ok(Arc::new(Executor::new(client, self.env.clone(), Arc::clone(&self.scripts), conflicts)))
+        })
     }
 
     /// Finds out whether a node responds, and whether it wants credentials.
     pub async fn probe(&self) -> Result<(), Error> {
-        let ask = async {
-            let executor = match self.anonymous.get() {
-                Some(executor) => Arc::clone(executor),
-                None => self.connect(Client::builder()).await?,
-            };
-            self.requires_auth.store(executor.client.who_am_i().await?.enabled, Relaxed);
-            self.anonymous.get_or_init(|| executor);
-            Ok(())
-        };
-        let result = ask.await;
+        let identity = self.anonymous.client.who_am_i().await;
+        let result = identity.map(|identity| *self.requires_auth.lock() = Some(identity.enabled));
         self.metrics.ready.set(result.is_ok().into());
         result
     }
 
     pub fn requires_auth(&self) -> bool {
-        self.requires_auth.load(Relaxed)
+        *self.requires_auth.lock() == Some(true)
     }
 
     /// The executor for connections without a token.
     pub fn anonymous(&self) -> Outcome<&Arc<Executor>> {
-        let executor = self
-            .anonymous
-            .get()
-            .ok_or("TRYAGAIN the gateway has not reached the cluster yet; see its log")?;
-        if self.requires_auth() { Err(NO_AUTH.to_owned()) } else { Ok(executor) }
+        match *self.requires_auth.lock() {
+            None => {
+                Err("TRYAGAIN the gateway has not reached the cluster yet; see its log".to_owned())
+            }
+            Some(true) => Err(NO_AUTH.to_owned()),
+            Some(false) => Ok(&self.anonymous),
+        }
     }
 
     /// Has a node verify the token, even if it is known.
     pub async fn log_in(&self, user: &[u8], token: &[u8]) -> Outcome<Arc<Executor>> {
-        if self.tls.is_none() {
-            return Err("ERR AUTH <password> called without any password configured for the default user. Remove the \
-                 password, or turn on access control and give the gateway --ca"
-                .to_owned());
-        }
+        let builder = self.builder.clone().ok_or(
+            "ERR AUTH <password> called without any password configured for the default user. Remove the password, or \
+             turn on access control and give the gateway --ca",
+        )?;
         let token = str::from_utf8(token).ok().filter(|text| !text.is_empty()).ok_or(WRONG_PASS)?;
         let explain = |error: Error| match error.kind {
             ErrorKind::Unauthenticated => WRONG_PASS.to_owned(),
@@ -107,7 +102,15 @@ impl Gateway {
         let _permit = if known().is_none() { self.logins.acquire().await.ok() } else { None };
         let executor = match known() {
             Some(executor) => executor,
-            None => self.connect(Client::builder().token(token)).await.map_err(explain)?,
+            None => {
+                let client = Box::pin(builder.token(token).connect()).await.map_err(explain)?;
+                Arc::new(Executor::new(
+                    client,
+                    self.env.clone(),
+                    Arc::clone(&self.scripts),
+                    self.metrics.conflicts.clone(),
+                ))
+            }
         };
         let identity = executor.client.who_am_i().await.map_err(explain)?;
         if identity.user.is_empty() || (user != b"default" && user != identity.user.as_bytes()) {
@@ -135,7 +138,7 @@ impl Gateway {
             .by_token
             .lock()
             .values()
-            .chain(self.anonymous.get())
+            .chain([&self.anonymous])
             .map(|it| it.client.clone())
             .collect();
         futures_util::future::join_all(

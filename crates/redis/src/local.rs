@@ -118,7 +118,7 @@ fn info(session: &Session, wanted: &[Bytes]) -> Reply {
     let names = |title: &str| wanted.iter().any(|arg| arg.eq_ignore_ascii_case(title.as_bytes()));
     let wants_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(names);
     let chosen = sections.iter().filter(|(title, _)| wants_all || names(title));
-    Reply::bulk(
+    Reply::Text(
         chosen
             .map(|(title, fields)| format!("# {title}\r\n{fields}\r\n"))
             .collect::<Vec<_>>()

@@ -16,6 +16,8 @@ pub enum Reply {
     Error(String),
     Integer(i64),
     Bulk(Bytes),
+    /// Text for people, which `redis-cli` prints as it is.
+    Text(String),
     Null,
     NullArray,
     Array(Vec<Reply>),
@@ -46,7 +48,7 @@ impl Reply {
     pub fn size(&self) -> usize {
         16 + match self {
             Self::Status(text) | Self::Bulk(text) => text.len(),
-            Self::Error(text) => text.len(),
+            Self::Error(text) | Self::Text(text) => text.len(),
             Self::Array(items) | Self::Map(items) => items.iter().map(Self::size).sum(),
             Self::Integer(_) | Self::Null | Self::NullArray => 0,
         }
@@ -62,6 +64,10 @@ impl Reply {
                 out.put_slice(value);
                 out.put_slice(b"\r\n");
             }
+            Self::Text(text) if is_resp3 => {
+                header('=', format_args!("{}\r\ntxt:{text}", text.len() + 4), out);
+            }
+            Self::Text(text) => header('$', format_args!("{}\r\n{text}", text.len()), out),
             Self::Null | Self::NullArray if is_resp3 => out.put_slice(b"_\r\n"),
             Self::Null => out.put_slice(b"$-1\r\n"),
             Self::NullArray => out.put_slice(b"*-1\r\n"),

@@ -22,6 +22,7 @@ use crate::view::View;
 
 /// Lua allows 200 nested C calls, and each can have a buffer of 8 KiB on the stack.
 const STACK_BYTES: usize = 16 * 1024 * 1024;
+const SHA_DIGITS: usize = 40;
 
 #[derive(Debug)]
 pub struct Scripts {
@@ -47,7 +48,7 @@ impl Scripts {
     }
 
     /// Caches a script without compiling it, and returns its SHA-1.
-    pub fn insert(&self, source: &Bytes) -> String {
+    fn insert(&self, source: &Bytes) -> String {
         let sha = sha1_hex(source);
         if source.len() <= SCRIPT_BYTES {
             self.cache.lock().insert(sha.clone(), source.clone());
@@ -68,20 +69,29 @@ impl Scripts {
         sandbox::compile(source).map(|_| self.insert(source))
     }
 
-    /// Runs `EVAL` or `EVALSHA`. Blocks.
-    pub fn run(&self, command: &Command, view: &mut View, budget: &Budget) -> Outcome {
-        let source = match command.spec.name {
-            "eval" => Some(command.args[1].clone()),
-            _ => self.get(&command.args[1]),
+    /// Caches the script of `EVAL`, or looks up that of `EVALSHA`. This must follow the order of the requests, which
+    /// the runs do not.
+    pub fn resolve(&self, command: &mut Command) {
+        command.script = match command.spec.name {
+            "eval" if command.script_args().is_ok() => {
+                self.insert(&command.args[1]);
+                Some(command.args[1].clone())
+            }
+            "evalsha" => self.get(&command.args[1]),
+            _ => None,
         };
+    }
+
+    /// Runs a resolved `EVAL` or `EVALSHA`. Blocks.
+    pub fn run(&self, command: &Command, view: &mut View, budget: &Budget) -> Outcome {
         let missing = "NOSCRIPT No matching script.";
-        if source.is_none() && command.args[1].len() != 40 {
+        if command.spec.name == "evalsha" && command.args[1].len() != SHA_DIGITS {
             return Err(missing.to_owned());
         }
-        let forget = |source: &[u8]| drop(self.cache.lock().remove(&sha1_hex(source)));
         let (keys, argv) = command.script_args()?;
-        let source = source.ok_or(missing)?;
-        let script = sandbox::compile(&source).inspect_err(|_| forget(&source))?;
+        let source = command.script.as_ref().ok_or(missing)?;
+        let script = sandbox::compile(source)
+            .inspect_err(|_| drop(self.cache.lock().remove(&sha1_hex(source))))?;
         script.run(keys, argv, view, budget, self.env.random.u64() as i32)
     }
 

@@ -52,12 +52,9 @@ pub struct Server {
 impl Server {
     /// Succeeds even if the cluster is unreachable, unless the options are at fault.
     pub async fn start(env: Env, options: Options) -> Result<Self, StartError> {
-        let gateway = Arc::new(Gateway::new(
-            env.clone(),
-            Metrics::new()?,
-            options.endpoints,
-            options.cluster_tls,
-        ));
+        let gateway =
+            Gateway::new(env.clone(), Metrics::new()?, options.endpoints, options.cluster_tls);
+        let gateway = Arc::new(gateway.map_err(StartError::Cluster)?);
         let server = Self { gateway: Arc::clone(&gateway), tls: options.tls.map(Arc::new) };
         let listen = async |addr| {
             env.network.listen(addr).await.map_err(|error| StartError::Listen(addr, error))

@@ -151,15 +151,10 @@ impl Session {
     fn job(
         &self,
         executor: Arc<Executor>,
-        commands: Vec<Command>,
+        mut commands: Vec<Command>,
         watched: Option<Watched>,
     ) -> Outcome<Step> {
-        // A pipelined `EVALSHA` on other keys can overtake the `EVAL` that defines its script.
-        for command in
-            commands.iter().filter(|it| it.spec.name == "eval" && it.script_args().is_ok())
-        {
-            self.gateway.scripts.insert(&command.args[1]);
-        }
+        commands.iter_mut().for_each(|command| self.gateway.scripts.resolve(command));
         Ok(Step::Job(executor, Job::new(self.db, commands, watched, &self.script_threads)?))
     }
 

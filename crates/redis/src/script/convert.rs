@@ -52,6 +52,7 @@ pub fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
         Reply::Error(text) => Value::Table(tagged("err", text.as_bytes())?),
         Reply::Integer(number) => Value::Number(number as f64),
         Reply::Bulk(value) => Value::String(lua.create_string(value)?),
+        Reply::Text(text) => Value::String(lua.create_string(text)?),
         Reply::Null | Reply::NullArray => Value::Boolean(false),
         Reply::Array(items) | Reply::Map(items) => {
             let table = lua.create_table()?;

@@ -1,7 +1,7 @@
 -- Sets up the globals of a script and runs it. Returns true and its reply, or false and the error that stopped it.
 --
 -- The instruction limit cannot interrupt a C function, so each one that could run for long has a guard here.
-local script, dispatch, allow_search, sha1hex, current_line, seed = ...
+local script, call, protected_call, failed_command, allow_search, sha1hex, current_line, seed = ...
 local error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack =
   error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack
 local rep, sort, insert, remove, match = string.rep, table.sort, table.insert, table.remove, string.match
@@ -18,19 +18,20 @@ string.dump, string.gfind, table.foreach, table.foreachi = nil
 math.randomseed(seed)
 
 local function is_stop(problem)
-  return type(problem) == "userdata" or problem == "not enough memory"
+  return type(problem) == "userdata" and not failed_command(problem) or problem == "not enough memory"
 end
 
 local function error_text(value)
-  local text = type(value) == "table" and rawget(value, "err")
+  local text = type(value) == "table" and rawget(value, "err") or type(value) == "userdata" and failed_command(value)
   return type(text) == "string" and text
 end
 
 local function caught(handler, ok, ...)
   if ok then return true, ... end
   if is_stop((...)) then error((...), 0) end
-  if handler then return false, (select(2, caught(nil, pcall(handler, ...)))) end
-  return false, error_text((...)) or (...)
+  local problem = error_text((...)) or (...)
+  if handler then return false, (select(2, caught(nil, pcall(handler, problem)))) end
+  return false, problem
 end
 function env.pcall(...) return caught(nil, pcall(...)) end
 -- The real xpcall would run the handler where the instruction limit is off.
@@ -79,13 +80,8 @@ function table.sort(list, less)
   end)
 end
 
-local redis = { pcall = dispatch, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
+local redis = { call = call, pcall = protected_call, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
 env.redis, env.server = redis, redis
-function redis.call(...)
-  local reply = dispatch(...)
-  if error_text(reply) then error(reply) end
-  return reply
-end
 function redis.status_reply(text)
   return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
 end

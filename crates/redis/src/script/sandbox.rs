@@ -1,6 +1,8 @@
 //! Runs one script in a fresh Lua state, so that no script can affect another. `sandbox.lua` sets up its globals.
 //!
-//! An error that Rust raises *stops* the script: it cannot be caught, and fails the whole job.
+//! Any error that Rust raises, apart from an error reply, *stops* the script: it cannot be caught, and fails the job.
+
+use std::cell::RefCell;
 
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
@@ -19,6 +21,11 @@ use crate::view::View;
 const CHUNK_NAME: &str = "@user_script";
 /// Small, because one instruction can copy megabytes.
 const HOOK_INSTRUCTIONS: u32 = 100;
+
+/// The error reply of a `redis.call`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct CommandFailed(String);
 
 pub struct Script {
     function: Function,
@@ -57,6 +64,18 @@ impl Script {
         seed: i32,
     ) -> Outcome {
         let Self { lua, function } = self;
+        let view = RefCell::new(view);
+        let dispatch = |lua: &Lua, values: &MultiValue, raises: bool| {
+            budget.spend(0).map_err(mlua::Error::runtime)?;
+            let view = &mut **view.borrow_mut();
+            match to_args(values).and_then(|args| call(args, keys, view)) {
+                _ if view.exceeded.is_some() => {
+                    Err(mlua::Error::runtime("a command reached a limit"))
+                }
+                Err(text) if raises => Err(mlua::Error::external(CommandFailed(text))),
+                outcome => to_lua(lua, outcome.into()),
+            }
+        };
         let result = lua.scope(|scope| {
             let setup =
                 lua.load(include_str!("sandbox.lua")).set_name("=sandbox").into_function()?;
@@ -66,13 +85,10 @@ impl Script {
                 values.iter().try_for_each(|value| table.raw_push(lua.create_string(value)?))?;
                 lua.globals().raw_set(name, table)?;
             }
-            let dispatch = scope.create_function_mut(|lua, values: MultiValue| {
-                budget.spend(0).map_err(mlua::Error::runtime)?;
-                let outcome = to_args(&values).and_then(|args| call(args, keys, view));
-                match view.exceeded {
-                    Some(_) => Err(mlua::Error::runtime("a command reached a limit")),
-                    None => to_lua(lua, outcome.into()),
-                }
+            let call = scope.create_function(|lua, values| dispatch(lua, &values, true))?;
+            let pcall = scope.create_function(|lua, values| dispatch(lua, &values, false))?;
+            let failed = lua.create_function(|_, error: mlua::Error| {
+                Ok(error.downcast_ref::<CommandFailed>().map(ToString::to_string))
             })?;
             let allow_search = scope.create_function(
                 |_, (bytes, pattern, is_plain): (usize, LuaString, bool)| {
@@ -94,14 +110,15 @@ impl Script {
                         .map_err(mlua::Error::runtime)
                 },
             )?;
-            match setup.call((function, dispatch, allow_search, sha1, line, seed))? {
+            match setup.call((function, call, pcall, failed, allow_search, sha1, line, seed))? {
                 (false, Value::Error(stop)) => Err(*stop),
                 (false, _) => Err(mlua::Error::MemoryError(String::new())),
                 (true, value) => to_reply(&value, 0, &mut 0),
             }
         });
         result.or_else(|error| {
-            view.exceed(format!("the script was stopped and changed nothing: {}", cause(&error)))
+            view.borrow_mut()
+                .exceed(format!("the script was stopped and changed nothing: {}", cause(&error)))
         })
     }
 }
