@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - Every key that `SCAN` returns is counted as imported, existing, expired or skipped.
-//! - The `ttl` of a queued record counts from the start of the import. [`Expiring`] turns it into the remaining time.
+//! - The `ttl` of a queued record counts from the start of the import. `Expiring` turns it into the remaining time.
 //! - Memory use does not depend on the number of keys, or on the size of their values.
 
 mod server;
