@@ -111,6 +111,7 @@ async fn gateways_keep_their_guarantees_and_limits() {
     scan_finds_each_key_once_on_any_gateway([&first, &second]);
     limits_change_nothing(&first);
     scripts_are_confined(&first);
+    a_client_that_does_not_read_delays_nobody(&first).await;
 
     let small = Gateway::start(&cluster, "gateway-3", "--max-connections 1").await;
     let mut admitted = small.connect();
@@ -125,11 +126,18 @@ async fn gateways_keep_their_guarantees_and_limits() {
 
     let mut idle = first.connect();
     idle.expect("ping", "PONG");
+    let mut busy = Vec::from_iter((0..4).map(|_| first.connect()));
+    for connection in &mut busy {
+        (0..1_000).for_each(|_| connection.send(["keys", "*"]));
+    }
+    first.wait_for("/metrics", "command=\"keys\"").await;
     assert!(first.process.stop(READY).await.unwrap().success());
     assert_eq!(idle.reply(), "closed");
 
     cluster.kill_all().unwrap();
-    admitted.expect("get name", "TRYAGAIN");
+    admitted.0.get_mut().write_all(b"get a\nget b\n").unwrap();
+    assert!(admitted.reply().starts_with("ERR not applied"));
+    assert!(admitted.reply().starts_with("TRYAGAIN"));
     small.wait_for("/readyz", "503").await;
     small.wait_for("/healthz", "200 OK").await;
 }
@@ -202,7 +210,7 @@ fn limits_change_nothing(gateway: &Gateway) {
         (format!("get {}", &largest[..4_088]), "4087 bytes"),
         ("setex k 4000000000 v".to_owned(), "100 years"),
         (format!("del kept {keys}"), "1000 keys"),
-        (format!("mget{}", " big".repeat(17)), "16777216 bytes"),
+        (format!("mget{}", " big".repeat(5)), "4194304 bytes"),
         (
             format!("mset{}", ["a", "b", "c", "d"].map(|key| format!(" {key} {largest}")).concat()),
             "4194304 bytes",
@@ -230,6 +238,18 @@ fn limits_change_nothing(gateway: &Gateway) {
     }
 }
 
+async fn a_client_that_does_not_read_delays_nobody(gateway: &Gateway) {
+    let (mut stalled, mut other) = (gateway.connect(), gateway.connect());
+    stalled.expect("select 15", "OK");
+    // Later replies wait in the gateway, and all of these start at once.
+    let requests = ["get big\n".repeat(60), "incr unread\n".repeat(60)].concat();
+    stalled.0.get_mut().write_all(requests.as_bytes()).unwrap();
+    other.expect("select 15", "OK");
+    wait_until("the increments", READY, || std::future::ready(other.run("get unread") == "60"))
+        .await
+        .unwrap();
+}
+
 fn scripts_are_confined(gateway: &Gateway) {
     let (mut connection, mut other) = (gateway.connect(), gateway.connect());
     for script in [
@@ -244,6 +264,10 @@ fn scripts_are_confined(gateway: &Gateway) {
         "while true do redis.pcall('get', KEYS[1]) end",
         "('a'):rep(1e4):find('a-a-a-a-b')",
         "('a'):rep(40):find(('a?'):rep(40) .. 'b')",
+        "local t = {} for i = 1, 1e5 do t[i] = 1 end
+            setmetatable(t, {__index = table.maxn}) return ('x'):rep(1e6):gsub('.', t)",
+        "pcall(function() return cjson end)",
+        "redis.setresp(3)",
         "local t = {} t[1] = t return t",
         "local t = {} for i = 1, 30 do t = {t, t} end return t",
     ] {
@@ -258,10 +282,7 @@ fn scripts_are_confined(gateway: &Gateway) {
         assert!(reply.contains("the script was stopped"), "{script}: {reply}");
         other.expect("exists scripted", "0");
     }
-    for name in
-        "io os dofile loadfile loadstring load require debug coroutine getfenv newproxy print"
-            .split(' ')
-    {
+    for name in "io dofile loadfile require debug getfenv newproxy print".split(' ') {
         assert!(
             connection.eval(&format!("return {name}")).contains("nonexistent global"),
             "{name}"
@@ -270,6 +291,12 @@ fn scripts_are_confined(gateway: &Gateway) {
     for (script, expected) in [
         ("\x1bLuaQ", "Error compiling"),
         ("return redis.call('get', 'undeclared')", "declare the key"),
+        ("redis.call('set', KEYS[1], 1) redis.pcall('sadd', KEYS[1], 1)", "nothing was changed"),
+        ("return redis.call('multi')", "nothing was changed"),
+        ("return os.remove('file')", "'os' is unsupported"),
+        ("return loadstring('')", "'loadstring' is unsupported"),
+        ("return select(2, ('a,'):rep(1e4):gsub('[^,]+', {a = 'b'}))", "10000"),
+        ("return #(' a '):rep(100):match('^%s*(.-)%s*$')", "298"),
         ("local function f() return 1 + f() end return f()", "ERR"),
         ("local function f() return ('x'):gsub('.', f) end return f()", "stack overflow"),
         ("return unpack({}, -2^31, 2^31 - 1)", "out of range"),
@@ -280,4 +307,5 @@ fn scripts_are_confined(gateway: &Gateway) {
         let reply = connection.eval(script);
         assert!(reply.contains(expected), "{script}: {reply}");
     }
+    other.expect("exists scripted", "0");
 }

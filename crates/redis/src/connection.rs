@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::job::Job;
-use crate::limits::{REQUEST_BYTES, RUNNING_COMMANDS, UNSENT_BYTES, UNSENT_TIMEOUT};
+use crate::limits::{REQUEST_BYTES, RUNNING_REPLY_BYTES, UNSENT_BYTES, UNSENT_TIMEOUT};
 use crate::local;
 use crate::optimistic::Executor;
 use crate::reply::Reply;
@@ -30,6 +30,8 @@ use crate::session::{Session, Step};
 const READ_BYTES: usize = 8 * 1024;
 /// An empty buffer above this size is freed.
 const KEPT_BUFFER_BYTES: usize = 128 * 1024;
+/// Bounds the replies that wait behind a running job.
+const MAX_RUNNING: usize = 1_024;
 const LINGER: Duration = Duration::from_secs(2);
 
 /// Has no permits, and is closed when its job has finished.
@@ -48,6 +50,7 @@ pub struct Connection {
     output: BytesMut,
     running: FuturesOrdered<BoxFuture<'static, Finished>>,
     running_bytes: usize,
+    reserved_reply_bytes: usize,
     /// The last running job of each key.
     last_jobs: HashMap<Bytes, Done>,
     barrier: Option<Step>,
@@ -64,6 +67,7 @@ impl Connection {
             output: BytesMut::new(),
             running: FuturesOrdered::new(),
             running_bytes: 0,
+            reserved_reply_bytes: 0,
             last_jobs: HashMap::new(),
             barrier: None,
             is_closing: false,
@@ -77,7 +81,7 @@ impl Connection {
         let (mut has_ended, mut is_broken, mut needs_flush) = (false, false, false);
         loop {
             let needs_input = self.start_requests().await;
-            self.is_closing |= needs_input && has_ended;
+            self.is_closing |= (needs_input && has_ended) || gateway.env.tasks.is_stopping();
             if is_broken {
                 self.output.clear();
             }
@@ -98,7 +102,8 @@ impl Connection {
             let is_full = self.output.len() >= UNSENT_BYTES;
             tokio::select! {
                 biased;
-                Some(finished) = self.running.next(), if !is_full => self.finish(finished),
+                // Even if the client does not read: a write that stalls would hold up those of other connections.
+                Some(finished) = self.running.next() => self.finish(finished),
                 sent = send(&mut writer, &mut self.output, is_full || has_ended || self.is_closing), if must_send => match sent {
                     Ok(has_written) => needs_flush = has_written,
                     Err(error) if error.kind() == io::ErrorKind::TimedOut => {
@@ -124,8 +129,9 @@ impl Connection {
                 tokio::task::consume_budget().await;
                 continue;
             }
-            let is_busy =
-                self.running.len() >= RUNNING_COMMANDS || self.running_bytes >= REQUEST_BYTES;
+            let is_busy = self.running.len() >= MAX_RUNNING
+                || self.running_bytes >= REQUEST_BYTES
+                || self.reserved_reply_bytes >= RUNNING_REPLY_BYTES;
             if is_busy
                 || self.is_closing
                 || self.barrier.is_some()
@@ -173,6 +179,7 @@ impl Connection {
             .filter_map(|key| self.last_jobs.insert(key.clone(), Arc::clone(&done)))
             .collect();
         self.running_bytes += job.size();
+        self.reserved_reply_bytes += job.max_reply_bytes();
         let seconds = self.session.gateway.metrics.command_seconds.with_label_values(&[job.name()]);
         self.running.push_back(Box::pin(async move {
             for other in earlier {
@@ -189,19 +196,20 @@ impl Connection {
     fn finish(&mut self, Finished { reply, job }: Finished) {
         if let Some((job, done)) = job {
             self.running_bytes -= job.size();
+            self.reserved_reply_bytes -= job.max_reply_bytes();
             for key in &job.keys {
                 if self.last_jobs.get(key).is_some_and(|last| Arc::ptr_eq(last, &done)) {
                     self.last_jobs.remove(key);
                 }
             }
         }
-        self.write(&reply);
+        self.write(reply);
     }
 
     async fn run_alone(&mut self, step: Step) {
         let started = Instant::now();
         let (name, reply) = match step {
-            Step::Reply(reply) => return self.write(&reply),
+            Step::Reply(reply) => return self.write(reply),
             Step::Job(executor, job) => (job.name(), executor.execute(&Arc::new(job)).await),
             Step::Local(command) => {
                 (command.spec.name, local::execute(&mut self.session, &command).await.into())
@@ -214,12 +222,20 @@ impl Connection {
             .with_label_values(&[name])
             .observe(started.elapsed().as_secs_f64());
         self.is_closing |= name == "quit";
-        self.write(&reply);
+        self.write(reply);
     }
 
-    fn write(&mut self, reply: &Reply) {
-        if let Reply::Error(text) = reply {
+    fn write(&mut self, mut reply: Reply) {
+        if let Reply::Error(text) = &mut reply {
             self.session.gateway.metrics.count_error(text);
+            // After `TRYAGAIN`, go-redis repeats the whole pipeline, including the later commands that succeeded.
+            let is_last = self.running.is_empty()
+                && self.barrier.is_none()
+                && self.input.is_empty()
+                && self.parser.is_idle();
+            if let Some(cause) = text.strip_prefix("TRYAGAIN ").filter(|_| !is_last) {
+                *text = format!("ERR not applied: {cause}");
+            }
         }
         reply.encode(self.session.is_resp3, &mut self.output);
     }

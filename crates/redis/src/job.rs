@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_client::Revision;
-use annulus_types::limits::TXN_KEYS;
+use annulus_types::limits::{TXN_KEYS, VALUE_BYTES};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
@@ -83,6 +83,11 @@ impl Job {
 
     pub fn size(&self) -> usize {
         self.commands.iter().map(Command::size).sum()
+    }
+
+    pub fn max_reply_bytes(&self) -> usize {
+        let has_one_key = self.plain_command().is_some_and(|it| it.keys().count() == 1);
+        if has_one_key { VALUE_BYTES } else { REPLY_BYTES }
     }
 
     /// The job's command, unless it is a script or a `MULTI` block.

@@ -14,7 +14,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::args::{SYNTAX, integer, keyword, shown};
 use crate::glob;
-use crate::limits::{GLOB_BYTES, REPLY_BYTES};
+use crate::limits::{GLOB_BYTES, KEYS_REPLY_BYTES};
 use crate::reply::{Outcome, Reply, failure};
 use crate::view::{ALL_DATABASES, stored_key};
 
@@ -74,8 +74,8 @@ pub async fn keys(client: &Client, db: u8, pattern: &[u8]) -> Outcome {
     while let Some(entry) = entries.try_next().await.map_err(failure)? {
         let Some(name) = search.name_if_match(&entry.key).await.map(Reply::Bulk) else { continue };
         bytes += name.size();
-        if bytes > REPLY_BYTES {
-            return Err(format!("ERR a reply may have at most {REPLY_BYTES} bytes; use SCAN"));
+        if bytes > KEYS_REPLY_BYTES {
+            return Err(format!("ERR a reply may have at most {KEYS_REPLY_BYTES} bytes; use SCAN"));
         }
         names.push(name);
     }

@@ -12,9 +12,12 @@ pub const REQUEST_BYTES: usize = 8 * MIB;
 /// For an inline request, and for any request before a required `AUTH`.
 pub const SMALL_REQUEST_BYTES: usize = 64 * KIB;
 pub const REQUEST_ARGS: usize = 100_000;
-pub const REPLY_BYTES: usize = 16 * MIB;
+/// Of a job, which can read 3 MiB.
+pub const REPLY_BYTES: usize = 4 * MIB;
+pub const KEYS_REPLY_BYTES: usize = 16 * MIB;
 pub const QUEUED_COMMANDS: usize = 10_000;
-pub const RUNNING_COMMANDS: usize = 128;
+/// The room that a connection has for the replies of its running commands.
+pub const RUNNING_REPLY_BYTES: usize = 128 * MIB;
 /// A connection stops taking requests while it has this much to send.
 pub const UNSENT_BYTES: usize = 32 * MIB;
 pub const UNSENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,7 +27,8 @@ pub const GLOB_BYTES: usize = KIB;
 pub const CLIENT_NAME_BYTES: usize = KIB;
 pub const TOKENS: usize = 256;
 
-pub const SCRIPT_BYTES: usize = 256 * KIB;
+/// Compiling cannot be interrupted, and can take quadratic time.
+pub const SCRIPT_BYTES: usize = 64 * KIB;
 pub const SCRIPT_CACHE_BYTES: usize = 32 * MIB;
 pub const SCRIPT_MEMORY_BYTES: usize = 32 * MIB;
 pub const SCRIPT_INSTRUCTIONS: u32 = 20_000_000;

@@ -163,6 +163,9 @@ fn commands(args: &[Bytes]) -> Outcome {
             Ok(Reply::Array(COMMANDS.iter().map(|spec| Reply::bulk(spec.name)).collect()))
         }
         [first, _, ..] if keyword(first) == "count" => Err(wrong_arity("command|count")),
+        [first, second, ..] if keyword(first) == "list" && keyword(second) != "filterby" => {
+            Err(SYNTAX.to_owned())
+        }
         _ => Err(unsupported("subcommand", &args.join(&b' '))),
     }
 }

@@ -20,6 +20,10 @@ pub struct Parser {
 }
 
 impl Parser {
+    pub fn is_idle(&self) -> bool {
+        self.missing == 0
+    }
+
     /// Takes the next request from `input`, if it is complete. It has at least one argument. An error is final.
     pub fn next(
         &mut self,
@@ -73,7 +77,8 @@ impl Parser {
             self.args.push(Bytes::copy_from_slice(&input[start..end]));
             input.advance(end + 2);
             self.missing -= 1;
-            self.bytes += length;
+            // The framing counts too, because an empty argument also takes memory.
+            self.bytes += end + 2;
         }
         Ok(Some(std::mem::take(&mut self.args)))
     }

@@ -90,8 +90,10 @@ impl Scripts {
         }
         let (keys, argv) = command.script_args()?;
         let source = command.script.as_ref().ok_or(missing)?;
-        let script = sandbox::compile(source)
-            .inspect_err(|_| drop(self.cache.lock().remove(&sha1_hex(source))))?;
+        let script = sandbox::compile(source).map_err(|problem| {
+            self.cache.lock().remove(&sha1_hex(source));
+            if command.spec.name == "eval" { problem } else { missing.to_owned() }
+        })?;
         script.run(keys, argv, view, budget, self.env.random.u64() as i32)
     }
 

@@ -75,7 +75,10 @@ class Generator:
 
     def transaction(self) -> list[Command]:
         body = [self.make(*QUEUEABLE, "MULTI", "WATCH key") for _ in range(self.random.randrange(6))]
-        return [command("MULTI"), *body, self.pick(*[[b"EXEC"]] * 10, [b"DISCARD"], [b"EXEC", JUNK])]
+        # "It can also hold a script of a MULTI block that WATCH aborted."
+        scripts = [words[1] for words in body if words[0].upper() == b"EVAL" and words[1:]]
+        end = self.pick(*[[b"EXEC"]] * 10, [b"DISCARD"], [b"EXEC", JUNK])
+        return [command("MULTI"), *body, end, *(command("SCRIPT", "LOAD", it) for it in scripts)]
 
     def watch(self, connection: int) -> Iterator[Batch]:
         # "WATCH misses a key that was absent, and has been created and deleted since", which takes two commands.

@@ -14,7 +14,7 @@ VALUES = [
     *["redis.call('set', KEYS[1], ARGV[1]).ok", "redis.call('type', KEYS[1])", "#redis.call('time')"],
     *["redis.call()", "redis.pcall()", "redis.call('get')", "redis.call('get', {})", "redis.pcall('echo', true)"],
     *["redis.call('echo', 1.5)", "redis.call('echo', 600000)", "redis.call('echo', 1700000000000)"],
-    *["redis.call('multi')", "math.min(redis.call('pttl', KEYS[1]), 1)", "{pcall(redis.call, 'incr', KEYS[1])}"],
+    *["math.min(redis.call('pttl', KEYS[1]), 1)", "{pcall(redis.call, 'incr', KEYS[1])}"],
 ]
 
 PROGRAMS = [

@@ -4,8 +4,9 @@
 //! A `MultiplexedConnection` never reconnects or resends. Each call has one to itself, and discards it after an error,
 //! so no `WATCH`, `MULTI` or late reply carries over to another call.
 //!
-//! Invariant (W4): only `TRYAGAIN` and an aborted `EXEC` mean "not applied". `ERR outcome unknown`, a timeout and a
-//! broken connection are unknown. Any other error, and a gateway that accepts no connection, ends the run.
+//! Invariant (W4): only `TRYAGAIN`, `ERR not applied` and an aborted `EXEC` mean "not applied". `ERR outcome unknown`,
+//! a timeout and a broken connection are unknown. Any other error, and a gateway that accepts no connection, ends the
+//! run.
 
 use std::time::Duration;
 
@@ -210,9 +211,11 @@ fn not_applied(reason: String) -> Error {
 
 /// Maps an error to one with the same outcome. Returns `None` if no fault explains it.
 fn error_of(error: &RedisError) -> Option<Error> {
+    let says = |text| error.detail().is_some_and(|it| it.starts_with(text));
     let is_unknown = match error.code() {
         Some("TRYAGAIN") => return Some(not_applied(error.to_string())),
-        Some("ERR") => error.detail().is_some_and(|it| it.starts_with("outcome unknown")),
+        Some("ERR") if says("not applied") => return Some(not_applied(error.to_string())),
+        Some("ERR") => says("outcome unknown"),
         Some(_) => false,
         None => error.is_io_error(),
     };
@@ -228,10 +231,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_tryagain_is_a_definite_failure() {
+    fn only_the_documented_errors_are_definite_failures() {
         let outcome = |error: RedisError| error_of(&error).map(|it| it.may_have_applied);
         for (reply, expected) in [
             ("-TRYAGAIN no leader\r\n", Some(MayHaveApplied::No)),
+            ("-ERR not applied: no leader\r\n", Some(MayHaveApplied::No)),
             ("-ERR outcome unknown: operation 1\r\n", Some(MayHaveApplied::Unknown)),
             ("-ERR syntax error\r\n", None),
             ("-EXECABORT Transaction discarded\r\n", None),

@@ -30,21 +30,23 @@ impl Budget {
         Ok(())
     }
 
-    /// Lua's matcher backtracks, recurses and cannot be interrupted, so its worst case must be small.
+    /// Lua's matcher backtracks, recurses and cannot be interrupted, so its worst case must be small. `mode` is
+    /// the name of the function, or `plain`.
     pub(super) fn allow_search(
         &self,
         text_bytes: usize,
         pattern: &[u8],
-        is_plain: bool,
+        mode: &str,
     ) -> Result<(), String> {
-        let is_plain = is_plain || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
+        let is_plain = mode == "plain" || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
         if !is_plain && pattern.len() > LUA_PATTERN_BYTES {
             return Err(format!("a pattern may have at most {LUA_PATTERN_BYTES} bytes"));
         }
         let (repeats, options) = if is_plain { (0, 0) } else { choices(pattern) };
+        let is_anchored = !is_plain && mode != "gmatch" && pattern.starts_with(b"^");
         // The start and each repetition divide the text, in (n + k choose k) ways.
-        let ways =
-            (1..=repeats + 1).map(|k| 1.0 + text_bytes as f64 / f64::from(k)).product::<f64>();
+        let cuts = (repeats + i32::from(!is_anchored)).max(1);
+        let ways = (1..=cuts).map(|k| 1.0 + text_bytes as f64 / f64::from(k)).product::<f64>();
         if ways * 2_f64.powi(options) * pattern.len() as f64 > LUA_PATTERN_STEPS {
             return Err(format!(
                 "a search of {text_bytes} bytes could take over {LUA_PATTERN_STEPS} steps; use a shorter string, or \
@@ -67,7 +69,9 @@ fn choices(mut pattern: &[u8]) -> (i32, i32) {
             (b'%', [_, rest @ ..]) => rest,
             (b'[', _) => after_set(rest),
             _ => {
-                repeats += i32::from(b"*+-".contains(first));
+                // Nothing after a final repetition can fail, so it never backtracks.
+                let is_final = rest.iter().all(|byte| *byte == b')');
+                repeats += i32::from(b"*+-".contains(first) && !is_final);
                 options += i32::from(*first == b'?');
                 rest
             }

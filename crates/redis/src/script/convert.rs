@@ -6,20 +6,20 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use crate::limits::{REPLY_BYTES, REQUEST_BYTES, SCRIPT_REPLY_DEPTH};
 use crate::reply::{Outcome, Reply};
+use crate::view::View;
 
 pub fn sha1_hex(data: &[u8]) -> String {
     hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, data))
 }
 
-pub fn to_args(values: &MultiValue) -> Outcome<Vec<Bytes>> {
+pub fn to_args(values: &MultiValue, view: &mut View) -> Outcome<Vec<Bytes>> {
     let mut bytes = 0;
     let convert = |value: &Value| match value {
         Value::String(text) => {
             bytes += text.as_bytes().len();
             if bytes > REQUEST_BYTES {
-                return Err(format!(
-                    "ERR a request may have at most {REQUEST_BYTES} bytes; split it"
-                ));
+                return view
+                    .exceed(format!("a request may have at most {REQUEST_BYTES} bytes; split it"));
             }
             Ok(Bytes::copy_from_slice(&text.as_bytes()))
         }

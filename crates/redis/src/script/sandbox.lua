@@ -1,7 +1,7 @@
 -- Sets up the globals of a script and runs it. Returns true and its reply, or false and the error that stopped it.
 --
 -- The instruction limit cannot interrupt a C function, so each one that could run for long has a guard here.
-local script, call, protected_call, failed_command, allow_search, sha1hex, current_line, seed = ...
+local script, call, protected_call, failed_command, allow_search, refuse, sha1hex, current_line, seed = ...
 local error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack =
   error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack
 local rep, sort, insert, remove, match = string.rep, table.sort, table.insert, table.remove, string.match
@@ -44,9 +44,14 @@ for _, name in ipairs({ "find", "match", "gmatch", "gsub" }) do
   string[name] = function(text, pattern, ...)
     if is_text(text) and is_text(pattern) then
       local extra, plain = ...
-      allow_search(#(text .. ""), pattern, name == "find" and plain and true or false)
-      -- An empty capture in the replacement takes time, but no memory.
-      if name == "gsub" and type(extra) == "string" then allow_search(#(text .. ""), extra, true) end
+      allow_search(#(text .. ""), pattern, name == "find" and plain and "plain" or name)
+      if name == "gsub" and type(extra) == "string" then
+        -- An empty capture in the replacement takes time, but no memory.
+        allow_search(#(text .. ""), extra, "plain")
+      elseif name == "gsub" and type(extra) == "table" then
+        -- Its __index can be a slow C function.
+        return search(text, pattern, function(key) return extra[key] end, select(2, ...))
+      end
     end
     return search(text, pattern, ...)
   end
@@ -90,15 +95,20 @@ function redis.error_reply(text)
   text = match(text, "^%-?(.*)")
   return { err = match(text, " ") and text or "ERR " .. text }
 end
-function redis.sha1hex(...)
-  if select("#", ...) ~= 1 then error({ err = "ERR wrong number of arguments" }) end
-  return sha1hex(is_text((...)) and (...) or "")
-end
+redis.sha1hex, redis.REDIS_VERSION, redis.REDIS_VERSION_NUM = sha1hex, "7.0.0", 0x070000
 function redis.log() end
 function redis.replicate_commands() return true end
 
+-- What Redis has. An ordinary error would keep the earlier writes of a script that works there.
+local lacking = {}
+for name in string.gmatch([[cjson cmsgpack struct bit os coroutine load loadstring collectgarbage gcinfo
+    setresp set_repl acl_check_cmd]], "%S+") do
+  lacking[name] = true
+end
+setmetatable(redis, { __index = function(_, name) return lacking[name] and refuse(name) end })
 setmetatable(env, {
   __index = function(_, name)
+    if lacking[name] then refuse(name) end
     error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
   end,
   __newindex = function() error("Attempt to modify a readonly table", 2) end,

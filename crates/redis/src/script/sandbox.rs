@@ -7,7 +7,8 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
-    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, VmState,
+    Function, HookTriggers, Lua, LuaOptions, LuaString, MultiValue, StdLib, Value, Variadic,
+    VmState,
 };
 
 use super::budget::Budget;
@@ -68,7 +69,7 @@ impl Script {
         let dispatch = |lua: &Lua, values: &MultiValue, raises: bool| {
             budget.spend(0).map_err(mlua::Error::runtime)?;
             let view = &mut **view.borrow_mut();
-            match to_args(values).and_then(|args| call(args, keys, view)) {
+            match to_args(values, view).and_then(|args| call(args, keys, view)) {
                 _ if view.exceeded.is_some() => {
                     Err(mlua::Error::runtime("a command reached a limit"))
                 }
@@ -91,13 +92,16 @@ impl Script {
                 Ok(error.downcast_ref::<CommandFailed>().map(ToString::to_string))
             })?;
             let allow_search = scope.create_function(
-                |_, (bytes, pattern, is_plain): (usize, LuaString, bool)| {
+                |_, (bytes, pattern, mode): (usize, LuaString, String)| {
                     budget
-                        .allow_search(bytes, &pattern.as_bytes(), is_plain)
+                        .allow_search(bytes, &pattern.as_bytes(), &mode)
                         .map_err(mlua::Error::runtime)
                 },
             )?;
-            let sha1 = lua.create_function(|_, text: LuaString| Ok(sha1_hex(&text.as_bytes())))?;
+            let sha1 = lua.create_function(sha1)?;
+            let refuse = lua.create_function(|_, name: String| {
+                Err::<(), _>(mlua::Error::runtime(format!("'{name}' is unsupported")))
+            })?;
             let line = lua.create_function(|lua, ()| Ok(current_line(lua)))?;
             let budget = budget.clone();
             budget.spend(0).map_err(mlua::Error::runtime)?;
@@ -110,7 +114,8 @@ impl Script {
                         .map_err(mlua::Error::runtime)
                 },
             )?;
-            match setup.call((function, call, pcall, failed, allow_search, sha1, line, seed))? {
+            let helpers = (function, call, pcall, failed, allow_search, refuse, sha1, line, seed);
+            match setup.call(helpers)? {
                 (false, Value::Error(stop)) => Err(*stop),
                 (false, _) => Err(mlua::Error::MemoryError(String::new())),
                 (true, value) => to_reply(&value, 0, &mut 0),
@@ -126,18 +131,17 @@ impl Script {
 /// Runs a command for `redis.call`.
 fn call(args: Vec<Bytes>, declared: &[Bytes], view: &mut View) -> Outcome {
     let name = args.first().ok_or("ERR Please specify at least one argument for this call")?;
-    let spec = Spec::find(name).ok_or_else(|| unsupported("command", name))?;
-    let command =
-        Command::parse(args).map_err(|_| "ERR Wrong number of args calling command from script")?;
-    let run = match spec.kind {
-        Kind::Data(_, run) if spec.name != "unwatch" => run,
+    let run = match Spec::find(name) {
+        Some(Spec { name, kind: Kind::Data(_, run), .. }) if *name != "unwatch" => run,
         _ => {
             return view.exceed(format!(
                 "'{}' is unsupported within a script; nothing was changed",
-                spec.name
+                shown(name)
             ));
         }
     };
+    let command =
+        Command::parse(args).map_err(|_| "ERR Wrong number of args calling command from script")?;
     if let Some(key) = command.keys().find(|key| !declared.contains(key)) {
         return view.exceed(format!(
             "a script must declare the key '{}' in KEYS; nothing was changed",
@@ -145,6 +149,17 @@ fn call(args: Vec<Bytes>, declared: &[Bytes], view: &mut View) -> Outcome {
         ));
     }
     run(view, &command.args)
+}
+
+fn sha1(lua: &Lua, values: Variadic<Value>) -> mlua::Result<String> {
+    let [value] = &values[..] else {
+        return Err(mlua::Error::external(CommandFailed(
+            "ERR wrong number of arguments".to_owned(),
+        )));
+    };
+    Ok(lua
+        .coerce_string(value.clone())?
+        .map_or_else(|| sha1_hex(b""), |it| sha1_hex(&it.as_bytes())))
 }
 
 /// The line that the innermost function of the script is at.
