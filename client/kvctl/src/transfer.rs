@@ -110,7 +110,7 @@ pub fn with_notes(mut answer: Answer, format: Format, notes: &[String]) -> Answe
 
 /// Reports a failed import or export. `hint` tells the user how to check the current state.
 pub fn failed(context: &Context, error: CopyError, hint: &str) -> Result<Answer, Error> {
-    if !error.has_started {
+    if !error.has_started && error.notes.is_empty() {
         return Err(*error.cause);
     }
     let answer = errors::answer(&error.cause, context.format, &context.endpoints, hint);

@@ -24,8 +24,8 @@ pub struct Gateway {
     pub env: Env,
     pub metrics: Metrics,
     pub scripts: Arc<Scripts>,
-    /// Makes the client of a token, which needs TLS.
-    builder: Option<Builder>,
+    builder: Builder,
+    has_tls: bool,
     anonymous: Arc<Executor>,
     /// Guards what the gateway does itself, such as running scripts; the nodes guard the data. `None` until one responds.
     requires_auth: Mutex<Option<bool>>,
@@ -40,12 +40,10 @@ impl Gateway {
         endpoints: Vec<String>,
         tls: Option<ClientTls>,
     ) -> Result<Self, Error> {
-        let plain = Client::builder().endpoints(endpoints);
-        let builder = tls.map(|tls| plain.clone().tls(tls));
-        let (client, scripts) = (
-            builder.clone().unwrap_or(plain).connect_lazily()?,
-            Arc::new(Scripts::new(env.clone())),
-        );
+        let (plain, has_tls) = (Client::builder().endpoints(endpoints), tls.is_some());
+        let builder = tls.into_iter().fold(plain, Builder::tls);
+        let (client, scripts) =
+            (builder.clone().connect_lazily()?, Arc::new(Scripts::new(env.clone())));
         Ok(Self {
             anonymous: Arc::new(Executor::new(
                 client,
@@ -57,6 +55,7 @@ impl Gateway {
             metrics,
             scripts,
             builder,
+            has_tls,
             requires_auth: Mutex::new(None),
             by_token: Mutex::default(),
             logins: Semaphore::new(MAX_CONCURRENT_LOGINS),
@@ -65,6 +64,14 @@ impl Gateway {
 
     /// Finds out whether a node responds, and whether it wants credentials.
     pub async fn probe(&self) -> Result<(), Error> {
+        // Only a new client tells why it cannot connect.
+        if self.metrics.ready.get() == 0 {
+            match Box::pin(self.builder.clone().connect()).await {
+                Ok(client) => client.close().await,
+                Err(Error { kind: ErrorKind::Unauthenticated, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
         let identity = self.anonymous.client.who_am_i().await;
         let result = identity.map(|identity| *self.requires_auth.lock() = Some(identity.enabled));
         self.metrics.ready.set(result.is_ok().into());
@@ -88,7 +95,7 @@ impl Gateway {
 
     /// Has a node verify the token, even if it is known.
     pub async fn log_in(&self, user: &[u8], token: &[u8]) -> Outcome<Arc<Executor>> {
-        let builder = self.builder.clone().ok_or(
+        let builder = self.has_tls.then(|| self.builder.clone()).ok_or(
             "ERR AUTH <password> called without any password configured for the default user. Remove the password, or \
              turn on access control and give the gateway --ca",
         )?;

@@ -37,5 +37,4 @@ pub const SCRIPT_REPLY_DEPTH: usize = 32;
 pub const SCRIPT_THREADS: usize = 8;
 /// Keeps one connection from taking all threads.
 pub const SCRIPT_THREADS_PER_CONNECTION: usize = 2;
-pub const LUA_PATTERN_BYTES: usize = 256;
-pub const LUA_PATTERN_STEPS: f64 = 1e8;
+pub const LUA_PATTERN_BYTES: usize = KIB;

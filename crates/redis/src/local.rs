@@ -158,6 +158,7 @@ fn client(session: &mut Session, args: &[Bytes]) -> Outcome {
 
 fn commands(args: &[Bytes]) -> Outcome {
     match args {
+        [] => Err("ERR only COMMAND COUNT and COMMAND LIST are supported".to_owned()),
         [only] if keyword(only) == "count" => Ok(Reply::count(COMMANDS.len())),
         [only] if keyword(only) == "list" => {
             Ok(Reply::Array(COMMANDS.iter().map(|spec| Reply::bulk(spec.name)).collect()))

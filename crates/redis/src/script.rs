@@ -2,6 +2,7 @@
 
 mod budget;
 mod convert;
+mod pattern;
 mod sandbox;
 
 use annulus_client::{Error, ErrorKind};

@@ -66,13 +66,12 @@ impl Server {
                 server.clone().serve_http(listen(addr).await?),
             );
         }
-        match gateway.probe().await {
+        let mut problem = match gateway.probe().await {
             Err(error) if matches!(error.kind, ErrorKind::BadRequest { .. }) => {
                 return Err(StartError::Cluster(error));
             }
-            Err(error) => tracing::warn!(%error, "no node responds"),
-            Ok(()) => {}
-        }
+            result => report(result, None),
+        };
         tracing::info!(addr = %listener.local_addr(), "the Redis gateway is listening");
         env.tasks.spawn_until_stop(
             "redis port",
@@ -81,11 +80,7 @@ impl Server {
         env.tasks.spawn_until_stop("redis probe", async move {
             loop {
                 sleep(PROBE_INTERVAL).await;
-                match (gateway.metrics.ready.get(), gateway.probe().await) {
-                    (1, Err(error)) => tracing::warn!(%error, "no node responds"),
-                    (0, Ok(())) => tracing::info!("a node responds"),
-                    _ => {}
-                }
+                problem = report(gateway.probe().await, problem.as_deref());
             }
         });
         Ok(server)
@@ -152,6 +147,17 @@ impl Server {
             .inspect_err(|_| self.gateway.metrics.count_closed("tls"))
             .ok()
     }
+}
+
+/// Logs the result of a probe if it differs from the `last` problem. Returns its problem.
+fn report(result: Result<(), annulus_client::Error>, last: Option<&str>) -> Option<String> {
+    let problem = result.err().map(|error| error.to_string());
+    match problem.as_deref() {
+        same if same == last => {}
+        Some(error) => tracing::warn!(error, "no node responds at --endpoints"),
+        None => tracing::info!("a node responds"),
+    }
+    problem
 }
 
 async fn accept(listener: &dyn Listener) -> Stream {

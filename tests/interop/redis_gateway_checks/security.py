@@ -83,6 +83,10 @@ def check(annulus: str, cleanup: ExitStack) -> None:
 
     gateway = [annulus, "redis", *cluster.split()]
     check_listen_address(gateway)
+    without_ca = [annulus, "redis", "--endpoints", f"127.0.0.1:{base}", "--listen", f"127.0.0.1:{port}"]
+    result = subprocess.run(without_ca, capture_output=True, timeout=TIMEOUT_S, env=servers.ENVIRONMENT)
+    assert result.returncode == 2 and b"requires TLS" in result.stderr, result
+    print("ok: a missing --ca is reported")
     tls = ssl.create_default_context(cafile=f"{CERTS}/ca.pem")
     options = f"--listen 127.0.0.1:{port} --tls-cert {CERTS}/node.pem --tls-key {CERTS}/node.key"
     servers.start("gateway", [*gateway, *options.split()], lambda: servers.answers(port, tls), cleanup)

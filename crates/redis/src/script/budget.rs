@@ -5,7 +5,8 @@ use std::rc::Rc;
 
 use tokio::time::Instant;
 
-use crate::limits::{LUA_PATTERN_BYTES, LUA_PATTERN_STEPS, SCRIPT_INSTRUCTIONS, SCRIPT_TIME};
+use super::pattern;
+use crate::limits::{LUA_PATTERN_BYTES, SCRIPT_INSTRUCTIONS, SCRIPT_TIME};
 
 #[derive(Clone, Debug)]
 pub struct Budget {
@@ -30,66 +31,19 @@ impl Budget {
         Ok(())
     }
 
-    /// Lua's matcher backtracks, recurses and cannot be interrupted, so its worst case must be small. `mode` is
-    /// the name of the function, or `plain`.
-    pub(super) fn allow_search(
+    /// Spends an instruction for each step of a search. The arguments are those of `pattern::steps`.
+    pub(super) fn spend_on_search(
         &self,
-        text_bytes: usize,
+        function: &str,
+        text: &[u8],
         pattern: &[u8],
-        mode: &str,
+        extra: f64,
     ) -> Result<(), String> {
-        let is_plain = mode == "plain" || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte));
-        if !is_plain && pattern.len() > LUA_PATTERN_BYTES {
+        // Both matchers recurse for each item.
+        if function != "plain" && pattern.len() > LUA_PATTERN_BYTES {
             return Err(format!("a pattern may have at most {LUA_PATTERN_BYTES} bytes"));
         }
-        let (repeats, options) = if is_plain { (0, 0) } else { choices(pattern) };
-        let is_anchored = !is_plain && mode != "gmatch" && pattern.starts_with(b"^");
-        // The start and each repetition divide the text, in (n + k choose k) ways.
-        let cuts = (repeats + i32::from(!is_anchored)).max(1);
-        let ways = (1..=cuts).map(|k| 1.0 + text_bytes as f64 / f64::from(k)).product::<f64>();
-        if ways * 2_f64.powi(options) * pattern.len() as f64 > LUA_PATTERN_STEPS {
-            return Err(format!(
-                "a search of {text_bytes} bytes could take over {LUA_PATTERN_STEPS} steps; use a shorter string, or \
-                 fewer repetitions in the pattern"
-            ));
-        }
-        self.spend(0)
-    }
-}
-
-/// Counts the items of a pattern that can take any length, and those that are optional. It may count too many.
-fn choices(mut pattern: &[u8]) -> (i32, i32) {
-    let (mut repeats, mut options) = (0, 0);
-    while let [first, rest @ ..] = pattern {
-        pattern = match (first, rest) {
-            (b'%', [b'b', _, _, rest @ ..] | [b'1'..=b'9', rest @ ..]) => {
-                repeats += 1;
-                rest
-            }
-            (b'%', [_, rest @ ..]) => rest,
-            (b'[', _) => after_set(rest),
-            _ => {
-                // Nothing after a final repetition can fail, so it never backtracks.
-                let is_final = rest.iter().all(|byte| *byte == b')');
-                repeats += i32::from(b"*+-".contains(first) && !is_final);
-                options += i32::from(*first == b'?');
-                rest
-            }
-        };
-    }
-    (repeats, options)
-}
-
-/// Skips the members of a set, of which the first can be `]`.
-fn after_set(set: &[u8]) -> &[u8] {
-    let mut rest = set.strip_prefix(b"^").unwrap_or(set);
-    loop {
-        rest = match rest {
-            [] => return rest,
-            [b'%', _, rest @ ..] | [_, rest @ ..] => rest,
-        };
-        if let [b']', rest @ ..] = rest {
-            return rest;
-        }
+        let steps = pattern::steps(function, text, pattern, extra, SCRIPT_INSTRUCTIONS as usize);
+        self.spend(steps.try_into().unwrap_or(u32::MAX))
     }
 }

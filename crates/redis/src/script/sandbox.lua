@@ -1,7 +1,7 @@
 -- Sets up the globals of a script and runs it. Returns true and its reply, or false and the error that stopped it.
 --
 -- The instruction limit cannot interrupt a C function, so each one that could run for long has a guard here.
-local script, call, protected_call, failed_command, allow_search, refuse, sha1hex, current_line, seed = ...
+local script, call, protected_call, failed_command, measure, refuse, sha1hex, current_line, seed = ...
 local error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack =
   error, pcall, xpcall, rawget, select, tonumber, tostring, type, unpack
 local rep, sort, insert, remove, match = string.rep, table.sort, table.insert, table.remove, string.match
@@ -44,11 +44,10 @@ for _, name in ipairs({ "find", "match", "gmatch", "gsub" }) do
   string[name] = function(text, pattern, ...)
     if is_text(text) and is_text(pattern) then
       local extra, plain = ...
-      allow_search(#(text .. ""), pattern, name == "find" and plain and "plain" or name)
-      if name == "gsub" and type(extra) == "string" then
-        -- An empty capture in the replacement takes time, but no memory.
-        allow_search(#(text .. ""), extra, "plain")
-      elseif name == "gsub" and type(extra) == "table" then
+      -- An empty capture in a replacement takes time, but no memory.
+      local size = name == "gsub" and (type(extra) == "string" and #extra or 0) or name ~= "gmatch" and tonumber(extra)
+      measure(name == "find" and plain and "plain" or name, text, pattern, size or 0)
+      if name == "gsub" and type(extra) == "table" then
         -- Its __index can be a slow C function.
         return search(text, pattern, function(key) return extra[key] end, select(2, ...))
       end

@@ -91,10 +91,10 @@ impl Script {
             let failed = lua.create_function(|_, error: mlua::Error| {
                 Ok(error.downcast_ref::<CommandFailed>().map(ToString::to_string))
             })?;
-            let allow_search = scope.create_function(
-                |_, (bytes, pattern, mode): (usize, LuaString, String)| {
+            let measure = scope.create_function(
+                |_, (name, text, pattern, extra): (String, LuaString, LuaString, f64)| {
                     budget
-                        .allow_search(bytes, &pattern.as_bytes(), &mode)
+                        .spend_on_search(&name, &text.as_bytes(), &pattern.as_bytes(), extra)
                         .map_err(mlua::Error::runtime)
                 },
             )?;
@@ -114,7 +114,7 @@ impl Script {
                         .map_err(mlua::Error::runtime)
                 },
             )?;
-            let helpers = (function, call, pcall, failed, allow_search, refuse, sha1, line, seed);
+            let helpers = (function, call, pcall, failed, measure, refuse, sha1, line, seed);
             match setup.call(helpers)? {
                 (false, Value::Error(stop)) => Err(*stop),
                 (false, _) => Err(mlua::Error::MemoryError(String::new())),

@@ -63,9 +63,13 @@ pub async fn run(
     let targets: Vec<_> =
         databases.keys().filter(|it| **it <= LAST_DATABASE).map(|it| prefix(*it)).collect();
     if let Some(caller) = connection.caller().await.filter(|it| it.enabled)
-        && !targets.iter().all(|it| may_write(&caller.grants, it.as_bytes(), if_absent))
+        && let Some(denied) =
+            targets.iter().find(|it| !may_write(&caller.grants, it.as_bytes(), if_absent))
     {
-        return Err(Error::refused(ErrorKind::Forbidden).into());
+        let notes = vec![format!(
+            "the import needs a grant for the prefix {denied}; or end the URL with /N to copy only database N"
+        )];
+        return Err(CopyError { notes, ..Error::refused(ErrorKind::Forbidden).into() });
     }
     if !options.dry_run {
         let detail = format!("{} to {}, if_absent={if_absent}", server.name, targets.join(" "));

@@ -24,7 +24,7 @@ use crate::record::quoted;
 /// The highest database of the gateway.
 pub const LAST_DATABASE: u32 = 15;
 
-const URL_FORM: &str = "expected redis://[USER:PASSWORD@]HOST[:PORT][/DB], or rediss:// for TLS; \
+const URL_FORM: &str = "expected redis://[USER:PASSWORD@]HOST[:PORT][/DB] with no options, or rediss:// for TLS; \
     percent-encode special characters in the password, or pass it in REDISCLI_AUTH";
 const CLUSTER: &str = "is a node of a Redis Cluster, and has only some of the keys; for each primary, save a \
     snapshot with `redis-cli --rdb dump.rdb`, start a standalone server on that file, and import from there";
@@ -284,6 +284,9 @@ fn failure(name: &str, error: RedisError, password: Option<&str>) -> Error {
     let text = text.split(", with args").next().unwrap_or_default();
     let why = if error.is_timeout() {
         "no reply within --timeout".to_owned()
+    } else if error.kind() == redis::ErrorKind::Parse {
+        "its reply is not in the Redis protocol; check the port, and use rediss:// for TLS"
+            .to_owned()
     } else if !error.is_io_error() && password.is_some_and(|it| text.contains(it)) {
         "authentication failed".to_owned()
     } else {
