@@ -220,9 +220,16 @@ pub struct Change {
     pub is_initial: bool,
     /// False if more changes of the same atomic write follow. Changes from other shards may arrive in between.
     pub ends_revision: bool,
+    has_lease: bool,
 }
 
 impl Change {
+    /// Whether a put left the key attached to a lease. Reported from state machine version 4 on.
+    #[must_use]
+    pub fn has_lease(&self) -> bool {
+        self.has_lease
+    }
+
     fn new(event: v1::WatchEvent) -> Self {
         let kind = match event.kind() {
             v1::WatchEventKind::Put => ChangeKind::Put,
@@ -238,6 +245,7 @@ impl Change {
                 .then(|| Duration::from_millis(event.expires_in_ms)),
             is_initial: event.initial,
             ends_revision: !event.more,
+            has_lease: event.has_lease,
         }
     }
 }

@@ -18,7 +18,7 @@ use annulus_types::{Owner, ReplicaId, Revision, Token};
 use bytes::Bytes;
 
 use crate::expiry::{DueKey, ExpiryIndex};
-use crate::history::{Change, History};
+use crate::history::{Change, History, LEASED_PUT_VERSION};
 use crate::intents::{Attempt, IntentTable};
 use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
@@ -105,7 +105,8 @@ impl Txn<'_> {
             lease,
             self.batch,
         );
-        let change = || Change::Put { value: value.clone(), crc, deadline_ms };
+        let has_lease = lease.is_some() && self.version >= LEASED_PUT_VERSION;
+        let change = || Change::Put { value: value.clone(), crc, deadline_ms, has_lease };
         self.history.record(&key.bytes[DATA_HEADER..], self.shard_time_ms, change);
         let (version, value_bytes) = (self.head.revision, value.len() as u64);
         self.head.keys += 1;

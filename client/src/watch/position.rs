@@ -37,6 +37,14 @@ impl Position {
         })
     }
 
+    /// Moves back to the start of each revision that was delivered in part. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn before_partial_revisions(mut self) -> Self {
+        self.0.cursors.iter_mut().for_each(|cursor| cursor.delivered = 0);
+        self
+    }
+
     /// Checks that this position can replace `fresh`.
     pub(super) fn check(&self, fresh: &Self) -> Result<(), Error> {
         let (own, fresh) = (&self.0, &fresh.0);

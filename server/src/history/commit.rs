@@ -6,6 +6,7 @@
 //! change  1 u8: put | deadline ms u64 (0: none) | value crc u32 | value length u32 | value
 //!         2 u8: delete
 //!         3 u8: expire
+//!         4 u8: put with a lease | as for a put
 //! ```
 
 use annulus_engine::key::{self, Prefix, TABLE_HEADER, Table};
@@ -18,6 +19,7 @@ const VERSION: u8 = 1;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const EXPIRE: u8 = 3;
+const LEASED_PUT: u8 = 4;
 const ROW_HEADER_BYTES: usize = 9;
 /// The encoded size of a put without its key and value.
 const EVENT_OVERHEAD_BYTES: usize = 19;
@@ -44,6 +46,7 @@ pub enum Change {
         crc: u32,
         /// When the key expires on the shard's replicated clock, or 0 for never.
         deadline_ms: u64,
+        has_lease: bool,
     },
     Delete,
     /// The key's TTL has passed, or its lease has ended.
@@ -86,10 +89,11 @@ impl Commit {
             let length = row.try_get_u16()?;
             let key = take(&mut row, length.into())?;
             let change = match row.try_get_u8()? {
-                PUT => {
+                kind @ (PUT | LEASED_PUT) => {
                     let (deadline_ms, crc) = (row.try_get_u64()?, row.try_get_u32()?);
                     let length = row.try_get_u32()?;
-                    Change::Put { value: take(&mut row, length as usize)?, crc, deadline_ms }
+                    let value = take(&mut row, length as usize)?;
+                    Change::Put { value, crc, deadline_ms, has_lease: kind == LEASED_PUT }
                 }
                 DELETE => Change::Delete,
                 EXPIRE => Change::Expire,
@@ -132,8 +136,8 @@ pub(super) fn push_event(row: &mut BytesMut, time_ms: u64, user_key: &[u8], chan
     row.put_u16(u16::try_from(user_key.len()).unwrap_or(u16::MAX));
     row.put_slice(user_key);
     match change {
-        Change::Put { value, crc, deadline_ms } => {
-            row.put_u8(PUT);
+        Change::Put { value, crc, deadline_ms, has_lease } => {
+            row.put_u8(if *has_lease { LEASED_PUT } else { PUT });
             row.put_u64(*deadline_ms);
             row.put_u32(*crc);
             row.put_u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
@@ -154,8 +158,14 @@ mod tests {
 
     fn event() -> impl Strategy<Value = Event> {
         let bytes = || vec(any::<u8>(), 0..9).prop_map(Bytes::from);
-        let put = (bytes(), any::<u32>(), any::<u64>())
-            .prop_map(|(value, crc, deadline_ms)| Change::Put { value, crc, deadline_ms });
+        let put = (bytes(), any::<u32>(), any::<u64>(), any::<bool>()).prop_map(
+            |(value, crc, deadline_ms, has_lease)| Change::Put {
+                value,
+                crc,
+                deadline_ms,
+                has_lease,
+            },
+        );
         let change = prop_oneof![put, Just(Change::Delete), Just(Change::Expire)];
         (bytes(), change).prop_map(|(key, change)| Event { key, change })
     }

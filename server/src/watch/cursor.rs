@@ -179,7 +179,8 @@ fn to_wire(event: &Event, revision: Revision, shard_time_ms: u64) -> v1::WatchEv
         ..Default::default()
     };
     match &event.change {
-        Change::Put { value, crc, deadline_ms } => v1::WatchEvent {
+        Change::Put { value, crc, deadline_ms, has_lease } => v1::WatchEvent {
+            has_lease: *has_lease,
             value: value.clone(),
             value_crc32: *crc,
             expires_in_ms: match deadline_ms {

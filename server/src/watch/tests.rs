@@ -89,7 +89,7 @@ fn listing_selects_only_the_keys_that_were_listed() {
 fn key_watch_ignores_longer_keys_and_reports_the_remaining_ttl() {
     let put = |key: &'static str, deadline_ms| Event {
         key: key.into(),
-        change: Change::Put { value: Bytes::new(), crc: 0, deadline_ms },
+        change: Change::Put { value: Bytes::new(), crc: 0, deadline_ms, has_lease: false },
     };
     let filter = Filter::new(b"k", false).unwrap();
     for (deadline_ms, expected) in [(0, 0), (1_500, 500), (900, 1)] {

@@ -159,6 +159,7 @@ impl Track {
             expires_in_ms: entry.expires_in_ms,
             initial: true,
             more: false,
+            has_lease: entry.has_lease,
         });
         Ok(Page { revision: scanned.head.revision, events: events.collect(), next })
     }
