@@ -60,6 +60,11 @@ impl Credentials {
         }
     }
 
+    /// No credentials, whatever the environment contains.
+    pub(crate) fn none() -> Self {
+        Self { ignores_variable: true, ..Self::default() }
+    }
+
     /// Reads the files, and sets TLS and the token on `builder`.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 //! | [`restore`] | [`restore::Plan`] |
 //! | [`import`] | [`import::run`] and [`import::redis::run`] |
 //! | [`export`] | [`export::run`] |
+//! | [`mirror`] | [`mirror::Mirror`] |
 //!
 //! Every operation starts from a value that has checked the local side, such as a [`backup::Dest`], so a wrong path
 //! fails before a [`Connection`] is needed. Operations that delete data are plans, which the caller can show to a user
@@ -38,6 +39,7 @@ mod errors;
 pub mod export;
 pub mod files;
 pub mod import;
+pub mod mirror;
 mod observer;
 mod record;
 pub mod restore;

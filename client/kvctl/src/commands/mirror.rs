@@ -1,0 +1,215 @@
+//! `mirror`: keeps a copy of some keys in another cluster, and reports its lag.
+
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_runtime::{Clock, Env, Listener};
+use annulus_text::json::json_line;
+use annulus_transfer::mirror::{Failure, Mirror, Side, Status};
+use futures_util::{StreamExt as _, stream};
+use hyper::service::service_fn;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::sync::watch::Receiver;
+use tokio::time::{sleep, timeout};
+
+use crate::context::Context;
+use crate::credentials::Credentials;
+use crate::errors;
+use crate::output::{Answer, Format};
+use crate::signals::{Signals, setup_failed};
+use crate::transfer::keys_text;
+
+pub const HELP: &str = "\
+Copies the keys from --endpoints, and then follows their changes until Ctrl-C. It resumes from a position in the
+target, retries through outages, and copies everything again if the source no longer has the history. Keys with a
+lease are left out. Nothing else may write to the mirrored keys in the target.
+
+It prints a line when its state changes, and every 10 s. The lag is an upper bound. --ca, --cert, --key, --token-file
+and their variables apply only to the source.
+
+Examples:
+  kvctl mirror --endpoints east:7400 --to west:7400
+  kvctl mirror --to west:7400 --prefix orders/ --to-ca west.pem --to-token-file west.token";
+
+const TARGET: &str = "TLS and authentication of the target";
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_HTTP_CONNECTIONS: usize = 64;
+
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Nodes of the target cluster, separated by commas
+    #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',', required = true)]
+    to: Vec<String>,
+    /// Mirror only the keys with this prefix
+    #[arg(long, value_name = "P")]
+    prefix: Option<String>,
+    /// Let the next run replace the keys that the target has, and exit
+    #[arg(long, conflicts_with = "http_listen")]
+    reset: bool,
+    /// Serve /metrics at this IP address and port, without TLS
+    #[arg(long, value_name = "ADDR")]
+    http_listen: Option<SocketAddr>,
+    /// Use TLS to the target, and trust the CA certificates in this PEM file
+    #[arg(long, value_name = "FILE", help_heading = TARGET)]
+    to_ca: Option<PathBuf>,
+    /// Authenticate at the target with this client certificate
+    #[arg(long, value_name = "FILE", requires_all = ["to_ca", "to_key"], help_heading = TARGET)]
+    to_cert: Option<PathBuf>,
+    /// Private key of --to-cert
+    #[arg(long, value_name = "FILE", requires = "to_cert", help_heading = TARGET)]
+    to_key: Option<PathBuf>,
+    /// Authenticate at the target with the API token or JWT in this file
+    #[arg(long, value_name = "FILE", requires = "to_ca", help_heading = TARGET)]
+    to_token_file: Option<PathBuf>,
+}
+
+pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
+    let prefix = context.encoding.decode("prefix", args.prefix.as_deref().unwrap_or_default())?;
+    let env = Env::real().map_err(setup_failed)?;
+    let listener = match args.http_listen {
+        Some(addr) => Some(env.network.listen(addr).await.map_err(|error| {
+            Error::bad_request("http-listen", format!("cannot listen on {addr}: {error}"))
+        })?),
+        None => None,
+    };
+    let source = context.connect_for_bulk().await?;
+    let target = match connect_to_target(context, args).await {
+        Ok(target) => target,
+        Err(error) => return Ok(failed(context, args, Side::Target, error)),
+    };
+    let mirror = Mirror::new(source, target.clone(), prefix, env.random.u64())?;
+    let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
+    let ended = if args.reset {
+        mirror.reset().await.map(|keys| {
+            Answer::one(context.format, &json!({ "keys": keys }), |_| {
+                let keys = keys_text(keys);
+                format!("run the command without --reset to replace the {keys} in the target\n")
+            })
+        })
+    } else {
+        tokio::select! {
+            failure = mirror.run() => Err(failure),
+            () = report(mirror.status(), context.format, &env.clock) => Ok(Answer::default()),
+            () = serve_metrics(listener.as_deref(), mirror.status(), &env.clock) => Ok(Answer::default()),
+            _ = signals.next() => Ok(Answer::default()),
+        }
+    };
+    // What it cannot release in time expires.
+    let _ = timeout(Duration::from_secs(1), target.close()).await;
+    Ok(ended.unwrap_or_else(|Failure { side, cause, .. }| failed(context, args, side, *cause)))
+}
+
+async fn connect_to_target(context: &Context, args: &Args) -> Result<Client, Error> {
+    let mut credentials = Credentials::none();
+    (credentials.ca, credentials.token_file) = (args.to_ca.clone(), args.to_token_file.clone());
+    (credentials.cert, credentials.key) = (args.to_cert.clone(), args.to_key.clone());
+    let builder = Client::builder().endpoints(args.to.clone()).deadline(context.limit);
+    Box::pin(credentials.configure(builder).await?.connect()).await
+}
+
+fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
+    let mut cause = errors::nothing_applied(cause);
+    let (name, endpoints) = match side {
+        Side::Source => ("source", &context.endpoints),
+        Side::Target => ("target", &args.to),
+    };
+    let place = format!("at the {name} {}", endpoints.join(","));
+    let note = match &mut cause.kind {
+        ErrorKind::BadRequest { field, .. } if side == Side::Target => {
+            match field.as_str() {
+                "ca" | "cert" | "token-file" => field.insert_str(0, "to-"),
+                "endpoints" => *field = "to".to_owned(),
+                _ => {}
+            }
+            if field == "tls" { ", whose options are --to-ca and the like" } else { "" }
+        }
+        ErrorKind::HistoryLost => {
+            "; it has lost writes that the target may have. Fail over, or discard them with --reset"
+        }
+        ErrorKind::Forbidden => {
+            "; the mirror needs grants for its prefix and for annulus/{mirror}/"
+        }
+        _ => "",
+    };
+    let message = format!("{} ({place}{note})", cause.kind);
+    let answer = errors::refusal(&cause, context.format, message.clone(), json!({ "side": name }));
+    // The usual "nothing was applied" would hold only for the last call.
+    if context.format == Format::Table {
+        Answer { err: format!("error: {message}\n"), ..answer }
+    } else {
+        answer
+    }
+}
+
+/// Prints the status. The mirror goes on if nobody reads it.
+async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
+    let summary = |it: &Status| (it.is_copying, it.as_of.is_some(), it.resyncs, it.problem.clone());
+    let mut shown = summary(&Status::default());
+    loop {
+        let _ = timeout(REPORT_INTERVAL, status.wait_for(|it| summary(it) != shown)).await;
+        let now = status.borrow().clone();
+        let (lag, Status { changes, resyncs, problem, .. }) = (now.lag(clock), &now);
+        let state = if now.is_copying { "copying" } else { "following" };
+        let lag_ms = lag.map(|lag| lag.as_millis() + 1);
+        let line = if format == Format::Table {
+            let lag = lag_ms.map_or("unknown".to_owned(), |ms| format!("at most {ms} ms"));
+            let problem = problem.iter().flat_map(|it| ["; retrying, because ", it]);
+            let problem = String::from_iter(problem).replace(char::is_control, " ");
+            format!("{state}: {changes} changes, {resyncs} resyncs, lag {lag}{problem}\n")
+        } else {
+            json_line(&json!({
+                "state": state, "lag_ms": lag_ms, "changes": changes, "resyncs": resyncs, "problem": problem,
+            }))
+        };
+        let _ = std::io::stdout().write_all(line.as_bytes());
+        shown = summary(&now);
+    }
+}
+
+fn metrics(status: &Status, clock: &Clock) -> String {
+    let lag = status.lag(clock).map_or("+Inf".to_owned(), |lag| lag.as_secs_f64().to_string());
+    let copying = u8::from(status.is_copying).to_string();
+    let all = [
+        ("lag_seconds", "gauge", "An upper bound on the age of the copy", lag),
+        ("copying", "gauge", "1 during the first copy or a resynchronisation", copying),
+        ("changes_total", "counter", "Puts and deletes applied", status.changes.to_string()),
+        (
+            "resyncs_total",
+            "counter",
+            "Copies after a gap in the history",
+            status.resyncs.to_string(),
+        ),
+    ];
+    String::from_iter(all.map(|(name, kind, help, value)| {
+        let name = format!("annulus_mirror_{name}");
+        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+    }))
+}
+
+async fn serve_metrics(listener: Option<&dyn Listener>, status: Receiver<Status>, clock: &Clock) {
+    let Some(listener) = listener else { return std::future::pending().await };
+    let service = service_fn(|request| {
+        let (code, body) = match request.uri().path() {
+            "/metrics" => (StatusCode::OK, metrics(&status.borrow(), clock)),
+            _ => (StatusCode::NOT_FOUND, "not found; try /metrics\n".to_owned()),
+        };
+        let response = Response::builder().header("content-type", "text/plain; version=0.0.4");
+        std::future::ready(response.status(code).body(body))
+    });
+    let accepted = stream::repeat(()).then(|()| listener.accept());
+    let serving = accepted.for_each_concurrent(MAX_HTTP_CONNECTIONS, |accepted| async {
+        let Ok((stream, _)) = accepted else { return sleep(HTTP_TIMEOUT).await };
+        let mut http = hyper::server::conn::http1::Builder::new();
+        let connection = http.keep_alive(false).serve_connection(TokioIo::new(stream), &service);
+        // The client sees any failure itself.
+        let _ = timeout(HTTP_TIMEOUT, connection).await;
+    });
+    serving.await;
+}

@@ -1,0 +1,232 @@
+//! Keeps a copy of a prefix in another cluster. `docs/operations/mirror.md` is its manual.
+//!
+//! `follow` reads a watch of the source, and `writer` applies its changes in transactions that also update the
+//! `marker`, a key in the target that holds the watch's position.
+//!
+//! Invariants:
+//! - Every write is guarded by the marker's version. A delayed request or a paused mirror therefore changes nothing.
+//! - [`Status::as_of`] is a time before which every write that the source acknowledged has reached the target.
+//!
+//! After a failure, the mirror rewrites the marker and resumes from it, so an unknown outcome needs no inquiry.
+
+mod follow;
+mod marker;
+mod writer;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision};
+use annulus_runtime::{BootTime, Clock};
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use self::marker::{Marker, refusal};
+use self::writer::Writer;
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const LOOP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The cluster that an error comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    Source,
+    Target,
+}
+
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Failure {
+    pub side: Side,
+    pub cause: Box<Error>,
+}
+
+fn at_source(cause: impl Into<Error>) -> Failure {
+    Failure { side: Side::Source, cause: Box::new(cause.into()) }
+}
+
+fn at_target(cause: impl Into<Error>) -> Failure {
+    Failure { side: Side::Target, cause: Box::new(cause.into()) }
+}
+
+impl Failure {
+    fn is_final(&self) -> bool {
+        use ErrorKind::{BadRequest, Forbidden, HistoryLost, Unauthenticated, Unimplemented};
+        matches!(
+            self.cause.kind,
+            BadRequest { .. } | Forbidden | Unauthenticated | Unimplemented | HistoryLost
+        )
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Status {
+    /// Whether the first copy or a resynchronisation is running.
+    pub is_copying: bool,
+    /// The target is at least as recent as the source was at this time.
+    pub as_of: Option<BootTime>,
+    pub changes: u64,
+    pub resyncs: u64,
+    /// The failure that is being retried.
+    pub problem: Option<String>,
+}
+
+impl Status {
+    /// An upper bound on the lag, if one is known.
+    #[must_use]
+    pub fn lag(&self, clock: &Clock) -> Option<Duration> {
+        self.as_of.map(|time| clock.boot().since(time))
+    }
+}
+
+#[derive(Debug)]
+pub struct Mirror {
+    source: Client,
+    target: Client,
+    prefix: Bytes,
+    /// Tells this run from others.
+    id: u64,
+    clock: Clock,
+    status: watch::Sender<Status>,
+    /// The clusters from which the source gets these keys, and the source itself.
+    upstream: watch::Sender<Vec<String>>,
+}
+
+impl Mirror {
+    /// `id` must be random.
+    pub fn new(source: Client, target: Client, prefix: Bytes, id: u64) -> Result<Self, Error> {
+        marker::check_prefix(&prefix)?;
+        let (status, upstream) = (watch::Sender::default(), watch::Sender::default());
+        Ok(Self { source, target, prefix, id, clock: Clock::real(), status, upstream })
+    }
+
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
+    }
+
+    /// Lets the next run replace the target's keys, and stops a running mirror. Returns the number of those keys.
+    pub async fn reset(&self) -> Result<u64, Failure> {
+        let (fresh, _) = self.inspect().await?;
+        let keys = self.target.count(self.range()).await.map_err(at_target)?.count;
+        self.target.put(marker::key(&self.prefix), fresh.encode()).await.map_err(at_target)?;
+        Ok(keys)
+    }
+
+    /// Runs until a failure that no retry can mend. It may be dropped at any time.
+    pub async fn run(&self) -> Failure {
+        let mut has_claimed = false;
+        loop {
+            let Err(failure) = Box::pin(self.attempt(&mut has_claimed)).await;
+            if failure.is_final() {
+                return failure;
+            }
+            let side = if failure.side == Side::Source { "source" } else { "target" };
+            let problem = Some(format!("the {side} failed: {}", failure.cause.kind));
+            self.status.send_modify(|status| status.problem = problem);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn attempt(&self, has_claimed: &mut bool) -> Result<Infallible, Failure> {
+        let (fresh, stored) = self.inspect().await?;
+        let key = marker::name(&self.prefix);
+        let (marker, version) = match stored {
+            None if *has_claimed => return Err(refusal(format!("its key {key} was deleted"))),
+            Some((stored, _)) if *has_claimed && stored.owner != self.id => {
+                return Err(refusal("another `kvctl mirror` has taken over"));
+            }
+            Some((stored, version)) if stored.connects_like(&fresh) => {
+                (Marker { owner: self.id, ..stored }, version)
+            }
+            Some((Marker { source, target, .. }, _)) => {
+                return Err(refusal(format!(
+                    "its key {key} is that of a mirror from cluster {source} to {target}; to replace the keys, run \
+                     this once with --reset"
+                )));
+            }
+            None => match self.target.count(self.range()).await.map_err(at_target)?.count {
+                0 => (fresh, Revision(0)),
+                keys => {
+                    return Err(refusal(format!(
+                        "it has {keys} keys with this prefix; to replace them, run this once with --reset"
+                    )));
+                }
+            },
+        };
+        let writer = Writer::claim(self, marker, version).await?;
+        *has_claimed = true;
+        tokio::select! {
+            ended = follow::run(self, writer) => ended,
+            ended = self.check_for_loops() => ended,
+        }
+    }
+
+    /// Checks both clusters. Returns the marker of a new mirror, and the stored one with its version.
+    async fn inspect(&self) -> Result<(Marker, Option<(Marker, Revision)>), Failure> {
+        let source = self.source.routes().await.map_err(at_source)?.cluster.to_string();
+        let target = self.target.routes().await.map_err(at_target)?.cluster.to_string();
+        if source == target {
+            return Err(refusal("it is the source cluster itself; name another one"));
+        }
+        // This needs the state machine version from which watches report leases.
+        self.source.txn_get([marker::key(&self.prefix)]).await.map_err(at_source)?;
+        self.trace_upstream(source.clone(), &target).await?;
+        let mut stored = None;
+        for (prefix, marker, version) in
+            marker::overlapping(&self.target, &self.prefix).await.map_err(at_target)?
+        {
+            if prefix != self.prefix {
+                return Err(refusal(format!(
+                    "another mirror writes to some of these keys; to end it, delete the key {} there",
+                    marker::name(&prefix)
+                )));
+            }
+            stored = Some((marker, version));
+        }
+        let upstream = self.upstream.borrow().clone();
+        Ok((Marker { source, target, upstream, owner: self.id, ..Marker::default() }, stored))
+    }
+
+    async fn trace_upstream(&self, source: String, target: &str) -> Result<(), Failure> {
+        let mut all = vec![source];
+        for (prefix, marker, _) in
+            marker::overlapping(&self.source, &self.prefix).await.map_err(at_source)?
+        {
+            if marker.upstream.iter().any(|cluster| cluster == target) {
+                return Err(refusal(format!(
+                    "the source is a mirror of it, so this would be a loop; to end that mirror, delete the key {} in \
+                     the source",
+                    marker::name(&prefix)
+                )));
+            }
+            all.extend(marker.upstream);
+        }
+        all.sort_unstable();
+        all.dedup();
+        self.upstream.send_replace(all);
+        Ok(())
+    }
+
+    /// Another mirror can close a loop at any time.
+    async fn check_for_loops(&self) -> Result<Infallible, Failure> {
+        let source = self.source.routes().await.map_err(at_source)?.cluster.to_string();
+        let target = self.target.routes().await.map_err(at_target)?.cluster.to_string();
+        loop {
+            tokio::time::sleep(LOOP_CHECK_INTERVAL).await;
+            match self.trace_upstream(source.clone(), &target).await {
+                Err(failure) if failure.is_final() => return Err(failure),
+                // The watch waits for the source in silence.
+                result => self.status.send_modify(|status| {
+                    status.problem =
+                        result.err().map(|it| format!("the source failed: {}", it.cause.kind));
+                }),
+            }
+        }
+    }
+
+    fn range(&self) -> KeyRange {
+        KeyRange::prefix(self.prefix.clone())
+    }
+}

@@ -1,0 +1,193 @@
+//! Turns a watch of the source into writes, deletes stale keys, and proves the lag.
+//!
+//! A copy is a watch with an initial listing, which rewrites every key that the source has. The keys whose version in
+//! the target is still older than the copy are then stale.
+//!
+//! The lag is proven by asking the watch for progress. Its answer follows all writes that were acknowledged before.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_client::{
+    Change, ChangeKind, ErrorKind, Position, RoutingTable, ShardId, WatchEvent, Watcher,
+};
+use annulus_runtime::BootTime;
+use annulus_types::limits::BATCH_ITEMS;
+use annulus_types::token_of;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use tokio::time::{Instant, timeout_at};
+
+use super::marker::is_local;
+use super::writer::{Write, Writer};
+use super::{Failure, Mirror, at_source, at_target};
+
+/// How long changes are collected for one transaction.
+const ROUND: Duration = Duration::from_millis(50);
+/// An idle position must move too, because the source trims its history.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_PROGRESS_REQUESTS: usize = 32;
+
+struct Follower<'a> {
+    mirror: &'a Mirror,
+    writer: Writer<'a>,
+    watcher: Watcher,
+    source_routes: Arc<RoutingTable>,
+    /// The changes of the revision that each shard has delivered in part.
+    partial: BTreeMap<Option<ShardId>, Vec<Write>>,
+    /// The unanswered requests for progress, and when they were made.
+    requests: VecDeque<(u64, BootTime)>,
+    /// Where the search for stale keys continues.
+    page_token: Bytes,
+}
+
+pub async fn run<'a>(mirror: &'a Mirror, mut writer: Writer<'a>) -> Result<Infallible, Failure> {
+    loop {
+        let failure = match start(mirror, &mut writer).await {
+            Ok((watcher, source_routes)) => {
+                let (partial, requests, page_token) = Default::default();
+                let mut follower = Follower {
+                    mirror,
+                    writer,
+                    watcher,
+                    source_routes,
+                    partial,
+                    requests,
+                    page_token,
+                };
+                let Err(failure) = follower.follow().await;
+                writer = follower.writer;
+                failure
+            }
+            Err(failure) => failure,
+        };
+        if !matches!(failure.cause.kind, ErrorKind::Compacted { .. }) {
+            return Err(failure);
+        }
+        (writer.marker.position, writer.marker.is_listed) = (None, false);
+        writer.commit(None).await?;
+        mirror.status.send_modify(|status| status.resyncs += 1);
+    }
+}
+
+async fn start(
+    mirror: &Mirror,
+    writer: &mut Writer<'_>,
+) -> Result<(Watcher, Arc<RoutingTable>), Failure> {
+    let routes = mirror.source.routes().await.map_err(at_source)?;
+    let watch = mirror.source.watch_prefix(mirror.prefix.clone());
+    let watch = match &writer.marker.position {
+        Some(text) => watch.resume(text.parse().map_err(at_target)?),
+        None => {
+            let before = mirror.target.count(mirror.range()).await.map_err(at_target)?;
+            let receipts = before.receipts.iter().filter(|_| before.count > 0);
+            let revisions = receipts.map(|it| (it.shard.0, it.revision.0));
+            (writer.marker.stale_up_to, writer.marker.is_listed) = (revisions.collect(), false);
+            watch.initial()
+        }
+    };
+    let watcher = watch.await.map_err(at_source)?;
+    mirror.status.send_modify(|status| status.problem = None);
+    Ok((watcher, routes))
+}
+
+impl Follower<'_> {
+    async fn follow(&mut self) -> Result<Infallible, Failure> {
+        let mut saved_at = Instant::now();
+        loop {
+            let is_sweeping = self.writer.marker.is_listed && self.writer.marker.is_copying();
+            self.request_progress();
+            let as_of = self.collect(if is_sweeping { ROUND / 10 } else { ROUND }).await?;
+            if !self.writer.is_empty() || saved_at.elapsed() >= SAVE_INTERVAL {
+                self.writer.commit(Some(&self.watcher.position())).await?;
+                saved_at = Instant::now();
+            }
+            if as_of.is_some() {
+                self.mirror.status.send_modify(|status| status.as_of = as_of);
+            }
+            if is_sweeping {
+                self.delete_stale_page().await?;
+            }
+        }
+    }
+
+    fn request_progress(&mut self) {
+        let now = self.mirror.clock.boot();
+        let is_due = self.requests.back().is_none_or(|(_, at)| now.since(*at) >= PROGRESS_INTERVAL);
+        // During a copy, the target lacks deletes that the watch does not report.
+        if is_due && self.requests.len() < MAX_PROGRESS_REQUESTS && !self.writer.marker.is_copying()
+        {
+            self.requests.push_back((self.watcher.request_progress(), now));
+        }
+    }
+
+    /// Passes the events of `span` to the writer. Returns the time up to which they are complete, if that has moved.
+    async fn collect(&mut self, span: Duration) -> Result<Option<BootTime>, Failure> {
+        let (end, mut as_of) = (Instant::now() + span, None);
+        while Instant::now() < end {
+            let before = self.watcher.position();
+            let Ok(event) = timeout_at(end, self.watcher.next()).await else { break };
+            match event.map_err(at_source)? {
+                WatchEvent::Change(change) => self.add(change, &before).await?,
+                WatchEvent::Synced => self.writer.marker.is_listed = true,
+                WatchEvent::Progress(answered) => {
+                    let count = self.requests.partition_point(|(id, _)| *id <= answered);
+                    as_of = self.requests.drain(..count).next_back().map(|(_, at)| at).or(as_of);
+                }
+                _ => {}
+            }
+        }
+        Ok(as_of)
+    }
+
+    async fn add(&mut self, change: Change, before: &Position) -> Result<(), Failure> {
+        let shard = self.source_routes.shard_of(token_of(&change.key)).map(|it| it.id);
+        let mut unit = self.partial.remove(&shard).unwrap_or_default();
+        // A key that gets a lease may have been mirrored without one.
+        let is_put = change.kind == ChangeKind::Put && !change.has_lease();
+        if !is_local(&change.key) {
+            let expiry = change.expires_in.map(|ttl| self.mirror.clock.boot().plus(ttl));
+            unit.push(Write { key: change.key, value: is_put.then_some(change.value), expiry });
+        }
+        if !change.ends_revision {
+            self.partial.insert(shard, unit);
+            return Ok(());
+        }
+        let has_one_tag = unit.windows(2).all(|it| token_of(&it[0].key) == token_of(&it[1].key));
+        if has_one_tag && unit.len() <= BATCH_ITEMS {
+            return self.writer.add(unit, before).await;
+        }
+        // These keys have expired together, or were part of a range delete.
+        for write in unit {
+            self.writer.add(vec![write], before).await?;
+        }
+        Ok(())
+    }
+
+    /// The writer must be empty, so that no key changes between the scan and its delete.
+    async fn delete_stale_page(&mut self) -> Result<(), Failure> {
+        let (target, position) = (&self.mirror.target, self.watcher.position());
+        let routes = target.routes().await.map_err(at_target)?;
+        let scan = target.scan(self.mirror.range()).unordered().keys_only();
+        let mut pages = scan.page_token(self.page_token.clone()).pages();
+        let page = pages.try_next().await.map_err(at_target)?;
+        drop(pages);
+        let (entries, next) = page.map(|it| (it.entries, it.next_page_token)).unwrap_or_default();
+        for entry in entries {
+            let shard = routes.shard_of(token_of(&entry.key));
+            let limit = shard.and_then(|it| self.writer.marker.stale_up_to.get(&it.id.0));
+            if limit.is_some_and(|limit| entry.version.0 <= *limit) && !is_local(&entry.key) {
+                let delete = Write { key: entry.key, value: None, expiry: None };
+                self.writer.add(vec![delete], &position).await?;
+            }
+        }
+        match next {
+            Some(token) => self.page_token = token,
+            None => self.writer.marker.stale_up_to.clear(),
+        }
+        self.writer.commit(Some(&position)).await
+    }
+}

@@ -1,0 +1,96 @@
+//! The key in which a mirror keeps its state in the target: [`MARKERS`] and the mirrored prefix. Its value is JSON.
+
+use std::collections::BTreeMap;
+
+use annulus_client::{Client, Error, KeyRange, Revision};
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use serde::{Deserialize, Serialize};
+
+use super::{Failure, at_target};
+
+/// The tag makes their scan a single call.
+const MARKERS: &[u8] = b"annulus/{mirror}/";
+/// Keys that belong to one cluster.
+const LOCAL_PREFIXES: [&[u8]; 2] = [MARKERS, b"annulus/{autoscale}/"];
+const MAX_PREFIX_BYTES: usize = 1_024;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Marker {
+    /// The ids of the two clusters. A restored backup has a marker with another `target`.
+    pub source: String,
+    pub target: String,
+    /// The clusters that the keys have passed through.
+    pub upstream: Vec<String>,
+    /// The run that wrote it last.
+    pub owner: u64,
+    /// The watch's position, or `None` to copy everything.
+    pub position: Option<String>,
+    /// Whether the watch has listed all keys.
+    pub is_listed: bool,
+    /// The revision of each target shard, by its id, before the copy. A key that is no newer after the copy is stale.
+    /// Empty once none is left.
+    pub stale_up_to: BTreeMap<u64, u64>,
+}
+
+impl Marker {
+    pub fn encode(&self) -> String {
+        serde_json::json!(self).to_string()
+    }
+
+    pub fn connects_like(&self, other: &Self) -> bool {
+        self.source == other.source && self.target == other.target
+    }
+
+    pub fn is_copying(&self) -> bool {
+        !self.is_listed || !self.stale_up_to.is_empty()
+    }
+}
+
+pub fn key(prefix: &[u8]) -> Bytes {
+    [MARKERS, prefix].concat().into()
+}
+
+/// The marker's key, for messages.
+pub fn name(prefix: &[u8]) -> String {
+    format!("'{}'", key(prefix).escape_ascii())
+}
+
+/// Whether a key is neither copied from the source nor changed in the target.
+pub fn is_local(key: &[u8]) -> bool {
+    LOCAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+pub fn check_prefix(prefix: &[u8]) -> Result<(), Error> {
+    if prefix.len() > MAX_PREFIX_BYTES {
+        let message = format!("must have at most {MAX_PREFIX_BYTES} bytes, got {}", prefix.len());
+        return Err(Error::bad_request("prefix", message));
+    }
+    if is_local(prefix) {
+        return Err(Error::bad_request("prefix", "these keys belong to their own cluster"));
+    }
+    Ok(())
+}
+
+pub fn refusal(why: impl ToString) -> Failure {
+    at_target(Error::bad_request("to", why.to_string()))
+}
+
+/// The mirrors that write to keys under `prefix` in the cluster, each with its own prefix and its marker's version.
+pub async fn overlapping(
+    client: &Client,
+    prefix: &[u8],
+) -> Result<Vec<(Bytes, Marker, Revision)>, Error> {
+    let (mut entries, mut found) = (client.scan(KeyRange::prefix(MARKERS)).stream(), Vec::new());
+    while let Some(entry) = entries.try_next().await? {
+        let other = entry.key.slice(MARKERS.len()..);
+        if other.starts_with(prefix) || prefix.starts_with(&other) {
+            let marker = serde_json::from_slice(&entry.value).map_err(|_| {
+                let why = format!("the key {} is damaged; delete it", name(&other));
+                Error::bad_request("marker", why)
+            })?;
+            found.push((other, marker, entry.version));
+        }
+    }
+    Ok(found)
+}
