@@ -1,5 +1,5 @@
 //! `kvctl doctor` finds planted faults and nothing else, `kvctl hot` finds the hottest key, and a node with a slow disk
-//! hands over its leaderships until the disk recovers.
+//! hands over its leaderships until the disk recovers. The disk forecast uses the history in the data directory.
 
 #![cfg(target_os = "linux")]
 
@@ -11,15 +11,19 @@ use std::time::Duration;
 use annulus_client::Client;
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::{WorkDir, wait_until};
+use annulus_proto::v1;
+use annulus_proto::v1::admin_client::AdminClient;
+use annulus_runtime::disk::replace_file;
 use annulus_runtime::{Disk as _, Listener, Network as _, RealDisk, RealNetwork, Stream};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use prost::Message as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep};
 
-use crate::support::{kvctl_at, program};
+use crate::support::{channel, kvctl_at, program};
 
 const KEYS: f64 = 1_000.0;
 
@@ -158,4 +162,35 @@ async fn scenario(cluster: &Cluster, slow_link: &Path, delay_ms: &AtomicU64) {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test]
+async fn disk_forecast_needs_history_and_survives_a_corrupt_one() {
+    const MIB: u64 = 1 << 20;
+    let mut cluster = Cluster::start(program(), 1, "forecast").await.unwrap();
+    let request = v1::DiagnosticsRequest::default();
+    let mut admin = AdminClient::new(channel(&cluster.endpoint(1)).await);
+    let now_ms = admin.diagnostics(request).await.unwrap().into_inner().nodes[0].wall_ms;
+    drop(admin);
+    // Four days in which the first shard grew by 1 MiB per hour.
+    let sample = |hour: u64| v1::SizeSample {
+        at_ms: now_ms - (96 - hour) * 3_600_000,
+        shard_bytes: vec![hour * MIB],
+        ..Default::default()
+    };
+    let body = v1::SizeHistory { samples: (0..=96).map(sample).collect() }.encode_to_vec();
+    let intact = [&[1][..], &crc32fast::hash(&body).to_be_bytes(), &body].concat();
+    for (file, growth) in [(&intact[..], Some(24 * MIB)), (&intact[..100], None)] {
+        cluster.stop(1).await.unwrap();
+        replace_file(&RealDisk, &cluster.data_dir(1), "size-history", file).unwrap();
+        cluster.start_node(1).unwrap();
+        cluster.wait_ready().await.unwrap();
+        let report = kvctl_at(&cluster, 1, "doctor").await.printed();
+        let capacity = &report["capacity"];
+        assert_eq!(capacity["growth_bytes_per_day"].as_u64(), growth, "{report:#}");
+        assert_eq!(capacity["nodes"][0]["growth_bytes_per_day"].as_u64(), growth);
+        assert_eq!(capacity["summary"].to_string().contains("too little"), growth.is_none());
+        let wait_s = cluster.metric(1, "annulus_disk_forecast_wait_seconds").await.unwrap();
+        assert_eq!(wait_s, if growth.is_some() { 0 } else { 72 * 3_600 });
+    }
 }

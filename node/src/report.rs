@@ -2,6 +2,7 @@
 
 mod catch_up;
 pub(crate) mod diagnostics;
+pub(crate) mod forecast;
 pub(crate) mod health;
 pub(crate) mod history;
 mod hot;

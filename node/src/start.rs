@@ -103,7 +103,7 @@ impl Node {
         let local = Arc::new(Local { env, options, info, data_dir, commit, started_us });
         let opened =
             Opened { store: Store { engine, shards }, log, tables, book, fences, authority };
-        let Components { node, servers, monitor, heartbeat, recorder } =
+        let Components { node, servers, monitor, heartbeat, recorder, forecaster } =
             wire(&local, opened, health, &registry)?;
         let tasks = &local.env.tasks;
         node.readiness.publish().await;
@@ -124,6 +124,7 @@ impl Node {
         tasks.spawn("discovery", OnEnd::StopNode, discovery);
         tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat.run());
         tasks.spawn_until_stop("history", recorder.run());
+        tasks.spawn_until_stop("disk forecast", forecaster.run());
         if let Some(interval) = local.options.verify_interval {
             let scrubber = scrub::run(local.env.clone(), Arc::clone(&node.view), interval);
             tasks.spawn_until_stop("scrubber", scrubber);

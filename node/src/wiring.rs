@@ -28,6 +28,7 @@ use crate::local::Local;
 use crate::machines::Machines;
 use crate::node::Node;
 use crate::report::diagnostics::Diagnostics;
+use crate::report::forecast::Forecaster;
 use crate::report::health::Readiness;
 use crate::report::history::Recorder;
 use crate::report::monitor::Monitor;
@@ -62,6 +63,7 @@ pub(crate) struct Components {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) heartbeat: HeartbeatSender,
     pub(crate) recorder: Arc<Recorder>,
+    pub(crate) forecaster: Arc<Forecaster>,
 }
 
 /// Blocking.
@@ -93,20 +95,22 @@ pub(crate) fn wire(
     ));
     let setup =
         Arc::new(Setup::new(local.clone(), view.clone(), authority.clone(), plain_text.clone()));
-    let diagnostics = Arc::new(Diagnostics::new(
-        local.clone(),
-        view.clone(),
-        observer.clone(),
-        setup.clone(),
-        last_backup.clone(),
-        client_connections.clone(),
-    ));
     let status = Arc::new(StatusReporter {
         local: local.clone(),
         view: view.clone(),
         store: store.clone(),
         readiness: readiness.clone(),
     });
+    let forecaster = Arc::new(Forecaster::open(status.clone()));
+    let diagnostics = Arc::new(Diagnostics::new(
+        local.clone(),
+        view.clone(),
+        observer.clone(),
+        setup.clone(),
+        last_backup.clone(),
+        forecaster.clone(),
+        client_connections.clone(),
+    ));
     let monitor =
         Arc::new(Monitor::new(local.clone(), view.clone(), status.clone(), diagnostics.clone()));
     let recorder =
@@ -214,5 +218,5 @@ pub(crate) fn wire(
         http,
     };
     let node = Node { local: local.clone(), view, store, readiness, setup, starter };
-    Ok(Components { node, servers, monitor, heartbeat, recorder })
+    Ok(Components { node, servers, monitor, heartbeat, recorder, forecaster })
 }

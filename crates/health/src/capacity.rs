@@ -6,6 +6,7 @@ use annulus_proto::v1;
 use serde::Serialize;
 
 use crate::finding::Finding;
+use crate::forecast::Capacity;
 use crate::sample::{Sample, Space, percent};
 use crate::text::name_nodes;
 
@@ -17,6 +18,9 @@ const MAX_FAULT_PERCENT: u64 = 1;
 const GROW_PERCENT: u64 = 70;
 /// The cluster can shrink if CPU and disk use stay below this with one node less.
 const SHRINK_PERCENT: u64 = 30;
+/// The cluster should grow if a disk will be full within this time, and not shrink if one will be within the second.
+const GROW_DAYS: u64 = 30;
+const SHRINK_DAYS: u64 = 90;
 /// A cluster that has just started has not seen its usual load yet.
 const MIN_UPTIME_MS: u64 = 24 * 3_600_000;
 
@@ -90,7 +94,12 @@ fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
     last.all_measured().filter_map(busy).collect()
 }
 
-pub fn advise(first: &Sample, last: &Sample, findings: &[Finding]) -> Vec<Advice> {
+pub fn advise(
+    first: &Sample,
+    last: &Sample,
+    findings: &[Finding],
+    forecast: &Capacity,
+) -> Vec<Advice> {
     let overviews = || last.status.overview.iter().flat_map(|overview| &overview.nodes);
     let stays = |id: &u32| !overviews().any(|node| node.node == *id && node.draining);
     let stores: Vec<u32> =
@@ -110,6 +119,9 @@ pub fn advise(first: &Sample, last: &Sample, findings: &[Finding]) -> Vec<Advice
     if filled >= GROW_PERCENT {
         reasons.push(format!("The data fills {filled}% of the disk space available to it."));
     }
+    let soonest = forecast.nodes.iter().find(|it| stores.contains(&it.node));
+    let fills_within = |days| soonest.and_then(|it| it.fills_within(days));
+    reasons.extend(fills_within(GROW_DAYS));
     let busy = having("busy-node");
     if 2 * busy.len() > stores.len() {
         reasons.push(format!(
@@ -134,7 +146,10 @@ pub fn advise(first: &Sample, last: &Sample, findings: &[Finding]) -> Vec<Advice
         return vec![Advice { kind: "add-node", node: None, reasons, action }];
     }
     let enough = format!("The other nodes are enough for {replication} replicas of each group.");
-    if findings.is_empty() && stores.len() > replication.max(3) {
+    if findings.is_empty()
+        && stores.len() > replication.max(3)
+        && fills_within(SHRINK_DAYS).is_none()
+    {
         return surplus(first, last, &stores, enough).into_iter().collect();
     }
     let reasons = |id| vec![format!("The disk of node {id} is slow."), enough.clone()];

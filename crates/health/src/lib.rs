@@ -4,7 +4,7 @@
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
 //! for machines, `setup` for their configuration, `capacity` for load, `transactions` for locked keys, and
-//! `shard_count` for the limits of growth.
+//! `shard_count` for the limits of growth. `forecast` says when the disks will be full.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -20,6 +20,7 @@ mod evidence;
 mod finding;
 #[doc(hidden)]
 pub mod fixture;
+mod forecast;
 mod groups;
 mod nodes;
 mod report;
@@ -37,6 +38,9 @@ pub use crate::cluster::{
 };
 pub use crate::evidence::{Evidence, PAUSES};
 pub use crate::finding::{Finding, Severity, Verdict};
+pub use crate::forecast::{
+    Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,
+};
 pub use crate::report::{Report, diagnose};
 pub use crate::sample::Sample;
 pub use crate::setup::memory_shortage;

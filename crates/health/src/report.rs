@@ -7,6 +7,7 @@ use crate::capacity::{self, Advice};
 use crate::cluster::{Cluster, StatusView};
 use crate::evidence::Evidence;
 use crate::finding::{Finding, Verdict};
+use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::text::name_nodes;
 use crate::{data, groups, nodes, shard_count};
@@ -20,6 +21,7 @@ pub struct Report {
     /// Critical findings first.
     pub findings: Vec<Finding>,
     pub advice: Vec<Advice>,
+    pub capacity: Capacity,
     /// The checks that could not run, with the reasons.
     pub skipped: Vec<String>,
 }
@@ -37,13 +39,15 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     let first = evidence.rate_start();
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
     findings.sort_by_key(|finding| finding.severity);
+    let forecast = Capacity::of(last);
     let mut advice =
-        first.map(|first| capacity::advise(first, last, &findings)).unwrap_or_default();
+        first.map(|first| capacity::advise(first, last, &findings, &forecast)).unwrap_or_default();
     advice.extend(evidence.growth.iter().flat_map(|it| shard_count::advise(last, &cluster, it)));
     Ok(Report {
         verdict,
         headline: headline(verdict, &findings, &cluster.status()),
         advice,
+        capacity: forecast,
         skipped: recent.iter().map(unconfirmed).chain(skipped(evidence, last, &cluster)).collect(),
         findings,
     })

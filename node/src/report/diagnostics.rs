@@ -15,6 +15,7 @@ use annulus_server::kv::Observer;
 use annulus_types::{Error, NodeId};
 use tokio::time::timeout;
 
+use super::forecast::Forecaster;
 use super::setup::Setup;
 use crate::connections::Connections;
 use crate::data_dir::last_backup::LastBackup;
@@ -32,6 +33,7 @@ pub(crate) struct Diagnostics {
     pub(super) observer: Arc<Observer>,
     setup: Arc<Setup>,
     last_backup: Arc<LastBackup>,
+    forecaster: Arc<Forecaster>,
     client_connections: Connections,
     /// Whether the node asks not to lead groups, because its disk is slow.
     has_slow_disk: AtomicBool,
@@ -44,6 +46,7 @@ impl Diagnostics {
         observer: Arc<Observer>,
         setup: Arc<Setup>,
         last_backup: Arc<LastBackup>,
+        forecaster: Arc<Forecaster>,
         client_connections: Connections,
     ) -> Self {
         Self {
@@ -52,6 +55,7 @@ impl Diagnostics {
             observer,
             setup,
             last_backup,
+            forecaster,
             client_connections,
             has_slow_disk: AtomicBool::new(false),
         }
@@ -99,7 +103,8 @@ impl Diagnostics {
     pub(crate) fn own(&self) -> v1::NodeDiagnostics {
         let (host, clock) = (self.view.opening_host(), &self.local.env.clock);
         let space = self.local.env.disk.space(&self.local.options.data_dir).ok();
-        let [reads, writes] = self.observer.totals().map(Some);
+        let has_metrics = self.local.options.observer.has_metrics;
+        let [reads, writes] = self.observer.totals().map(|totals| has_metrics.then_some(totals));
         v1::NodeDiagnostics {
             info: Some((&self.local.info).into()),
             release: env!("CARGO_PKG_VERSION").to_owned(),
@@ -132,6 +137,7 @@ impl Diagnostics {
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
             setup: Some(self.setup.facts()),
             oldest_transaction: self.oldest_transaction(),
+            forecast: self.forecaster.forecast(),
         }
     }
 

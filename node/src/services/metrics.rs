@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use annulus_auth::Authority;
-use annulus_health::Verdict;
+use annulus_health::{Verdict, days_until_full};
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::Env;
@@ -44,6 +44,7 @@ impl Metrics {
         let own = in_place(|| self.diagnostics.own());
         samples.node(&local.info, &self.readiness, &self.peer_connections, &own)?;
         samples.storage(&local.options, view, &self.store, &own)?;
+        own.forecast.map_or(Ok(()), |forecast| samples.forecast(&forecast))?;
         samples.process(&own)?;
         samples.security(&local.options, &self.authority)?;
         samples.manager(view)?;
@@ -79,7 +80,11 @@ impl Samples {
     }
 
     fn seconds(&self, name: &str, help: &str, value_us: u64) -> Result<()> {
-        self.family(name, help, &[])?.with_label_values::<&str>(&[]).set(seconds(value_us));
+        self.float(name, help, seconds(value_us))
+    }
+
+    fn float(&self, name: &str, help: &str, value: f64) -> Result<()> {
+        self.family(name, help, &[])?.with_label_values::<&str>(&[]).set(value);
         Ok(())
     }
 
@@ -221,6 +226,18 @@ impl Samples {
         }
         let pending_us = own.sync.map_or(0, |sync| sync.pending_us);
         self.seconds("annulus_wal_sync_pending_seconds", "Age of the unfinished sync.", pending_us)
+    }
+
+    fn forecast(&self, forecast: &v1::DiskForecast) -> Result<()> {
+        const DAY_S: f64 = 86_400.0;
+        let help = "Least time until the history is long enough for a disk forecast.";
+        self.gauge("annulus_disk_forecast_wait_seconds", help, forecast.missing_hours * 3_600)?;
+        let Some(days) = days_until_full(forecast) else { return Ok(()) };
+        let help = "Typical growth of the disk space that this node's shards take.";
+        let growth = forecast.disk_bytes_per_day as f64 / DAY_S;
+        self.float("annulus_disk_growth_bytes_per_second", help, growth)?;
+        let help = "Time until this node rejects writes, at the typical growth.";
+        self.float("annulus_disk_time_to_full_seconds", help, days * DAY_S)
     }
 
     fn process(&self, own: &v1::NodeDiagnostics) -> Result<()> {

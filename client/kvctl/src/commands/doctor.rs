@@ -17,8 +17,9 @@ use crate::output::Answer;
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
 lag, slow disks and links, low limits, full disks, expiring certificates, mixed versions and poor placement.
-It also advises when to add or drain a node, and when the shard count limits the cluster. Idle nodes measure
-their disks with a few small writes; nothing else is changed. --timeout applies to each request.
+It also advises when to add or drain a node, and when the shard count limits the cluster. Once the nodes have
+three days of history, it shows the growth per day and the days until the first disk is full. Idle nodes
+measure their disks with a few small writes; nothing else is changed. --timeout applies to each request.
 
 Examples:
   kvctl doctor
@@ -80,6 +81,9 @@ fn text(report: &Report) -> String {
     for Advice { kind, reasons, action, .. } in &report.advice {
         let _ = write!(out, "\nadvice: {kind}\n  {}\n  Action: {action}\n", reasons.join("\n  "));
     }
+    if !report.capacity.summary.is_empty() {
+        let _ = write!(out, "\nCapacity:\n  {}\n", report.capacity.summary.join("\n  "));
+    }
     if !report.skipped.is_empty() {
         let _ = write!(out, "\nNot checked:\n  {}\n", report.skipped.join("\n  "));
     }
@@ -102,5 +106,6 @@ mod tests {
         let expected = "The cluster is degraded.\n\ncritical: node-down\n  \
             Node 3 (n3:7400) is down: it does not respond.\n  Action: Start the node";
         assert!(shown.contains(expected) && shown.contains("\nNot checked:\n  "), "{shown}");
+        assert!(shown.contains("\nCapacity:\n  No forecast for nodes 1, 2, 3: "), "{shown}");
     }
 }
