@@ -14,6 +14,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::{Error, Fence, Receipt, limits, token_of};
 
+use crate::explain::Observation;
 use crate::retry::Access;
 use crate::routes::Selector;
 
@@ -145,6 +146,7 @@ pub(crate) struct Prepared<'a, C> {
     pub(crate) call: &'a C,
     pub(crate) message: Message,
     pub(crate) access: Access,
+    pub(crate) observation: Option<Box<Observation>>,
 }
 
 impl<'a, C: Call> Prepared<'a, C> {
@@ -159,7 +161,7 @@ impl<'a, C: Call> Prepared<'a, C> {
             (true, None) => Access::Write,
             (true, Some(_)) => Access::WriteWithId,
         };
-        Self { call, message, access }
+        Self { call, message, access, observation: None }
     }
 
     pub(crate) fn selector(&self, turn: usize) -> Selector {

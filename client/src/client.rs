@@ -15,12 +15,14 @@ mod forwarding;
 mod hedge;
 mod measure;
 mod multi_get;
+mod probes;
 mod watch_part;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use annulus_proto::calls::KvRequest as _;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -39,6 +41,7 @@ use crate::cached::Caches;
 use crate::calls::{Call, CloseWriter, Prepared};
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture, timed};
 use crate::error::Error;
+use crate::explain::Probes;
 use crate::rerun_queues::RerunQueues;
 use crate::retry::{Access, Failure, RetryBudget};
 use crate::routes::{RouteCache, Selector};
@@ -56,6 +59,8 @@ pub struct Client {
     inner: Arc<Inner>,
     /// `Some` if this handle belongs to a session.
     session: Option<SessionState>,
+    /// `Some` if this handle explains or traces its calls.
+    probes: Option<Arc<Probes>>,
 }
 
 #[derive(Debug)]
@@ -220,7 +225,9 @@ impl Client {
         let span = self.span(deadline);
         inner.counters.begin(1);
         inner.retry_budget.deposit();
-        let call = &Prepared::new(call);
+        let mut call = Prepared::new(call);
+        call.observation = self.observation(call.message.spec().name);
+        let call = &call;
         let done = if inner.exactly_once && call.access == Access::Write {
             inner.run_exactly_once(call, span).await
         } else {
@@ -229,6 +236,9 @@ impl Client {
             let driven = inner.drive(call, selector, &deadline, true).await;
             driven.map_err(Error::from)
         };
+        if let Some(observation) = &call.observation {
+            observation.finish();
+        }
         // A refused mutation leaves cached values for `stale_if_error`, unless it shows that they may be outdated.
         let is_refused = |error: &Error| {
             error.may_have_applied == MayHaveApplied::No
@@ -284,7 +294,7 @@ impl Client {
 
     /// Returns a handle to the same client that belongs to a session.
     pub(crate) fn with_session(&self, session: SessionState) -> Self {
-        Self { inner: Arc::clone(&self.inner), session: Some(session) }
+        Self { inner: Arc::clone(&self.inner), session: Some(session), probes: self.probes.clone() }
     }
 
     /// The session token, if this handle belongs to a session.

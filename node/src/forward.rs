@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_peers::PEER_FORWARDING;
+use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::{Items, range_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -141,16 +142,22 @@ impl Forwarder {
     }
 
     /// Runs a scan, count or range delete within `limit`. It first takes one of the `permits`, if it needs memory.
-    async fn read_range<'a, T, F: Future<Output = Result<T, annulus_client::Error>>>(
-        &'a self,
+    async fn read_range<R: KvRequest, T, F: Future<Output = Result<T, annulus_client::Error>>>(
+        &self,
         permits: Option<&Semaphore>,
+        request: R,
         limit: Duration,
-        read: impl FnOnce(&'a Client, Duration) -> F,
+        read: impl FnOnce(Client, R, Duration) -> F,
     ) -> Result<T, Error> {
         let run = async {
             let _permit = OptionFuture::from(permits.map(Semaphore::acquire)).await;
+            let client = self.client(limit).await?;
+            let client = match request.header().filter(|it| !it.traceparent.is_empty()) {
+                Some(header) => client.traced(&header.traceparent)?,
+                None => client.clone(),
+            };
             // Requests time out first, so that the caller learns why a shard did not reply.
-            read(self.client(limit).await?, limit * 3 / 4).await
+            read(client, request, limit * 3 / 4).await
         };
         let stage =
             "reading the range; use a smaller range or limit, or a longer deadline".to_owned();
@@ -193,7 +200,9 @@ impl Forward for Forwarder {
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::ScanReply, Error>> {
         let permits = self.permits_for(&request.range);
-        Box::pin(self.read_range(permits, limit, |client, each| client.forward_scan(request, each)))
+        Box::pin(self.read_range(permits, request, limit, |client, request, each| async move {
+            client.forward_scan(request, each).await
+        }))
     }
 
     fn count(
@@ -201,7 +210,9 @@ impl Forward for Forwarder {
         request: v1::CountRequest,
         limit: Duration,
     ) -> BoxFuture<'_, Result<v1::CountReply, Error>> {
-        Box::pin(self.read_range(None, limit, |client, each| client.forward_count(request, each)))
+        Box::pin(self.read_range(None, request, limit, |client, request, each| async move {
+            client.forward_count(request, each).await
+        }))
     }
 
     fn delete_range(
@@ -211,9 +222,10 @@ impl Forward for Forwarder {
     ) -> BoxFuture<'_, Result<v1::DeleteRangeReply, Error>> {
         Box::pin(async move {
             let permits = self.permits_for(&request.range);
-            let deleted = self.read_range(permits, limit, |client, each| {
-                client.forward_delete_range(request, each)
-            });
+            let deleted =
+                self.read_range(permits, request, limit, |client, request, each| async move {
+                    client.forward_delete_range(request, each).await
+                });
             deleted.await.map_err(|error| match error.kind {
                 // Unlike a read, the call may have been interrupted halfway.
                 ErrorKind::DeadlineExceeded { .. } => {

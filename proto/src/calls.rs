@@ -161,6 +161,9 @@ pub trait KvRequest {
 
     /// The request header. A pipelined call has none; it uses the header of its `PipelineSection`.
     fn header(&self) -> Option<&v1::RequestHeader>;
+
+    /// The request header, which is added if it is absent.
+    fn ensure_header(&mut self) -> &mut v1::RequestHeader;
 }
 
 /// A request that can be pipelined, and so has a variant in [`Call`].
@@ -259,6 +262,10 @@ macro_rules! specs {
             fn header(&self) -> Option<&v1::RequestHeader> {
                 self.header.as_ref()
             }
+
+            fn ensure_header(&mut self) -> &mut v1::RequestHeader {
+                self.header.get_or_insert_default()
+            }
         })+
     };
 }
@@ -305,6 +312,10 @@ macro_rules! calls {
             fn header(&self) -> Option<&v1::RequestHeader> {
                 match self { $(Self::$call(request) => request.header()),+ }
             }
+
+            fn ensure_header(&mut self) -> &mut v1::RequestHeader {
+                self.header_mut().get_or_insert_default()
+            }
         }
 
         impl Call {
@@ -348,6 +359,33 @@ impl Answer {
                 [] => None,
             },
             Self::TxnStepped(reply) => reply.receipt.as_ref(),
+            Self::Error(_) => None,
+        }
+    }
+
+    /// The receipt that carries the stage times.
+    #[doc(hidden)]
+    pub fn receipt_mut(&mut self) -> Option<&mut v1::Receipt> {
+        match self {
+            Self::Written(reply) => reply.receipt.as_mut(),
+            Self::Found(reply) => reply.receipt.as_mut(),
+            Self::Scanned(reply) => reply.receipt.as_mut(),
+            Self::Counted(reply) => reply.receipt.as_mut(),
+            Self::BatchWritten(reply) => reply.receipt.as_mut(),
+            Self::Purged(reply) => reply.receipt.as_mut(),
+            Self::Advanced(reply) => reply.receipt.as_mut(),
+            Self::WriterOpened(reply) => reply.receipt.as_mut(),
+            Self::WriterClosed(reply) => reply.receipt.as_mut(),
+            Self::OpStatus(reply) => reply.receipt.as_mut(),
+            Self::Lease(reply) => reply.receipt.as_mut(),
+            Self::LeasesListed(reply) => reply.receipt.as_mut(),
+            Self::KeyLease(reply) => reply.receipt.as_mut(),
+            Self::Transacted(reply) => reply.receipt.as_mut(),
+            Self::TxnRead(reply) => match reply.results.as_mut_slice() {
+                [first, ..] => first.receipt.as_mut(),
+                [] => None,
+            },
+            Self::TxnStepped(reply) => reply.receipt.as_mut(),
             Self::Error(_) => None,
         }
     }

@@ -12,6 +12,7 @@ mod op;
 mod range;
 mod receipt;
 mod routes;
+mod trace;
 // Names from earlier releases.
 #[doc(hidden)]
 pub use self::{MAX_DETAIL_BYTES as DETAIL_BYTES_MOST, standard_status_of as foreign_status_of};
@@ -32,6 +33,8 @@ pub use multi::{Item, Items};
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use range::range_of;
 pub use receipt::{mode_of, role_of, served_by_of};
+#[doc(hidden)]
+pub use trace::TraceContext;
 
 use crate::calls::Effect;
 use crate::v1;
@@ -91,8 +94,10 @@ pub struct Header {
     pub strict: bool,
     /// Whether the request has low priority (`priority` is 1).
     pub yielding: bool,
-    /// Requests an explanation of how the call was served.
+    /// Requests the stage times of the call.
     pub explain: bool,
+    /// The trace that the call continues.
+    pub trace: Option<TraceContext>,
     /// The lock that a mutation depends on.
     pub fence: Option<Fence>,
     /// The user for whom a node forwards the call, or empty.
@@ -124,6 +129,7 @@ impl From<&Header> for v1::RequestHeader {
                 .map(|fence| v1::Fence { key: fence.key.clone(), token: fence.token.0 }),
             priority: u32::from(header.yielding),
             explain: header.explain,
+            traceparent: header.trace.map(|trace| trace.to_string()).unwrap_or_default(),
             on_behalf_of: header.on_behalf_of.clone(),
             node_writer: header.node_writer,
         }
@@ -211,6 +217,7 @@ pub fn shared_header_of(wire: Option<&v1::RequestHeader>) -> Result<Header, Erro
         strict: wire.strict,
         yielding: wire.priority == 1,
         explain: wire.explain,
+        trace: (!wire.traceparent.is_empty()).then(|| wire.traceparent.parse()).transpose()?,
         fence: wire.fence.as_ref().map(fence_of).transpose()?,
         on_behalf_of: wire.on_behalf_of.clone(),
         node_writer: wire.node_writer,

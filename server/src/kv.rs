@@ -17,6 +17,7 @@ mod access;
 mod admit;
 mod audit;
 mod budget;
+mod explain;
 mod fetch;
 mod forward;
 mod freshness;
@@ -116,14 +117,14 @@ impl Kv for KvService {
         &self,
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<v1::ScanReply>, Status> {
-        self.serve_range(request, |forward, request, limit| forward.scan(request, limit)).await
+        self.serve_range(request, |to, it, limit| to.scan(it, limit), |it| &mut it.receipts).await
     }
 
     async fn count(
         &self,
         request: Request<v1::CountRequest>,
     ) -> Result<Response<v1::CountReply>, Status> {
-        self.serve_range(request, |forward, request, limit| forward.count(request, limit)).await
+        self.serve_range(request, |to, it, limit| to.count(it, limit), |it| &mut it.receipts).await
     }
 
     async fn delete_range(

@@ -116,6 +116,10 @@ impl MultiGet {
         self
     }
 
+    pub(crate) fn client(&self) -> &Client {
+        &self.client
+    }
+
     pub(crate) fn keys(&self) -> &[Bytes] {
         &self.keys
     }

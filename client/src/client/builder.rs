@@ -240,7 +240,7 @@ impl Builder {
             counters: Counters::default(),
             env,
         };
-        Ok(Client { inner: Arc::new(inner), session: None })
+        Ok(Client { inner: Arc::new(inner), session: None, probes: None })
     }
 }
 

@@ -15,6 +15,7 @@ use super::exactly_once::OpIdGuard;
 use super::measure::Measurement;
 use crate::calls::{Call, Prepared};
 use crate::channels::{CallRequest, Deadline, Limits, late};
+use crate::explain::wire_header;
 use crate::retry::{Access, Failure, Retry, RetryBudget, Step, TimeBudget};
 use crate::routes::{Selector, Target};
 
@@ -281,8 +282,9 @@ impl Inner {
         limit: Limits,
         attempt: u32,
     ) -> Result<C::Output, Failure> {
+        let header = call.call.header(self.header_for(target));
         let request = CallRequest {
-            header: v1::RequestHeader::from(&call.call.header(self.header_for(target))),
+            header: wire_header(header, call.observation.as_deref()),
             op: op.or_else(|| call.call.op()),
             call: call.message.clone(),
             retryable: call.access != Access::Write || op.is_some(),
@@ -299,6 +301,9 @@ impl Inner {
         } else {
             self.channels.send(to, &request, limit).await?
         };
+        if let Some(observation) = &call.observation {
+            observation.receive(answer.receipt());
+        }
         let output = call.call.decode(answer, attempt).map_err(|problem| {
             let id = format!("invalid reply from node {}: {problem}", target.node);
             Failure::Reported(Error {

@@ -10,6 +10,7 @@ use annulus_types::{Error, ErrorKind, limits};
 
 use super::Client;
 use crate::channels::{Channel, Channels, Deadline, Destination, Limits, ReplyFuture};
+use crate::explain::{Observation, wire_header};
 use crate::retry::{Access, Failure, Retry, Step};
 
 impl Client {
@@ -37,11 +38,23 @@ impl Client {
         deadline: Option<Duration>,
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
     ) -> Result<(R, String), Error> {
+        self.observe_at_endpoint(channels, header, deadline, None, send).await
+    }
+
+    /// Like [`Client::read_at_endpoint`], and reports each attempt to `observation`.
+    pub(crate) async fn observe_at_endpoint<R>(
+        &self,
+        channels: &Arc<Channels>,
+        header: Header,
+        deadline: Option<Duration>,
+        observation: Option<&Observation>,
+        send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
+    ) -> Result<(R, String), Error> {
         let inner = &*self.inner;
         let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
         let cluster = inner.cache.lock().cluster();
-        let header = v1::RequestHeader::from(&Header { cluster, ..header });
+        let header = Header { cluster, ..header };
         let mut retry = Retry::new(Access::Read, false);
         inner.retry_budget.deposit();
         while let Some(left) = deadline.left() {
@@ -49,6 +62,7 @@ impl Client {
             // A large range needs more time than one read, so each attempt gets more than the last.
             let factor = (retry.attempts() + 1).saturating_pow(2);
             let limits = deadline.limits(Access::Read.attempt_limit(left).saturating_mul(factor));
+            let header = wire_header(header.clone(), observation);
             let send = |channel, limits| send(channel, header.clone(), limits);
             let failure = match channels.call(Destination::unchecked(&addr), 0, limits, send).await
             {

@@ -37,6 +37,7 @@ use super::{Client, Inner};
 use crate::calls::{CountValues, Found, KeyError, MultiGet, expires_in};
 use crate::channels::Deadline;
 use crate::error::Error;
+use crate::explain::wire_header;
 use crate::retry::{Access, Failure, Retry};
 use crate::routes::{Selector, Target};
 
@@ -318,7 +319,8 @@ impl Inner {
         };
         let keys: Vec<Bytes> =
             batch.iter().filter_map(|(item, _)| call.keys().get(item.index).cloned()).collect();
-        let header = v1::RequestHeader::from(&call.header(self.header_for(target)));
+        let observation = call.client().observation("multi_get");
+        let header = wire_header(call.header(self.header_for(target)), observation.as_deref());
         let to = self.cache.lock().destination(target);
         let bytes = keys.iter().map(Bytes::len).sum();
         let measurement = Measurement::start(self, target, selector.is_balanced());
@@ -330,7 +332,14 @@ impl Inner {
                 limit,
             )
         });
-        let outcome = match sent.await {
+        let sent = sent.await;
+        if let Some(observation) = observation {
+            if let Ok(reply) = &sent {
+                observation.receive(reply.receipts.first());
+            }
+            observation.finish();
+        }
+        let outcome = match sent {
             Ok(reply) => decode_reply(reply, keys.len())
                 .map_err(|problem| Failure::Reported(invalid_reply(target.node, &problem))),
             Err(failure) => Err(failure),

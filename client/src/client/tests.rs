@@ -8,6 +8,7 @@ use super::*;
 
 mod cluster;
 mod exactly_once;
+mod explain;
 mod fake;
 mod fake_pipeline;
 mod fallback;

@@ -20,6 +20,7 @@ const MAX_MESSAGE_CALLS: usize = 512;
 
 /// The outcome of a pipelined call.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every answer")]
 pub(crate) enum Outcome {
     /// The node replied, possibly with an error.
     Answered(Answer),
@@ -110,7 +111,9 @@ impl Calls {
             let limit_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             let CallRequest { header, op, call, .. } = next.request;
             let call = v1::PipelineCall { id, limit_ms, op, call: Some(call) };
-            let like = sections.iter_mut().find(|other| other.header.as_ref() == Some(&header));
+            // Traced calls rarely share a header, and comparing all of them would take quadratic time.
+            let first = if header.traceparent.is_empty() { 0 } else { sections.len().max(1) - 1 };
+            let like = sections[first..].iter_mut().find(|it| it.header.as_ref() == Some(&header));
             match like {
                 Some(section) => section.calls.push(call),
                 None => {

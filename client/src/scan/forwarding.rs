@@ -14,6 +14,8 @@ use crate::wire::kv;
 impl Source {
     async fn read_at_endpoint<R>(
         &self,
+        operation: &'static str,
+        receipts: fn(&R) -> &Vec<v1::Receipt>,
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
     ) -> Result<R, Error> {
         let Self { client, range, consistency, strict, deadline, .. } = self;
@@ -21,11 +23,21 @@ impl Source {
         client.check_session()?;
         let (session, consistency) = (client.session_for(consistency), consistency.clone());
         let header = Header { consistency, session, strict: *strict, ..Header::default() };
-        Ok(client.read_at_endpoint(client.channels(), header, *deadline, send).await?.0)
+        let (channels, observation) = (client.channels(), client.observation(operation));
+        let observed = observation.as_deref();
+        let read = client.observe_at_endpoint(channels, header, *deadline, observed, send).await;
+        if let Some(observation) = observed {
+            if let Ok((reply, _)) = &read {
+                observation.receive(receipts(reply).first());
+            }
+            observation.finish();
+        }
+        Ok(read?.0)
     }
 
     pub(super) async fn count_at_endpoint(self) -> Result<KeyCount, Error> {
-        let reply = self.read_at_endpoint(|channel, header, limits| {
+        let receipts: fn(&v1::CountReply) -> &_ = |reply| &reply.receipts;
+        let reply = self.read_at_endpoint("count", receipts, |channel, header, limits| {
             let range = Some((&self.range).into());
             let request = timed(v1::CountRequest { header: Some(header), range }, limits);
             Box::pin(async move { kv(channel).count(request).await })
@@ -49,7 +61,8 @@ impl Scan {
 
     async fn page_at_endpoint(&self) -> Result<ScanPage, Error> {
         self.order()?;
-        let reply = self.source.read_at_endpoint(|channel, header, limits| {
+        let receipts: fn(&v1::ScanReply) -> &_ = |reply| &reply.receipts;
+        let reply = self.source.read_at_endpoint("scan", receipts, |channel, header, limits| {
             let request = v1::ScanRequest {
                 header: Some(header),
                 range: Some((&self.source.range).into()),

@@ -90,7 +90,24 @@ impl From<&Receipt> for v1::Receipt {
             staleness_bound_us: receipt.staleness_bound_us,
             shard_time_ms: receipt.shard_time_ms,
             table_version: receipt.table_version.0,
+            explanation: None,
         }
+    }
+}
+
+impl v1::Explanation {
+    /// The name, node and microseconds of each stage that the call went through.
+    pub fn stages(&self) -> impl Iterator<Item = (&'static str, u32, u32)> + use<> {
+        let all = [
+            ("forward", self.forwarder, self.forward_us),
+            ("queue", self.node, self.queue_us),
+            ("replicate", self.node, self.replicate_us),
+            ("apply", self.node, self.apply_us),
+            ("confirm", self.node, self.confirm_us),
+            ("fetch", self.node, self.fetch_us),
+            ("other", self.node, self.other_us),
+        ];
+        all.into_iter().filter(|(_, _, us)| *us > 0)
     }
 }
 

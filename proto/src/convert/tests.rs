@@ -348,6 +348,7 @@ fn headers_round_trip() {
             strict: cluster.is_some(),
             yielding: cluster.is_none(),
             explain: cluster.is_some(),
+            trace: cluster.map(|_| TraceContext { trace: [1; 16], span: [2; 8], flags: 1 }),
             fence: None,
             on_behalf_of: "ada".to_owned(),
             node_writer: cluster.is_none(),

@@ -51,6 +51,7 @@ pub(super) async fn forward_missing(
     request: &v1::MultiGetRequest,
     local: Items,
     charge: &Charge<'_>,
+    continue_trace: impl FnOnce(&mut v1::MultiGetRequest),
 ) -> Items {
     let (mut items, mut missing) = (Items::left_out(local.items.len()), Vec::new());
     for (position, item) in local.items.iter().enumerate() {
@@ -69,7 +70,9 @@ pub(super) async fn forward_missing(
     let mut header = request.header.clone().unwrap_or_default();
     (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
     let keys = missing.iter().map(|position| request.keys[*position].clone()).collect();
-    let request = v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: room as u32 };
+    let mut request =
+        v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: room as u32 };
+    continue_trace(&mut request);
     let count = |bytes| charge.add(bytes);
     let remote = serving.forward.multi_get(request, context.remaining(), &count).await;
     for (index, position) in missing.into_iter().enumerate() {

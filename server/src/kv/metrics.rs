@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_proto::calls::{CALLS, CallSpec};
+use annulus_proto::convert::TraceContext;
 use annulus_proto::v1;
 use annulus_raft::{LATENCY_BUCKETS, WriteStages};
 use annulus_types::{Error, ErrorKind};
@@ -42,6 +43,10 @@ pub(super) struct Timer {
     pub(super) started: Instant,
     /// All zero unless this node has applied the request as a write.
     pub(super) stages: WriteStages,
+    /// Whether the caller asks for the stage times.
+    pub(super) explains: bool,
+    /// The trace context in the request's header.
+    pub(super) parent: Option<TraceContext>,
 }
 
 impl Timer {
@@ -56,7 +61,10 @@ impl Timer {
             v1::Consistency::Any => 5,
         };
         let series = (spec.index * MODES.len() + mode) as u32;
-        Self { series, started: now, stages: WriteStages::default() }
+        let explains = header.is_some_and(|header| header.explain);
+        let traced = header.filter(|header| !header.traceparent.is_empty());
+        let parent = traced.and_then(|header| header.traceparent.parse().ok());
+        Self { series, started: now, stages: WriteStages::default(), explains, parent }
     }
 
     /// The operation and the mode.

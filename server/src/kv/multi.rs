@@ -29,8 +29,7 @@ use super::KvService;
 use super::admit::Context;
 use super::budget::Charge;
 use super::fetch::ShardKeys;
-use super::read::{GroupRead, MissingResult, Proof, ProvenKeys, ReadScope, ShardValues};
-use crate::operation::get;
+use super::read::{GroupRead, MissingResult, Proof, ProvenKeys, ReadScope, ShardValues, get_reply};
 use crate::serving::Serving;
 use crate::shards::Shard;
 use crate::stored::Value;
@@ -84,8 +83,8 @@ impl KvService {
         let room = &Mutex::new(usize::MAX);
         let scope = ReadScope { readers: &self.readers, serving, context, room, charge };
         let read = GroupRead { scope, group }.run(&[request]).await.pop();
-        let ShardValues { receipt, mut values } = read.ok_or_else(missing)??;
-        Ok(get::reply(&receipt, values.pop().ok_or_else(missing)?))
+        let ShardValues { receipt, mut values, stages } = read.ok_or_else(missing)??;
+        Ok(get_reply(&receipt, values.pop().ok_or_else(missing)?, stages))
     }
 
     pub(super) async fn read_many(
@@ -351,7 +350,11 @@ impl ItemsBuilder {
     }
 
     /// Records the values of a shard. There may be fewer values than positions if the reply is full.
-    fn add_values(&mut self, positions: &[usize], ShardValues { receipt, values }: ShardValues) {
+    fn add_values(
+        &mut self,
+        positions: &[usize],
+        ShardValues { receipt, values, .. }: ShardValues,
+    ) {
         if values.is_empty() {
             return;
         }

@@ -46,6 +46,7 @@ use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
 use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
+use super::explain;
 use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
@@ -306,10 +307,15 @@ impl Pipeline {
     /// Records the results of calls and queues their replies.
     fn finish(&mut self, results: impl IntoIterator<Item = (OpenCall, Result<Answer, Error>)>) {
         let now = Instant::now();
-        for (call, result) in results {
+        for (call, mut result) in results {
             self.open_calls -= 1;
             self.open_bytes -= call.bytes;
             self.service.observer.finish(&call.timer, result.as_ref().err(), &self.trace, now);
+            if call.timer.explains
+                && let (Ok(answer), Some(serving)) = (&mut result, self.service.serving.peek())
+            {
+                explain::executed(answer.receipt_mut(), &call.timer, serving.node);
+            }
             let (answer, held) = match result {
                 Ok(answer) => (answer, None),
                 Err(error) => {

@@ -32,6 +32,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::EngineError;
+use annulus_proto::v1;
 use annulus_raft::{Group, ReadGrant};
 use annulus_runtime::BootTime;
 use annulus_types::{Consistency, Error, ErrorKind, Mode, Receipt, Role, ServedBy};
@@ -40,9 +41,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::admit::Context;
 use super::budget::Charge;
+use super::explain::stage_us;
 use super::fetch::{Fetcher, ShardKeys};
 use super::freshness::{self, CatchUp, SessionState, Step};
 use super::readers::Readers;
+use crate::operation::get;
 use crate::serving::{Serving, stale_route};
 use crate::shards::{KeysRead, ReadResult};
 use crate::stored::Value;
@@ -57,6 +60,28 @@ const SESSION_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
 pub(super) struct ShardValues {
     pub(super) receipt: Receipt,
     pub(super) values: Vec<Option<Value>>,
+    /// Set if the caller asks for the stage times.
+    pub(super) stages: Option<ReadStages>,
+}
+
+/// The stages of a read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadStages {
+    confirm_us: u32,
+    fetch_us: u32,
+}
+
+pub(super) fn get_reply(
+    receipt: &Receipt,
+    value: Option<Value>,
+    stages: Option<ReadStages>,
+) -> v1::GetReply {
+    let mut reply = get::reply(receipt, value);
+    if let (Some(ReadStages { confirm_us, fetch_us }), Some(receipt)) = (stages, &mut reply.receipt)
+    {
+        receipt.explanation = Some(v1::Explanation { confirm_us, fetch_us, ..Default::default() });
+    }
+    reply
 }
 
 /// Evidence of how fresh a replica's state is, obtained before reading it.
@@ -67,6 +92,8 @@ pub(super) struct Proof {
     term: u64,
     /// The state includes every write that was acknowledged before this time. `None` if no such time is known.
     since: Option<BootTime>,
+    /// How long the replica waited for this proof, or 0 if it had one.
+    confirm_us: u32,
 }
 
 /// The state that all reads of one request share.
@@ -232,7 +259,7 @@ impl GroupRead<'_> {
         self.group.check_caught_up()?;
         let since = self.group.current_as_of();
         let (role, term) = self.group.role();
-        Ok(Proof { served_by: ServedBy::Local, role, term, since })
+        Ok(Proof { served_by: ServedBy::Local, role, term, since, confirm_us: 0 })
     }
 
     /// Confirms that the replica is fresh enough for a linearizable read.
@@ -241,8 +268,10 @@ impl GroupRead<'_> {
             return Ok(proof);
         }
         let requested_at = self.scope.serving.env.clock.boot();
-        let left = self.scope.context.remaining();
-        Ok(Proof::from_grant(Box::pin(self.group.read_grant(strict, left)).await?, requested_at))
+        let (left, started) = (self.scope.context.remaining(), Instant::now());
+        let grant = Box::pin(self.group.read_grant(strict, left)).await?;
+        let confirm_us = stage_us(started.elapsed());
+        Ok(Proof { confirm_us, ..Proof::from_grant(grant, requested_at) })
     }
 
     /// Fetches the keys of this group once and builds the receipts.
@@ -268,7 +297,13 @@ impl Proof {
                 BootTime(requested_at.0.saturating_sub(age_us))
             }
         });
-        Self { served_by: grant.served_by, role: grant.role, term: grant.term, since }
+        Self {
+            served_by: grant.served_by,
+            role: grant.role,
+            term: grant.term,
+            since,
+            confirm_us: 0,
+        }
     }
 
     /// Returns a proof of freshness if the group's leader lease allows a linearizable read without waiting.
@@ -291,6 +326,7 @@ impl ReadScope<'_> {
     ) -> Vec<Result<ShardValues, Error>> {
         let requests: Vec<Arc<ShardKeys>> =
             groups.iter().flat_map(|proven| proven.requests.clone()).collect();
+        let started = self.context.header.explain.then(Instant::now);
         let fetched = async {
             let mut room = self.room.lock().await;
             let Self { readers, serving, context, .. } = *self;
@@ -317,13 +353,14 @@ impl ReadScope<'_> {
                     .collect();
             }
         };
+        let fetch_us = started.map(|started| stage_us(started.elapsed()));
         let owners = groups
             .iter()
             .flat_map(|proven| proven.requests.iter().map(move |shard_keys| (proven, shard_keys)));
         owners
             .zip(fetched)
             .map(|((proven, shard_keys), fetched)| {
-                self.with_receipt(proven, shard_keys, fetched?, mode)
+                self.with_receipt(proven, shard_keys, fetched?, mode, fetch_us)
             })
             .collect()
     }
@@ -335,6 +372,7 @@ impl ReadScope<'_> {
         shard_keys: &ShardKeys,
         fetched: Result<ReadResult, EngineError>,
         mode: Mode,
+        fetch_us: Option<u32>,
     ) -> Result<ShardValues, Error> {
         let ProvenKeys { group, proof, .. } = proven;
         let KeysRead { head, shard_time_ms, values } = match fetched {
@@ -362,7 +400,8 @@ impl ReadScope<'_> {
             shard_time_ms: shard_time_ms.max(head.shard_time_ms(group.estimated_time_ms())),
             table_version: self.serving.tables.version(),
         };
-        Ok(ShardValues { receipt, values })
+        let stages = fetch_us.map(|fetch_us| ReadStages { confirm_us: proof.confirm_us, fetch_us });
+        Ok(ShardValues { receipt, values, stages })
     }
 }
 

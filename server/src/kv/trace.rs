@@ -18,6 +18,13 @@ impl TraceParent {
         Self
     }
 
+    pub(super) fn start_early(
+        &self,
+        _: &super::metrics::Timer,
+    ) -> Option<annulus_proto::convert::TraceContext> {
+        None
+    }
+
     pub(super) fn record(
         &self,
         _: &super::metrics::Timer,

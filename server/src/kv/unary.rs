@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
-use annulus_proto::convert::{range_of, standard_status_of, status_of};
+use annulus_proto::convert::{TraceContext, range_of, standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -19,6 +19,7 @@ use super::access::Restricted;
 use super::admit::{self, Admitted, Context};
 use super::audit::describe_range;
 use super::budget::{Charge, ReplyBudget, Unsent};
+use super::explain;
 use super::forward::{forward, forward_missing};
 use super::metrics::Timer;
 use super::multi::reply_within;
@@ -36,11 +37,30 @@ struct Rpc {
     /// Set once this node has applied the call as a write.
     stages: OnceLock<WriteStages>,
     trace: TraceParent,
+    /// The trace context in the RPC's metadata, if it is valid.
+    parent: Option<TraceContext>,
     sender: Caller,
     deadline: Instant,
     budget: ReplyBudget,
     /// Whether the caller has a routing table. If not, the node forwards for it and uses standard gRPC error details.
     has_routes: bool,
+}
+
+impl Rpc {
+    /// Makes the work that other nodes do for `request` a child of this node's span. If this node exports no traces, it
+    /// passes the caller's context on.
+    fn continue_trace(&self, request: &mut impl KvRequest) {
+        let own = self.trace.start_early(&self.timer);
+        if let Some(parent) = own.or(self.timer.parent).or(self.parent) {
+            request.ensure_header().traceparent = parent.to_string();
+        }
+    }
+
+    fn timer(&self) -> Timer {
+        let mut timer = self.timer;
+        timer.stages = self.stages.get().copied().unwrap_or_default();
+        timer
+    }
 }
 
 impl KvService {
@@ -57,7 +77,16 @@ impl KvService {
             let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
             match (self.execute(&rpc, &context, call.clone(), &charge).await, self.serving.peek()) {
                 (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
-                    forward(serving, &context, call.clone(), context.remaining(), &charge).await
+                    let mut call = call.clone();
+                    rpc.continue_trace(&mut call);
+                    let mut answer =
+                        forward(serving, &context, call, context.remaining(), &charge).await?;
+                    explain::forwarded(answer.receipt_mut(), &rpc.timer, serving.node);
+                    Ok(answer)
+                }
+                (Ok(mut answer), Some(serving)) if rpc.timer.explains => {
+                    explain::executed(answer.receipt_mut(), &rpc.timer(), serving.node);
+                    Ok(answer)
                 }
                 (local, _) => local,
             }
@@ -71,7 +100,10 @@ impl KvService {
         &self,
         request: Request<v1::MultiGetRequest>,
     ) -> Result<Response<v1::MultiGetReply>, Status> {
-        let (rpc, request) = self.start(request);
+        let (rpc, mut request) = self.start(request);
+        if rpc.timer.explains && request.max_reply_bytes > explain::MAX_BYTES {
+            request.max_reply_bytes -= explain::MAX_BYTES;
+        }
         let charge = rpc.budget.charge();
         let attempt = || async {
             let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
@@ -91,11 +123,15 @@ impl KvService {
             let deadline = context.deadline - context.remaining() / 2;
             let local = context.until(deadline);
             let items = self.read_many(serving, &local, &request, &charge).await;
-            Ok(forward_missing(serving, &context, &request, items, &charge).await)
+            let trace = |request: &mut v1::MultiGetRequest| rpc.continue_trace(request);
+            Ok(forward_missing(serving, &context, &request, items, &charge, trace).await)
         };
         let result = charge.run(rpc.deadline, attempt).await.flatten();
         let table = self.serving.peek().and_then(|serving| serving.tables.current());
-        let reply = result.map(|items| reply_within(items, &request, table.as_deref()));
+        let mut reply = result.map(|items| reply_within(items, &request, table.as_deref()));
+        if let (Ok(reply), Some(serving)) = (&mut reply, self.serving.peek()) {
+            explain::executed(reply.receipts.first_mut(), &rpc.timer, serving.node);
+        }
         self.finish(&rpc, reply, charge)
     }
 
@@ -104,6 +140,7 @@ impl KvService {
         &self,
         request: Request<R>,
         run: impl Fn(&dyn Forward, R, Duration) -> BoxFuture<'_, Result<T, Error>>,
+        receipts: fn(&mut T) -> &mut Vec<v1::Receipt>,
     ) -> Result<Response<T>, Status> {
         let (rpc, request) = self.start(request);
         let charge = rpc.budget.charge();
@@ -111,7 +148,10 @@ impl KvService {
             let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             admit::check(&context, op_of(&request).as_ref(), &request)?;
             let serving = self.serving.get(&context.header)?;
-            let reply = run(&*serving.forward, request.clone(), context.remaining()).await?;
+            let mut request = request.clone();
+            rpc.continue_trace(&mut request);
+            let mut reply = run(&*serving.forward, request, context.remaining()).await?;
+            explain::executed(receipts(&mut reply).first_mut(), &rpc.timer, serving.node);
             charge.add(reply.encoded_len()).map(|()| reply)
         };
         let result = charge.run(rpc.deadline, attempt).await.flatten();
@@ -123,7 +163,7 @@ impl KvService {
         &self,
         request: Request<v1::DeleteRangeRequest>,
     ) -> Result<Response<v1::DeleteRangeReply>, Status> {
-        let (rpc, request) = self.start(request);
+        let (rpc, mut request) = self.start(request);
         let attempt = async {
             let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;
             if admit::check(&context, op_of(&request).as_ref(), &request)?.is_some() {
@@ -137,6 +177,7 @@ impl KvService {
             let serving = self.serving.get(&context.header)?;
             let keys = describe_range(&range_of(request.range.clone())?);
             let action = context.caller.data_action(request.spec().name, keys);
+            rpc.continue_trace(&mut request);
             let result = serving.forward.delete_range(request, context.remaining()).await;
             action.end(result.as_ref().err());
             result
@@ -183,10 +224,12 @@ impl KvService {
         let (now, budget, sender) = (Instant::now(), budget_of(&request), caller_of(&request));
         let deadline = admit::deadline_for(now, deadline_of(request.metadata()));
         let (trace, stages) = (TraceParent::of(request.metadata()), OnceLock::new());
+        let parent = request.metadata().get("traceparent");
+        let parent = parent.and_then(|text| text.to_str().ok()?.parse().ok());
         let request = request.into_inner();
         let timer = self.observer.start(request.spec(), request.header(), now);
         let has_routes = request.header().is_some_and(|header| header.table_version != 0);
-        (Rpc { timer, stages, trace, sender, deadline, budget, has_routes }, request)
+        (Rpc { timer, stages, trace, parent, sender, deadline, budget, has_routes }, request)
     }
 
     /// Builds the response, which counts against the reply memory budget until it is sent.
@@ -196,9 +239,7 @@ impl KvService {
         result: Result<T, Error>,
         charge: Charge<'_>,
     ) -> Result<Response<T>, Status> {
-        let mut timer = rpc.timer;
-        timer.stages = rpc.stages.get().copied().unwrap_or_default();
-        self.observer.finish(&timer, result.as_ref().err(), &rpc.trace, Instant::now());
+        self.observer.finish(&rpc.timer(), result.as_ref().err(), &rpc.trace, Instant::now());
         let status = |error: Error| match self.serving.peek() {
             _ if !rpc.has_routes => standard_status_of(&error),
             Some(serving) if is_stale_route(&error) => status_of(&serving.stale_route_with_table()),

@@ -69,6 +69,8 @@ pub(super) struct NodeState {
     /// The maximum number of keys in one multi-get reply.
     pub(super) max_reply_keys: Option<usize>,
     pub(super) pipeline_mode: PipelineMode,
+    /// The stage times reported in receipts.
+    pub(super) explanation: Option<v1::Explanation>,
     /// While true, the node is frozen and all requests wait.
     pub(super) is_frozen: watch::Sender<bool>,
 }
@@ -203,7 +205,8 @@ impl Node {
     }
 
     fn receipt(&self, mode: Mode, revision: u64) -> Option<v1::Receipt> {
-        Some(v1::Receipt::from(&self.receipt_of(ShardId(0), mode, revision)))
+        let receipt = v1::Receipt::from(&self.receipt_of(ShardId(0), mode, revision));
+        Some(v1::Receipt { explanation: self.state.lock().explanation, ..receipt })
     }
 
     fn receipt_of(&self, shard: ShardId, mode: Mode, revision: u64) -> Receipt {

@@ -26,7 +26,11 @@ fn shard_values(shard: u64, values: Vec<Option<&'static str>>) -> ShardValues {
         crc: 5,
         value: Bytes::from_static(text.as_bytes()),
     };
-    ShardValues { receipt, values: values.into_iter().map(|text| text.map(value)).collect() }
+    ShardValues {
+        receipt,
+        values: values.into_iter().map(|text| text.map(value)).collect(),
+        stages: None,
+    }
 }
 
 fn found(receipt: usize, text: &'static str) -> Item {

@@ -23,9 +23,9 @@ use crate::kv::KvService;
 use crate::kv::admit::Context;
 use crate::kv::budget::{ReplyBudget, Reservation};
 use crate::kv::multi::{Part, ShardResult, Unit, plan, read_part};
-use crate::kv::read::ReadScope;
+use crate::kv::read::{ReadScope, get_reply};
 use crate::kv::readers::Readers;
-use crate::operation::{Scan, get};
+use crate::operation::Scan;
 use crate::serving::Serving;
 
 const MAX_RUNNING: usize = 32;
@@ -175,7 +175,10 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                 Ok(read) => {
                     let mut values = read.values.into_iter();
                     for (call, key) in calls {
-                        match values.next().map(|value| get::reply(&read.receipt, value)) {
+                        match values
+                            .next()
+                            .map(|value| get_reply(&read.receipt, value, read.stages))
+                        {
                             Some(reply) => results.push((call, Ok(Answer::Found(reply)))),
                             None => unread.extend([(call, key.clone())]),
                         }

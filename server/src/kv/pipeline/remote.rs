@@ -26,6 +26,7 @@ pub(super) struct HeldWrite<T> {
     pub(super) write: Write,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every answer")]
 pub(super) enum RemoteResult<T> {
     Answered(T, Result<Answer, Error>),
     /// Writes with one routing key, in order, each with the result of checking its lease.

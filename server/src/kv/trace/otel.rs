@@ -1,19 +1,25 @@
 //! Records one span per request, with a child for each stage of a write. Spans never contain keys or values.
 //!
-//! A span is created when its request has finished, from the times that the metrics have taken anyway. Its parent is
-//! the W3C `traceparent` of the RPC, which all calls of a pipeline share.
+//! A span is created when its request has finished, from the times that the metrics have taken anyway. Only the span
+//! of a forwarded request starts earlier, because the next node needs its id. The parent is the `traceparent` in the
+//! request's header, or else that in the metadata of the RPC, which all calls of a pipeline share.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
+use annulus_proto::convert::TraceContext;
 use annulus_raft::WriteStages;
 use annulus_types::Error;
 use opentelemetry::propagation::TextMapPropagator as _;
-use opentelemetry::trace::{Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt as _,
+    TraceFlags, TraceId, TraceState,
+};
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::SdkTracer;
+use opentelemetry_sdk::trace::{SdkTracer, Span};
+use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 
 use crate::kv::metrics::{Timer, is_fault};
@@ -26,27 +32,62 @@ pub fn export_traces(tracer: SdkTracer) {
 }
 
 /// The trace context of an RPC, or `None` while nothing is traced.
-pub(in crate::kv) struct TraceParent(Option<Context>);
+pub(in crate::kv) struct TraceParent(Option<Box<Traced>>);
+
+struct Traced {
+    tracer: &'static SdkTracer,
+    parent: Context,
+    /// The span of a unary RPC that has been started early.
+    early: Mutex<Option<Span>>,
+}
 
 impl TraceParent {
     /// An invalid `traceparent` is ignored, as the standard requires.
     pub(in crate::kv) fn of(metadata: &MetadataMap) -> Self {
-        Self(TRACER.get().map(|_| {
+        Self(TRACER.get().map(|tracer| {
             let header =
                 |name: &str| Some((name.to_owned(), metadata.get(name)?.to_str().ok()?.to_owned()));
             let headers: HashMap<_, _> =
                 ["traceparent", "tracestate"].into_iter().filter_map(header).collect();
-            TraceContextPropagator::new().extract_with_context(&Context::new(), &headers)
+            let parent =
+                TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);
+            Box::new(Traced { tracer, parent, early: Mutex::new(None) })
         }))
+    }
+
+    /// Starts the span of a unary RPC, unless it has been started, and returns the context for its children.
+    pub(in crate::kv) fn start_early(&self, timer: &Timer) -> Option<TraceContext> {
+        let traced = self.0.as_ref()?;
+        let mut early = traced.early.lock();
+        let start = || traced.start(timer, wall_time() - timer.started.elapsed());
+        let context = early.get_or_insert_with(start).span_context();
+        context.is_valid().then(|| TraceContext {
+            trace: context.trace_id().to_bytes(),
+            span: context.span_id().to_bytes(),
+            flags: context.trace_flags().to_u8(),
+        })
     }
 
     #[inline]
     pub(in crate::kv) fn record(&self, timer: &Timer, error: Option<&Error>, took: Duration) {
-        if let Some(parent) = &self.0
-            && let Some(tracer) = TRACER.get()
-        {
-            record(tracer, parent, timer, error, took);
+        if let Some(traced) = &self.0 {
+            record(traced, timer, error, took);
         }
+    }
+}
+
+impl Traced {
+    fn start(&self, timer: &Timer, at: SystemTime) -> Span {
+        let own = timer.parent.map(|TraceContext { trace, span, flags }| {
+            let (trace, span) = (TraceId::from_bytes(trace), SpanId::from_bytes(span));
+            let parent =
+                SpanContext::new(trace, span, TraceFlags::new(flags), true, TraceState::default());
+            Context::new().with_remote_span_context(parent)
+        });
+        let [operation, _] = timer.labels();
+        let request = SpanBuilder::from_name(operation).with_kind(SpanKind::Server);
+        let parent = own.as_ref().unwrap_or(&self.parent);
+        request.with_start_time(at).start_with_context(self.tracer, parent)
     }
 }
 
@@ -54,16 +95,14 @@ impl TraceParent {
     clippy::disallowed_methods,
     reason = "spans need microseconds, and simulations export none"
 )]
-fn record(
-    tracer: &SdkTracer,
-    parent: &Context,
-    timer: &Timer,
-    error: Option<&Error>,
-    took: Duration,
-) {
-    let ([operation, mode], end) = (timer.labels(), SystemTime::now());
-    let request = SpanBuilder::from_name(operation).with_kind(SpanKind::Server);
-    let mut span = request.with_start_time(end - took).start_with_context(tracer, parent);
+fn wall_time() -> SystemTime {
+    SystemTime::now()
+}
+
+fn record(traced: &Traced, timer: &Timer, error: Option<&Error>, took: Duration) {
+    let ([operation, mode], end) = (timer.labels(), wall_time());
+    let early = traced.early.lock().take();
+    let mut span = early.unwrap_or_else(|| traced.start(timer, end - took));
     if !span.is_recording() {
         return;
     }
@@ -85,7 +124,7 @@ fn record(
         for (name, took_us) in timer.stages.named_us().into_iter().rev() {
             let from = until - Duration::from_micros(took_us.into());
             let stage = SpanBuilder::from_name(name).with_start_time(from);
-            stage.start_with_context(tracer, &parent).end_with_timestamp(until);
+            stage.start_with_context(traced.tracer, &parent).end_with_timestamp(until);
             until = from;
         }
     }

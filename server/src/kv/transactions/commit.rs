@@ -19,6 +19,7 @@ use tokio::time::timeout_at;
 use super::coordinator::{Coordinator, STEP_TIMEOUT, late};
 use super::steps::until;
 use crate::kv::admit::{Context, Distributed, Write};
+use crate::kv::explain;
 use crate::kv::write::Routed;
 use crate::operation::{Decision, Finish, Forget, Op, Plan};
 use crate::outcome::Outcome;
@@ -43,9 +44,14 @@ impl Serving {
         self.check_lease(context, home, lease).await?;
         let Routed { group, pending, .. } = self.route(write)?;
         let memory = self.transactions.reserve(mutation.plan.bytes, mutation.plan.parts.len())?;
-        let work = |mut coordinator: Coordinator| async move {
+        let explains = context.header.explain;
+        let work = move |mut coordinator: Coordinator| async move {
             let (decided, receipts) = coordinator.commit(pending.shard, &mutation).await?;
+            let stages = decided.stages;
             let mut answer = pending.finish(&coordinator.serving, Ok(decided))?;
+            if explains && let Some(receipt) = answer.receipt_mut() {
+                receipt.explanation = Some(explain::of_write(stages));
+            }
             if let Answer::Transacted(reply) = &mut answer {
                 reply.receipts.extend(receipts);
                 reply.receipts.sort_by_key(|receipt| (receipt.shard, Reverse(receipt.revision)));
