@@ -1,0 +1,256 @@
+//! `kvctl mirror` between single nodes. `tests/interop/mirror.py` has the long checks, with faults and credentials.
+//!
+//! The tests wait for the reported lag and then compare the clusters once, so they also check that bound.
+
+#![expect(clippy::disallowed_methods, reason = "the test reads the mirror's metrics from a socket")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
+use std::time::Duration;
+
+use annulus_client::{Client, KeyRange, Revision, ScanEntry};
+use annulus_harness::cluster::{Cluster, Layout, READY};
+use annulus_harness::process::{PortBlock, wait_until};
+use annulus_proto::v1;
+use annulus_proto::v1::kv_client::KvClient;
+use annulus_types::token_of;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::future::try_join_all;
+use rustix::process::Signal;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, timeout};
+
+use crate::support::{Finished, channel, connect, kvctl, kvctl_command, signal, start_with_shards};
+
+const MIB: usize = 1024 * 1024;
+const HOUR: Duration = Duration::from_secs(3_600);
+
+struct Site {
+    cluster: Cluster,
+    client: Client,
+}
+
+impl Site {
+    async fn start(shards: u32) -> Self {
+        let layout = Layout { nodes: 1, lanes: 2, ..Layout::default() };
+        let cluster = Box::pin(start_with_shards("mirror", &layout, shards)).await;
+        Self { client: connect(&cluster).await, cluster }
+    }
+
+    async fn fill(&self, prefix: &str, count: u32) {
+        let put = |n| self.client.put(format!("{prefix}{n}"), format!("v{n}")).into_future();
+        try_join_all((0..count).map(put)).await.unwrap();
+    }
+
+    async fn entries(&self, prefix: &str) -> Vec<ScanEntry> {
+        let scan = self.client.scan(KeyRange::prefix(prefix.to_owned())).keys_only();
+        scan.stream().try_collect().await.unwrap()
+    }
+
+    async fn versions(&self, prefix: &str) -> BTreeMap<Bytes, Revision> {
+        self.entries(prefix).await.into_iter().map(|it| (it.key, it.version)).collect()
+    }
+
+    /// Runs a `kvctl mirror` that must exit by itself.
+    async fn run_mirror(&self, target: &Self, options: &str) -> Finished {
+        kvctl(&self.cluster, &format!("mirror --to {} {options}", target.cluster.endpoint(1))).await
+    }
+}
+
+struct Mirror<'a> {
+    source: &'a Site,
+    target: &'a Site,
+    prefix: &'a str,
+    child: Child,
+    ports: PortBlock,
+}
+
+impl<'a> Mirror<'a> {
+    /// Starts a mirror, and checks its copy.
+    async fn start(source: &'a Site, target: &'a Site, prefix: &'a str) -> Self {
+        let (to, ports) = (target.cluster.endpoint(1), PortBlock::reserve(1).unwrap());
+        let port = ports.http(1);
+        let line = format!("mirror --to {to} --prefix={prefix} --http-listen 127.0.0.1:{port}");
+        let mut command =
+            Command::from(kvctl_command(&source.cluster.endpoints(), line.split(' ')));
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut mirror = Self { source, target, prefix, child: command.spawn().unwrap(), ports };
+        mirror.assert_equal().await;
+        mirror
+    }
+
+    async fn metric(&self, name: &str) -> Option<f64> {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.ports.http(1))).await.ok()?;
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").await.ok()?;
+        let (mut page, series) = (String::new(), format!("annulus_mirror_{name} "));
+        stream.read_to_string(&mut page).await.ok()?;
+        page.lines().find_map(|line| line.strip_prefix(&series))?.parse().ok()
+    }
+
+    /// Waits until the mirror claims to have all earlier writes, and compares keys, checksums and TTLs.
+    async fn assert_equal(&mut self) {
+        let started = Instant::now();
+        let is_current = || async {
+            let elapsed = started.elapsed().as_secs_f64();
+            self.metric("lag_seconds").await.is_some_and(|lag| lag < elapsed)
+        };
+        if let Err(error) = wait_until("the mirror has caught up", READY, is_current).await {
+            let _ = self.child.start_kill();
+            panic!("{error}: {:?}", self.exit().await);
+        }
+        let summary = |it: &ScanEntry| {
+            let hours = it.expires_in.map(|ttl| (ttl + HOUR / 2).as_secs() / HOUR.as_secs());
+            (it.key.clone(), it.value_crc32, hours)
+        };
+        let is_data = |it: &&ScanEntry| !it.key.starts_with(b"annulus/{mirror}/");
+        let copy = self.target.entries(self.prefix).await;
+        let copy: BTreeSet<_> = copy.iter().filter(is_data).map(summary).collect();
+        let all = self.source.entries(self.prefix).await;
+        let wanted = all.iter().filter(is_data).filter(|it| !it.has_lease).map(summary).collect();
+        let (missing, extra): (BTreeSet<_>, BTreeSet<_>) = (&wanted - &copy, &copy - &wanted);
+        assert!(missing.is_empty() && extra.is_empty(), "missing {missing:?}, extra {extra:?}");
+    }
+
+    /// Waits for the process to end. The code is -1 if it was killed.
+    async fn exit(&mut self) -> Finished {
+        let status = timeout(READY, self.child.wait()).await.unwrap().unwrap();
+        let (mut stdout, mut stderr) = (String::new(), String::new());
+        self.child.stdout.take().unwrap().read_to_string(&mut stdout).await.unwrap();
+        self.child.stderr.take().unwrap().read_to_string(&mut stderr).await.unwrap();
+        Finished { code: status.code().unwrap_or(-1), stdout, stderr }
+    }
+
+    async fn stop(mut self, with: Signal) -> Finished {
+        signal(&self.child, with);
+        self.exit().await
+    }
+}
+
+#[tokio::test]
+async fn copies_ttls_and_whole_batches_but_no_leased_keys() {
+    let (source, target) = tokio::join!(Site::start(4), Site::start(8));
+    let client = &source.client;
+    let lease = client.grant_lease(HOUR).await.unwrap().id;
+    source.fill("k", 50).await;
+    client.put("k0", "listed").ttl(HOUR).await.unwrap();
+    client.put("k1", "listed").ttl(HOUR * 2).await.unwrap();
+    client.put("lock", "listed").lease(lease).await.unwrap();
+    client.put("loses", "listed").lease(lease).await.unwrap();
+    let mut mirror = Mirror::start(&source, &target, "").await;
+    assert_eq!(target.entries("k").await.len(), 50);
+    assert_eq!(target.entries("lo").await, []);
+
+    client.persist("k0").await.unwrap();
+    client.put("k1", "keeps its TTL").keep_ttl().await.unwrap();
+    client.expire("k2", HOUR * 3).await.unwrap();
+    client.put("k3", "gains a TTL").ttl(HOUR * 4).await.unwrap();
+    client.put("k4", "gains a lease").lease(lease).await.unwrap();
+    client.delete("k5").await.unwrap();
+    client.put("lock", "keeps its lease").keep_ttl().await.unwrap();
+    client.put("lock2", "new").lease(lease).await.unwrap();
+    client.put("loses", "its lease").await.unwrap();
+    mirror.assert_equal().await;
+    assert_eq!(target.entries("k").await.len(), 48);
+    assert_eq!(Vec::from_iter(target.versions("lo").await.into_keys()), ["loses"]);
+
+    // The pause builds a backlog that exceeds a transaction's limits, as do the largest batches by themselves.
+    let batches = [(600, 1), (600, 1), (999, 1), (1_000, 1), (2, MIB), (2, MIB), (7, MIB), (2, 1)];
+    signal(&mirror.child, Signal::STOP);
+    for (tag, (keys, bytes)) in batches.into_iter().enumerate() {
+        let value = Bytes::from(vec![b'v'; bytes]);
+        let keys = (0..keys).map(|n| format!("{{{tag}}}{n}"));
+        keys.fold(client.batch(), |batch, key| batch.put(key, value.clone())).await.unwrap();
+    }
+    signal(&mirror.child, Signal::CONT);
+    mirror.assert_equal().await;
+    for tag in 0..batches.len() {
+        // Keys of one tag share a version only if they became visible together.
+        let versions =
+            BTreeSet::from_iter(target.versions(&format!("{{{tag}}}")).await.into_values());
+        assert_eq!(versions.len(), 1, "batch {tag}: {versions:?}");
+    }
+    mirror.stop(Signal::TERM).await.assert(0, "");
+}
+
+#[tokio::test]
+async fn replaces_keys_after_a_reset_resumes_and_yields_to_its_successor() {
+    let (source, target) = tokio::join!(Site::start(8), Site::start(2));
+    let lease = source.client.grant_lease(HOUR).await.unwrap().id;
+    source.fill("p/k", 30).await;
+    source.fill("private", 1).await;
+    source.client.put("p/k30", "leased").lease(lease).await.unwrap();
+    target.fill("p/k", 1_100).await;
+    target.fill("p", 3).await;
+    target.client.put("p/k0", "outdated").ttl(HOUR).await.unwrap();
+    let before = target.versions("p").await;
+    source.run_mirror(&target, "--prefix p/").await.assert(2, "1100 keys");
+    assert_eq!(source.run_mirror(&target, "--prefix p/ --reset").await.json()["keys"], 1_100);
+    assert_eq!(target.versions("p").await, before);
+    let killed = Mirror::start(&source, &target, "p/").await;
+    let mut outside = target.versions("p").await;
+    outside.retain(|key, _| !key.starts_with(b"p/"));
+    assert!(outside.len() == 3 && outside.iter().all(|(key, version)| before[key] == *version));
+
+    let copied = target.versions("p/k1").await;
+    killed.stop(Signal::KILL).await;
+    source.client.delete("p/k0").await.unwrap();
+    source.fill("p/new", 5).await;
+    let mut paused = Mirror::start(&source, &target, "p/").await;
+    assert_eq!(target.versions("p/k1").await, copied, "the keys were copied again");
+
+    // The paused mirror receives a value that is outdated when it continues.
+    signal(&paused.child, Signal::STOP);
+    source.client.put("p/k2", "outdated").await.unwrap();
+    let mut successor = Mirror::start(&source, &target, "p/").await;
+    source.client.put("p/k2", "current").await.unwrap();
+    successor.assert_equal().await;
+    let current = target.versions("p").await;
+    signal(&paused.child, Signal::CONT);
+    paused.exit().await.assert(2, "has taken over");
+    assert_eq!(target.versions("p").await, current);
+
+    // Advancing a shard discards its history, and with it this delete.
+    successor.stop(Signal::INT).await.assert(0, "");
+    source.client.delete("p/k3").await.unwrap();
+    let advance =
+        v1::AdvanceRequest { header: None, token: token_of(b"p/k3").0, min_revision: 1 << 30 };
+    KvClient::new(channel(&source.cluster.endpoint(1)).await).advance(advance).await.unwrap();
+    let mut last = Mirror::start(&source, &target, "p/").await;
+    assert_eq!(last.metric("resyncs_total").await, Some(1.0));
+
+    target.client.delete("annulus/{mirror}/p/").await.unwrap();
+    source.client.put("p/late", "after the failover").await.unwrap();
+    last.exit().await.assert(2, "was deleted");
+    source.run_mirror(&target, "--prefix p/").await.assert(2, "--reset");
+    assert_eq!(target.entries("p/late").await, []);
+}
+
+#[tokio::test]
+async fn refuses_itself_loops_and_overlaps() {
+    let (a, b, c) = tokio::join!(Site::start(2), Site::start(4), Site::start(2));
+    a.fill("p/", 5).await;
+    b.fill("q/", 5).await;
+    a.run_mirror(&a, "--prefix p/").await.assert(2, "the source cluster itself");
+    let mut first = Mirror::start(&a, &b, "p/").await;
+    let mut second = Mirror::start(&b, &c, "p/").await;
+    let before = a.versions("").await;
+    for options in ["--prefix p/", "--prefix p/1 --reset", "--reset"] {
+        b.run_mirror(&a, options).await.assert(2, "a loop");
+        c.run_mirror(&a, options).await.assert(2, "a loop");
+    }
+    assert_eq!(a.versions("").await, before);
+    for options in ["--prefix p/new", "--prefix p --reset"] {
+        a.run_mirror(&b, options).await.assert(2, "delete the key 'annulus/{mirror}/p/'");
+    }
+    a.run_mirror(&c, "--prefix p/").await.assert(2, "that of a mirror from cluster");
+
+    // A separate prefix may flow the other way, and the refusals have not disturbed the chain.
+    Mirror::start(&b, &a, "q/").await;
+    a.fill("p/more", 5).await;
+    first.assert_equal().await;
+    second.assert_equal().await;
+    assert_eq!(c.entries("p/").await.len(), 10);
+}
