@@ -31,6 +31,7 @@ from ._errors import (
     Unimplemented,
     WrongCluster,
 )
+from ._explain import Explainer, Explanation, Stage, explain, trace
 from ._types import (
     Bounded,
     Committed,
@@ -73,6 +74,8 @@ __all__ = [
     "Event",
     "Exists",
     "Expect",
+    "Explainer",
+    "Explanation",
     "Fence",
     "Fenced",
     "Forbidden",
@@ -94,6 +97,7 @@ __all__ = [
     "PreconditionFailed",
     "Put",
     "Session",
+    "Stage",
     "TooStale",
     "Transaction",
     "TxnResult",
@@ -104,4 +108,6 @@ __all__ = [
     "WrongCluster",
     "aio",
     "connect",
+    "explain",
+    "trace",
 ]

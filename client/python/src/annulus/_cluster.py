@@ -35,6 +35,7 @@ from ._errors import (
     invalid,
     needs_upgrade,
 )
+from ._explain import BLOCK, Block
 from ._queues import RerunQueues
 from ._router import Metadata, Router
 from ._runtime import Runtime, Work, now
@@ -256,6 +257,10 @@ class Cluster:
         self, token: int, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
     ) -> Reply:
         """Like `call`, but first tries the node that serves the key hash `token`."""
+        if (block := BLOCK.get()) and not retry.is_observed:
+            return await retry.observe(
+                block, method, request, self.route(token, method, request, reply, retry, writes=writes)
+            )
         if not (router := self._router) or not (channels := self._channels):
             return await self.call(method, request, reply, retry, writes=writes)
         self.check_process()
@@ -302,6 +307,9 @@ class Cluster:
     ) -> Reply:
         """Sends a request that is safe to repeat. Only a call that `writes` can fail with `OutcomeUnknown`."""
         if method.startswith("Kv/"):
+            if (block := BLOCK.get()) and not retry.is_observed:
+                call = self.call(method, request, reply, retry, writes=writes, is_in_doubt=is_in_doubt)
+                return await retry.observe(block, method, request, call)
             await self.check_role(retry)
         while True:
             try:
@@ -351,6 +359,8 @@ def is_transient(error: Exception) -> bool:
 class Retry:
     """The deadline and backoff of one call."""
 
+    is_observed = False
+
     def __init__(self, cluster: Cluster, deadline: float, attempt_limit: float) -> None:
         self.deadline = deadline
         self.node = cluster.current
@@ -359,6 +369,14 @@ class Retry:
         self._cluster = cluster
         self._attempt_limit = attempt_limit
         self._failures = 0
+
+    async def observe(self, block: Block, method: str, request: Any, call: Awaitable[Reply]) -> Reply:
+        """Runs all attempts of a request as one entry of `block`."""
+        self.is_observed = True
+        try:
+            return await block.observe(method, request, call)
+        finally:
+            self.is_observed = False
 
     def limit(self) -> float:
         limit = self._attempt_limit - (self.spent if self._failures == 1 else 0)

@@ -53,13 +53,17 @@ class Pipeline:
         self._is_sent = True
         limit_ms = min(max(int((self.deadline - now()) * 1000), 1), 60_000)
         message = pb.PipelineRequest()
-        sections: dict[bytes, Any] = {}
+        sections: dict[object, Any] = {}
         for n, (field, request, slot) in enumerate(self._calls):
             if slot.done():
                 continue
-            # Apart from the operation id, the header of a write has only a fence.
+            # Apart from the operation id, the header of a write has only these fields.
             header, is_read = request.header, field == "get"
-            shared = header.SerializeToString() if is_read else b"\0" + header.fence.SerializeToString()
+            shared = (
+                header.SerializeToString()
+                if is_read
+                else (header.fence.SerializeToString(), header.explain, header.traceparent)
+            )
             if (calls := sections.get(shared)) is None:
                 section = message.sections.add(header=header)
                 section.header.cluster_id = cluster
