@@ -15,7 +15,7 @@ use prost::Message as _;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::support::{channel, connect, start_with_shards};
+use crate::support::{channel, connect, kvctl, start_with_shards};
 
 /// Starts four nodes. Returns the leader, a follower and the node without a replica of the shard of `{t}`.
 async fn start(name: &str, shards: u32) -> (Cluster, Client, [u16; 3]) {
@@ -308,4 +308,64 @@ async fn misrouted_calls_of_one_message_share_one_routing_table() {
         errors.extend(updates.into_iter().map(|update| update.error.unwrap()));
     }
     assert!((1..=1 + heartbeats).contains(&tables(&errors)));
+}
+
+#[tokio::test]
+async fn stage_times_are_returned_on_every_way_in() {
+    const WRITE: [&str; 4] = ["queue", "replicate", "apply", "other"];
+
+    let (cluster, client, nodes @ [leader, _, outsider]) = start("explained", 4).await;
+    let (key, leader) = (|| Bytes::from("{t}"), u32::from(leader));
+    let header = |strict| Some(v1::RequestHeader { explain: true, strict, ..Default::default() });
+    let stages = |receipt: Option<v1::Receipt>| -> Vec<_> {
+        receipt.unwrap().explanation.unwrap().stages().map(|(name, node, _)| (name, node)).collect()
+    };
+    for node in nodes {
+        let mut kv = KvClient::new(channel(&cluster.endpoint(node)).await);
+        let node = u32::from(node);
+        let expected = |names: &[&'static str]| -> Vec<_> {
+            let forward = (node != leader).then_some(("forward", node));
+            forward.into_iter().chain(names.iter().map(|name| (*name, leader))).collect()
+        };
+        let written = call!(kv.put(PutRequest { header: header(false), key: key() })).unwrap();
+        assert_eq!(stages(written.receipt), expected(&WRITE));
+        let found = call!(kv.get(GetRequest { header: header(true), key: key() })).unwrap();
+        // A follower confirms a strict read with the leader, and serves it itself.
+        assert!(stages(found.receipt).iter().map(|it| it.0).any(|name| name == "confirm"));
+        let counted = call!(kv.count(CountRequest { header: header(false) })).unwrap();
+        assert_eq!(stages(counted.receipts.first().copied()), [("other", node)]);
+
+        let plain = call!(kv.put(PutRequest { key: key() })).unwrap();
+        assert_eq!(plain.receipt.unwrap().explanation, None);
+        let junk = Some(v1::RequestHeader { traceparent: "junk".into(), ..Default::default() });
+        let error = call!(kv.put(PutRequest { header: junk, key: key() })).unwrap_err();
+        assert!(error.to_string().contains("traceparent"), "{error}");
+    }
+
+    let builder = Client::builder().endpoints([cluster.endpoint(outsider)]).deadline(READY);
+    let forwarding = builder.forwarding().connect().await.unwrap();
+    for (client, first) in [(&client, "queue"), (&forwarding, "forward")] {
+        let explainer = annulus_client::Explainer::default();
+        let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let client = client.explained(&explainer).traced(traceparent).unwrap();
+        client.put(key(), "v").await.unwrap();
+        client.txn().put(key(), "v").put("{u}", "v").await.unwrap();
+        for call in explainer.take() {
+            let names: Vec<_> = call.stages.iter().map(|stage| stage.name).collect();
+            assert!(names.starts_with(&["client", "network", first]), "{call:?}");
+            assert!(names.ends_with(&WRITE), "{call:?}");
+            assert_eq!(call.stages.iter().map(|stage| stage.took).sum::<Duration>(), call.took);
+        }
+        client.count(annulus_client::KeyRange::prefix(key())).await.unwrap();
+        client.multi_get([key()]).await.unwrap();
+        let missing: Vec<_> = explainer.take().iter().map(|call| call.missing).collect();
+        assert_eq!(missing, [None, None]);
+    }
+
+    let printed = kvctl(&cluster, "get {t} --explain").await.json();
+    let last = printed["explain"][0]["stages"].as_array().unwrap().last().unwrap();
+    assert_eq!((&printed["value"], &last["node"]), (&"v".into(), &leader.into()));
+    let table = kvctl(&cluster, "put {t} v --explain -o table").await.stdout;
+    assert!(table.starts_with("version") && table.contains("\nreplicate "), "{table}");
+    assert_eq!(kvctl(&cluster, "scan --explain").await.code, 2);
 }

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use annulus_client::{Client, Error, ErrorKind};
+use annulus_client::{Client, Error, ErrorKind, Explainer};
 use annulus_runtime::Clock;
 use bytes::Bytes;
 
@@ -32,6 +32,8 @@ pub struct Context {
     pub commit: &'static str,
     pub endpoints: Vec<String>,
     pub credentials: Credentials,
+    /// Set with `--explain`.
+    pub explainer: Option<Explainer>,
     clock: Clock,
     started_us: u64,
     mutating: AtomicBool,
@@ -66,6 +68,7 @@ impl Context {
             commit,
             endpoints,
             credentials: global.credentials.clone(),
+            explainer: global.explain.then(Explainer::default),
             clock,
             started_us,
             mutating: AtomicBool::new(false),
@@ -84,7 +87,7 @@ impl Context {
         let client = builder.connect().await.map_err(nothing_applied)?;
         // A command connects once.
         let _ = self.client.set(client.clone());
-        Ok(client)
+        Ok(self.explainer.iter().fold(client, |client, explainer| client.explained(explainer)))
     }
 
     /// Connects for a bulk command, in which `--timeout` bounds each request.

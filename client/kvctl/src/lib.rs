@@ -28,6 +28,7 @@ mod properties;
 mod receipt;
 mod session;
 mod signals;
+mod stages;
 mod suggest;
 #[cfg(test)]
 mod testing;

@@ -57,6 +57,9 @@ pub struct Global {
     /// Use base64 for keys and values in arguments and table output
     #[arg(long, global = true, help_heading = "Global options")]
     pub base64: bool,
+    /// Show the stage times of a get, put or other single request, unless it fails
+    #[arg(long, global = true, help_heading = "Global options")]
+    pub explain: bool,
     #[command(flatten)]
     pub credentials: Credentials,
 }
