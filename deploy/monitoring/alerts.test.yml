@@ -1,7 +1,9 @@
 # Run with `promtool test rules alerts.test.yml`. Series have one sample per minute. Most tests also have a near miss,
 # which must not fire.
 rule_files: [alerts.yml]
-group_eval_order: [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls]
+group_eval_order:
+  [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
+   annulus-budgets, annulus-mirror]
 
 tests:
   - name: an idle cluster without backups is quiet

@@ -14,7 +14,7 @@ groups:
       - record: annulus:up
         expr: |
           (
-            up{job=~"annulus.*|.*-annulus-peers", job!~".*-redis"}
+            up{job=~"annulus.*|.*-annulus-peers", job!~".*-(redis|mirror)"}
             or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
           ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
 
@@ -324,3 +324,164 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has invalid certificate files, and may not start again."
           runbook: docs/operations/alerts.md#annuluscertificatereloadfailed
+
+  # docs/operations/objectives.md explains the objectives. Events and misses are rates per second.
+  - name: annulus-objectives
+    rules:
+      - { record: "annulus:objective_target", expr: vector(0.9999), labels: { objective: availability } }
+      - { record: "annulus:objective_target", expr: vector(0.9999), labels: { objective: uptime } }
+      - { record: "annulus:objective_target", expr: vector(0.95), labels: { objective: latency } }
+
+      # A series appears with its first errors, which rate() would miss. Only nodes send txn_step.
+      - record: annulus:request_errors:rate2m
+        expr: |
+          sum by (cluster, namespace, job, kind) (max without (service, endpoint) (
+            (annulus_request_errors_total{operation!="txn_step"} unless annulus_request_errors_total offset 2m) / 120
+            and on (cluster, namespace, job, instance) up offset 2m == 1
+            or rate(annulus_request_errors_total{operation!="txn_step"}[2m])
+          ))
+
+      # Redirects are left out, because a storm of them would dilute the failures.
+      - record: annulus:objective_events
+        expr: |
+          clamp_min(sum by (cluster, namespace, job) (
+            max without (service, endpoint) (rate(annulus_requests_total{operation!="txn_step"}[2m]))
+            or -annulus:request_errors:rate2m{kind=~"NotLeader|StaleRoute|NotReady|TooStale"}
+          ), 0)
+        labels: { objective: availability }
+
+      - record: annulus:objective_misses
+        expr: |
+          sum by (cluster, namespace, job) (
+            annulus:request_errors:rate2m{kind=~"NoQuorum|OutcomeUnknown|DeadlineExceeded|DiskFull|Internal|Overloaded"}
+            or 0 * annulus:objective_events{objective="availability"}
+          )
+        labels: { objective: availability }
+
+      # Range operations take time in proportion to their size.
+      - record: annulus:objective_events
+        expr: |
+          sum by (cluster, namespace, job) (max without (service, endpoint) (rate(
+            annulus_request_duration_seconds_count{operation!~"scan|scan_slices|count|delete_range|purge|txn_step"}[2m]
+          )))
+        labels: { objective: latency }
+
+      # `le` is the threshold, and must be the bound of a bucket.
+      - record: annulus:objective_misses
+        expr: |
+          annulus:objective_events{objective="latency"} - ignoring (objective)
+          sum by (cluster, namespace, job) (max without (service, endpoint) (rate(
+            annulus_request_duration_seconds_bucket{
+              le="0.05", operation!~"scan|scan_slices|count|delete_range|purge|txn_step"
+            }[2m]
+          )))
+        labels: { objective: latency }
+
+      # Dead nodes count no requests, so this objective counts time. Pending alerts count too.
+      - record: annulus:objective_events
+        expr: group by (cluster, namespace, job) (last_over_time(annulus_node_info[1d]))
+        labels: { objective: uptime }
+
+      - record: annulus:objective_misses
+        expr: |
+          annulus:objective_events{objective="uptime"}
+          and on (cluster, namespace, job) ALERTS{alertname=~"AnnulusNoLeader|AnnulusClusterDown"}
+          or 0 * annulus:objective_events{objective="uptime"}
+        labels: { objective: uptime }
+
+      # At a burn rate of 1, the error budget lasts exactly 30 days.
+      - record: annulus:burn_rate
+        expr: |
+          sum_over_time(annulus:objective_misses[5m]) / sum_over_time(annulus:objective_events[5m])
+          / on (objective) group_left () (1 - annulus:objective_target)
+        labels: { window: 5m }
+
+      - record: annulus:burn_rate
+        expr: |
+          sum_over_time(annulus:objective_misses[1h]) / sum_over_time(annulus:objective_events[1h])
+          / on (objective) group_left () (1 - annulus:objective_target)
+        labels: { window: 1h }
+
+      - record: annulus:burn_rate
+        expr: |
+          sum_over_time(annulus:objective_misses[6h]) / sum_over_time(annulus:objective_events[6h])
+          / on (objective) group_left () (1 - annulus:objective_target)
+        labels: { window: 6h }
+
+      - record: annulus:burn_rate
+        expr: |
+          sum_over_time(annulus:objective_misses[3d]) / sum_over_time(annulus:objective_events[3d])
+          / on (objective) group_left () (1 - annulus:objective_target)
+        labels: { window: 3d }
+
+      # 2% of the budget in an hour, or 5% in six. One burst of errors has left the short window before `for` ends.
+      # Stays quiet below one request per second, and if the cause has paged.
+      - alert: AnnulusBudgetBurningFast
+        expr: |
+          max without (window) (
+            annulus:burn_rate{window="1h"} > 14.4 and ignoring (window) annulus:burn_rate{window="5m"} > 14.4
+            or annulus:burn_rate{window="6h"} > 6 and ignoring (window) annulus:burn_rate{window="5m"} > 6
+          ) and avg_over_time(annulus:objective_events[1h]) >= 1
+          unless on (cluster, namespace, job)
+          ALERTS{alertname=~"Annulus(ClusterDown|NoLeader|DiskFull|RequestsFailing)", alertstate="firing"}
+        for: 10m
+        labels:
+          severity: '{{ if eq $labels.objective "latency" }}warning{{ else }}critical{{ end }}'
+        annotations:
+          summary: 'The {{ $labels.objective }} budget is being spent {{ printf "%.0f" $value }} times too fast.'
+          runbook: docs/operations/alerts.md#annulusbudgetburningfast
+
+      # 10% of the budget in three days. With less than a day of data, one burst of errors would look like that.
+      - alert: AnnulusBudgetBurningSlowly
+        expr: |
+          max without (window) (
+            annulus:burn_rate{window="3d"} > 1 and ignoring (window) annulus:burn_rate{window="6h"} > 1
+          ) and avg_over_time(annulus:objective_events[6h]) >= 1 and annulus:objective_events offset 1d
+          unless on (cluster, namespace, job, objective)
+          ALERTS{alertname="AnnulusBudgetBurningFast", alertstate="firing"}
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: 'The {{ $labels.objective }} budget is being spent {{ printf "%.1f" $value }} times too fast.'
+          runbook: docs/operations/alerts.md#annulusbudgetburningslowly
+
+  # Reads 30 days of samples, so it runs less often.
+  - name: annulus-budgets
+    interval: 2m
+    rules:
+      - record: annulus:budget_left
+        expr: |
+          1 - sum_over_time(annulus:objective_misses[30d]) / sum_over_time(annulus:objective_events[30d])
+          / on (objective) group_left () (1 - annulus:objective_target)
+
+  - name: annulus-mirror
+    rules:
+      # Other programs have mirrors too, so a job must have Annulus in its name, or have served a mirror's metrics.
+      # A pending pod has no target, so a job whose targets are all gone is remembered for an hour.
+      - alert: AnnulusMirrorDown
+        expr: |
+          up{job=~".*annulus.*-mirror"} == 0
+          or up{job=~".*-mirror"} == 0 and on (cluster, namespace, job) last_over_time(annulus_mirror_lag_seconds[7d])
+          or group by (cluster, namespace, job) (last_over_time(annulus_mirror_lag_seconds[1h]))
+          unless on (cluster, namespace, job) up
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape the mirror {{ or $labels.instance $labels.job }}."
+          runbook: docs/operations/alerts.md#annulusmirrordown
+
+      # The lag is infinite until the first copy is complete, which may take an hour. The short memory covers a mirror
+      # that keeps restarting, and is too short for one that is simply down.
+      - alert: AnnulusMirrorLagging
+        expr: |
+          last_over_time(annulus_mirror_lag_seconds[2m]) > 60 unless (
+            last_over_time(annulus_mirror_lag_seconds[2m]) == +Inf and last_over_time(annulus_mirror_copying[2m]) == 1
+            unless max_over_time(annulus_mirror_copying[10m] offset 1h) == 1
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The mirror {{ $labels.instance }} {{ if lt $value 1e300 }}lags by up to {{ $value | humanizeDuration }}
+            {{- else }}cannot prove any bound on its lag{{ end }}.
+          runbook: docs/operations/alerts.md#annulusmirrorlagging

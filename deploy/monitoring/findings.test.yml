@@ -1,6 +1,8 @@
 # Tests the rules on clusters that export their findings. Run with `promtool test rules findings.test.yml`.
 rule_files: [alerts.yml]
-group_eval_order: [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls]
+group_eval_order:
+  [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
+   annulus-budgets, annulus-mirror]
 
 tests:
   - name: the findings of a node that is cut off do not count while the manager's leader has a result

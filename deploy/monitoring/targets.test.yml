@@ -1,6 +1,8 @@
 # Tests which targets count as nodes, and nodes that have no target. Run with `promtool test rules targets.test.yml`.
 rule_files: [alerts.yml]
-group_eval_order: [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls]
+group_eval_order:
+  [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
+   annulus-budgets, annulus-mirror]
 
 tests:
   - name: a job with a prefix is quiet

@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, chdir, contextmanager, suppress
 from dataclasses import dataclass
@@ -40,7 +41,9 @@ ENVIRONMENT = {"PATH": os.environ["PATH"]}
 JOB = "prod-annulus-peers"
 MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
 # These alerts have the label `instance`, but not the other labels of their target.
-AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded"}
+AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded", "AnnulusTransactionStuck"}
+# `kvctl mirror` exports these, and nodes do not.
+MIRROR_METRICS = {"annulus_mirror_lag_seconds", "annulus_mirror_copying"}
 # Grafana's variables, with all nodes selected.
 VARIABLES = {"$job": JOB, "$instance": ".*", "$__rate_interval": "1m"}
 
@@ -228,7 +231,7 @@ def check_queries(cluster: Cluster) -> None:
     # A rule returns nothing on a healthy cluster, so its selectors are checked instead, except for the kinds of errors.
     text = "\n".join([rule["expr"] for rule in rules()] + [target["expr"] for target in targets])
     selectors = re.findall(r"annulus_\w+(?:{[^}]*})?", re.sub(r'kind=~?"[^"]*"', 'kind!=""', text))
-    queries += [(selector, []) for selector in set(selectors) if "pod" not in selector]
+    queries += [(selector, []) for selector in set(selectors) - MIRROR_METRICS if "pod" not in selector]
     # A healthy cluster has no findings, so `check_kill` covers them.
     queries = [(query, labels) for query, labels in queries if "annulus_health_findings" not in query]
     documented = set(re.findall(r"(?m)^\| `(\w+)", (ROOT / "docs/protocol.md").read_text()))
@@ -327,9 +330,9 @@ def check_kill(cluster: Cluster, prometheus_pid: int) -> None:
         assert sorted(watcher.breaks for watcher in watchers) == [0, 0, 1], [watcher.breaks for watcher in watchers]
     print("ok: reads, writes and watches pass through HAProxy, and survive a node kill")
 
-    # These two depend on how many requests the election hit.
+    # These depend on how many requests the election hit.
     def alerts() -> set[str]:
-        return cluster.alerts() - {"AnnulusRequestsFailing", "AnnulusHighLatency"}
+        return cluster.alerts() - {"AnnulusRequestsFailing", "AnnulusHighLatency", "AnnulusBudgetBurningFast"}
 
     wait_for("alerts without one node", alerts, {"AnnulusNodeDown", "AnnulusUnderReplicated"})
 
@@ -354,11 +357,22 @@ def check_kill(cluster: Cluster, prometheus_pid: int) -> None:
     print("ok: killing one node, and then another, raises the expected alerts")
 
 
+def plant_history(cluster: Cluster) -> None:
+    """Gives node 1 four days in which its first shard grew, so that it has a disk forecast."""
+    messages, now_ms = stubs("diagnostics_pb2"), int(time.time() * 1000)
+    samples = [{"at_ms": now_ms - (96 - hour) * 3_600_000, "shard_bytes": [hour << 20]} for hour in range(97)]
+    body = messages.SizeHistory(samples=samples).SerializeToString()
+    cluster.dev("stop-node 1")
+    Path("cluster/node-1/size-history").write_bytes(b"\1" + zlib.crc32(body).to_bytes(4) + body)
+    cluster.dev("start-node 1")
+
+
 def check(cluster: Cluster, processes: ExitStack) -> None:
     port = cluster.port
     dev = f"dev --dir cluster --port-base {port} --shards 8 {'--tls' if cluster.tls else ''}"
     processes.enter_context(background("dev", cluster.annulus, *dev.split()))
     wait_for("the cluster", lambda: logged("dev", "Ctrl-C"))
+    plant_history(cluster)
     if cluster.tls:
         shutil.copy("cluster/certs/ca.pem", ".")
         cluster.kvctl("auth user add prometheus monitor --yes")
@@ -367,7 +381,7 @@ def check(cluster: Cluster, processes: ExitStack) -> None:
     targets = {f"node{n + 1}:7402": f"127.0.0.1:{port + 10 * n + 2}" for n in range(3)}
     intervals = {"scrape_interval: 15s": "scrape_interval: 2s", "evaluation_interval: 15s": "evaluation_interval: 1s"}
     cluster.configure(MONITORING / "prometheus.yml", targets | intervals | {"job_name: annulus": f"job_name: {JOB}"})
-    shutil.copy(MONITORING / "alerts.yml", ".")
+    cluster.configure(MONITORING / "alerts.yml", {"interval: 2m": "interval: 1s"})
     options = f"--config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:{port - 2}"
     prometheus_pid = processes.enter_context(background("prometheus", "prometheus", *options.split()))
 
@@ -392,7 +406,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
         check_rules(Path(directory))
         outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
-        files = [f"annulus/v1/{name}.proto" for name in ["common", "kv", "watch"]]
+        files = [f"annulus/v1/{name}.proto" for name in ["common", "kv", "watch", "diagnostics"]]
         run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)
         sys.path.insert(0, directory)
         for tls in [False, True]:
