@@ -246,6 +246,17 @@ impl Admin {
         self.call(Access::Read, message, rpc!(explain)).await
     }
 
+    /// Adds a tool's decision and its reason to the manager's history, which the console's timeline shows.
+    ///
+    /// # Errors
+    /// `BadRequest` if `what` is empty, or if either text has over 500 bytes or a control character. `Unimplemented` if
+    /// the manager runs a release without this call.
+    pub async fn add_note(&self, what: &str, why: &str) -> Result<(), Error> {
+        let (what, why) = (what.to_owned(), why.to_owned());
+        let message = v1::AddNoteRequest { header: None, what, why };
+        self.call(Access::Write, message, rpc!(add_note)).await.map(|_: v1::ChangeReply| ())
+    }
+
     /// Returns the cluster's state machine version, the versions that its nodes support, and the groups that lag
     /// behind.
     ///

@@ -26,6 +26,7 @@ macro_rules! admin_requests {
 }
 
 admin_requests!(
+    AddNoteRequest,
     ApplyRebalanceRequest,
     BalanceLeadersRequest,
     CancelMoveRequest,

@@ -291,6 +291,11 @@ impl Manager {
         self.change(Command::BalanceLeaders(v1::Plain {}), dry_run).await
     }
 
+    /// Adds a tool's decision to the history.
+    pub async fn add_note(&self, what: String, why: String) -> Result<v1::ChangeReply, Error> {
+        self.change(Command::Note(note(what, why)?), false).await
+    }
+
     /// Exports the whole state as an encoded `ManagerState`.
     pub async fn export(&self) -> Result<Bytes, Error> {
         let (_, state) = self.read().await?;
@@ -305,6 +310,19 @@ impl Manager {
         let (_, state) = self.read().await?;
         explain(&state, about)
     }
+}
+
+/// Checks the texts of a note. Every command rewrites the whole history, so they must be short.
+fn note(what: String, why: String) -> Result<v1::Decision, Error> {
+    const MAX_BYTES: usize = 500;
+    for (field, text, min_bytes) in [("what", &what, 1), ("why", &why, 0)] {
+        if !(min_bytes..=MAX_BYTES).contains(&text.len()) || text.contains(char::is_control) {
+            let message =
+                format!("must be {min_bytes} to {MAX_BYTES} bytes without control characters");
+            return Err(Error::bad_request(field, message));
+        }
+    }
+    Ok(v1::Decision { what, why, ..Default::default() })
 }
 
 fn growth_command(command: Growth) -> Command {
@@ -378,6 +396,14 @@ mod tests {
         assert!(matches!(refused.kind, ErrorKind::NotReady { .. }));
         state.moves[0].set_state(v1::MoveState::Cancelled);
         assert!(check_plannable(&state).is_ok());
+    }
+
+    #[test]
+    fn note_is_one_short_line() {
+        assert!(note("x".repeat(500), String::new()).is_ok());
+        for (what, why) in [("", ""), ("a\nb", ""), ("a", "\u{1b}[2J"), ("a", &"x".repeat(501))] {
+            assert!(note(what.to_owned(), why.to_owned()).is_err(), "{what:?} {why:?}");
+        }
     }
 
     #[test]

@@ -54,7 +54,7 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
         | ("Admin", "History") => &[Monitor, Operator, Boss, Admin, Node],
         ("Admin", "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance")
         | ("Admin", "CancelMove" | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade")
-        | ("Admin", "ChangeGrowth" | "Verify") => &[Operator, Boss, Admin, Node],
+        | ("Admin", "ChangeGrowth" | "Verify" | "AddNote") => &[Operator, Boss, Admin, Node],
         ("Admin", "Init" | "InitWithAuth" | "AdoptNodes" | "Recover") => &[Admin, Node],
         ("Peer", "Link" | "SendSnapshot" | "Adopt" | "Describe" | "Found" | "Push")
         | ("Peer", "Heartbeat" | "Command" | "Survey" | "BeginEra" | "Appoint") => &[Node],

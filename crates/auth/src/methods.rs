@@ -98,9 +98,8 @@ fn admin(method: &str) -> Option<Requirement> {
         }
         // `Verify` changes no keys, but it writes to the log and reads a group's whole state.
         "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance" | "CancelMove"
-        | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade" | "ChangeGrowth" | "Verify" => {
-            Requirement::Operator
-        }
+        | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade" | "ChangeGrowth" | "Verify"
+        | "AddNote" => Requirement::Operator,
         // An export contains the policy with its token hashes.
         "GetAuth" | "ChangeAuth" | "ExportManager" => Requirement::Admin,
         // These calls are needed when the policy is missing or cannot be changed.

@@ -283,6 +283,7 @@ impl Admin for AdminService {
             manager.export().await.map(|state| v1::ExportManagerReply { state })
         };
         explain(ExplainRequest) -> ExplainReply: |manager, parsed| manager.explain(parsed.about).await;
+        add_note(AddNoteRequest) -> ChangeReply: |manager, parsed| manager.add_note(parsed.what, parsed.why).await;
         finish_upgrade(FinishUpgradeRequest) -> UpgradeStatus: |manager, _| manager.finish_upgrade().await;
         get_growth(GetGrowthRequest) -> GrowthStatus: |manager, _| manager.growth().await;
         change_growth(ChangeGrowthRequest) -> ChangeReply: |manager, parsed| match parsed.settings {
