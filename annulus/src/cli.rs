@@ -15,7 +15,7 @@ use annulus_types::NodeId;
 use anyhow::Context as _;
 
 use crate::config::{Config, Flags, RestartCheck};
-use crate::statefulset::{Goal, Step, shrink};
+use crate::statefulset::{Goal, Step, scale, shrink};
 use crate::{allocator, certs, debug, demo, dev, init, logs, redis, stderr, traces};
 
 /// Set by `build.rs`.
@@ -169,6 +169,7 @@ pub fn main() -> ExitCode {
             ),
             Step::Drain(args) => block_on(shrink(args, Goal::Empty)),
             Step::Remove(args) => block_on(shrink(args, Goal::Removed)),
+            Step::Scale(args) => block_on(scale(args)),
         },
         Command::Init(args) => block_on(init::run(args)),
         Command::Dev(args) => block_on(dev::run(args)),

@@ -2,7 +2,7 @@
 //!
 //! Plain `annulus dev` is the supervisor (`up`). It starts the nodes, prints commands to try, reports nodes that exit,
 //! and stops them all on a signal. `add-node`, `stop-node` and `start-node` (`control`) act on that cluster from a
-//! second terminal. The processes share their state through one file (`state`).
+//! second terminal, as does `scale`. The processes share their state through one file (`state`).
 //! With `--redis`, the supervisor also runs a Redis gateway (`gateway`).
 //!
 //! This code serves no requests, so it does blocking disk I/O on runtime threads.
@@ -11,6 +11,7 @@
 
 mod control;
 mod gateway;
+mod scale;
 mod state;
 mod up;
 
@@ -31,6 +32,7 @@ Examples:
   annulus dev stop-node 2 --dir /tmp/five --kill
   annulus dev start-node 2 --dir /tmp/five
   annulus dev add-node --dir /tmp/five
+  annulus dev scale 7 --dir /tmp/five
 
 Node K serves clients on port base + 10 * (K - 1), peers on the next port, and HTTP on the one after.
 Reusing a directory resumes its cluster, even with a different --port-base.
@@ -80,7 +82,6 @@ struct ClusterOptions {
     redis: Option<SocketAddr>,
 }
 
-#[expect(clippy::enum_variant_names, reason = "the variants name the subcommands")]
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add a node to a running dev cluster and wait until it is up; data moves to it in the background
@@ -100,6 +101,8 @@ enum Action {
         #[arg(value_name = "ID")]
         id: u32,
     },
+    /// Add nodes, or stop drained ones, until N run; this is a hook for `kvctl autoscale --exec`
+    Scale(scale::ScaleArgs),
 }
 
 pub async fn run(args: DevArgs) -> u8 {
@@ -116,14 +119,16 @@ async fn dispatch(args: DevArgs) -> anyhow::Result<()> {
     let DevArgs { action, dir, options } = args;
     let Some(action) = action else { return Box::pin(up::run(dir, options)).await };
     if options != ClusterOptions::default() {
-        let why = "add-node, stop-node and start-node accept no cluster options other than --dir";
+        let why =
+            "add-node, stop-node, start-node and scale accept no cluster options other than --dir";
         return Err(UsageError(why.to_owned()).into());
     }
     let Some(dir) = dir else {
         return Err(UsageError("--dir is required to select the cluster".to_owned()).into());
     };
     match action {
-        Action::AddNode => Box::pin(control::add_node(&dir)).await,
+        Action::AddNode => Box::pin(control::add_node(&dir, None)).await,
+        Action::Scale(args) => Box::pin(scale::scale(&dir, args)).await,
         Action::StopNode { id, kill } => Box::pin(control::stop_node(&dir, id, kill)).await,
         Action::StartNode { id } => Box::pin(control::start_node(&dir, id)).await,
     }

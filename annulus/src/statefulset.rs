@@ -5,6 +5,7 @@
 //! directory on the pod's volume, so nothing is deleted and no other state is needed. A pod with a new volume starts
 //! over at its first id, and the manager's rejections lead it to the current one, with one restart each.
 
+mod scale;
 mod shrink;
 
 use std::io;
@@ -14,6 +15,7 @@ use annulus_node::DataDir;
 use annulus_runtime::{Disk, RealDisk};
 use clap::{Args, Subcommand};
 
+pub use self::scale::{ScaleArgs, scale};
 pub use self::shrink::{Goal, ShrinkArgs, shrink};
 use crate::config::Flags;
 
@@ -28,6 +30,8 @@ pub enum Step {
     Drain(ShrinkArgs),
     /// After a scale-down: wait until the nodes of the surplus pods are down, and remove them
     Remove(ShrinkArgs),
+    /// As the hook of `kvctl autoscale`: set the number of pods, deleting only drained ones
+    Scale(ScaleArgs),
 }
 
 #[derive(Debug, Args)]

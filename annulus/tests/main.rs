@@ -11,6 +11,7 @@
 mod access;
 mod adopt;
 mod advertised;
+mod autoscale;
 mod backup;
 mod backup_cut;
 mod backup_dest;
@@ -36,6 +37,7 @@ mod libraries;
 mod lock_admin;
 mod logging;
 mod metrics;
+mod mirror;
 mod once;
 mod pipeline;
 mod policy;

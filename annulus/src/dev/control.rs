@@ -27,7 +27,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const WHY_IGNORED: &str = "the node gets the settings with which `annulus dev` was started";
 
-fn open(dir: &Path) -> anyhow::Result<(Env, DevDir)> {
+pub(super) fn open(dir: &Path) -> anyhow::Result<(Env, DevDir)> {
     let env = Env::real()?;
     let dev_dir = DevDir::new(&env, dir)?;
     Ok((env, dev_dir))
@@ -39,7 +39,7 @@ fn state_of(dev_dir: &DevDir) -> anyhow::Result<State> {
 }
 
 /// Waits until the cluster has finished starting, which needs every node, and returns its state.
-async fn started(dev_dir: &DevDir) -> anyhow::Result<State> {
+pub(super) async fn started(dev_dir: &DevDir) -> anyhow::Result<State> {
     let state = state_of(dev_dir)?;
     if !state.starting || dev_dir.claim()?.is_some() {
         return Ok(state);
@@ -81,7 +81,7 @@ pub(super) async fn stop_node(dir: &Path, id: u32, kill: bool) -> anyhow::Result
 }
 
 /// Fails if no `annulus dev` process supervises the cluster, because nothing would stop a new node.
-fn ensure_supervised(dev_dir: &DevDir, state: &State) -> anyhow::Result<()> {
+pub(super) fn ensure_supervised(dev_dir: &DevDir, state: &State) -> anyhow::Result<()> {
     // The lock can be acquired only if no supervisor holds it.
     if state.pid.is_none() || dev_dir.claim()?.is_some() {
         let dir = dev_dir.dir().display();
@@ -109,6 +109,7 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     report_ignored(&layout.variables, WHY_IGNORED);
     let (mut child, process) = layout.start(disk, id, args, false)?;
     state.set_pid(id, Some(process.pid));
+    state.retired.remove(&id);
     control.store(&state)?;
     drop(control);
 
@@ -127,7 +128,8 @@ pub(super) async fn start_node(dir: &Path, id: u32) -> anyhow::Result<()> {
     Err(anyhow!("{failure}; last lines of {}:\n{}", log.display(), log_tail(disk, &log)))
 }
 
-pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
+/// Adds a node in `zone`, or else in the next of the cluster's zones.
+pub(super) async fn add_node(dir: &Path, zone: Option<&str>) -> anyhow::Result<()> {
     let (env, dev_dir) = open(dir)?;
     state_of(&dev_dir)?;
     let control = dev_dir.exclusive().await?;
@@ -136,7 +138,8 @@ pub(super) async fn add_node(dir: &Path) -> anyhow::Result<()> {
     ensure_supervised(&dev_dir, &state)?;
     let id = state.next_id();
     let before = state.layout(dev_dir.dir())?;
-    let layout = Layout { nodes: id, ..before.clone() };
+    let zones = zone.map_or_else(|| before.zones.clone(), |zone| vec![zone.to_owned()]);
+    let layout = Layout { nodes: id, zones, ..before.clone() };
     layout.check()?;
     let admin = layout.admin_env(&env)?;
     for port in Port::ALL {

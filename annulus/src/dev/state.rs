@@ -14,6 +14,7 @@
 //! - Updates read, modify and write it under the control lock.
 //! - A recorded pid may be stale, so it is verified before use ([`Process`]).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -68,6 +69,9 @@ pub(super) struct State {
     pub(super) starting: bool,
     /// Sorted by node id.
     pub(super) nodes: Vec<NodeRecord>,
+    /// The nodes that `scale` has stopped. They are down when they are removed, so they never learn of it.
+    #[serde(default)]
+    pub(super) retired: BTreeSet<u32>,
     /// The last known pid and command line of the Redis gateway.
     #[serde(default)]
     pub(super) gateway: Option<(u32, Vec<String>)>,
@@ -86,6 +90,7 @@ impl State {
             variables: layout.variables.clone(),
             starting: true,
             nodes: layout.ids().map(record).collect(),
+            retired: BTreeSet::new(),
             gateway: None,
         }
     }

@@ -235,8 +235,14 @@ impl Dev {
     async fn spawn_all(&mut self) -> anyhow::Result<()> {
         let control = self.dev_dir.exclusive().await?;
         let mut state = State::new(self.cluster.layout());
+        state.retired = self.dev_dir.load()?.map(|former| former.retired).unwrap_or_default();
         let mut outcome = Ok(());
         for id in self.cluster.layout().ids() {
+            if state.retired.contains(&id) {
+                eprintln!("not starting node {id}: `annulus dev scale` has stopped it");
+                self.seen.insert(id, None);
+                continue;
+            }
             if self.cluster.layout().is_dead(self.env.disk.as_ref(), id) {
                 eprintln!(
                     "not starting node {id}: the cluster has permanently rejected its data directory"
@@ -288,6 +294,7 @@ impl Dev {
                     eprintln!("node {id} was added (process {pid})");
                 }
                 (Some(pid), _) => eprintln!("node {id} is running again (process {pid})"),
+                (None, _) if state.retired.contains(id) => eprintln!("node {id} was scaled in"),
                 (None, status) => {
                     let how = status.map(|status| format!(" ({status})")).unwrap_or_default();
                     eprintln!(

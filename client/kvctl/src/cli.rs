@@ -5,9 +5,10 @@ use std::ffi::OsString;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    append, auth, backup, batch, bench, completions, delete, doctor, elect, expire, explain,
-    export, get, hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance,
-    recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify, watch, what_if,
+    append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
+    explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
+    put, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
+    watch, what_if,
 };
 use crate::options::Global;
 
@@ -106,6 +107,9 @@ pub enum Action {
     /// Save keys to a directory, a .jsonl or .csv file, or standard output
     #[command(after_help = export::HELP)]
     Export(export::Export),
+    /// Keep a copy of the keys in another cluster
+    #[command(after_help = mirror::HELP)]
+    Mirror(mirror::Args),
     /// Take or verify a consistent backup of the whole cluster
     #[command(after_help = backup::HELP)]
     Backup(backup::Backup),
@@ -145,6 +149,9 @@ pub enum Action {
     /// Predict availability, balance and data movement if nodes were added or lost
     #[command(after_help = what_if::HELP)]
     WhatIf(what_if::Args),
+    /// Turn the load into a number of nodes, and optionally add and remove them
+    #[command(after_help = autoscale::HELP)]
+    Autoscale(autoscale::Autoscale),
     /// Drain, remove or reconfigure a node, or check that it can be stopped
     #[command(after_help = node::HELP)]
     Node(node::Node),

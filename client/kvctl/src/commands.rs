@@ -10,6 +10,7 @@
 mod admin;
 pub mod append;
 pub mod auth;
+pub mod autoscale;
 pub mod backup;
 pub mod batch;
 mod batch_file;
@@ -33,6 +34,7 @@ pub mod lease;
 pub mod lock;
 mod lock_status;
 pub mod manager;
+pub mod mirror;
 pub mod moves;
 pub mod node;
 mod observe;

@@ -7,14 +7,14 @@ use clap::CommandFactory as _;
 
 use crate::cli::{Action, Cli};
 use crate::commands::{
-    append, auth, backup, batch, bench, completions, delete, doctor, elect, expire, explain,
-    export, get, hot, import, incr, leader, lease, lock, manager, moves, node, op, put, rebalance,
-    recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify, version, watch,
-    what_if,
+    append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
+    explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
+    put, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
+    version, watch, what_if,
 };
 use crate::context::Context;
 use crate::output::{Answer, Format};
-use crate::{consent, errors, input};
+use crate::{consent, errors, input, stages};
 
 pub async fn execute(
     cli: &Cli,
@@ -26,6 +26,9 @@ pub async fn execute(
     if format == Format::Value && !properties.has_value {
         let why = "this command does not support -o value; use table, json or jsonl";
         return Err(Error::bad_request("output", why));
+    }
+    if cli.global.explain {
+        stages::check(&cli.action)?;
     }
     // Confirm and read the input before the timeout starts: the user, or the program that produces the input, may take
     // any amount of time.
@@ -43,7 +46,7 @@ pub async fn execute(
     {
         return Ok(errors::no_role(error, format, &user));
     }
-    done
+    done.map(|answer| stages::add(&context, &cli.action, answer))
 }
 
 /// Runs a command within `--timeout`, then uses the remaining time to close the client.
@@ -82,11 +85,13 @@ async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
         Action::Persist(args) => expire::set_ttl(context, args, None).await,
         Action::Import(args) => import::import(context, args).await,
         Action::Export(args) => export::export(context, args).await,
+        Action::Mirror(args) => Box::pin(mirror::run(context, args)).await,
         Action::Backup(args) => backup::backup(context, args).await,
         Action::Restore(args) => restore::restore(context, args).await,
         Action::Upgrade(args) => upgrade::upgrade(context, args).await,
         Action::Recover(args) => recover::run(context, args).await,
         Action::WhatIf(args) => what_if::run(context, args).await,
+        Action::Autoscale(args) => Box::pin(autoscale::run(context, args)).await,
         Action::Op(args) => op::op(context, args).await,
         Action::Status => status::status(context).await,
         Action::Doctor => Box::pin(doctor::run(context)).await,

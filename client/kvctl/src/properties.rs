@@ -81,6 +81,7 @@ impl Action {
             Self::Import(_) => {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }
+            Self::Mirror(_) => Properties { mutates: true, ..bulk("run the command again") },
             Self::Restore(args) => Properties { mutates: true, ..bulk(args.check_hint()) },
             Self::Export(_) | Self::Backup(_) | Self::Doctor => bulk("check `kvctl status`"),
             Self::Upgrade(args) => Properties {
@@ -132,6 +133,9 @@ impl Action {
             },
             Self::Leader(args) => admin(Some(args.change().1), "check `kvctl groups`"),
             Self::Settings(args) => admin(args.consent(), "check `kvctl settings get`"),
+            Self::Autoscale(args) => {
+                Properties { mutates: args.exec.is_some(), ..bulk("check `kvctl nodes`") }
+            }
             Self::Bench(_) => Properties { mutates: true, is_bounded: false, ..read_only },
             Self::Version => Properties { has_value: true, ..read_only },
             Self::Op(_)

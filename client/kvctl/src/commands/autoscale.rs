@@ -1,0 +1,127 @@
+//! `kvctl autoscale`: turns the load into a node count, and sets that count through a hook.
+//!
+//! Each round observes the cluster (`view`). The `scaler` applies the `policy` to it, and a change of the count becomes
+//! a `step`, whose actions the `driver` performs. Only `view`, `driver` and `hook` do I/O.
+//!
+//! Invariants:
+//! - Without `--exec`, no lock is taken and nothing is changed.
+//! - With it, only the holder of the lock runs rounds. Losing the lock cancels the round and kills its hook.
+//!
+//! A round that fails is reported and repeated. Only a lack of permission ends the command.
+
+mod driver;
+mod hook;
+mod policy;
+mod scaler;
+mod step;
+mod view;
+
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use annulus_client::Error;
+use annulus_transfer::files::read_file;
+use clap::Args;
+
+use self::driver::{Control, Driver};
+use self::policy::Policy;
+use crate::commands::lock::explain;
+use crate::context::Context;
+use crate::errors::{exit_code, nothing_applied};
+use crate::exit;
+use crate::output::Answer;
+use crate::progress::stop_signal;
+
+pub const HELP: &str = r#"Prints a node count with its reasons at every interval, until it is stopped. It only
+advises, unless --exec is given. It drains nodes before it has them stopped, waits for moves, and holds still while
+the cluster is unhealthy. --timeout applies to each request.
+
+A policy needs only max-nodes. The other values here are the defaults, except for the last two targets:
+  min-nodes = 3
+  max-nodes = 9
+  cpu-percent = 70             # targets for the average node
+  disk-percent = 70
+  requests-per-second = 20000
+  connections = 1000
+  scale-out-window = "1m"      # how long more nodes must be needed
+  scale-out-step = 2
+  scale-in-window = "30m"
+  scale-in-step = 1
+  interval = "15s"
+  hook-timeout = "5m"
+  [[schedule]]                 # optional; times are UTC
+  from = "08:00"
+  to = "18:00"
+  min-nodes = 5
+
+CMD must be safe to repeat. It gets these variables, in which lists are separated by commas:
+  AUTOSCALE_NODES         the number of storage nodes that should run
+  AUTOSCALE_ZONES         the zone of each node to add, if the cluster has zones
+  AUTOSCALE_REMOVE        the ids of the drained nodes; it must stop these and no others
+  AUTOSCALE_REMOVE_ADDRS  their client addresses
+
+Examples:
+  kvctl autoscale --policy policy.toml
+  kvctl autoscale --policy policy.toml --exec 'annulus dev scale --dir /tmp/five'"#;
+
+const LOCK_KEY: &str = "annulus/{autoscale}/lock";
+const LOCK_TTL: Duration = Duration::from_secs(10);
+const MAX_POLICY_BYTES: u64 = 64 << 10;
+
+#[derive(Debug, Args)]
+pub struct Autoscale {
+    /// TOML file with the limits and targets
+    #[arg(long, value_name = "FILE")]
+    policy: PathBuf,
+    /// Shell command that sets the number of nodes [default: only advise]
+    #[arg(long, value_name = "CMD", value_parser = hook::parse_command)]
+    pub exec: Option<String>,
+    /// Remove only the nodes with the highest N in host names of the form NAME-N, as a StatefulSet does
+    #[arg(long)]
+    by_ordinal: bool,
+}
+
+pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
+    let file = read_file("policy", &args.policy, MAX_POLICY_BYTES).await?;
+    let policy = Policy::parse(&file)
+        .map_err(|why| Error::bad_request("policy", format!("{}: {why}", args.policy.display())))?;
+    let client = context.connect_for_bulk().await?;
+    let new_driver = || Driver::new(context, &client, &policy, args.by_ordinal);
+    let mut stop = pin!(stop_signal());
+    let Some(command) = &args.exec else {
+        return tokio::select! {
+            () = &mut stop => Ok(Answer::default()),
+            ended = Box::pin(new_driver().run(None)) => ended.map(|()| Answer::default()),
+        };
+    };
+    loop {
+        let driver = new_driver();
+        driver.print("wait", None, &format!("acquiring the lock {LOCK_KEY}"));
+        let request = client.lock(LOCK_KEY).ttl(LOCK_TTL);
+        let lock = match Box::pin(request.acquire_until(&mut stop)).await.map_err(nothing_applied) {
+            Ok(Some(lock)) => lock,
+            Ok(None) => return Ok(Answer::default()),
+            Err(error) if matches!(exit_code(&error), exit::USAGE | exit::DENIED) => {
+                return Err(error);
+            }
+            Err(error) => {
+                driver.print("error", None, &format!("cannot acquire the lock: {error}"));
+                tokio::select! {
+                    () = &mut stop => return Ok(Answer::default()),
+                    () = tokio::time::sleep(policy.interval) => continue,
+                }
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            () = &mut stop => Ok(None),
+            loss = lock.lost() => Ok(Some(loss)),
+            ended = Box::pin(driver.run(Some(Control { lock: &lock, command }))) => ended.map(|()| None),
+        };
+        // If this fails, the lock expires.
+        let _ = lock.release().await;
+        let Some(loss) = ended? else { return Ok(Answer::default()) };
+        new_driver().print("error", None, &format!("lost the lock: {}", explain(loss)));
+    }
+}

@@ -1,0 +1,143 @@
+//! The pure function from a policy and a series of loads to a node count.
+//!
+//! Each signal needs its total divided by its target, and the highest need counts.
+//!
+//! Invariants:
+//! - The count changes only if every reading of a whole window asks for it, and only as far as all of them do.
+//! - The windows restart when the count changes, so two changes are at least a window apart.
+//! - After a scale-in, every signal is at most at [`SCALE_IN_SHARE`] of its target, unless `max-nodes` forced it.
+//!
+//! A signal that is not measured prevents a scale-in, but the others can still cause a scale-out.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::policy::Policy;
+
+const SCALE_IN_SHARE: f64 = 0.8;
+/// Readings that are further apart than the interval plus this do not cover the time between them.
+const MAX_DELAY: Duration = Duration::from_secs(60);
+
+/// The sums over all storage nodes. A sum is `None` unless every node has reported its part.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Load {
+    pub cpu_percent: Option<f64>,
+    pub disk_percent: Option<f64>,
+    pub requests_per_second: Option<f64>,
+    pub connections: Option<f64>,
+    /// The number of zones, if each holds a copy of all data. Disks then gain space only from a node in every zone.
+    pub full_zones: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// On a clock that never jumps back.
+    pub elapsed: Duration,
+    /// The minute of the UTC day.
+    pub minute: u32,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Decision {
+    pub target: u32,
+    pub reason: String,
+}
+
+#[derive(Debug)]
+struct Reading {
+    at: Duration,
+    /// The count at which no signal is above its target.
+    needed: u32,
+    /// The count below which a scale-in must not go.
+    kept: u32,
+}
+
+/// The readings of the longest window, oldest first. All were taken with `nodes` nodes.
+#[derive(Debug, Default)]
+pub struct Scaler {
+    nodes: u32,
+    readings: VecDeque<Reading>,
+}
+
+impl Scaler {
+    pub fn restart_windows(&mut self) {
+        self.readings.clear();
+    }
+
+    pub fn decide(&mut self, policy: &Policy, now: Now, nodes: u32, load: &Load) -> Decision {
+        let is_stale = |last: &Reading| now.elapsed > last.at + policy.interval + MAX_DELAY;
+        if nodes != self.nodes || self.readings.back().is_some_and(is_stale) {
+            self.restart_windows();
+        }
+        self.nodes = nodes;
+        let (reading, facts) = read(policy, now, nodes, load);
+        let Reading { needed, kept, .. } = reading;
+        self.readings.push_back(reading);
+        let longest = policy.scale_out_window.max(policy.scale_in_window);
+        while self.readings.get(1).is_some_and(|next| next.at + longest <= now.elapsed) {
+            self.readings.pop_front();
+        }
+
+        let window = |span: Duration| {
+            let first = self.readings.iter().rposition(|it| it.at + span <= now.elapsed);
+            self.readings.range(first.unwrap_or(self.readings.len())..)
+        };
+        let more = window(policy.scale_out_window).map(|it| it.needed).min();
+        let fewer = window(policy.scale_in_window).map(|it| it.kept).max();
+        let [out_span, in_span] =
+            [policy.scale_out_window, policy.scale_in_window].map(humantime::format_duration);
+        let (target, verdict) = match (more, fewer) {
+            (Some(more), _) if more > nodes => (
+                more.min(nodes + policy.scale_out_step),
+                format!("at least {more} nodes were needed for {out_span}"),
+            ),
+            (_, Some(fewer)) if fewer < nodes => (
+                fewer.max(nodes.saturating_sub(policy.scale_in_step)),
+                format!("{fewer} nodes were enough for {in_span}"),
+            ),
+            _ if needed > nodes => (nodes, format!("{needed} nodes if this lasts for {out_span}")),
+            _ if kept < nodes => (nodes, format!("{kept} nodes if this lasts for {in_span}")),
+            _ => (nodes, "no change".to_owned()),
+        };
+        Decision { target, reason: format!("{verdict}; {facts}") }
+    }
+}
+
+/// Returns the counts that one load asks for, and describes the facts behind them.
+fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String) {
+    let scheduled = policy.scheduled_nodes(now.minute);
+    let floor = scheduled.unwrap_or(policy.min_nodes);
+    let (mut needed, mut kept, mut facts) = (floor, floor, Vec::new());
+    // `max-nodes` may overload the nodes, but must not fill their disks.
+    for (name, unit, target, total, most_kept) in [
+        ("CPU", "%", Some(policy.cpu_percent), load.cpu_percent, policy.max_nodes),
+        ("disk", "%", Some(policy.disk_percent), load.disk_percent, u32::MAX),
+        ("requests", "/s", policy.requests_per_second, load.requests_per_second, policy.max_nodes),
+        ("connections", "", policy.connections, load.connections, policy.max_nodes),
+    ] {
+        let Some(target) = target else { continue };
+        let Some(total) = total else {
+            kept = kept.max(nodes);
+            facts.push(format!("{name} not measured on every node (no scale-in)"));
+            continue;
+        };
+        let row = load.full_zones.filter(|_| name == "disk").unwrap_or(1);
+        let nodes_at = |share: f64| {
+            ((total / (f64::from(target * row) * share)).ceil() as u32).saturating_mul(row)
+        };
+        needed = needed.max(nodes_at(1.0));
+        kept = kept.max(nodes_at(SCALE_IN_SHARE).min(most_kept));
+        let mean = total / f64::from(nodes.max(1));
+        facts.push(format!("{name} {mean:.0}{unit} (target {target}{unit})"));
+    }
+    if needed > policy.max_nodes || nodes > policy.max_nodes {
+        facts.push(format!("the load needs {needed} nodes and max-nodes is {}", policy.max_nodes));
+    } else if kept == floor {
+        let source = if scheduled.is_some() { "the scheduled minimum" } else { "min-nodes" };
+        facts.push(format!("{source} is {floor}"));
+    }
+    (Reading { at: now.elapsed, needed: needed.min(policy.max_nodes), kept }, facts.join(", "))
+}
+
+#[cfg(test)]
+mod tests;

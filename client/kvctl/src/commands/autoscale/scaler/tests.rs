@@ -1,0 +1,162 @@
+//! Replays traces of the request rate. The count follows each decision at once.
+
+use std::f64::consts::TAU;
+
+use super::*;
+
+const HOUR_S: u64 = 3_600;
+const SEEDS: u64 = 20;
+
+fn policy(more: &str) -> Policy {
+    let text = format!("max-nodes = 10\nrequests-per-second = 1000\n{more}");
+    Policy::parse(text.as_bytes()).unwrap()
+}
+
+fn requests(rate: f64) -> Load {
+    let idle = Some(1.0);
+    Load {
+        full_zones: None,
+        cpu_percent: idle,
+        disk_percent: idle,
+        requests_per_second: Some(rate),
+        connections: None,
+    }
+}
+
+/// Returns the second and the new count of each change, after checking it against the limits, steps and windows.
+fn replay(
+    policy: &Policy,
+    mut nodes: u32,
+    hours: u64,
+    mut trace: impl FnMut(u64) -> Load,
+) -> Vec<(u64, u32)> {
+    let (mut scaler, mut changes) = (Scaler::default(), Vec::<(u64, u32)>::new());
+    for second in (0..hours * HOUR_S).step_by(policy.interval.as_secs() as usize) {
+        let now =
+            Now { elapsed: Duration::from_secs(second), minute: (second / 60 % 1_440) as u32 };
+        let Decision { target, reason } = scaler.decide(policy, now, nodes, &trace(second));
+        if target == nodes {
+            continue;
+        }
+        let (is_allowed, window) = if target > nodes {
+            (target <= policy.max_nodes.min(nodes + policy.scale_out_step), policy.scale_out_window)
+        } else {
+            (target >= policy.min_nodes.max(nodes - policy.scale_in_step), policy.scale_in_window)
+        };
+        let since_s = second - changes.last().map_or(0, |last| last.0);
+        assert!(is_allowed && since_s >= window.as_secs(), "{nodes} to {target}: {reason}");
+        changes.push((second, target));
+        nodes = target;
+    }
+    changes
+}
+
+fn counts(changes: &[(u64, u32)]) -> Vec<u32> {
+    changes.iter().map(|change| change.1).collect()
+}
+
+/// How often the count changes its direction.
+fn reversals(changes: &[(u64, u32)]) -> usize {
+    counts(changes).windows(3).filter(|it| (it[0] < it[1]) != (it[1] < it[2])).count()
+}
+
+/// A random factor within `share` of 1.
+fn noise(random: &mut fastrand::Rng, share: f64) -> f64 {
+    1.0 + share * (2.0 * random.f64() - 1.0)
+}
+
+#[test]
+fn noisy_day_has_one_rise_to_the_maximum_and_one_fall_to_the_minimum() {
+    for seed in 0..SEEDS {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let changes = replay(&policy(""), 3, 26, |second| {
+            let wave = 1.0 - (TAU * second as f64 / (24 * HOUR_S) as f64).cos();
+            requests((500.0 + 6_000.0 * wave) * noise(&mut random, 0.2))
+        });
+        let counts = counts(&changes);
+        let shape = (reversals(&changes), counts.iter().max(), counts.last());
+        assert_eq!(shape, (1, Some(&10), Some(&3)), "seed {seed}: {changes:?}");
+    }
+}
+
+#[test]
+fn short_spike_is_ignored_and_a_long_one_is_followed_in_steps() {
+    let spike = |length_s: u64| {
+        let rate = |second| if (600..600 + length_s).contains(&second) { 6_500.0 } else { 100.0 };
+        replay(&policy(""), 3, 4, |second| requests(rate(second)))
+    };
+    assert_eq!(spike(60), []);
+    let changes = spike(600);
+    assert_eq!(counts(&changes), [5, 7, 6, 5, 4, 3]);
+    assert_eq!((changes[0].0, changes[2].0), (660, 1_200 + 1_800));
+}
+
+#[test]
+fn noise_around_any_level_never_reverses_the_count() {
+    for seed in 0..SEEDS {
+        let mut random = fastrand::Rng::with_seed(seed);
+        // Whole multiples of the target are the levels at which a count is most likely to flap.
+        let (level, start) = (f64::from(random.u32(3..10)) * 1_000.0, random.u32(3..=10));
+        let share = [0.02, 0.1, 0.5][seed as usize % 3];
+        let mut changes =
+            replay(&policy(""), start, 24, |_| requests(level * noise(&mut random, share)));
+        changes.insert(0, (0, start));
+        assert_eq!(reversals(&changes), 0, "seed {seed}: {changes:?}");
+    }
+}
+
+#[test]
+fn slow_swing_within_the_headroom_changes_the_count_once() {
+    let rate = |second: u64| if (second / HOUR_S).is_multiple_of(2) { 4_100.0 } else { 3_300.0 };
+    assert_eq!(counts(&replay(&policy(""), 4, 24, |second| requests(rate(second)))), [5]);
+}
+
+#[test]
+fn schedule_raises_the_minimum_for_its_period() {
+    let policy = policy("[[schedule]]\nfrom = \"08:00\"\nto = \"18:00\"\nmin-nodes = 4");
+    let changes = replay(&policy, 3, 24, |_| requests(0.0));
+    assert_eq!(changes, [(8 * HOUR_S + 60, 4), (18 * HOUR_S + 1_800, 3)]);
+}
+
+#[test]
+fn each_signal_scales_out_and_a_missing_one_only_prevents_scaling_in() {
+    let policy = policy("connections = 100");
+    assert_eq!(replay(&policy, 5, 2, |_| requests(0.0)), []);
+    for load in [
+        Load { cpu_percent: Some(250.0), ..Load::default() },
+        Load { disk_percent: Some(250.0), ..Load::default() },
+        Load { requests_per_second: Some(3_500.0), ..Load::default() },
+        Load { connections: Some(350.0), ..Load::default() },
+    ] {
+        assert_eq!(counts(&replay(&policy, 3, 2, |_| load)), [4], "{load:?}");
+    }
+}
+
+#[test]
+fn cluster_above_the_maximum_shrinks_only_as_far_as_its_disks_allow() {
+    let busy = requests(50_000.0);
+    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| busy)), [11, 10]);
+    let full = Load { disk_percent: Some(600.0), ..busy };
+    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| full)), [11]);
+}
+
+#[test]
+fn no_node_is_left_with_all_data_of_its_zone() {
+    let spread = Load { disk_percent: Some(276.0), ..requests(0.0) };
+    assert_eq!(counts(&replay(&policy(""), 6, 3, |_| spread)), [5]);
+    let zoned = Load { full_zones: Some(3), ..spread };
+    assert!(counts(&replay(&policy(""), 6, 3, |_| zoned)).is_empty());
+}
+
+#[test]
+fn gap_in_the_readings_restarts_the_windows() {
+    let (mut scaler, policy) = (Scaler::default(), policy(""));
+    let mut decide = |second| {
+        let now = Now { elapsed: Duration::from_secs(second), minute: 0 };
+        scaler.decide(&policy, now, 5, &requests(500.0))
+    };
+    decide(0);
+    let reason = "3 nodes if this lasts for 30m; CPU 0% (target 70%), disk 0% (target 70%), \
+        requests 100/s (target 1000/s), min-nodes is 3";
+    assert_eq!(decide(HOUR_S), Decision { target: 5, reason: reason.to_owned() });
+}

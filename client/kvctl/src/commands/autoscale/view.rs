@@ -1,0 +1,209 @@
+//! The autoscaler's view of the cluster: its storage nodes, their load, and any reason to hold still.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use annulus_client::{Client, Error, ErrorKind};
+use annulus_health::{Evidence, Sample, Verdict, diagnose};
+use annulus_proto::v1;
+
+use super::scaler::Load;
+use crate::commands::growth;
+use crate::commands::observe::{Depth, Observer};
+
+/// The first state machine version that tells the drains of a scale-in from those of an operator.
+const MIN_MACHINE_VERSION: u32 = 4;
+/// A scale-in leaves the manager this many voters, or as many as it has.
+const MANAGER_VOTERS: usize = 3;
+
+/// A storage node that has not been removed.
+#[derive(Clone, Debug, Default)]
+pub struct Member {
+    pub id: u32,
+    pub addr: String,
+    pub zone: String,
+    pub has_manager_role: bool,
+    pub is_up: bool,
+    pub is_draining: bool,
+    /// The number of groups that have a member on the node, including the manager's.
+    pub replicas: u32,
+}
+
+#[derive(Debug, Default)]
+pub struct View {
+    /// In hexadecimal.
+    pub cluster: String,
+    pub nodes: Vec<Member>,
+    pub replication: usize,
+    /// How many nodes with the manager role can leave.
+    pub spare_managers: usize,
+    /// Whether a move or a split is running or due.
+    pub is_moving: bool,
+    /// Why the count must not change now, apart from moves.
+    pub obstacle: Option<String>,
+    pub sample: Sample,
+}
+
+impl View {
+    /// Observes the cluster. The nodes in `leaving` are expected to drain and, once they are empty, to stop.
+    pub async fn observe(client: &Client, limit: Duration, leaving: &[u32]) -> Result<Self, Error> {
+        let observer = Observer::new(client, Depth::Quick, limit);
+        let mut evidence = Box::pin(observer.until_conclusive()).await?;
+        let sample = evidence.samples.last().cloned().unwrap_or_default();
+        let Some(mut view) = Self::of(sample) else {
+            let reason = format!("the manager did not respond. {}", diagnose(&evidence)?.headline);
+            return Err(Error::refused(ErrorKind::NotReady { reason }));
+        };
+        let admin = client.admin();
+        view.is_moving |= growth::fetch(&admin).await?.is_some_and(|growth| !growth.settled);
+        let (settings, version) = (admin.settings().await?, admin.upgrade_status().await?.version);
+        for node in view.nodes.iter().filter(|it| it.replicas == 0 && leaving.contains(&it.id)) {
+            forget(&mut evidence, node.id);
+        }
+        let report = diagnose(&evidence)?;
+        let is_foreign = |node: &&Member| node.is_draining && !leaving.contains(&node.id);
+        view.obstacle = if report.verdict != Verdict::Healthy {
+            Some(format!("the cluster is {}. {}", report.verdict.name(), report.headline))
+        } else if let Some(Member { id, .. }) = view.nodes.iter().find(is_foreign) {
+            Some(format!("node {id} is drained by someone else; remove or undrain it"))
+        } else if settings.paused {
+            Some("moves are paused until `kvctl rebalance resume`".to_owned())
+        } else if settings.rebalance_manual {
+            Some("the setting `rebalance` is manual, so no move would start".to_owned())
+        } else if version < MIN_MACHINE_VERSION {
+            Some("the upgrade is unfinished; see `kvctl upgrade status`".to_owned())
+        } else {
+            None
+        };
+        Ok(view)
+    }
+
+    /// `None` without the manager's reply, or if it names a node that the routing table lacks.
+    fn of(sample: Sample) -> Option<Self> {
+        let (table, overview) = (sample.status.table.as_ref()?, sample.status.overview.as_ref()?);
+        let (mut nodes, mut managers) = (Vec::new(), 0_usize);
+        for node in overview.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed) {
+            let info = table.nodes.iter().find(|info| info.id == node.node)?;
+            managers += usize::from(info.manager);
+            let is_voter = overview.manager.iter().any(|member| member.node == info.id);
+            nodes.extend(info.storage.then(|| Member {
+                id: info.id,
+                addr: info.addr.clone(),
+                zone: info.zone.clone(),
+                has_manager_role: info.manager,
+                is_up: node.state() == v1::NodeState::Up,
+                is_draining: node.draining,
+                replicas: node.seats + u32::from(is_voter),
+            }));
+        }
+        Some(Self {
+            cluster: hex::encode(&table.cluster_id),
+            nodes,
+            replication: table.groups.iter().map(|group| group.members.len()).max()?,
+            spare_managers: managers.saturating_sub(overview.manager.len().min(MANAGER_VOTERS)),
+            is_moving: !overview.moves.is_empty(),
+            obstacle: None,
+            sample,
+        })
+    }
+
+    pub fn count(&self) -> u32 {
+        self.nodes.len() as u32
+    }
+
+    /// The load since an earlier sample. A node that has restarted meanwhile has no rates.
+    pub fn load_since(&self, earlier: &Sample) -> Load {
+        let sample = &self.sample;
+        let total = |part: &dyn Fn(u32) -> Option<f64>| -> Option<f64> {
+            self.nodes.iter().map(|node| part(node.id)).sum()
+        };
+        let per_second = |id, counter: fn(&v1::NodeDiagnostics) -> Option<u64>| {
+            let (before, after) = (earlier.measured(id)?, sample.measured(id)?);
+            let elapsed_ms = after.uptime_ms.checked_sub(before.uptime_ms).filter(|ms| *ms > 0)?;
+            Some(counter(after)?.checked_sub(counter(before)?)? as f64 * 1e3 / elapsed_ms as f64)
+        };
+        let zones = BTreeSet::from_iter(self.nodes.iter().map(|node| &node.zone)).len();
+        Load {
+            full_zones: (zones == self.replication).then_some(zones as u32),
+            cpu_percent: total(&|id| {
+                let cores = sample.measured(id)?.cores.max(1);
+                Some(per_second(id, |node| Some(node.cpu_us))? / 1e4 / f64::from(cores))
+            }),
+            disk_percent: total(&|id| {
+                let space = sample.space(id)?;
+                Some(100.0 * space.used as f64 / (space.used + space.free).max(1) as f64)
+            }),
+            requests_per_second: total(&|id| per_second(id, requests)),
+            connections: total(&|id| Some(sample.measured(id)?.client_connections as f64)),
+        }
+    }
+}
+
+/// `None` if the node's request metrics are off.
+fn requests(node: &v1::NodeDiagnostics) -> Option<u64> {
+    Some(node.reads.as_ref()?.requests + node.writes.as_ref()?.requests)
+}
+
+/// Hides a node from the health checks.
+fn forget(evidence: &mut Evidence, id: u32) {
+    let is_other = |info: &Option<v1::NodeInfo>| info.as_ref().is_none_or(|info| info.id != id);
+    for Sample { status, diagnostics, .. } in &mut evidence.samples {
+        status.table.iter_mut().for_each(|table| table.nodes.retain(|node| node.id != id));
+        status.overview.iter_mut().for_each(|it| it.nodes.retain(|node| node.node != id));
+        status.nodes.retain(|node| is_other(&node.info));
+        diagnostics.nodes.retain(|node| is_other(&node.info));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_health::fixture;
+
+    use super::*;
+
+    /// Three nodes, each of which uses one of its four cores and serves 200 requests per second.
+    fn view_after(seconds: u64) -> View {
+        let mut status = fixture::reply();
+        let nodes = (1..=3).map(|node| v1::NodeOverview { node, seats: 2, ..Default::default() });
+        let (nodes, manager) = (nodes.collect(), status.manager.clone());
+        status.overview = Some(v1::OverviewReply { nodes, manager, ..Default::default() });
+        let totals = v1::RequestTotals { requests: 100 * seconds, ..Default::default() };
+        let measure = |node: &v1::NodeStatus| v1::NodeDiagnostics {
+            info: node.info.clone(),
+            uptime_ms: 1_000 * seconds,
+            cpu_us: 1_000_000 * seconds,
+            cores: 4,
+            client_connections: 7,
+            reads: Some(totals.clone()),
+            writes: Some(totals.clone()),
+            ..Default::default()
+        };
+        let nodes = status.nodes.iter().map(measure).collect();
+        let diagnostics = v1::DiagnosticsReply { nodes, ..Default::default() };
+        View::of(Sample { status, diagnostics, ..Sample::default() }).unwrap()
+    }
+
+    #[test]
+    fn vote_in_the_manager_counts_as_a_replica() {
+        let view = view_after(1);
+        assert_eq!(view.nodes.iter().map(|node| node.replicas).collect::<Vec<_>>(), [3, 3, 2]);
+        assert_eq!((view.replication, view.spare_managers), (3, 0));
+    }
+
+    #[test]
+    fn signal_is_missing_unless_every_node_reports_it() {
+        let (earlier, mut view) = (view_after(10).sample, view_after(20));
+        let signals = |view: &View| {
+            let load = view.load_since(&earlier);
+            [load.cpu_percent, load.disk_percent, load.requests_per_second, load.connections]
+                .map(|total| total.map(|total| total.round() as u32))
+        };
+        assert_eq!(signals(&view), [Some(75), Some(83), Some(600), Some(21)]);
+        assert_eq!(signals(&view_after(5)), [None, Some(83), None, Some(21)], "restarted");
+        view.sample.diagnostics.nodes[1].reads = None;
+        assert_eq!(signals(&view), [Some(75), Some(83), None, Some(21)], "metrics are off");
+        view.sample.diagnostics.nodes.pop();
+        view.sample.status.nodes.pop();
+        assert_eq!(signals(&view), [None; 4], "silent");
+    }
+}
