@@ -290,6 +290,39 @@ def check_gateways(release: Release) -> None:
         expect("it serves metrics", True, "annulus_redis_ready 1" in reply.read().decode())
 
 
+def check_autoscaler(release: Release) -> None:
+    """Needs an idle cluster of three nodes. The policy's minimum stands in for load."""
+
+    def set_minimum(nodes: int) -> None:
+        windows = [f'{name} = "2s"' for name in ("interval", "scale-out-window", "scale-in-window")]
+        policy = release.kubelet.work / "policy.toml"
+        policy.write_text("\ufeff" + "\r\n".join([f"min-nodes = {nodes}", "max-nodes = 4", *windows]))
+        flags = (f"--set-file=autoscale.policy={policy}", *WAIT)
+        expect(f"the autoscaler gets a minimum of {nodes}", 0, release.try_upgrade("autoscale.enabled=true", *flags))
+
+    def expect_size(what: str, nodes: int, steps: int) -> None:
+        wait_until("the step has finished", lambda: release.log("autoscale").count('"action":"done"') == steps)
+        replicas = int(run(*KUBECTL, "get", "statefulset/annulus", "--output=jsonpath={.spec.replicas}"))
+        states = [state for state in release.nodes().values() if state != "removed"]
+        expect(what, (nodes, ["up"] * nodes), (replicas, states))
+
+    before = release.processes(3)
+    set_minimum(4)
+    expect_size("it adds a pod", 4, steps=1)
+    fourth = release.processes(4)
+    release.upgrade("redis.enabled=false")
+    expect("an upgrade keeps its number of pods", fourth, release.processes(4))
+    set_minimum(3)
+    expect_size("it drains, deletes and removes the last pod", 3, steps=2)
+    expect("the data is intact", "Ada", release.kvctl("get user:1")["value"])
+    set_minimum(4)
+    expect_size("it adds that pod again, under a new id", 4, steps=3)
+    # Helm 4 refuses to change a field that another client has set.
+    expect("it can be turned off", 0, release.try_upgrade("autoscale.enabled=false", "--force-conflicts", *WAIT))
+    expect_size("the jobs then scale down to `replicas`", 3, steps=3)
+    expect("no other pod has restarted", before, release.processes(3))
+
+
 def check_tls_release(release: Release) -> None:
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     release.kubelet.call("persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": claim})
@@ -310,6 +343,7 @@ def check_tls_release(release: Release) -> None:
     check_eviction(release)
     check_lost_volume(release)
     check_gateways(release)
+    check_autoscaler(release)
 
 
 def main() -> None:

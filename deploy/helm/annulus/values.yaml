@@ -9,6 +9,7 @@ image:
 imagePullSecrets: []
 
 # The number of nodes. Lower it only with `helm upgrade`, which drains the surplus nodes first.
+# With autoscale.enabled, it is only the number at the first install.
 replicas: 3
 
 # Used once, when the cluster is created.
@@ -93,7 +94,15 @@ redis:
       cpu: 250m
       memory: 256Mi
 
-# The resources of the init, scale-down and backup jobs.
+# Runs `kvctl autoscale`, which may read and set the replicas of the StatefulSet. See docs/operations/autoscaling.md.
+autoscale:
+  enabled: false
+  # The text of the policy file, as in `--set-file autoscale.policy=policy.toml`. Required.
+  policy: ""
+  # A client certificate with the operator role and access to annulus/{autoscale}/. Defaults to tls.adminSecret.
+  tlsSecret: ""
+
+# The resources of the init, scale-down and backup jobs, and of the autoscaler.
 jobResources:
   requests:
     cpu: 50m

@@ -18,7 +18,7 @@ TIMEOUT_S = 300
 ENVIRONMENT = {name: os.environ[name] for name in ("PATH", "HOME", "CONTAINERS_CONF") if name in os.environ}
 CONTROLLERS = (
     "statefulset,job,cronjob,disruption,garbagecollector,serviceaccount,persistentvolume-binder,pvc-protection,"
-    "deployment,replicaset"
+    "deployment,replicaset,root-ca-cert-publisher"
 )
 
 
@@ -73,7 +73,8 @@ class ControlPlane:
         self.url, self.token = f"https://127.0.0.1:{port}", secrets.token_hex(16)
         key, cert, tokens, config = (work / name for name in ("api.key", "api.pem", "tokens.csv", "kubeconfig"))
         request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-        run("openssl", *request.split(), "-keyout", key, "-out", cert)
+        # rustls refuses a server certificate that is marked as a CA.
+        run("openssl", *request.split(), "-addext", "basicConstraints=CA:FALSE", "-keyout", key, "-out", cert)
         tokens.write_text(f"{self.token},admin,admin,system:masters\n")
         contents = {
             "clusters": [{"name": "test", "cluster": {"server": self.url, "certificate-authority": str(cert)}}],
@@ -116,7 +117,8 @@ class ControlPlane:
         )
         wait_until("the API server is ready", lambda: attempt("kubectl", "get", "--raw=/readyz").returncode == 0)
         common = (f"--kubeconfig={config}", "--secure-port=0", "--leader-elect=false")
-        spawn("kube-controller-manager", *common, f"--controllers={CONTROLLERS}", "--pvclaimbinder-sync-period=1s")
+        own = (f"--controllers={CONTROLLERS}", "--pvclaimbinder-sync-period=1s", f"--root-ca-file={cert}")
+        spawn("kube-controller-manager", *common, *own)
         spawn("kube-scheduler", *common)
 
     def call(self, path: str, method: str = "GET", body: object = None) -> Any:

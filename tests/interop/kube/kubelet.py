@@ -1,7 +1,8 @@
 """Runs the pods of one namespace under podman, in place of kubelets, cluster DNS and a volume provisioner.
 
 It supports the fields that the chart uses. Memory limits and liveness probes are not enforced. The containers share a
-network without a route to the outside, and resolve names only through a hosts file.
+network without a route to the outside, and resolve names only through a hosts file. A pod with a service
+account token uses the host's network instead, to reach the API server on loopback.
 """
 
 import base64
@@ -128,6 +129,12 @@ class Kubelet:
         if source := volume.get("secret"):
             data = self.call(f"secrets/{source['secretName']}")["data"]
             files = {name: base64.b64decode(text) for name, text in data.items()}
+        elif source := volume.get("projected"):
+            [token, ca] = source["sources"]
+            request = f"serviceaccounts/{pod['spec']['serviceAccountName']}/token"
+            data = self.call(f"configmaps/{ca['configMap']['name']}")["data"]
+            data[token["serviceAccountToken"]["path"]] = self.call(request, "POST", {"spec": {}})["status"]["token"]
+            files = {name: text.encode() for name, text in data.items()}
         else:
             source = volume["configMap"]
             files = {name: text.encode() for name, text in self.call(f"configmaps/{source['name']}")["data"].items()}
@@ -150,9 +157,13 @@ class Kubelet:
 
     def start(self, pod: Json, address: str) -> subprocess.Popen[bytes]:
         container, user, env = pod["spec"]["containers"][0], pod["spec"]["securityContext"], environment(pod)
+        network = [f"--network={self.network}", f"--ip={address}"]
+        if any("projected" in volume for volume in pod["spec"].get("volumes", [])):
+            network = ["--network=host"]
+            env |= {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": self.api.url.split(":")[-1]}
         command = [
             *("podman", "run", "--rm", f"--name={self.container(pod)}", "--pull=never", "--image-volume=ignore"),
-            *(f"--network={self.network}", f"--ip={address}", "--dns=none", "--no-hosts"),
+            *(*network, "--dns=none", "--no-hosts"),
             *("--read-only", "--read-only-tmpfs=false", "--cap-drop=all", "--security-opt=no-new-privileges"),
             f"--user={user['runAsUser']}:{user['runAsGroup']}",
             f"--volume={self.work / 'hosts'}:/etc/hosts:ro",

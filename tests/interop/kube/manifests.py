@@ -19,6 +19,7 @@ SOURCES = (
     "networkPolicy.clients[0].podSelector.matchLabels.app=shop,"
     "networkPolicy.monitoring[0].podSelector.matchLabels.app=prometheus"
 )
+AUTOSCALE = "autoscale.enabled=true,autoscale.policy=max-nodes = 5"
 VALID = {
     "default": "",
     "TLS": "tls.enabled=true,spread.zones=DoNotSchedule,storage.className=fast,settings.wal.budget=1GiB",
@@ -32,6 +33,8 @@ VALID = {
     "Redis gateways": "redis.enabled=true,networkPolicy.enabled=true",
     "Redis gateways with TLS": f"redis.enabled=true,tls.enabled=true,networkPolicy.enabled=true,{SOURCES},"
     "redis.replicas=3,redis.tlsSecret=s,redis.listenHost=[::],redis.extraArgs={--log-format=json}",
+    "autoscaler": AUTOSCALE,
+    "autoscaler with TLS": f"{AUTOSCALE},tls.enabled=true,autoscale.tlsSecret=s,networkPolicy.enabled=true",
 }
 INVALID = {
     "replica=5": "replica",
@@ -48,6 +51,7 @@ INVALID = {
     "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
     "redis.enabled=true,redis.tlsSecret=release-name-annulus-node-tls": "separate server certificate",
     "redis.enabled=true,redis.tlsSecret=s,tls.adminSecret=s": "separate server certificate",
+    "autoscale.enabled=true": "autoscale.policy: is required",
     # Kubernetes would drop the unknown field, and the empty selector would match every pod.
     "networkPolicy.clients[0].podSelector.app=shop": "podSelector",
 }
@@ -85,7 +89,7 @@ def check_network_policy() -> None:
         rules = [rule for rule in rules_of(policy) if any(matches(source, labels) for source in rule["from"])]
         return {port["port"] for rule in rules for port in rule["ports"]}
 
-    every_job = "tls.enabled=true,init.auth=true,backup.enabled=true,backup.claim=backups"
+    every_job = f"tls.enabled=true,init.auth=true,backup.enabled=true,backup.claim=backups,{AUTOSCALE}"
     others = render("other", f"{every_job},redis.enabled=true")
     expect("no NetworkPolicy by default", False, any(item["kind"] == "NetworkPolicy" for item in others))
     for sources, chosen in {"": {}, SOURCES: {"shop": {7400}, "prometheus": {7402}}}.items():
@@ -117,6 +121,15 @@ def check_gateway_isolation() -> None:
     expect("a gateway mounts only its own Secret", ["annulus-redis-tls"], secrets)
 
 
+def check_autoscaler_isolation() -> None:
+    without, objects = (render("annulus", values) for values in ("", AUTOSCALE))
+    added = {item["kind"]: item for item in objects if item not in without}
+    kinds = ["ConfigMap", "Deployment", "Role", "RoleBinding", "ServiceAccount"]
+    expect("the autoscaler is off by default, and changes no other object", kinds, sorted(added))
+    rule = {"apiGroups": ["apps"], "resources": ["statefulsets/scale"], "resourceNames": ["annulus"]}
+    expect("it may only scale its StatefulSet", [rule | {"verbs": ["get", "update"]}], added["Role"]["rules"])
+
+
 def check_manifests(released_chart: Path) -> None:
     for name, values in VALID.items():
         run("helm", "lint", "--strict", CHART, f"--set={values}")
@@ -130,3 +143,4 @@ def check_manifests(released_chart: Path) -> None:
         expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
     check_network_policy()
     check_gateway_isolation()
+    check_autoscaler_isolation()

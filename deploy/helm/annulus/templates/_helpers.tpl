@@ -21,6 +21,19 @@
 {{- end }}
 {{- end }}
 
+{{/*
+The number of nodes. An upgrade keeps the autoscaler's number. If Helm cannot look that up, it uses `replicas`, which is
+safe because the scale-down jobs get the same number.
+*/}}
+{{- define "annulus.replicas" -}}
+{{- if and (.Values.autoscale | default dict).enabled (not (hasKey .Release "LiveReplicas")) }}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "annulus.name" .) }}
+{{- /* Cached, because the autoscaler could act between two lookups. */}}
+{{- $_ := set .Release "LiveReplicas" (dig "spec" "replicas" 0 $live) }}
+{{- end }}
+{{- .Release.LiveReplicas | default .Values.replicas | int }}
+{{- end }}
+
 {{/* Takes the root context and a component. */}}
 {{- define "annulus.labels" -}}
 app.kubernetes.io/name: annulus
@@ -98,8 +111,8 @@ securityContext:
 {{- end }}
 
 {{/*
-The pod template of a job. Takes a dict with root, component, args, and the number of pods to use as endpoints.
-Optional keys are restart, tlsSecret, serviceAccount, env, envFrom, volumes and mounts.
+The pod template of a job or the autoscaler. Takes a dict with root, component, args, and the number of pods to use as
+endpoints. Optional keys are restart, tlsSecret, serviceAccount, env, envFrom, volumes and mounts.
 */}}
 {{- define "annulus.jobPod" -}}
 {{- $values := .root.Values }}

@@ -21,7 +21,7 @@ spec:
             matchLabels: {{- $nodes | nindent 14 }}
     - ports: [{port: 7400}]
       from:
-        {{- range list "init" "check-auth" "drain" "remove" "backup" }}
+        {{- range list "init" "check-auth" "drain" "remove" "backup" "autoscale" }}
         - podSelector:
             matchLabels: {{- include "annulus.labels" (list $ .) | nindent 14 }}
         {{- end }}

@@ -1,6 +1,11 @@
 {{- $name := include "annulus.name" . }}
 {{- range $step, $hooks := dict "drain" "pre-upgrade,pre-rollback" "remove" "post-upgrade,post-rollback" }}
-{{- $args := list "statefulset" $step "--name" $name "--domain" (include "annulus.domain" $) "--replicas" (toString (int $.Values.replicas)) }}
+{{- /* The autoscaler may act during an upgrade, which leaves the count alone. Only a rollback needs the jobs then. */}}
+{{- $_ := include "annulus.replicas" $ }}
+{{- if $.Release.LiveReplicas }}
+{{- $hooks = $hooks | splitList "," | last }}
+{{- end }}
+{{- $args := list "statefulset" $step "--name" $name "--domain" (include "annulus.domain" $) "--replicas" (include "annulus.replicas" $) }}
 ---
 # Drains or removes the nodes of pods with an ordinal of `replicas` or more. Undrains those that a rollback keeps.
 apiVersion: batch/v1

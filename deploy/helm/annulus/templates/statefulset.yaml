@@ -9,7 +9,7 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- $labels | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ include "annulus.replicas" . }}
   serviceName: {{ $name }}-peers
   # No node is ready before the others run. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
