@@ -21,7 +21,7 @@ use annulus_runtime::{BootTime, Clock};
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use self::marker::{Marker, refusal};
+use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -51,19 +51,18 @@ fn at_target(cause: impl Into<Error>) -> Failure {
 
 impl Failure {
     fn is_final(&self) -> bool {
-        use ErrorKind::{BadRequest, Forbidden, HistoryLost, Unauthenticated, Unimplemented};
-        matches!(
-            self.cause.kind,
-            BadRequest { .. } | Forbidden | Unauthenticated | Unimplemented | HistoryLost
-        )
+        use ErrorKind as Kind;
+        let kind = &self.cause.kind;
+        matches!(kind, Kind::BadRequest { .. } | Kind::Forbidden | Kind::Unauthenticated)
+            || matches!(kind, Kind::Unimplemented | Kind::HistoryLost | Kind::WrongCluster { .. })
     }
 }
 
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Status {
-    /// Whether the first copy or a resynchronisation is running.
-    pub is_copying: bool,
+    /// Whether the first copy or a resynchronisation is unfinished. `None` until the marker has been read.
+    pub is_copying: Option<bool>,
     /// The target is at least as recent as the source was at this time.
     pub as_of: Option<BootTime>,
     pub changes: u64,
@@ -109,7 +108,7 @@ impl Mirror {
     /// Lets the next run replace the target's keys, and stops a running mirror. Returns the number of those keys.
     pub async fn reset(&self) -> Result<u64, Failure> {
         let (fresh, _) = self.inspect().await?;
-        let keys = self.target.count(self.range()).await.map_err(at_target)?.count;
+        let keys = self.target_keys().await?;
         self.target.put(marker::key(&self.prefix), fresh.encode()).await.map_err(at_target)?;
         Ok(keys)
     }
@@ -121,6 +120,11 @@ impl Mirror {
             let Err(failure) = Box::pin(self.attempt(&mut has_claimed)).await;
             if failure.is_final() {
                 return failure;
+            }
+            if matches!(failure.cause.kind, ErrorKind::PreconditionFailed { .. }) {
+                // The next attempt finds out what has happened to the marker.
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
             }
             let side = if failure.side == Side::Source { "source" } else { "target" };
             let problem = Some(format!("the {side} failed: {}", failure.cause.kind));
@@ -135,7 +139,7 @@ impl Mirror {
         let (marker, version) = match stored {
             None if *has_claimed => return Err(refusal(format!("its key {key} was deleted"))),
             Some((stored, _)) if *has_claimed && stored.owner != self.id => {
-                return Err(refusal("another `kvctl mirror` has taken over"));
+                return Err(refusal("another `kvctl mirror` has taken over, or has reset it"));
             }
             Some((stored, version)) if stored.connects_like(&fresh) => {
                 (Marker { owner: self.id, ..stored }, version)
@@ -146,7 +150,7 @@ impl Mirror {
                      this once with --reset"
                 )));
             }
-            None => match self.target.count(self.range()).await.map_err(at_target)?.count {
+            None => match self.target_keys().await? {
                 0 => (fresh, Revision(0)),
                 keys => {
                     return Err(refusal(format!(
@@ -155,11 +159,15 @@ impl Mirror {
                 }
             },
         };
+        if marker.is_source_behind {
+            return Err(at_source(Error::refused(ErrorKind::HistoryLost)));
+        }
+        let loops = self.check_for_loops(marker.source.clone(), marker.target.clone());
         let writer = Writer::claim(self, marker, version).await?;
         *has_claimed = true;
         tokio::select! {
             ended = follow::run(self, writer) => ended,
-            ended = self.check_for_loops() => ended,
+            ended = loops => ended,
         }
     }
 
@@ -190,10 +198,13 @@ impl Mirror {
     }
 
     async fn trace_upstream(&self, source: String, target: &str) -> Result<(), Failure> {
-        let mut all = vec![source];
+        let mut all = vec![source.clone()];
         for (prefix, marker, _) in
             marker::overlapping(&self.source, &self.prefix).await.map_err(at_source)?
         {
+            if marker.target != source {
+                continue;
+            }
             if marker.upstream.iter().any(|cluster| cluster == target) {
                 return Err(refusal(format!(
                     "the source is a mirror of it, so this would be a loop; to end that mirror, delete the key {} in \
@@ -210,9 +221,7 @@ impl Mirror {
     }
 
     /// Another mirror can close a loop at any time.
-    async fn check_for_loops(&self) -> Result<Infallible, Failure> {
-        let source = self.source.routes().await.map_err(at_source)?.cluster.to_string();
-        let target = self.target.routes().await.map_err(at_target)?.cluster.to_string();
+    async fn check_for_loops(&self, source: String, target: String) -> Result<Infallible, Failure> {
         loop {
             tokio::time::sleep(LOOP_CHECK_INTERVAL).await;
             match self.trace_upstream(source.clone(), &target).await {
@@ -224,6 +233,16 @@ impl Mirror {
                 }),
             }
         }
+    }
+
+    /// The number of keys that a copy would replace.
+    async fn target_keys(&self) -> Result<u64, Failure> {
+        let mut keys = self.target.count(self.range()).await.map_err(at_target)?.count;
+        for local in LOCAL_PREFIXES.into_iter().filter(|it| it.starts_with(&self.prefix)) {
+            let counted = self.target.count(KeyRange::prefix(local)).await.map_err(at_target)?;
+            keys = keys.saturating_sub(counted.count);
+        }
+        Ok(keys)
     }
 
     fn range(&self) -> KeyRange {

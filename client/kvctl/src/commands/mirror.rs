@@ -133,6 +133,7 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
         ErrorKind::HistoryLost => {
             "; it has lost writes that the target may have. Fail over, or discard them with --reset"
         }
+        ErrorKind::WrongCluster { .. } => "; the cluster was replaced. Run this once with --reset",
         ErrorKind::Forbidden => {
             "; the mirror needs grants for its prefix and for annulus/{mirror}/"
         }
@@ -156,7 +157,11 @@ async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
         let _ = timeout(REPORT_INTERVAL, status.wait_for(|it| summary(it) != shown)).await;
         let now = status.borrow().clone();
         let (lag, Status { changes, resyncs, problem, .. }) = (now.lag(clock), &now);
-        let state = if now.is_copying { "copying" } else { "following" };
+        let state = match now.is_copying {
+            None => "starting",
+            Some(true) => "copying",
+            Some(false) => "following",
+        };
         let lag_ms = lag.map(|lag| lag.as_millis() + 1);
         let line = if format == Format::Table {
             let lag = lag_ms.map_or("unknown".to_owned(), |ms| format!("at most {ms} ms"));
@@ -175,7 +180,7 @@ async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
 
 fn metrics(status: &Status, clock: &Clock) -> String {
     let lag = status.lag(clock).map_or("+Inf".to_owned(), |lag| lag.as_secs_f64().to_string());
-    let copying = u8::from(status.is_copying).to_string();
+    let copying = u8::from(status.is_copying != Some(false)).to_string();
     let all = [
         ("lag_seconds", "gauge", "An upper bound on the age of the copy", lag),
         ("copying", "gauge", "1 during the first copy or a resynchronisation", copying),

@@ -22,18 +22,20 @@ use tokio::time::{Instant, timeout_at};
 
 use super::marker::is_local;
 use super::writer::{Write, Writer};
-use super::{Failure, Mirror, at_source, at_target};
+use super::{Failure, Mirror, Side, at_source, at_target};
 
 /// How long changes are collected for one transaction.
 const ROUND: Duration = Duration::from_millis(50);
 /// An idle position must move too, because the source trims its history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
+/// The time that the leaders get to finish an interrupted transaction, whose keys would look newer than the copy.
+const RESOLVE_TIME: Duration = Duration::from_secs(2);
 const MAX_PROGRESS_REQUESTS: usize = 32;
 
-struct Follower<'a> {
+struct Follower<'a, 'w> {
     mirror: &'a Mirror,
-    writer: Writer<'a>,
+    writer: &'w mut Writer<'a>,
     watcher: Watcher,
     source_routes: Arc<RoutingTable>,
     /// The changes of the revision that each shard has delivered in part.
@@ -44,45 +46,35 @@ struct Follower<'a> {
     page_token: Bytes,
 }
 
+/// Runs until a failure, and prepares the marker for the next attempt.
 pub async fn run<'a>(mirror: &'a Mirror, mut writer: Writer<'a>) -> Result<Infallible, Failure> {
-    loop {
-        let failure = match start(mirror, &mut writer).await {
-            Ok((watcher, source_routes)) => {
-                let (partial, requests, page_token) = Default::default();
-                let mut follower = Follower {
-                    mirror,
-                    writer,
-                    watcher,
-                    source_routes,
-                    partial,
-                    requests,
-                    page_token,
-                };
-                let Err(failure) = follower.follow().await;
-                writer = follower.writer;
-                failure
-            }
-            Err(failure) => failure,
-        };
-        if !matches!(failure.cause.kind, ErrorKind::Compacted { .. }) {
-            return Err(failure);
+    let Err(failure) = follow(mirror, &mut writer).await;
+    match failure.cause.kind {
+        ErrorKind::Compacted { .. } => {
+            (writer.marker.position, writer.marker.is_listed) = (None, false);
+            writer.commit(None).await?;
+            mirror.status.send_modify(|status| status.resyncs += 1);
         }
-        (writer.marker.position, writer.marker.is_listed) = (None, false);
-        writer.commit(None).await?;
-        mirror.status.send_modify(|status| status.resyncs += 1);
+        ErrorKind::HistoryLost if failure.side == Side::Source => {
+            writer.marker.is_source_behind = true;
+            writer.commit(None).await?;
+        }
+        _ => {}
     }
+    Err(failure)
 }
 
-async fn start(
-    mirror: &Mirror,
-    writer: &mut Writer<'_>,
-) -> Result<(Watcher, Arc<RoutingTable>), Failure> {
-    let routes = mirror.source.routes().await.map_err(at_source)?;
+async fn follow<'a>(mirror: &'a Mirror, writer: &mut Writer<'a>) -> Result<Infallible, Failure> {
+    let source_routes = mirror.source.routes().await.map_err(at_source)?;
     let watch = mirror.source.watch_prefix(mirror.prefix.clone());
     let watch = match &writer.marker.position {
         Some(text) => watch.resume(text.parse().map_err(at_target)?),
         None => {
-            let before = mirror.target.count(mirror.range()).await.map_err(at_target)?;
+            let mut before = mirror.target.count(mirror.range()).await.map_err(at_target)?;
+            if before.count > 0 {
+                tokio::time::sleep(RESOLVE_TIME).await;
+                before = mirror.target.count(mirror.range()).await.map_err(at_target)?;
+            }
             let receipts = before.receipts.iter().filter(|_| before.count > 0);
             let revisions = receipts.map(|it| (it.shard.0, it.revision.0));
             (writer.marker.stale_up_to, writer.marker.is_listed) = (revisions.collect(), false);
@@ -91,11 +83,12 @@ async fn start(
     };
     let watcher = watch.await.map_err(at_source)?;
     mirror.status.send_modify(|status| status.problem = None);
-    Ok((watcher, routes))
+    let (partial, requests, page_token) = Default::default();
+    Follower { mirror, writer, watcher, source_routes, partial, requests, page_token }.run().await
 }
 
-impl Follower<'_> {
-    async fn follow(&mut self) -> Result<Infallible, Failure> {
+impl Follower<'_, '_> {
+    async fn run(&mut self) -> Result<Infallible, Failure> {
         let mut saved_at = Instant::now();
         loop {
             let is_sweeping = self.writer.marker.is_listed && self.writer.marker.is_copying();

@@ -12,7 +12,7 @@ use super::{Failure, at_target};
 /// The tag makes their scan a single call.
 const MARKERS: &[u8] = b"annulus/{mirror}/";
 /// Keys that belong to one cluster.
-const LOCAL_PREFIXES: [&[u8]; 2] = [MARKERS, b"annulus/{autoscale}/"];
+pub const LOCAL_PREFIXES: [&[u8]; 2] = [MARKERS, b"annulus/{autoscale}/"];
 const MAX_PREFIX_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,6 +28,8 @@ pub struct Marker {
     pub position: Option<String>,
     /// Whether the watch has listed all keys.
     pub is_listed: bool,
+    /// Whether the source has lost mirrored writes. Once it has reused their revisions, a watch could not tell.
+    pub is_source_behind: bool,
     /// The revision of each target shard, by its id, before the copy. A key that is no newer after the copy is stale.
     /// Empty once none is left.
     pub stale_up_to: BTreeMap<u64, u64>,

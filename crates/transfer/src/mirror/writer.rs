@@ -109,7 +109,7 @@ impl<'a> Writer<'a> {
         self.version = txn.deadline(DEADLINE).await.map_err(at_target)?.receipt.revision;
         status.send_modify(|status| {
             status.changes += self.changes;
-            status.is_copying = self.marker.is_copying();
+            status.is_copying = Some(self.marker.is_copying());
         });
         (self.changes, self.bytes) = (0, 0);
         Ok(())
