@@ -1,8 +1,8 @@
-"""Checks that a node exports the spans of a write under the caller's W3C trace context.
+"""Checks that the spans of a write continue the caller's W3C trace, also through a forwarding node.
 
 Usage: python3 tests/interop/otel.py PATH_TO_ANNULUS
 
-Needs a binary built with `--features otel`, and the Python package grpcio. The node and the collector run on loopback.
+Needs a binary built with `--features otel`, and the Python package grpcio. The nodes and the collector run on loopback.
 """
 
 import os
@@ -24,7 +24,10 @@ except ImportError:
     sys.exit("grpcio is missing: pip install -r tests/interop/requirements.txt")
 
 TIMEOUT_S = 30
-SAMPLED, UNSAMPLED, PARENT = os.urandom(16), os.urandom(16), os.urandom(8)
+NODES = 3
+UNSAMPLED, PARENT = os.urandom(16), os.urandom(8)
+# For each node, the traces that it is sent in metadata and in the request header.
+SAMPLED = [(os.urandom(16), os.urandom(16)) for _ in range(NODES)]
 KEY = b"private-key"
 bodies: list[bytes] = []
 
@@ -99,31 +102,61 @@ def retry(what: str, call: Callable[[], object]) -> None:
             time.sleep(0.05)
 
 
-def write(address: str) -> None:
+def field(number: int, value: bytes) -> bytes:
+    """Encodes a protobuf field of less than 128 bytes."""
+    return bytes([number << 3 | 2, len(value)]) + value
+
+
+def traceparent(trace: bytes, flags: str = "01") -> str:
+    return f"00-{trace.hex()}-{PARENT.hex()}-{flags}"
+
+
+def write(address: str, in_metadata: bytes, in_header: bytes) -> None:
     with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
         init, put = (channel.unary_unary(f"/annulus.v1.{method}") for method in ("Admin/Init", "Kv/Put"))
-        request = bytes([0x12, len(KEY)]) + KEY
+        request = field(2, KEY)
         retry("init", lambda: init(b"", timeout=5))
         retry("the first put", lambda: put(request, timeout=5))
-        for traceparent in (f"00-{SAMPLED.hex()}-{PARENT.hex()}-01", f"00-{UNSAMPLED.hex()}-{PARENT.hex()}-00", "junk"):
-            put(request, timeout=5, metadata=[("traceparent", traceparent)])
+        for value in (traceparent(in_metadata), traceparent(UNSAMPLED, "00"), "junk"):
+            put(request, timeout=5, metadata=[("traceparent", value)])
+        header = field(1, field(14, traceparent(in_header).encode()))
+        put(header + request, timeout=5, metadata=[("traceparent", traceparent(UNSAMPLED))])
 
 
-def run_node(annulus: Path, collector: str) -> None:
-    """Makes the writes, and stops the node, which then sends its remaining spans."""
-    client, peer, http = free_addresses(3)
-    with tempfile.TemporaryDirectory() as directory, Path(directory, "log").open("w+") as log:
-        flags = [f"--data-dir={directory}/data", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
-        environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector}
-        with subprocess.Popen([annulus, "start", "--node-id=1", *flags], stderr=log, env=environment) as node:
-            try:
-                write(client)
-            finally:
+def run_nodes(annulus: Path, collector: str) -> None:
+    """Makes the writes, and stops the nodes, which then send their remaining spans."""
+    addresses = free_addresses(3 * NODES)
+    clients, peers, https = (addresses[n::3] for n in range(3))
+    with tempfile.TemporaryDirectory() as directory, Path(directory, "log").open("a+") as log:
+        nodes: list[subprocess.Popen[bytes]] = []
+        try:
+            for n in range(NODES):
+                flags = [f"--node-id={n + 1}", f"--data-dir={directory}/{n}", f"--join={','.join(peers)}"]
+                flags += [f"--listen={clients[n]}", f"--peer-listen={peers[n]}", f"--http-listen={https[n]}"]
+                environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector}
+                nodes.append(subprocess.Popen([annulus, "start", *flags], stderr=log, env=environment))
+            for client, traces in zip(clients, SAMPLED, strict=True):
+                write(client, *traces)
+        finally:
+            for node in nodes:
                 node.terminate()
+            for node in nodes:
                 node.wait(TIMEOUT_S)
-                if not bodies:
-                    log.seek(0)
-                    print(log.read(), file=sys.stderr)
+            if not bodies:
+                log.seek(0)
+                print(log.read(), file=sys.stderr)
+
+
+def hops(trace: bytes) -> int:
+    """The number of requests from the caller's span down to the stages of the write."""
+    traced = {span.id: span for span in spans() if span.trace == trace}
+    stages = [span for span in traced.values() if span.name != b"put"]
+    assert {span.name for span in stages} == {b"queue", b"replicate", b"apply"}, traced
+    parent, count = stages[0].parent, 0
+    while parent != PARENT:
+        assert parent in traced, traced
+        parent, count = traced[parent].parent, count + 1
+    return count
 
 
 def main() -> None:
@@ -131,17 +164,16 @@ def main() -> None:
         sys.exit(__doc__)
     with HTTPServer(("127.0.0.1", 0), Collector) as collector:
         threading.Thread(target=collector.serve_forever, daemon=True).start()
-        run_node(Path(sys.argv[1]).resolve(), f"http://127.0.0.1:{collector.server_port}")
+        run_nodes(Path(sys.argv[1]).resolve(), f"http://127.0.0.1:{collector.server_port}")
         collector.shutdown()
     if not bodies:
         sys.exit("no spans arrived; build the binary with `cargo build -p annulus --features otel`")
-    traced = [span for span in spans() if span.trace == SAMPLED]
-    [request] = [span for span in traced if span.parent == PARENT]
-    assert request.name == b"put", traced
-    assert {span.name for span in traced if span.parent == request.id} == {b"queue", b"replicate", b"apply"}, traced
+    for traces in zip(*SAMPLED, strict=True):
+        counts = [hops(trace) for trace in traces]
+        assert 2 in counts and set(counts) <= {1, 2}, f"the nodes that do not lead must add a span: {counts}"
     assert all(span.trace != UNSAMPLED for span in spans()), "an unsampled trace was exported"
     assert all(KEY not in body for body in bodies), "a span contains the key"
-    print(f"ok: {len(traced)} spans continue the caller's trace")
+    print(f"ok: {2 * NODES} traces continue from the caller to the leader")
 
 
 if __name__ == "__main__":

@@ -123,7 +123,6 @@ impl Mirror {
             }
             if matches!(failure.cause.kind, ErrorKind::PreconditionFailed { .. }) {
                 // The next attempt finds out what has happened to the marker.
-                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             let side = if failure.side == Side::Source { "source" } else { "target" };
