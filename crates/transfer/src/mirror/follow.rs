@@ -24,7 +24,7 @@ use super::marker::is_local;
 use super::writer::{Write, Writer};
 use super::{Failure, Mirror, Side, at_source, at_target};
 
-/// How long changes are collected for one transaction.
+/// How long changes are collected for one transaction, unless they have piled up during the last one.
 const ROUND: Duration = Duration::from_millis(50);
 /// An idle position must move too, because the source trims its history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -89,15 +89,18 @@ async fn follow<'a>(mirror: &'a Mirror, writer: &mut Writer<'a>) -> Result<Infal
 
 impl Follower<'_, '_> {
     async fn run(&mut self) -> Result<Infallible, Failure> {
-        let mut saved_at = Instant::now();
+        let (mut saved_at, mut took) = (Instant::now(), Duration::ZERO);
         loop {
             let is_sweeping = self.writer.marker.is_listed && self.writer.marker.is_copying();
             self.request_progress();
-            let as_of = self.collect(if is_sweeping { ROUND / 10 } else { ROUND }).await?;
+            let is_busy = is_sweeping || took >= ROUND;
+            let as_of = self.collect(if is_busy { ROUND / 10 } else { ROUND }).await?;
+            let collected_at = Instant::now();
             if !self.writer.is_empty() || saved_at.elapsed() >= SAVE_INTERVAL {
                 self.writer.commit(Some(&self.watcher.position())).await?;
                 saved_at = Instant::now();
             }
+            took = collected_at.elapsed();
             if as_of.is_some() {
                 self.mirror.status.send_modify(|status| status.as_of = as_of);
             }
