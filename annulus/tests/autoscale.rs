@@ -226,5 +226,8 @@ async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     signal(&autoscaler.child, Signal::TERM);
     assert!(autoscaler.child.wait().await.unwrap().success());
     assert_eq!(dev.client.get("annulus/{autoscale}/lock").await.unwrap().value, None);
+
+    let mut advisor = dev.autoscaler("min-nodes = 1\nmax-nodes = 4", None);
+    advisor.until("hold", "a scale-in is impossible: each group needs 3 nodes").await;
     dev.stop().await;
 }

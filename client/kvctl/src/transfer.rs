@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use annulus_client::Error;
-use annulus_text::units::human_bytes;
+use annulus_text::units::{counted, human_bytes};
 use annulus_transfer::backup::{self, BackupId, Contents, Dest, Summary};
 use annulus_transfer::{Connection, CopyError};
 use clap::Args;
@@ -90,7 +90,7 @@ pub fn lines(label: &str, messages: impl IntoIterator<Item = String>) -> String 
 }
 
 pub fn keys_text(keys: u64) -> String {
-    format!("{keys} key{}", if keys == 1 { "" } else { "s" })
+    counted(keys, "key")
 }
 
 /// The result of an import or export.

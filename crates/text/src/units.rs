@@ -93,6 +93,12 @@ impl fmt::Display for ByteSize {
     }
 }
 
+/// A count with its noun: `1 key`, `2 keys`.
+#[must_use]
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Formats a human-readable size, rounded to one decimal place: `1.5 KiB`.
 #[must_use]
 pub fn human_bytes(bytes: u64) -> String {

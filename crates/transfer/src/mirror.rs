@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision};
 use annulus_runtime::{BootTime, Clock};
+use annulus_text::units::counted;
 use bytes::Bytes;
 use tokio::sync::watch;
 
@@ -153,7 +154,9 @@ impl Mirror {
                 0 => (fresh, Revision(0)),
                 keys => {
                     return Err(refusal(format!(
-                        "it has {keys} keys with this prefix; to replace them, run this once with --reset"
+                        "it has {} with this prefix, which the copy would replace; to allow that, run this once with \
+                         --reset",
+                        counted(keys, "key")
                     )));
                 }
             },

@@ -53,9 +53,12 @@ pub fn key(prefix: &[u8]) -> Bytes {
     [MARKERS, prefix].concat().into()
 }
 
-/// The marker's key, for messages.
+/// The marker's key, as an argument of `kvctl delete`.
 pub fn name(prefix: &[u8]) -> String {
-    format!("'{}'", key(prefix).escape_ascii())
+    match str::from_utf8(&key(prefix)) {
+        Ok(text) if !text.contains(|it: char| it.is_control() || it == '\'') => format!("'{text}'"),
+        _ => format!("--hex {}", hex::encode(key(prefix))),
+    }
 }
 
 /// Whether a key is neither copied from the source nor changed in the target.
@@ -75,7 +78,7 @@ pub fn check_prefix(prefix: &[u8]) -> Result<(), Error> {
 }
 
 pub fn refusal(why: impl ToString) -> Failure {
-    at_target(Error::bad_request("to", why.to_string()))
+    at_target(Error::bad_request("target", why.to_string()))
 }
 
 /// The mirrors that write to keys under `prefix` in the cluster, each with its own prefix and its marker's version.
@@ -95,4 +98,17 @@ pub async fn overlapping(
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_can_be_pasted_into_a_shell() {
+        assert_eq!(name("größe/$x".as_bytes()), "'annulus/{mirror}/größe/$x'");
+        for (prefix, digits) in [(b"\xff", "ff"), (b"'", "27"), (b"\n", "0a")] {
+            assert_eq!(name(prefix), format!("--hex {}{digits}", hex::encode(MARKERS)));
+        }
+    }
 }

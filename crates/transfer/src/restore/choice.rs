@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use annulus_client::Error;
+use annulus_text::units::counted;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::backup::catalog;
@@ -56,10 +57,6 @@ impl Candidate {
 
 pub fn keys_text(keys: u64) -> String {
     counted(keys, "key")
-}
-
-pub fn counted(count: u64, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// The backups before the latest one.

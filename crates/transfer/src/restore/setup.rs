@@ -11,11 +11,10 @@ use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Clock;
 use annulus_text::table::commas;
-use annulus_text::units::ByteSize;
+use annulus_text::units::{ByteSize, counted};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::access::{self, Stages};
-use super::choice::counted;
 use super::job::Job;
 use super::pace::retry;
 use crate::backup::configuration::{Configuration, Policy, Settings, read_policy};

@@ -137,6 +137,13 @@ impl<'a> Driver<'a> {
             None => Step::plan(&view, target, self.by_ordinal),
         };
         let step = planned.inspect_err(|why| reason = format!("{why} ({reason})")).ok();
+        // This would otherwise show only at the end of the window.
+        if target == nodes
+            && nodes > self.policy.min_nodes
+            && let Err(why) = Step::plan(&view, nodes - 1, self.by_ordinal)
+        {
+            reason += &format!("; a scale-in is impossible: {why}");
+        }
         let step = step.filter(|step| step.target != nodes);
         let (action, next) = match &step {
             Some(step) if step.leaving.is_empty() => ("scale-out", step.target),

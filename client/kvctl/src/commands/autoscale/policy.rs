@@ -65,7 +65,8 @@ impl Default for Policy {
 }
 
 fn duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
-    let text = String::deserialize(input)?;
+    let text = String::deserialize(input)
+        .map_err(|_| D::Error::custom("expected a duration in quotes, such as \"15s\""))?;
     let span = parse_duration(&text).map_err(D::Error::custom)?;
     if !(Duration::from_secs(1)..=MAX_DURATION).contains(&span) {
         return Err(D::Error::custom(format!("must be from 1s to 24h, got {text}")));
@@ -74,7 +75,7 @@ fn duration<'de, D: Deserializer<'de>>(input: D) -> Result<Duration, D::Error> {
 }
 
 fn time_of_day<'de, D: Deserializer<'de>>(input: D) -> Result<u32, D::Error> {
-    let text = String::deserialize(input)?;
+    let text = String::deserialize(input).unwrap_or_default();
     let below = |digits: &str, limit: u32| {
         let is_plain = digits.len() == 2 && !digits.starts_with('+');
         digits.parse::<u32>().ok().filter(|number| is_plain && *number < limit)
@@ -176,6 +177,8 @@ mod tests {
             ("connections = 0", "connections must be from 1"),
             ("scale-in-step = 0", "scale-in-step must be from 1"),
             ("interval = \"15\"", "missing unit"),
+            ("interval = 15", "such as \"15s\""),
+            ("[[schedule]]\nfrom = 08:00:00", "from \"00:00\" to"),
             ("interval = \"2m\"", "must not exceed scale-out-window"),
             ("scale-in-window = \"2d\"", "from 1s to 24h"),
             (&period("24:00", 5), "line 3"),

@@ -12,6 +12,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use annulus_text::units::counted;
+
 use super::policy::Policy;
 
 const SCALE_IN_SHARE: f64 = 0.8;
@@ -86,6 +88,7 @@ impl Scaler {
         let fewer = window(policy.scale_in_window).map(|it| it.kept).max();
         let [out_span, in_span] =
             [policy.scale_out_window, policy.scale_in_window].map(humantime::format_duration);
+        let count = |nodes: u32| counted(nodes.into(), "node");
         let (target, verdict) = match (more, fewer) {
             (Some(more), _) if more > nodes => (
                 more.min(nodes + policy.scale_out_step),
@@ -93,10 +96,10 @@ impl Scaler {
             ),
             (_, Some(fewer)) if fewer < nodes => (
                 fewer.max(nodes.saturating_sub(policy.scale_in_step)),
-                format!("{fewer} nodes were enough for {in_span}"),
+                format!("{} would have been enough for {in_span}", count(fewer)),
             ),
             _ if needed > nodes => (nodes, format!("{needed} nodes if this lasts for {out_span}")),
-            _ if kept < nodes => (nodes, format!("{kept} nodes if this lasts for {in_span}")),
+            _ if kept < nodes => (nodes, format!("{} if this lasts for {in_span}", count(kept))),
             _ => (nodes, "no change".to_owned()),
         };
         Decision { target, reason: format!("{verdict}; {facts}") }
@@ -131,7 +134,8 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
         facts.push(format!("{name} {mean:.0}{unit} (target {target}{unit})"));
     }
     if needed > policy.max_nodes || nodes > policy.max_nodes {
-        facts.push(format!("the load needs {needed} nodes and max-nodes is {}", policy.max_nodes));
+        let needed = counted(needed.into(), "node");
+        facts.push(format!("the load needs {needed} and max-nodes is {}", policy.max_nodes));
     } else if kept == floor {
         let source = if scheduled.is_some() { "the scheduled minimum" } else { "min-nodes" };
         facts.push(format!("{source} is {floor}"));
