@@ -377,9 +377,10 @@ groups:
           )))
         labels: { objective: latency }
 
-      # Dead nodes count no requests, so this objective counts time. Pending alerts count too.
+      # Dead nodes count no requests, so this objective counts time. Pending alerts count too. It covers the same
+      # clusters as AnnulusClusterDown, so that one which the alert has forgotten does not count as up.
       - record: annulus:objective_events
-        expr: group by (cluster, namespace, job) (last_over_time(annulus_node_info[1d]))
+        expr: group by (cluster, namespace, job) (annulus:up or last_over_time(annulus_node_info[1h]))
         labels: { objective: uptime }
 
       - record: annulus:objective_misses
@@ -477,6 +478,7 @@ groups:
           last_over_time(annulus_mirror_lag_seconds[2m]) > 60 unless (
             last_over_time(annulus_mirror_lag_seconds[2m]) == +Inf and last_over_time(annulus_mirror_copying[2m]) == 1
             unless max_over_time(annulus_mirror_copying[10m] offset 1h) == 1
+            unless min_over_time(annulus_mirror_lag_seconds[2h]) < +Inf
           )
         for: 5m
         labels: { severity: warning }

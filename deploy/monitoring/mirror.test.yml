@@ -110,6 +110,18 @@ tests:
               summary: The mirror m cannot prove any bound on its lag.
               runbook: docs/operations/alerts.md#annulusmirrorlagging
 
+  - name: a mirror restarts into a resynchronisation
+    interval: 1m
+    input_series:
+      - series: annulus_mirror_lag_seconds{job="annulus-mirror", instance="m"}
+        values: 0.1x9 Inf+0x10
+      - series: annulus_mirror_copying{job="annulus-mirror", instance="m"}
+        values: 0x9 1x10
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="AnnulusMirrorLagging", alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{ labels: "{}", value: 1 }]
+
   - name: a mirror keeps restarting
     interval: 1m
     input_series:

@@ -164,3 +164,16 @@ tests:
       - expr: absent(round(max(annulus:burn_rate{objective="uptime", window="6h"})) == 200)
         eval_time: 99m
         exp_samples: []
+
+  - name: a cluster without targets never counts as up
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x9 stale
+      - series: annulus_node_info{job="annulus", instance="a", node="1"}
+        values: 1x9 stale
+    promql_expr_test:
+      - expr: count(annulus:objective_misses{objective="uptime"} == 1)
+        eval_time: 1h
+        exp_samples: [{ labels: "{}", value: 1 }]
+      - { expr: 'annulus:objective_misses{objective="uptime"} == 0', eval_time: 2h, exp_samples: [] }
