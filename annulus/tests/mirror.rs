@@ -239,7 +239,7 @@ async fn refuses_itself_loops_and_overlaps() {
     let before = a.versions("").await;
     for options in ["--prefix p/", "--prefix p/1 --reset", "--reset"] {
         b.run_mirror(&a, options).await.assert(2, "a loop");
-        c.run_mirror(&a, options).await.assert(2, "a loop");
+        c.run_mirror(&a, options).await.assert(2, "'annulus/{mirror}/p/' there (at the source");
     }
     assert_eq!(a.versions("").await, before);
     for options in ["--prefix p/new", "--prefix p --reset"] {

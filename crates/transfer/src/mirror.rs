@@ -13,13 +13,16 @@ mod follow;
 mod marker;
 mod writer;
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision};
 use annulus_runtime::{BootTime, Clock};
 use annulus_text::units::counted;
+use annulus_types::token_of;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
@@ -109,6 +112,7 @@ impl Mirror {
     /// Lets the next run replace the target's keys, and stops a running mirror. Returns the number of those keys.
     pub async fn reset(&self) -> Result<u64, Failure> {
         let (fresh, _) = self.inspect().await?;
+        self.check_source_version().await?;
         let keys = self.target_keys().await?;
         self.target.put(marker::key(&self.prefix), fresh.encode()).await.map_err(at_target)?;
         Ok(keys)
@@ -135,6 +139,9 @@ impl Mirror {
 
     async fn attempt(&self, has_claimed: &mut bool) -> Result<Infallible, Failure> {
         let (fresh, stored) = self.inspect().await?;
+        if !*has_claimed {
+            self.check_source_version().await?;
+        }
         let key = marker::name(&self.prefix);
         let (marker, version) = match stored {
             None if *has_claimed => return Err(refusal(format!("its key {key} was deleted"))),
@@ -180,8 +187,6 @@ impl Mirror {
         if source == target {
             return Err(refusal("it is the source cluster itself; name another one"));
         }
-        // This needs the state machine version from which watches report leases.
-        self.source.txn_get([marker::key(&self.prefix)]).await.map_err(at_source)?;
         self.trace_upstream(source.clone(), &target).await?;
         let mut stored = None;
         for (prefix, marker, version) in
@@ -199,6 +204,18 @@ impl Mirror {
         Ok((Marker { source, target, upstream, owner: self.id, ..Marker::default() }, stored))
     }
 
+    /// Watches report leases from the same state machine version that has atomic reads, and groups reach it one by one.
+    /// A read in each group needs no grant beyond the prefix.
+    async fn check_source_version(&self) -> Result<(), Failure> {
+        let routes = self.source.routes().await.map_err(at_source)?;
+        let key = |n: usize| Bytes::from([&self.prefix[..], n.to_string().as_bytes()].concat());
+        let in_group = |key: Bytes| Some((routes.shard_of(token_of(&key))?.group, key));
+        let keys = (0..32 * routes.shards.len()).map(key).filter_map(in_group);
+        let read = |key| self.source.txn_get([key]).into_future();
+        let reads = BTreeMap::from_iter(keys).into_values().map(read);
+        try_join_all(reads).await.map(drop).map_err(at_source)
+    }
+
     async fn trace_upstream(&self, source: String, target: &str) -> Result<(), Failure> {
         let mut all = vec![source.clone()];
         for (prefix, marker, _) in
@@ -208,11 +225,11 @@ impl Mirror {
                 continue;
             }
             if marker.upstream.iter().any(|cluster| cluster == target) {
-                return Err(refusal(format!(
-                    "the source is a mirror of it, so this would be a loop; to end that mirror, delete the key {} in \
-                     the source",
+                let why = format!(
+                    "it is a mirror of the target, so this would be a loop; to end that mirror, delete the key {} there",
                     marker::name(&prefix)
-                )));
+                );
+                return Err(at_source(Error::bad_request("source", why)));
             }
             all.extend(marker.upstream);
         }
