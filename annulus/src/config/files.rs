@@ -128,6 +128,7 @@ mod tests {
             ("birth", "birth is corrupt", false),
             ("adoption", "adoption is corrupt", false),
             ("last-backup", "last-backup is corrupt", false),
+            ("size-history", "size-history is corrupt", false),
             ("routes", "routes is corrupt", false),
             ("peers", "peers is corrupt", false),
         ] {

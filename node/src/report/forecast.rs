@@ -17,7 +17,7 @@ use crate::data_dir::records;
 use crate::space;
 
 /// Holds a `SizeHistory`.
-const FILE: &str = "size-history";
+pub(crate) const FILE: &str = "size-history";
 /// How often the node checks whether a sample is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -61,6 +61,11 @@ impl Forecaster {
         let (local, mut history) = (&self.status.local, self.history.lock().clone());
         if !self.disk_use().is_some_and(|disk| record_sizes(&mut history, status, &disk, now_ms)) {
             return;
+        }
+        if history.samples.len() == 1 && self.history.lock().samples.len() > 1 {
+            tracing::warn!(
+                "the disk forecast starts again, because its history is more than a week from the clock"
+            );
         }
         if let Err(error) =
             records::write(&*local.env.disk, &local.options.data_dir, FILE, &history)
