@@ -81,7 +81,9 @@ fn time_of_day<'de, D: Deserializer<'de>>(input: D) -> Result<u32, D::Error> {
         digits.parse::<u32>().ok().filter(|number| is_plain && *number < limit)
     };
     let minute = text.split_once(':').and_then(|(h, m)| Some(below(h, 24)? * 60 + below(m, 60)?));
-    minute.ok_or_else(|| D::Error::custom("expected a UTC time from \"00:00\" to \"23:59\""))
+    minute.ok_or_else(|| {
+        D::Error::custom("expected a UTC time as \"HH:MM\", from \"00:00\" to \"23:59\"")
+    })
 }
 
 fn within(field: &str, value: u32, range: RangeInclusive<u32>) -> Result<(), String> {
@@ -99,7 +101,8 @@ impl Policy {
             let start = error.span().map_or(0, |span| span.start);
             let index = text.bytes().take(start).filter(|byte| *byte == b'\n').count();
             let line: String = text.lines().nth(index).unwrap_or("").chars().take(60).collect();
-            format!("line {} ({line:?}): {}", index + 1, error.message())
+            let message = error.message().replace("expected u32", "expected a whole number");
+            format!("line {} ({line:?}): {message}", index + 1)
         })?;
         policy.check()?;
         Ok(policy)
@@ -172,7 +175,7 @@ mod tests {
             ("cpu = 5", "line 2 (\"cpu = 5\"): unknown field `cpu`"),
             ("min-nodes = 10", "max-nodes must be from 10 to 1000, got 9"),
             ("min-nodes = -1", "min-nodes = -1"),
-            ("cpu-percent = 0.7", "cpu-percent = 0.7"),
+            ("cpu-percent = 0.7", "expected a whole number"),
             ("disk-percent = 95", "disk-percent must be from 1 to 90"),
             ("connections = 0", "connections must be from 1"),
             ("scale-in-step = 0", "scale-in-step must be from 1"),

@@ -88,7 +88,7 @@ impl Step {
         settled.unwrap_or_else(|| match &view.obstacle {
             Some(obstacle) => Action::Wait(obstacle.clone()),
             None if self.phase < Phase::Called || may_repeat => Action::CallHook,
-            None => Action::Wait("the hook has not taken effect yet, and will be repeated".into()),
+            None => Action::Wait("the hook has until hook-timeout to take effect".into()),
         })
     }
 
