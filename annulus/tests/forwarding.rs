@@ -360,6 +360,11 @@ async fn stage_times_are_returned_on_every_way_in() {
         client.multi_get([key()]).await.unwrap();
         let missing: Vec<_> = explainer.take().iter().map(|call| call.missing).collect();
         assert_eq!(missing, [None, None]);
+
+        let lease = client.lease(READY).await.unwrap();
+        assert!(!explainer.take().is_empty());
+        lease.revoke().await.unwrap();
+        assert_eq!(explainer.take(), [], "the lease has kept the explainer");
     }
 
     let printed = kvctl(&cluster, "get {t} --explain").await.json();

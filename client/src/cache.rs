@@ -45,7 +45,7 @@ impl Client {
     /// ```
     pub fn cache(&self, prefix: impl Into<Bytes>) -> CacheBuilder {
         CacheBuilder {
-            client: self.clone(),
+            client: self.without_probes(),
             prefix: prefix.into(),
             max_bytes: DEFAULT_MAX_BYTES,
             max_age: DEFAULT_MAX_AGE,

@@ -130,6 +130,7 @@ impl Observation {
         let Some(explainer) = &self.probes.explainer else { return };
         let (Attempt { number, sent_us, reported }, now_us) =
             (*self.last.lock(), self.clock.monotonic_us());
+        let sent_us = if number == 0 { now_us } else { sent_us };
         let stage = |name, node, us| Stage { name, node, took: Duration::from_micros(us) };
         let at_nodes = || reported.iter().flat_map(v1::Explanation::stages);
         let nodes_us = at_nodes().map(|(_, _, us)| u64::from(us)).sum();

@@ -1,6 +1,7 @@
 //! `--explain`: adds the stage times of a command's requests to its output.
 
 use annulus_client::{Error, Explanation};
+use annulus_text::units::counted;
 use serde::Serialize;
 
 use crate::cli::Action;
@@ -100,10 +101,10 @@ fn table(call: &CallView) -> String {
         ],
     );
     let CallView { operation, took_us, attempts, missing, .. } = call;
-    let plural = if *attempts == 1 { "" } else { "s" };
+    let attempts = counted((*attempts).into(), "attempt");
     let note = missing.map(|why| format!("the executing node's stages are missing: {why}\n"));
     let (took, note) = (millis(*took_us), note.unwrap_or_default());
-    format!("\n{operation} took {took} in {attempts} attempt{plural}\n{stages}{note}")
+    format!("\n{operation} took {took} in {attempts}\n{stages}{note}")
 }
 
 fn millis(us: u128) -> String {

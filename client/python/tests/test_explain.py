@@ -1,8 +1,10 @@
 """Stage times and trace context."""
 
 import asyncio
+import contextvars
 
 import pytest
+from annulus._explain import BLOCK
 from annulus._pipeline import Pipeline
 from annulus._runtime import Threads, now
 from cluster import Cluster, Forward, Proxy
@@ -95,3 +97,16 @@ def test_invalid_traceparent_is_rejected() -> None:
     for text in ["", f"{TRACEPARENT}\n", TRACEPARENT.upper(), TRACEPARENT.replace("b7ad6b7169203331", "0" * 16)]:
         with pytest.raises(annulus.BadRequest, match="traceparent"), annulus.trace(text):
             pass
+
+
+def test_block_does_not_keep_the_ended_blocks_of_other_tasks() -> None:
+    with annulus.trace(None):
+        inherited = contextvars.copy_context()
+
+    def outer_block() -> object:
+        with annulus.trace(TRACEPARENT):
+            block = BLOCK.get()
+            assert block is not None
+            return block.outer
+
+    assert inherited.run(outer_block) is None

@@ -36,17 +36,6 @@ impl Client {
         channels: &Arc<Channels>,
         header: Header,
         deadline: Option<Duration>,
-        send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
-    ) -> Result<(R, String), Error> {
-        self.observe_at_endpoint(channels, header, deadline, None, send).await
-    }
-
-    /// Like [`Client::read_at_endpoint`], and reports each attempt to `observation`.
-    pub(crate) async fn observe_at_endpoint<R>(
-        &self,
-        channels: &Arc<Channels>,
-        header: Header,
-        deadline: Option<Duration>,
         observation: Option<&Observation>,
         send: impl Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<R>,
     ) -> Result<(R, String), Error> {

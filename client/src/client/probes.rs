@@ -38,6 +38,11 @@ impl Client {
         Ok(self.with_probes(|probes| probes.trace = Some(trace)))
     }
 
+    /// A handle for background work, which outlives the request that is being explained or traced.
+    pub(crate) fn without_probes(&self) -> Self {
+        Self { probes: None, ..self.clone() }
+    }
+
     fn with_probes(&self, change: impl FnOnce(&mut Probes)) -> Self {
         let mut probes = self.probes.clone().unwrap_or_default();
         change(Arc::make_mut(&mut probes));

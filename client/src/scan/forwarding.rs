@@ -25,7 +25,7 @@ impl Source {
         let header = Header { consistency, session, strict: *strict, ..Header::default() };
         let (channels, observation) = (client.channels(), client.observation(operation));
         let observed = observation.as_deref();
-        let read = client.observe_at_endpoint(channels, header, *deadline, observed, send).await;
+        let read = client.read_at_endpoint(channels, header, *deadline, observed, send).await;
         if let Some(observation) = observed {
             if let Ok((reply, _)) = &read {
                 observation.receive(receipts(reply).first());

@@ -151,7 +151,7 @@ impl Subscription {
             })
         };
         let opened =
-            self.client.read_at_endpoint(&self.channels, Header::default(), deadline, send);
+            self.client.read_at_endpoint(&self.channels, Header::default(), deadline, None, send);
         let ((first, replies), addr) = Box::pin(opened).await?;
         (self.request.position, self.request.initial) = (first.position.clone(), false);
         Ok((first, (replies, addr)))

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::metrics::Timer;
 
 /// The most that an explanation adds to an encoded reply.
-pub(super) const MAX_BYTES: u32 = 64;
+pub(super) const MAX_BYTES: usize = 64;
 
 pub(super) fn stage_us(took: Duration) -> u32 {
     u32::try_from(took.as_micros()).unwrap_or(u32::MAX).max(1)

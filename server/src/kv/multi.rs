@@ -299,8 +299,10 @@ pub(super) fn reply_within(
     request: &v1::MultiGetRequest,
     table: Option<&RoutingTable>,
 ) -> v1::MultiGetReply {
+    let explains = request.header.as_ref().is_some_and(|header| header.explain);
+    let reserved = if explains { super::explain::MAX_BYTES } else { 0 };
     let excess_of = |items: &Items| {
-        let size = || v1::MultiGetReply::from(items.clone()).encoded_len();
+        let size = || v1::MultiGetReply::from(items.clone()).encoded_len() + reserved;
         let max = request.max_reply_bytes as usize;
         let excess = if max == 0 { 0 } else { size().saturating_sub(max) };
         // Only the values of several nodes together can exceed this.

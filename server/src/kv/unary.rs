@@ -100,10 +100,7 @@ impl KvService {
         &self,
         request: Request<v1::MultiGetRequest>,
     ) -> Result<Response<v1::MultiGetReply>, Status> {
-        let (rpc, mut request) = self.start(request);
-        if rpc.timer.explains && request.max_reply_bytes > explain::MAX_BYTES {
-            request.max_reply_bytes -= explain::MAX_BYTES;
-        }
+        let (rpc, request) = self.start(request);
         let charge = rpc.budget.charge();
         let attempt = || async {
             let context = Context::new(request.header(), &rpc.sender, rpc.deadline)?;

@@ -90,7 +90,11 @@ BLOCK: ContextVar[Block | None] = ContextVar("annulus", default=None)
 
 @contextmanager
 def _block(explainer: Explainer | None, traceparent: str) -> Iterator[None]:
-    block = Block(BLOCK.get(), explainer, traceparent)
+    outer = BLOCK.get()
+    # Tasks inherit blocks, so a chain of tasks would otherwise keep all of them alive.
+    while outer and not outer.is_open:
+        outer = outer.outer
+    block = Block(outer, explainer, traceparent)
     BLOCK.set(block)
     try:
         yield
@@ -109,12 +113,13 @@ def explain() -> Iterator[Explainer]:
 
 
 @contextmanager
-def trace(traceparent: str) -> Iterator[None]:
-    """Makes the key-value requests within the block children of the span in a W3C `traceparent`."""
-    if not re.fullmatch(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}", traceparent):
+def trace(traceparent: str | None) -> Iterator[None]:
+    """Makes the key-value requests within the block children of the span in a W3C `traceparent`, if there is one."""
+    pattern = r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}"
+    if traceparent is not None and not re.fullmatch(pattern, traceparent):
         form = "00-TRACE-SPAN-FLAGS with 32, 16 and 2 lowercase hexadecimal digits, and ids above zero"
         raise invalid("traceparent", f"must be {form}")
-    with _block(None, traceparent):
+    with _block(None, traceparent or ""):
         yield
 
 

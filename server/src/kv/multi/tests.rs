@@ -106,6 +106,20 @@ fn full_reply_cuts_a_tag_only_if_it_does_not_fit_by_itself() {
 }
 
 #[test]
+fn explained_reply_leaves_room_for_its_stage_times() {
+    let reply = |explain, max_reply_bytes| {
+        let mut builder = ItemsBuilder::new(2);
+        builder.add_values(&[0, 1], shard_values(0, vec![Some(&*"x".repeat(1_000).leak()); 2]));
+        let header = Some(v1::RequestHeader { explain, ..Default::default() });
+        let keys = vec!["a".into(), "b".into()];
+        reply_within(builder.0, &v1::MultiGetRequest { header, keys, max_reply_bytes }, None)
+    };
+    let full = reply(false, 0).encoded_len();
+    assert_eq!(reply(false, full as u32).encoded_len(), full);
+    assert!(reply(true, full as u32).encoded_len() + crate::kv::explain::MAX_BYTES <= full);
+}
+
+#[test]
 fn tag_whose_values_fit_stays_whole_unless_that_exceeds_a_strict_limit() {
     for (max_reply_bytes, value_bytes, expected) in [(4_096, 10, 2), (2 << 20, 1 << 20, 1)] {
         let others = (0..500).map(|n| format!("k{n}").into());

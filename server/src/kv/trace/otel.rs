@@ -47,8 +47,9 @@ impl TraceParent {
         Self(TRACER.get().map(|tracer| {
             let header =
                 |name: &str| Some((name.to_owned(), metadata.get(name)?.to_str().ok()?.to_owned()));
-            let headers: HashMap<_, _> =
-                ["traceparent", "tracestate"].into_iter().filter_map(header).collect();
+            // The propagator accepts ids that are too short or signed.
+            let parent = header("traceparent").filter(|it| it.1.parse::<TraceContext>().is_ok());
+            let headers: HashMap<_, _> = parent.into_iter().chain(header("tracestate")).collect();
             let parent =
                 TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);
             Box::new(Traced { tracer, parent, early: Mutex::new(None) })
