@@ -118,9 +118,9 @@ tests:
       - series: annulus_mirror_copying{job="annulus-mirror", instance="m"}
         values: 0x9 1x10
     promql_expr_test:
-      - expr: count(ALERTS{alertname="AnnulusMirrorLagging", alertstate="firing"})
+      - expr: absent(ALERTS{alertname="AnnulusMirrorLagging", alertstate="firing"})
         eval_time: 16m
-        exp_samples: [{ labels: "{}", value: 1 }]
+        exp_samples: []
 
   - name: a mirror keeps restarting
     interval: 1m

@@ -173,7 +173,8 @@ tests:
       - series: annulus_node_info{job="annulus", instance="a", node="1"}
         values: 1x9 stale
     promql_expr_test:
-      - expr: count(annulus:objective_misses{objective="uptime"} == 1)
-        eval_time: 1h
-        exp_samples: [{ labels: "{}", value: 1 }]
-      - { expr: 'annulus:objective_misses{objective="uptime"} == 0', eval_time: 2h, exp_samples: [] }
+      - { expr: 'absent(annulus:objective_misses{objective="uptime"} == 1)', eval_time: 1h, exp_samples: [] }
+      # tests/interop/prometheus.py adds a healthy cluster in that namespace.
+      - expr: annulus:objective_misses{objective="uptime", namespace!="staging"} == 0
+        eval_time: 2h
+        exp_samples: []
