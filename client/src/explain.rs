@@ -82,7 +82,7 @@ pub struct Stage {
     pub took: Duration,
 }
 
-/// What a handle of the client asks the nodes to report.
+/// The explainer and the trace context of a client handle.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Probes {
     pub(crate) explainer: Option<Explainer>,

@@ -64,7 +64,7 @@ impl Forecaster {
         }
         if history.samples.len() == 1 && self.history.lock().samples.len() > 1 {
             tracing::warn!(
-                "the disk forecast starts again, because its history is more than a week from the clock"
+                "the disk forecast starts again, because the clock has jumped or sampling paused for a week"
             );
         }
         if let Err(error) =

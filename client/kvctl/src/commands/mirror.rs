@@ -101,7 +101,7 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
             _ = signals.next() => Ok(Answer::default()),
         }
     };
-    // What it cannot release in time expires.
+    // Writers that are not closed in time expire.
     let _ = timeout(Duration::from_secs(1), target.close()).await;
     Ok(ended.unwrap_or_else(|Failure { side, cause, .. }| failed(context, args, side, *cause)))
 }

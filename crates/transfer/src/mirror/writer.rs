@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::marker::{self, Marker};
 use super::{Failure, Mirror, at_target};
 
-/// A position holds a key per shard during a copy. One that is longer than this is not saved.
+/// A longer position is not saved, so a restart repeats the copy. During a copy, a position holds a key per shard.
 const MAX_POSITION_BYTES: usize = VALUE_BYTES - 128 * 1024;
 const MAX_BYTES: usize = TXN_BYTES - VALUE_BYTES;
 const DEADLINE: Duration = Duration::from_secs(15);
