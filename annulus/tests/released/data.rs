@@ -5,7 +5,7 @@
 //! null if it was deleted. To pack one:
 //!
 //! ```text
-//! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd --ultra -22 --long=26
+//! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd -15 --long=26
 //! ```
 //!
 //! TTLs, leases and watch histories run on their group's clock, which stops with the cluster, so the date does not
@@ -13,16 +13,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufReader, Read as _, Seek as _, SeekFrom, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
 use annulus_harness::cluster::{Cluster, Layout};
-use annulus_harness::process::wait_until;
+use annulus_harness::process::{PortBlock, Process, wait_until};
 use ruzstd::decoding::StreamingDecoder;
 use serde_json::{Value, json};
 
-use crate::{library, output};
+use crate::{library, library_0_1_4, output};
 
 const LONG: Duration = Duration::from_secs(30);
 const NODES: u16 = 4;
@@ -32,7 +33,8 @@ const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
 const BLOCK: usize = 64 * 1024;
 
-/// Runs one cluster at a time: eight unoptimized nodes starve each other on two cores.
+/// Runs one cluster at a time: eight unoptimized nodes starve each other on two cores. The clusters share no ports or
+/// files, so tests in separate processes need no lock.
 pub static ONE_CLUSTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Unpacks an archive. Files keep their length and get holes where they are empty: a log and a journal are
@@ -141,16 +143,76 @@ async fn split_queue_watch_history_and_lease_of_0_1_3_survive() {
     wait_until("the leased key is deleted", LONG, is_deleted).await.unwrap();
 }
 
-/// The archive has a full backup and an incremental one. `want.json` describes the latter.
+/// Checks what 0.1.4 wrote with its new features: twenty accounts, a changed TTL and a Redis key.
+async fn check_data_of_0_1_4(cluster: &Cluster) {
+    const DAY_S: u64 = 86_400;
+
+    // Only an atomic read and another transaction show that no account is still locked.
+    let client = cluster.client().await.unwrap();
+    let keys = || (0..20).map(|number| format!("fix:account:{number}"));
+    let accounts = client.txn_get(keys()).deadline(LONG).await.unwrap();
+    let mut txn = client.txn().results();
+    for (key, found) in keys().zip(&accounts) {
+        let days = found.expires_in.map(|left| left.as_secs().div_ceil(DAY_S));
+        assert_eq!(days, (key == "fix:account:1").then_some(400), "TTL of {key}");
+        txn = txn.expect_version(key.clone(), found.version).incr(key, 100);
+    }
+    let sums = txn.deadline(LONG).await.unwrap().results;
+    let sums: Vec<i64> = sums.iter().filter_map(|result| result.value).collect();
+    assert_eq!(sums, Vec::from_iter(100..120));
+
+    let ports = PortBlock::reserve(1).unwrap();
+    let addr = format!("127.0.0.1:{}", ports.client(1));
+    let args = ["redis", "--listen", &addr, "--endpoints", &cluster.endpoints().join(",")];
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let _gateway = Process::spawn("redis", program, args, cluster.path()).unwrap();
+    let listens = || async { TcpStream::connect(&addr).is_ok() };
+    wait_until("the gateway listens", LONG, listens).await.unwrap();
+    let mut stream = TcpStream::connect(&addr).unwrap();
+    stream.set_read_timeout(Some(LONG)).unwrap();
+    stream.write_all(b"*2\r\n$3\r\nGET\r\n$3\r\nfix\r\n*1\r\n$4\r\nQUIT\r\n").unwrap();
+    let mut replies = String::new();
+    stream.read_to_string(&mut replies).unwrap();
+    assert_eq!(replies, "$6\r\nstring\r\n+OK\r\n");
+}
+
 #[tokio::test]
-async fn backup_of_0_1_3_restores() {
+async fn data_of_0_1_4_survive_and_its_program_works() {
     let _turn = ONE_CLUSTER.lock().await;
+    let cluster = open(include_bytes!("../../testdata/released/79e242a-killed.tar.zst")).await;
+    assert_eq!(result(&cluster, "upgrade status")["version"], 4);
+    check_data_of_0_1_4(&cluster).await;
+    assert_eq!(result(&cluster, "append fix:{q}/ next")["number"], 4);
+    let lease = result(&cluster, "lease inspect 6fc93a13-6cff98b4-5 --keys");
+    assert_eq!(lease["ttl_ms"], 86_400_000);
+    assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
+    Box::pin(library_0_1_4::program(cluster.endpoints())).await.unwrap();
+}
+
+/// Restores an archive with a full backup and an incremental one. `want.json` describes the latter.
+async fn restore(archive: &[u8]) -> Cluster {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     let cluster = Cluster::start(program, 3, "released-backup").await.unwrap();
-    unpack(include_bytes!("../../testdata/released/bf3bdd8-backup.tar.zst"), cluster.path());
+    unpack(archive, cluster.path());
     let restored = kvctl(&cluster, &["restore", cluster.path().join("backups").to_str().unwrap()]);
     assert!(restored.status.success(), "{restored:?}");
     compare(&cluster).await;
+    cluster
+}
+
+#[tokio::test]
+async fn backup_of_0_1_3_restores() {
+    let _turn = ONE_CLUSTER.lock().await;
+    restore(include_bytes!("../../testdata/released/bf3bdd8-backup.tar.zst")).await;
+}
+
+#[tokio::test]
+async fn compressed_backup_of_0_1_4_restores() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = restore(include_bytes!("../../testdata/released/79e242a-backup.tar.zst")).await;
+    let manifest = cluster.path().join("backups/000002-20261229T063816Z-b2d46880/manifest");
+    assert!(std::fs::read_to_string(manifest).unwrap().starts_with("annulus-backup 2 "));
+    check_data_of_0_1_4(&cluster).await;
 }
 
 #[tokio::test]

@@ -11,8 +11,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use annulus_client::{Client, NodeChange, NodeChangeKind, OpIdText, Revision};
-use annulus_harness::cluster::Cluster;
-use annulus_harness::process::wait_until;
+use annulus_harness::cluster::{Cluster, Layout};
+use annulus_harness::process::{Process, wait_until};
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
 use annulus_runtime::Env;
@@ -140,14 +140,106 @@ fn commands_of_0_1_3(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     ask("lease revoke", &lease);
 }
 
+#[expect(clippy::disallowed_methods, reason = "the folder of a test")]
+fn write_file(cluster: &Cluster, name: &str, text: &str) -> String {
+    let path = cluster.path().join(name);
+    std::fs::write(&path, text).unwrap();
+    path.display().to_string()
+}
+
+/// Runs the commands and flags that 0.1.4 added. They use the files of [`commands_of_0_1_3`].
+fn commands_of_0_1_4(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    const RECIPIENT: &str = "age1u8h9xz5zensqcznen532ez5c9wntw9ktpesqvf6hf5nmye30xgfq3w7dca";
+
+    let dir = cluster.path().display();
+    let incr = r#"{"op": "incr", "key": "out:txn", "by": 1, "max": 1}"#;
+    let txn = write_file(cluster, "txn.jsonl", incr);
+    for (name, words) in [
+        ("txn", format!("-f {txn} --results").as_str()),
+        // This time the sum is out of bounds.
+        ("txn", &format!("-f {txn}")),
+        ("expire", "out:txn 5m"),
+        ("get", "--atomic out:txn fix:count"),
+        ("persist", "out:txn"),
+        ("put", "out:txn 1 --explain"),
+        ("get", "out:txn --explain"),
+        ("import", &format!("{dir}/out.jsonl --if-absent")),
+        ("backup", &format!("{dir}/packed --compress --encrypt-to {RECIPIENT}")),
+        ("backup", &format!("{dir}/packed --compress --encrypt-to {RECIPIENT}")),
+        ("backup list", &format!("{dir}/packed")),
+        ("backup prune", &format!("{dir}/packed --keep 1 --dry-run")),
+        ("backup verify", &format!("{dir}/backups --all")),
+        ("restore", &format!("{dir}/backups --missing --dry-run")),
+    ] {
+        ask(cluster, lines, name, words);
+    }
+}
+
+/// Starts a command that runs until the result is dropped.
+fn spawn(cluster: &Cluster, name: &str, words: &str) -> Process {
+    let endpoints = cluster.endpoints().join(",");
+    let args = ["kvctl", "--endpoints", &endpoints, "--timeout", "30s", "-o", "json", name];
+    let args = args.into_iter().chain(words.split(' '));
+    Process::spawn(name, Path::new(env!("CARGO_BIN_EXE_annulus")), args, cluster.path()).unwrap()
+}
+
+/// Waits until a running command prints a document that has `field`, and notes that document.
+async fn follow(process: &Process, field: &str, lines: &mut BTreeSet<String>) {
+    let printed = || {
+        let log = std::fs::read_to_string(process.log()).unwrap();
+        let mut documents = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        documents.find(|document| !document[field].is_null())
+    };
+    let what = format!("kvctl {} prints {field}", process.name());
+    wait_until(&what, LONG, || async { printed().is_some() }).await.unwrap();
+    fields(&format!("kvctl {} ", process.name()), &printed().unwrap(), lines);
+}
+
+/// Runs the commands of 0.1.4 that do not end by themselves, or that inspect such a command.
+async fn lasting_commands_of_0_1_4(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let candidates = ["a", "b"].map(|value| spawn(cluster, "elect", &format!("out:lock {value}")));
+    wait_until("one candidate leads and the other waits", LONG, || async {
+        let status = kvctl(cluster, &["lock", "out:lock", "--status"]).stdout;
+        let status: Value = serde_json::from_slice(&status).unwrap_or_default();
+        status["holder"].is_object() && status["queue"][0].is_object()
+    })
+    .await
+    .unwrap();
+    let status = ask(cluster, lines, "lock", "out:lock --status");
+    let lease = status["holder"]["lease"].as_str().unwrap();
+    ask(cluster, lines, "lease list", "");
+    ask(cluster, lines, "lease inspect", &format!("{lease} --keys"));
+    ask(cluster, lines, "scan", "out:lock");
+    ask(cluster, lines, "unlock", "out:lock --yes");
+    drop(candidates);
+
+    let policy = write_file(cluster, "policy.toml", "max-nodes = 4\ninterval = \"1s\"\n");
+    follow(&spawn(cluster, "autoscale", &format!("--policy {policy}")), "target", lines).await;
+
+    let layout = Layout { nodes: 1, ..Layout::default() };
+    let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
+    let mut target = Cluster::prepare(program, "released-mirror", &layout).unwrap();
+    target.start_node(1).unwrap();
+    let client = target.client().await.unwrap();
+    let init = || async { client.init(1, 0, 1).await.is_ok() };
+    wait_until("the target is initialized", LONG, init).await.unwrap();
+    target.wait_ready().await.unwrap();
+    let words = format!("--to {} --prefix {{out}}", target.endpoint(1));
+    follow(&spawn(cluster, "mirror", &words), "lag_ms", lines).await;
+    ask(cluster, lines, "mirror", &format!("{words} --reset"));
+}
+
 /// Runs the commands that have more to report while nodes 1 and 4 are down.
 async fn commands_in_an_outage(cluster: &Cluster, lines: &mut BTreeSet<String>) {
     let can_recover =
         || async { kvctl(cluster, &["recover", "--lost", "1,4", "--dry-run"]).status.success() };
     wait_until("the manager misses both nodes", LONG, can_recover).await.unwrap();
-    for (name, words) in
-        [("recover", "--lost 1,4 --dry-run"), ("node can-stop", "2"), ("doctor", "")]
-    {
+    for (name, words) in [
+        ("recover", "--lost 1,4 --dry-run"),
+        ("node can-stop", "2"),
+        ("doctor", ""),
+        ("status", ""),
+    ] {
         ask(cluster, lines, name, words);
     }
 }
@@ -185,9 +277,8 @@ pub async fn check(cluster: &mut Cluster) {
     settle(cluster, &client).await;
     let op = applied(cluster, &client, "out:op").await;
     let folder = cluster.path().display().to_string();
-    let batch = format!("{folder}/batch.jsonl");
-    #[expect(clippy::disallowed_methods, reason = "the folder of a test")]
-    std::fs::write(&batch, r#"{"op": "put", "key": "out:3", "value": "1"}"#).unwrap();
+    let put = r#"{"op": "put", "key": "out:3", "value": "1"}"#;
+    let batch = write_file(cluster, "batch.jsonl", put);
 
     let mut lines = BTreeSet::new();
     let mut ask = |name: &str, words: &str| ask(cluster, &mut lines, name, words);
@@ -232,6 +323,8 @@ pub async fn check(cluster: &mut Cluster) {
     ask("explain group", &group.to_string());
     ask("moves cancel", &format!("{id} --dry-run"));
     commands_of_0_1_3(cluster, &mut lines);
+    commands_of_0_1_4(cluster, &mut lines);
+    Box::pin(lasting_commands_of_0_1_4(cluster, &mut lines)).await;
 
     wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {
@@ -244,12 +337,18 @@ pub async fn check(cluster: &mut Cluster) {
     KvClient::new(channel).get(v1::GetRequest::default()).await.unwrap_err();
     metrics(cluster, &mut lines);
 
+    // A stopped node guarantees a finding, but the first scrape need not wait for the assessment.
+    cluster.stop(4).await.unwrap();
+    let has_findings =
+        || async { http(&cluster.http(1), "metrics").contains("annulus_health_findings{") };
+    wait_until("node 1 exports a finding", LONG, has_findings).await.unwrap();
+    metrics(cluster, &mut lines);
+
     cluster.stop(1).await.unwrap();
     let data_dir = cluster.data_dir(1).display().to_string();
     let find = ["debug", "find", "fix:count", "-o", "json", "--data-dir", &data_dir];
     let found = Command::new(env!("CARGO_BIN_EXE_annulus")).args(find).output().unwrap();
     fields("annulus debug find ", &serde_json::from_slice(&found.stdout).unwrap(), &mut lines);
-    cluster.stop(4).await.unwrap();
     commands_in_an_outage(cluster, &mut lines).await;
     cluster.start_node(4).unwrap();
     start_with_tls(cluster).await;
