@@ -6,8 +6,8 @@
 //! and the result (`tour`, `report`, `text`).
 //!
 //! Invariants:
-//! - The exit code is 0 only if the tour finished and every check passed. If rebalancing is cut short, its check is
-//!   reported as skipped and is not counted.
+//! - The exit code is 0 only if the tour finished and every check passed. A check is skipped if its step ran out of
+//!   time or left nothing to check. The summary names it and the reason, and the demo fails.
 //! - The child processes are always stopped.
 //! - After a failure, or with `--keep`, the directory with data and logs is kept and its path is printed.
 //!
@@ -54,7 +54,8 @@ Examples:
   annulus demo
   annulus demo --from ~/photos --keep
 
-Imports up to 5,000 files or 64 MiB, skipping files over 1 MiB. Exits with 0 only if all checks pass.";
+Imports up to 5,000 files or 64 MiB, skipping files over 1 MiB.
+Exits with 1 if a check fails or is skipped, for example because the machine is too slow.";
 
 // No doc comment here: clap would use it as the help of the enclosing command.
 #[derive(Debug, Args)]

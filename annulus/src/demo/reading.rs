@@ -87,10 +87,14 @@ impl Tour<'_> {
         self.report.check("every file still matches byte for byte", &newest.problems);
         let table = client.routes().await?;
         let own_files = held_by(&table, node, files);
-        let own = read_back(self.env, client, &own_files, ReadMode::AnyFrom(node)).await;
-        self.print_result(ReadMode::AnyFrom(node), &own);
         let guarantee =
             format!("the files on node {node} match byte for byte when read from that node only");
+        if own_files.is_empty() {
+            self.report.skip(&guarantee, &format!("node {node} has no replica with a file"));
+            return Ok(false);
+        }
+        let own = read_back(self.env, client, &own_files, ReadMode::AnyFrom(node)).await;
+        self.print_result(ReadMode::AnyFrom(node), &own);
         self.report.check(&guarantee, &own.problems);
         Ok(newest.problems.is_empty() && own.problems.is_empty())
     }

@@ -1,6 +1,6 @@
 //! Prints the demo's progress, check results and final summary.
 //!
-//! All numbers are measured. A failed check stays failed, and a skipped check does not count as passed.
+//! All numbers are measured. A failed check stays failed, and a skipped check fails the demo too.
 
 use super::text::{counted, grouped};
 
@@ -11,6 +11,8 @@ const MAX_PROBLEMS_SHOWN: usize = 5;
 pub(super) struct Report {
     passed: u64,
     failed: u64,
+    /// Each skipped check with its reason.
+    skipped: Vec<String>,
     summary: Vec<(&'static str, String)>,
 }
 
@@ -47,14 +49,20 @@ impl Report {
         }
     }
 
+    /// Records that a guarantee could not be checked.
+    pub(super) fn skip(&mut self, guarantee: &str, reason: &str) {
+        println!("  SKIPPED {guarantee}\n          {reason}");
+        self.skipped.push(format!("{guarantee}: {reason}"));
+    }
+
     /// Adds a line to the summary.
     pub(super) fn add_summary(&mut self, what: &'static str, text: String) {
         self.summary.push((what, text));
     }
 
-    /// Whether at least one check ran and none failed.
+    /// Whether at least one check ran, and none failed or was skipped.
     pub(super) fn is_success(&self) -> bool {
-        self.failed == 0 && self.passed > 0
+        self.failed == 0 && self.skipped.is_empty() && self.passed > 0
     }
 
     pub(super) fn print_summary(&self) {
@@ -62,12 +70,22 @@ impl Report {
         for (what, text) in &self.summary {
             println!("  {what:<10} {text}");
         }
+        println!("  {:<10} {}", "checks", self.verdict());
+    }
+
+    /// Counts the checks, and lists the skipped ones on further lines.
+    pub(super) fn verdict(&self) -> String {
         let held = counted(self.passed, "check");
-        let verdict = match self.failed {
+        let counts = match self.failed {
             0 => format!("{held} passed, none failed"),
             failed => format!("{held} passed, {} FAILED", grouped(failed)),
         };
-        println!("  {:<10} {verdict}", "checks");
+        if self.skipped.is_empty() {
+            return counts;
+        }
+        let skipped = self.skipped.iter().map(|line| format!("\n  {:<10} {line}", "skipped"));
+        let count = grouped(self.skipped.len() as u64);
+        format!("{counts}, {count} SKIPPED{}", String::from_iter(skipped))
     }
 }
 

@@ -3,7 +3,8 @@
 //! After a failed check the tour continues where possible, because later steps may reveal the cause.
 //!
 //! The import and the join depend on the speed of the machine. Both have a time limit, so that the tour stays within
-//! two minutes. The join's limit shrinks if reads were slow. Anything that is cut short is reported.
+//! two minutes. The join's limit shrinks if reads were slow. A step that is cut short skips its check, which fails the
+//! demo.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -167,58 +168,8 @@ impl Tour<'_> {
             report.note(&line);
         }
         state.files.extend(load.left.iter().cloned());
-        self.report_join(id, &joined, &load);
+        report_join(self.report, id, &joined, &load);
         Ok(())
-    }
-
-    fn report_join(&mut self, id: u32, joined: &Joined, load: &Load) {
-        let Joined { up_us, moving_us, splits, moves, finished, rolled_back, bytes, timed_out } =
-            joined;
-        let cost = format!(
-            "{}, {} of {}, {} copied, in {}",
-            counted(*splits, "split"),
-            grouped(*finished),
-            counted(*moves, "move"),
-            human_bytes(*bytes),
-            seconds(*moving_us)
-        );
-        self.report.note(&format!("node {id} was up after {}; {cost}", seconds(*up_us)));
-        if *rolled_back > 0 {
-            let rolled_back = counted(*rolled_back, "move");
-            self.report.note(&format!("{rolled_back} rolled back and planned again"));
-        }
-        let found = if *splits == 0 { vec!["no group was split".to_owned()] } else { Vec::new() };
-        self.report.check(&format!("a group is split, so that node {id} can lead one"), &found);
-        let guarantee = format!("node {id} gets its share of replicas and home groups");
-        if *timed_out && *finished > 0 {
-            // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
-            self.report.note(&format!(
-                "CUT SHORT: out of time with {} left; balance check skipped, and rebalancing paused as with:",
-                counted(moves.saturating_sub(*finished), "move")
-            ));
-            self.report.command("rebalance pause --yes");
-        } else {
-            let none = format!("no move finished within {}", seconds(*moving_us));
-            let found = if *timed_out { vec![none] } else { Vec::new() };
-            self.report.check(&guarantee, &found);
-        }
-        let Load { writes, reads, write_us_max, read_us_max, problems, .. } = load;
-        let meanwhile = format!("{} and {}", counted(*writes, "write"), counted(*reads, "read"));
-        let longest = format!(
-            "slowest write {}, slowest read {}",
-            millis(*write_us_max),
-            millis(*read_us_max)
-        );
-        self.report.note(&format!("during the join: {meanwhile}; {longest}"));
-        let guarantee = "no write or read failed, and every read saw the preceding write";
-        self.report.check(guarantee, problems);
-        let suffix = if *timed_out { "; CUT SHORT" } else { "" };
-        self.report.add_summary("joined", format!("node {id}: {cost}{suffix}"));
-        let failed = match problems.len() as u64 {
-            0 => "none failed".to_owned(),
-            failed => format!("{} FAILED", grouped(failed)),
-        };
-        self.report.add_summary("load", format!("{meanwhile}, {failed}; {longest}"));
     }
 
     /// Returns the group whose leader was killed.
@@ -305,5 +256,80 @@ impl Tour<'_> {
         self.report.check(guarantee, &compared.problems);
         self.report.add_summary("verified", counts);
         Ok(())
+    }
+}
+
+fn report_join(report: &mut Report, id: u32, joined: &Joined, load: &Load) {
+    let Joined { up_us, moving_us, splits, moves, finished, rolled_back, bytes, timed_out } =
+        joined;
+    let cost = format!(
+        "{}, {} of {}, {} copied, in {}",
+        counted(*splits, "split"),
+        grouped(*finished),
+        counted(*moves, "move"),
+        human_bytes(*bytes),
+        seconds(*moving_us)
+    );
+    report.note(&format!("node {id} was up after {}; {cost}", seconds(*up_us)));
+    if *rolled_back > 0 {
+        let rolled_back = counted(*rolled_back, "move");
+        report.note(&format!("{rolled_back} rolled back and planned again"));
+    }
+    let found = if *splits == 0 { vec!["no group was split".to_owned()] } else { Vec::new() };
+    report.check(&format!("a group is split, so that node {id} can lead one"), &found);
+    let guarantee = format!("node {id} gets its share of replicas and home groups");
+    if *timed_out && *finished > 0 {
+        // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
+        let left = counted(moves.saturating_sub(*finished), "move");
+        report.skip(&guarantee, &format!("rebalancing ran out of time with {left} left"));
+        report.note("rebalancing is now paused, as with:");
+        report.command("rebalance pause --yes");
+    } else {
+        let none = format!("no move finished within {}", seconds(*moving_us));
+        let found = if *timed_out { vec![none] } else { Vec::new() };
+        report.check(&guarantee, &found);
+    }
+    let Load { writes, reads, write_us_max, read_us_max, problems, .. } = load;
+    let meanwhile = format!("{} and {}", counted(*writes, "write"), counted(*reads, "read"));
+    let longest =
+        format!("slowest write {}, slowest read {}", millis(*write_us_max), millis(*read_us_max));
+    report.note(&format!("during the join: {meanwhile}; {longest}"));
+    let guarantee = "no write or read failed, and every read saw the preceding write";
+    if *writes == 0 {
+        report.skip(guarantee, "nothing was written during the join");
+    } else {
+        report.check(guarantee, problems);
+    }
+    let suffix = if *timed_out { "; CUT SHORT" } else { "" };
+    report.add_summary("joined", format!("node {id}: {cost}{suffix}"));
+    let failed = match problems.len() as u64 {
+        0 => "none failed".to_owned(),
+        failed => format!("{} FAILED", grouped(failed)),
+    };
+    report.add_summary("load", format!("{meanwhile}, {failed}; {longest}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn skipped_check_of_the_join_fails_the_demo_and_is_named_with_its_reason() {
+        let run = |finished, writes| {
+            let timed_out = finished < 3;
+            let joined = Joined { splits: 1, moves: 3, finished, timed_out, ..Joined::default() };
+            let mut report = Report::default();
+            report_join(&mut report, 4, &joined, &Load { writes, ..Load::default() });
+            (report.is_success(), report.verdict())
+        };
+        assert_eq!(run(3, 1), (true, "3 checks passed, none failed".to_owned()));
+        let verdict = "2 checks passed, none failed, 1 SKIPPED\n  skipped    node 4 gets its share of \
+                       replicas and home groups: rebalancing ran out of time with 2 moves left";
+        assert_eq!(run(1, 1), (false, verdict.to_owned()));
+        let (is_success, verdict) = run(3, 0);
+        assert!(
+            !is_success && verdict.ends_with("nothing was written during the join"),
+            "{verdict}"
+        );
     }
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
 use super::files::Selection;
+use super::report::Report;
 use super::text::{counted, per_second, seconds};
 use super::tour::{Tour, TourState};
 use crate::cluster::Layout;
@@ -48,7 +49,9 @@ impl Tour<'_> {
         let began_us = self.env.clock.monotonic_us();
         let importing = Box::pin(import_files(self.cluster.layout(), root, list));
         state.files.clone_from(files);
-        if let Ok(result) = tokio::time::timeout(MAX_IMPORT_TIME, importing).await {
+        let imported = tokio::time::timeout(MAX_IMPORT_TIME, importing).await;
+        let is_complete = imported.is_ok();
+        if let Ok(result) = imported {
             result.map_err(with_advice).context("cannot import the files")?;
         } else {
             let keys = state.client.scan(KeyRange::all()).keys_only().stream();
@@ -68,8 +71,7 @@ impl Tour<'_> {
         self.report.command("count");
         let stored = state.session.count(KeyRange::all()).consistency(Consistency::Linearizable);
         let stored = stored.await?.count;
-        let problem = (stored < count).then(|| format!("found only {}", counted(stored, "key")));
-        self.report.check("the cluster has a key for every imported file", problem.as_slice());
+        check_import(self.report, is_complete, files.len() as u64, stored);
         Ok(())
     }
 
@@ -102,6 +104,19 @@ impl Tour<'_> {
             format!("{}, verified, in {}", counted(keys, "key"), seconds(us)),
         );
         Ok(())
+    }
+}
+
+/// Compares the number of keys with the number of files. An unfinished import does not say which files it wrote.
+fn check_import(report: &mut Report, is_complete: bool, files: u64, keys: u64) {
+    let guarantee = "the cluster has a key for every imported file";
+    if is_complete {
+        let problem = (keys < files).then(|| format!("found only {}", counted(keys, "key")));
+        report.check(guarantee, problem.as_slice());
+    } else {
+        let limit = MAX_IMPORT_TIME.as_secs();
+        let reason = format!("the import took over {limit} s; pass a smaller directory to --from");
+        report.skip(guarantee, &reason);
     }
 }
 
@@ -149,4 +164,19 @@ async fn verify_backup(path: &Path) -> anyhow::Result<Contents> {
     let contents = chain.summary().contents;
     backup::verify(&dest, chain, &Check::Records(Identities::default())).await?;
     Ok(contents)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unfinished_import_skips_its_check_and_fails_the_demo() {
+        let mut report = Report::default();
+        check_import(&mut report, true, 10, 10);
+        assert!(report.is_success());
+        check_import(&mut report, false, 10, 4);
+        assert!(!report.is_success());
+        assert!(report.verdict().contains("every imported file: the import took over 25 s"));
+    }
 }
