@@ -3,10 +3,10 @@
 //! # Why not openraft's lease
 //!
 //! openraft's *follower* side is sound: after accepting a leader's frame, a follower does not vote for another
-//! candidate for `timing.lease`. This is the *vote promise*. Its *leader* side is not sound: a late acknowledgement of
-//! an old append is credited with the send time of a newer request that never arrived, so lease reads, ReadIndex and
-//! metrics may claim a quorum that is long gone. This module therefore counts only heartbeats: the heartbeat client
-//! stamps each frame with its send time `t0`, and only the reply *to that frame* confirms (vote, follower, `t0`).
+//! candidate for `timing.lease`. This is the *vote promise*. Its *leader* side has no margin for clock drift, stops
+//! while a disk stalls, and is given late replies in place of newer ones (`transport::client::heartbeats`). This module
+//! therefore counts heartbeats itself: the heartbeat client stamps each frame with its send time `t0`, and only the
+//! reply *to that frame* confirms (vote, follower, `t0`).
 //!
 //! # Correctness
 //!
@@ -18,7 +18,8 @@
 //!
 //! A leadership transfer overrides promises, so this leader revokes its lease before it starts one. An earlier leader's
 //! transfer cannot elect its target, which lacks this leader's committed entry, and cannot end a confirmed promise (R1
-//! e, `replica::promises`).
+//! e, `replica::promises`). A promise does not bind a voter against this leader itself, whose lease ends when it saves
+//! the vote for its next campaign.
 //!
 //! # Invariants
 //!

@@ -2,8 +2,8 @@
 //!
 //! A membership is a log entry and takes effect when it is appended. Adding or removing a learner takes one entry.
 //! Changing voters takes two: a *joint* membership, in which old and new voters must both agree, then a *uniform* one.
-//! openraft writes the second when the first is committed. If the leader dies in between, the group stays joint, and
-//! keeps working, until the next change is requested.
+//! The second is proposed when the first is committed. If the leader dies in between, the group stays joint, and keeps
+//! working, until the next change is requested.
 //!
 //! A [`Change`] runs whichever of these steps are still needed:
 //!
@@ -45,12 +45,13 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, ReplicaId};
 use annulus_wal::Vote;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, PreconditionFailed, RaftError};
+use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, Precondition};
 use tokio::time::{sleep, timeout};
 
 use crate::group::Group;
 use crate::group::members::MembershipView;
-use crate::types::{LogId, MemberNode, Membership, StoredMembership, TypeConfig};
+use crate::types::{LogId, MemberNode, Membership, Payload, StoredMembership, TypeConfig};
 use crate::weaken::Weaken;
 
 #[cfg(test)]
@@ -187,9 +188,8 @@ impl Group {
         loop {
             let answered = self.check_voters_respond(vote, &members, &step).await;
             answered.map_err(|error| failed(steps, error))?;
-            let last = Precondition::LastMembershipLogId { last_membership_log_id: id };
-            let written = Box::pin(self.raft.change_membership_if(step, false, [last])).await;
-            let written = written.map_err(|error| failed(steps, self.change_error(error, id)))?;
+            let written = Box::pin(self.propose_step(id, &members, step)).await;
+            let written = written.map_err(|error| failed(steps, error))?;
             let Some(membership) = written.membership else {
                 return Err(Error::unknown(ErrorKind::OutcomeUnknown));
             };
@@ -209,6 +209,28 @@ impl Group {
         // The membership is applied here, so it is committed.
         let metrics = self.raft.metrics().borrow_watched().clone();
         Ok(MembershipView::new(id.as_ref(), true, &members, &metrics))
+    }
+
+    /// Proposes the entry for `step`, provided that the membership is still `now`, whose log id is `on`.
+    async fn propose_step(
+        &self,
+        on: Option<LogId>,
+        now: &Membership,
+        step: Step,
+    ) -> Result<ClientWriteResponse<TypeConfig>, Error> {
+        let last = [Precondition::LastMembershipLogId { last_membership_log_id: on }];
+        let written = match step {
+            // openraft would skip the joint membership for a single voter. The lease's safety argument and its model
+            // (R1 b) assume that there is one.
+            ChangeMembers::ReplaceAllVoters(goal) => {
+                let configs = now.get_joint_config().iter().cloned().chain([goal]).collect();
+                let nodes: BTreeMap<_, _> = now.nodes().map(|(id, node)| (*id, *node)).collect();
+                let joint = Membership::new(configs, nodes).expect("every new voter is a member");
+                self.raft.append_membership(joint, Payload::Blank, last).await
+            }
+            step => self.raft.change_membership_if(step, false, last).await,
+        };
+        written.map_err(|error| self.change_error(error, on))
     }
 
     /// On a leader, waits until a majority of the voters has a checkpoint that includes the last split.
@@ -317,7 +339,7 @@ impl Group {
     ) -> Error {
         let RaftError::APIError(error) = error else { return self.stopped() };
         match error {
-            // Leadership may have been lost before or after the joint membership was logged, so the outcome is unknown.
+            // The next leader may still commit or finish an earlier attempt, so the caller must read the membership.
             ClientWriteError::ForwardToLeader(_) => {
                 Error { may_have_applied: MayHaveApplied::Unknown, ..self.not_leader() }
             }
@@ -329,6 +351,9 @@ impl Group {
             ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
                 Error::not_ready("another membership change is in progress")
             }
+            ClientWriteError::ChangeMembershipError(
+                ChangeMembershipError::UncommittedLeaderLog(_),
+            ) => Error::not_ready("the leader has not committed an entry of its term yet"),
             ClientWriteError::ChangeMembershipError(error) => {
                 Error::bad_request("change", error.to_string())
             }

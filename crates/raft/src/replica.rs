@@ -3,6 +3,7 @@
 //! The replica's openraft adapters, peer clients and readers share it. It owns no tasks or files, and nothing in it is
 //! durable.
 
+mod appends;
 mod checkpoints;
 pub(crate) mod digest;
 pub(crate) mod disk_space;
@@ -26,6 +27,7 @@ use annulus_wal::{StreamId, Vote};
 
 use crate::lease::LeaderLease;
 use crate::metrics::traffic::{CatchUpBytes, Meter};
+use crate::replica::appends::Appends;
 use crate::replica::digest::Digests;
 use crate::replica::disk_space::ReplicaDiskLimits;
 use crate::replica::health::Health;
@@ -54,6 +56,7 @@ pub(crate) struct ReplicaState {
     pub(crate) promises: Promises,
     pub(crate) members: Members,
     pub(crate) progress: Progress,
+    pub(crate) appends: Appends,
     pub(crate) health: Health,
     pub(crate) disk_limits: ReplicaDiskLimits,
     pub(crate) checkpoints: Checkpoints,
@@ -101,6 +104,7 @@ impl ReplicaState {
             lease,
             members: Members::default(),
             progress: Progress::default(),
+            appends: Appends::default(),
             health: Health::new(StreamId { group, replica: me }),
             disk_limits: ReplicaDiskLimits::default(),
             checkpoints: Checkpoints::default(),

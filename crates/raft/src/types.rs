@@ -173,4 +173,4 @@ pub(crate) fn entry_from_log(entry: wal::Entry) -> Result<Entry, Malformed> {
     Ok(Entry { log_id: log_id(entry.id), payload: codec::decode_payload(entry.payload)? })
 }
 
-pub(crate) type Payload = EntryPayload<Command, u64, MemberNode>;
+pub(crate) type Payload = EntryPayload<Command, Membership>;

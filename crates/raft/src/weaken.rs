@@ -15,7 +15,7 @@ pub(crate) enum Weaken {
     IgnoreMembership,
     /// R1 d: count heartbeat confirmations from any term for a strict read.
     AnyVoteConfirms,
-    /// R1 e: confirm a heartbeat although a pending leadership transfer may cancel the vote promise.
+    /// R1 e: confirm a heartbeat during a pending leadership transfer, and rely on openraft to keep the promise.
     ConfirmDuringTransfer,
     /// H3, R1 c: keep the lease during a leadership transfer.
     NoRevokeOnTransfer,
@@ -23,9 +23,7 @@ pub(crate) enum Weaken {
     IgnorePublished,
     /// H3: ignore a leader's resignation.
     IgnoreResignation,
-    /// Let openraft restore leadership after a restart.
-    LeaderRestore,
-    /// N3: vote immediately after a restart.
+    /// N3: do not wait after a restart, and rely on openraft to renew the vote promise.
     NoQuarantine,
     /// W9: propose without a valid lease.
     ProposeWithoutLease,
@@ -37,8 +35,6 @@ pub(crate) enum Weaken {
     KeepLogBelowApplied,
     /// L7: reset the log before the engine is synced.
     ResetBeforeDurable,
-    /// L9: acknowledge a snapshot that openraft has skipped without waiting for the log's sync.
-    AckSkippedSnapshot,
     /// L10: send and accept an append whose commit index is from a later leadership than its vote.
     AnyCommit,
     /// N1, N2: accept frames without checking cluster, sender or receiver.

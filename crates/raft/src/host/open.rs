@@ -6,9 +6,8 @@
 //!   peer's message never creates one (N1).
 //! - A replica's creation is durable in the log before its Raft instance is built. If the engine has lost purged
 //!   entries, it is rebuilt first, or the replica stays closed (E1).
-//! - A restarted replica neither votes nor campaigns for `timing.lease` (N3).
+//! - A restarted replica neither votes nor campaigns for `timing.lease` (N3), so `enable_leader_restore` is off.
 //! - At most one replica per group is open, and it owns the group's rows in the engine (`storage::ownership`).
-//! - `enable_leader_restore` is off: with an asynchronous log, a restored leader may reuse log ids for other entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use annulus_peers::Links;
 use annulus_runtime::Env;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::StreamId;
-use openraft::{Config, Raft, SnapshotPolicy};
+use openraft::{Config, Raft, SnapshotPolicy, StepDownPolicy};
 
 use crate::error::HostError;
 use crate::group::Group;
@@ -184,7 +183,10 @@ impl Opener {
             election_timeout_max: millis(timing.lease),
             enable_elect: !quarantined,
             enable_pre_vote: Some(true),
-            enable_leader_restore: Some(self.weaken.is(Weaken::LeaderRestore)),
+            enable_leader_restore: Some(false),
+            // openraft would transfer a removed leader's leadership without revoking its lease (R1 c). The task that
+            // watches for this would also wake at every append.
+            removed_leader_step_down: StepDownPolicy::Never,
             max_payload_entries: 1024,
             max_append_entries: Some(4096),
             api_channel_size: Some(4096),

@@ -45,7 +45,9 @@ impl Opener {
             }
         });
 
-        let heartbeats = heartbeats::run(Arc::clone(group), self.options.own.timing);
+        let (timing, is_quarantined) =
+            (self.options.own.timing, self.loader.is_quarantined(existed));
+        let heartbeats = heartbeats::run(Arc::clone(group), timing, is_quarantined);
         let replica = Arc::clone(&group.replica);
         self.env.tasks.spawn("heartbeats", OnEnd::Ignore, async move {
             tokio::select! {
@@ -71,15 +73,5 @@ impl Opener {
                 () = replica.health.until_ended() => {}
             }
         });
-
-        if existed {
-            let raft = group.raft.clone();
-            let lease = self.options.own.timing.lease;
-            self.env.tasks.spawn("vote quarantine", OnEnd::Ignore, async move {
-                // N3: a promise not to vote, made before the restart, may still hold for `timing.lease`.
-                tokio::time::sleep(lease).await;
-                raft.runtime_config().elect(true);
-            });
-        }
     }
 }

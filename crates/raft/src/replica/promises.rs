@@ -1,9 +1,9 @@
 //! A follower's vote promises, and its last contact with a leader.
 //!
-//! openraft grants the vote request of a leadership transfer regardless of any promise, and drops the promise when it
-//! does. Two checks under one lock keep that from ending a promise that another leader relies on (R1 e). If the
-//! confirmation comes first, [`Promises::admit_transfer`] rejects the request. If the request comes first,
-//! [`Promises::may_confirm`] withholds the confirmation.
+//! The vote request of a leadership transfer overrides a promise. Two checks under one lock keep it from ending a
+//! promise that another leader relies on (R1 e). If the confirmation comes first, [`Promises::admit_transfer`] rejects
+//! the request. If the request comes first, [`Promises::may_confirm`] withholds the confirmation. openraft has a
+//! similar check, but the lease model covers only these two.
 
 use std::time::Duration;
 

@@ -19,19 +19,23 @@ use std::sync::Arc;
 use annulus_types::limits::FRAME_BYTES;
 use annulus_types::{NodeId, ReplicaId};
 use annulus_wal::{Completion, EntryId, GroupLog, WalError};
-use futures_util::{Stream, TryStreamExt as _, stream};
+use bytes::Bytes;
+use futures_util::{Stream, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::replica::ReplicaState;
 use crate::types::{
-    Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote, entry_from_log,
+    Command, Entry, LogId, Membership, Payload, StoredMembership, TypeConfig, Vote, entry_from_log,
     entry_id, entry_to_log, log_id, vote, wal_vote,
 };
 
 /// Memberships by entry index: all that may still be truncated, plus the one before them.
 type Memberships = BTreeMap<u64, Membership>;
+
+/// Stands for a payload that is not read yet. No real command is empty.
+const PLACEHOLDER: Payload = Payload::Normal(Command(Bytes::new()));
 
 /// The log of one replica; clones share it.
 #[derive(Clone)]
@@ -53,6 +57,10 @@ pub(crate) fn completion() -> (Completion, impl Future<Output = Result<(), WalEr
 
 fn failed(error: WalError) -> io::Error {
     io::Error::other(error)
+}
+
+fn missing(index: u64) -> io::Error {
+    io::Error::other(format!("entry {index} is no longer in the log"))
 }
 
 pub(crate) fn membership_of(log: &GroupLog, id: EntryId) -> io::Result<Membership> {
@@ -160,6 +168,17 @@ impl LogStore {
         durable.await.map_err(failed)
     }
 
+    /// The payload of an entry to apply, which is read from the log if the entry has only a placeholder.
+    pub(crate) fn payload_of(&self, entry: Entry) -> io::Result<Payload> {
+        if entry.payload != PLACEHOLDER {
+            return Ok(entry.payload);
+        }
+        let index = entry.log_id.index;
+        let stored = self.read(index..index + 1, FRAME_BYTES)?.pop();
+        let stored = stored.filter(|stored| stored.log_id == entry.log_id);
+        Ok(stored.ok_or_else(|| missing(index))?.payload)
+    }
+
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         if range.is_empty() {
             return Ok(Vec::new());
@@ -177,35 +196,28 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(clamp_to_log(&self.log, range), usize::MAX)
     }
 
-    /// Streams entries for apply in small reads, because the backlog may not fit in memory.
+    /// Streams the entries to apply, with a placeholder for each command. openraft collects this stream, and a backlog
+    /// may not fit in memory. The state machine reads each command when it needs it, with [`LogStore::payload_of`].
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
         let store = &*self;
-        let frames = stream::try_unfold(clamp_to_log(&store.log, range), move |left| async move {
-            if left.is_empty() {
-                return Ok(None);
-            }
-            let frame = store.read(left.clone(), FRAME_BYTES)?;
-            if frame.first().is_none_or(|first| first.log_id.index != left.start) {
-                return Err(io::Error::other(format!(
-                    "entry {} is no longer in the log",
-                    left.start
-                )));
-            }
-            let left = left.start + frame.len() as u64..left.end;
-            Ok(Some((stream::iter(frame.into_iter().map(Ok)), left)))
-        });
-        frames.try_flatten()
+        stream::iter(clamp_to_log(&store.log, range).map(move |index| {
+            let id = store.log.id_at(index).ok_or_else(|| missing(index))?;
+            // openraft copies a membership from its entry into the proposer's response.
+            let membership = store.memberships.lock().get(&index).cloned();
+            let payload = membership.map_or(PLACEHOLDER, Payload::Membership);
+            Ok(Entry { log_id: log_id(id), payload })
+        }))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         Ok(self.log.state().vote.map(vote))
     }
 
-    /// Reads entries for replication, or none if entry `start` is purged. openraft purges without waiting for a stream
-    /// that it has closed, and that stream would send later entries as if they began at `start`.
+    /// Reads entries for replication, or none if entry `start` is purged. openraft would send later entries as if they
+    /// began at `start`.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let stored = clamp_to_log(&self.log, start..end);
         if stored.start == start { self.read(stored, FRAME_BYTES) } else { Ok(Vec::new()) }
@@ -308,8 +320,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Counted after the membership update, so that the batch that promotes this replica is excluded.
         let sizes = records.iter().map(|record| (record.id.index, record.payload.len()));
         self.replica.catch_up.count_entries(sizes);
-        self.log
-            .append(records, Box::new(move |result| callback.io_completed(result.map_err(failed))));
+        let replica = Arc::clone(&self.replica);
+        replica.appends.start();
+        let done = move |result: Result<(), WalError>| {
+            callback.io_completed(result.map_err(failed));
+            replica.appends.complete();
+        };
+        self.log.append(records, Box::new(done));
         Ok(())
     }
 

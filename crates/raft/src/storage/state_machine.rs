@@ -334,12 +334,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
-            if let Payload::Normal(command) = &entry.payload {
+            self.make_room().await?;
+            let (id, payload) = (entry.log_id(), self.log.payload_of(entry)?);
+            if let Payload::Normal(command) = &payload {
                 bytes_since_yield += ENTRY_COST_BYTES + command.0.len();
             }
-            let id = entry.log_id();
-            self.make_room().await?;
-            let applied = match self.decode_entry(entry.payload).await {
+            let applied = match self.decode_entry(payload).await {
                 Ok(opened) => self.apply_decoded(id, opened).await,
                 Err(error) => Err(error),
             };

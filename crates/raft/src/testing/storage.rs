@@ -1,5 +1,6 @@
 //! Cluster tests of crash recovery, log purging, snapshots and full disks.
 
+mod bootstrap;
 mod engine_ahead;
 mod full_disks;
 mod lost_tail;

@@ -5,4 +5,5 @@ mod commit_index;
 mod idle;
 mod later_commit;
 mod ping_replies;
+mod timeouts;
 mod validation;

@@ -14,6 +14,7 @@
 //! - Entries that a follower got with its initial snapshot are trimmed from its frames (`seed`).
 //! - A request without entries, which only carries the commit index, waits up to [`COMMIT_DELAY`] for the next request.
 //!   That request supersedes it, and its reply covers both.
+//! - Every call has a timeout, because openraft waits for a reply without limit.
 //! - A broken link is reported as `Unreachable`, so that openraft backs off instead of spinning.
 
 mod heartbeats;
@@ -37,8 +38,8 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use prost::Message as _;
@@ -154,17 +155,19 @@ struct RpcSender {
 }
 
 impl RpcSender {
-    fn call(&self, lane: Lane, body: Body) -> oneshot::Receiver<Result<Body, LinkError>> {
+    /// Sends a control message and waits up to `limit` for its reply.
+    async fn call(&self, body: Body, limit: Duration) -> Result<Body, Rpc> {
         let (done, reply) = oneshot::channel();
         let on_reply = |result| {
             // The caller may have stopped waiting.
             let _ = done.send(result);
         };
         match self.links.find(self.node) {
-            Some(link) => link.call(self.route(), lane, body, Box::new(on_reply)),
+            Some(link) => link.call(self.route(), Lane::Control, body, Box::new(on_reply)),
             None => on_reply(Err(LinkError::Down)),
         }
-        reply
+        let reply = tokio::time::timeout(limit, reply).await.ok().and_then(Result::ok);
+        reply.unwrap_or(Err(LinkError::Down)).map_err(unreachable)
     }
 
     fn route(&self) -> Route {
@@ -180,8 +183,7 @@ impl RpcSender {
         if !self.heartbeat && self.replica.receivers.take_interruption(self.target) {
             return Err(unreachable(LinkError::Undeliverable));
         }
-        // openraft's replication task checks its leadership and only then reads the commit index. In between, the core
-        // may step down and be elected again on another thread.
+        // Followers of 0.1.3 and older do not check this (L10).
         if has_later_commit(&request) && !self.weaken.is(Weaken::AnyCommit) {
             return Err(unreachable(LinkError::Undeliverable));
         }
@@ -255,7 +257,7 @@ fn is_conflict(reply: &Result<Body, LinkError>) -> bool {
     matches!(reply, Ok(Body::AppendReply(v1::AppendReply { result: Some(Wire::Conflict(_)) })))
 }
 
-fn append_result(sent: &Sent, reply: Replied) -> Result<StreamAppendResult<TypeConfig>, Rpc> {
+fn append_result(sent: &Sent, reply: Replied) -> Result<AppendResult<TypeConfig>, Rpc> {
     use v1::append_reply::Result as Wire;
     let reply = reply.map_err(|_| unreachable(LinkError::Down))?.map_err(unreachable)?;
     let Body::AppendReply(v1::AppendReply { result: Some(result) }) = reply else {
@@ -268,13 +270,13 @@ fn append_result(sent: &Sent, reply: Replied) -> Result<StreamAppendResult<TypeC
         Wire::Conflict(_) if sent.is_trimmed => Err(unreachable(LinkError::Undeliverable)),
         // Only a request with a previous log id can conflict.
         Wire::Conflict(_) => match sent.prev {
-            Some(prev) => Ok(Err(StreamAppendError::Conflict(prev))),
+            Some(prev) => Ok(Err(AppendError::Conflict { log_id: prev, hint: None })),
             None => Err(unreachable(LinkError::Malformed)),
         },
         Wire::HigherVote(vote) => {
             let vote =
                 vote_from_wire(Some(vote)).map_err(|e| Rpc::Network(NetworkError::new(&e)))?;
-            Ok(Err(StreamAppendError::HigherVote(vote)))
+            Ok(Err(AppendError::HigherVote(vote)))
         }
         Wire::Failed(_) => Err(unreachable(LinkError::Undeliverable)),
     }
@@ -296,25 +298,20 @@ impl PeerClient {
         &self,
         rpc: VoteRequest<TypeConfig>,
         pre: bool,
+        limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, Rpc> {
-        let caller = self.caller();
-        if caller.replica.promises.is_quarantined() && !rpc.leadership_transfer {
+        let (caller, transfer) = (self.caller(), rpc.leadership_transfer_from.is_some());
+        if caller.replica.promises.is_quarantined() && !transfer {
             return Err(unreachable(LinkError::Down));
         }
         let body = Body::Vote(v1::VoteRequest {
             vote: Some(vote_to_wire(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(log_id_to_wire),
-            transfer: rpc.leadership_transfer,
+            transfer,
             pre,
-            transfer_from: caller.replica.promises.transfer_from().map(|vote| v1::Vote {
-                term: vote.term,
-                leader: vote.leader.0,
-                committed: vote.committed,
-            }),
+            transfer_from: rpc.leadership_transfer_from.as_ref().map(vote_to_wire),
         });
-        let reply = caller.call(Lane::Control, body).await;
-        let reply = reply.map_err(|_| unreachable(LinkError::Down))?.map_err(unreachable)?;
-        let Body::VoteReply(reply) = reply else {
+        let Body::VoteReply(reply) = caller.call(body, limit).await? else {
             return Err(unreachable(LinkError::Malformed));
         };
         if !reply.failed.is_empty() {
@@ -330,7 +327,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, Rpc>>, Rpc>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, Rpc>>, Rpc>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
@@ -436,7 +433,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
 /// Returns the next reply, in request order.
 async fn next_result<S>(
     state: Option<Replication<S>>,
-) -> Option<(Result<StreamAppendResult<TypeConfig>, Rpc>, Option<Replication<S>>)>
+) -> Option<(Result<AppendResult<TypeConfig>, Rpc>, Option<Replication<S>>)>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
@@ -455,17 +452,17 @@ impl NetVote<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Rpc> {
-        self.ask_vote(rpc, false).await
+        self.ask_vote(rpc, false, option.hard_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Rpc> {
-        self.ask_vote(rpc, true).await
+        self.ask_vote(rpc, true, option.hard_ttl()).await
     }
 }
 
@@ -511,16 +508,14 @@ impl NetTransferLeader<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Rpc> {
         let body = Body::Transfer(v1::TransferRequest {
             from_leader: Some(vote_to_wire(request.from_leader())),
             to: *request.to_node_id(),
             last: request.last_log_id().map(log_id_to_wire),
         });
-        let reply = self.caller().call(Lane::Control, body).await;
-        let reply = reply.map_err(|_| unreachable(LinkError::Down))?.map_err(unreachable)?;
-        match reply {
+        match self.caller().call(body, option.hard_ttl()).await? {
             Body::TransferReply(reply) if reply.accepted => Ok(Ok(())),
             Body::TransferReply(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
                 expected: request.last_log_id().copied(),

@@ -7,6 +7,7 @@
 //! - For one lease after a restart no vote or pre-vote is granted, except for a leadership transfer (N3).
 //! - Leader contact is recorded, and a promise sent, only after openraft has accepted the frame. Unlike the reply, the
 //!   promise does not wait for the disk: it holds without a sync, and the vote quarantine covers a restart (N3).
+//! - The reply to a heartbeat waits until all earlier entries are synced, so that the leader notices a hung disk.
 //! - Neither a promise nor a reply confirms a heartbeat while a transfer may end that promise (R1 e).
 
 use std::pin::pin;
@@ -18,7 +19,7 @@ use annulus_proto::v1::append_reply::Result as WireAppend;
 use annulus_proto::v1::envelope::Body;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
-use openraft::raft::{AppendEntriesResponse, StreamAppendError, VoteRequest};
+use openraft::raft::{AppendError, VoteRequest};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
 use tokio::sync::{mpsc, oneshot};
@@ -66,11 +67,11 @@ pub(super) async fn run_stream(
                             }
                         })
                     }
-                    Some(Ok(Err(StreamAppendError::Conflict(_)))) => {
+                    Some(Ok(Err(AppendError::Conflict { .. }))) => {
                         group.replica.promises.record_leader_contact(vote);
                         append_reply(WireAppend::Conflict(v1::Plain {}))
                     }
-                    Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => {
+                    Some(Ok(Err(AppendError::HigherVote(vote)))) => {
                         append_reply(WireAppend::HigherVote(vote_to_wire(&vote)))
                     }
                     Some(Err(_)) | None => failed("the replica has stopped"),
@@ -176,16 +177,14 @@ async fn answer_append(group: &Arc<Group>, request: v1::AppendRequest) -> Body {
     };
     let vote = wal_vote(&request.vote);
     let accepted = match group.raft.append_entries(request).await {
-        Ok(AppendEntriesResponse::Success) => WireAppend::Ok(v1::Plain {}),
-        Ok(AppendEntriesResponse::PartialSuccess(Some(id))) => {
-            WireAppend::Partial(log_id_to_wire(&id))
+        Ok(Ok(_)) => {
+            // openraft waits only for the entries that the leader already knows to be synced.
+            group.replica.appends.synced().await;
+            WireAppend::Ok(v1::Plain {})
         }
-        Ok(AppendEntriesResponse::Conflict) => WireAppend::Conflict(v1::Plain {}),
-        Ok(AppendEntriesResponse::HigherVote(vote)) => {
+        Ok(Err(AppendError::Conflict { .. })) => WireAppend::Conflict(v1::Plain {}),
+        Ok(Err(AppendError::HigherVote(vote))) => {
             return append_reply(WireAppend::HigherVote(vote_to_wire(&vote)));
-        }
-        Ok(AppendEntriesResponse::PartialSuccess(None)) => {
-            return failed("no entries were accepted");
         }
         Err(error) => return failed(&error.to_string()),
     };
@@ -250,9 +249,10 @@ pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) ->
         return refused("the replica has just restarted and does not vote yet");
     }
     let Ok(vote) = vote_from_wire(request.vote) else { return refused("malformed vote") };
+    let from = vote_from_wire(request.transfer_from).ok().filter(|_| request.transfer);
     let _pending = if request.transfer && !request.pre {
         let admit = |from| group.replica.promises.admit_transfer(wal_vote(&vote), wal_vote(&from));
-        let Some(pending) = vote_from_wire(request.transfer_from).ok().and_then(admit) else {
+        let Some(pending) = from.and_then(admit) else {
             return refused("the transfer was not started by this replica's leader");
         };
         Some(pending)
@@ -260,7 +260,7 @@ pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) ->
         None
     };
     let mut rpc = VoteRequest::new(vote, request.last.map(log_id_from_wire));
-    rpc.leadership_transfer = request.transfer;
+    rpc.leadership_transfer_from = from;
     let answered =
         if request.pre { group.raft.pre_vote(rpc).await } else { group.raft.vote(rpc).await };
     match answered {

@@ -29,7 +29,6 @@ use annulus_types::limits::PEER_PIECE_BYTES;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use bytes::BytesMut;
 use openraft::RaftState;
-use openraft::raft::AppendEntriesResponse;
 use openraft::storage::Snapshot;
 use tonic::{Status, Streaming};
 
@@ -39,9 +38,7 @@ use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot};
 use crate::snapshot::store::{SnapshotDir, SnapshotStore};
 use crate::snapshot::throttle::ThrottlePeriod;
-use crate::types::{
-    AppendRequest, LogId, TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote,
-};
+use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
 
 /// The transfer is aborted if no part arrives for this long.
@@ -222,30 +219,11 @@ async fn install(
     }
     let snapshot = Snapshot { meta, snapshot: SnapshotContent::Stored(Arc::new(stored)) };
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
-    let mut found = installed.map_err(|_| ReceiveError::Stopped)?.vote;
-    if found == vote && !group.weaken.is(Weaken::AckSkippedSnapshot) {
-        found = wait_until_durable(group, vote, last).await?;
-    }
+    let found = installed.map_err(|_| ReceiveError::Stopped)?.vote;
     if found == vote {
         group.replica.promises.record_leader_contact(wal_vote(&vote));
     }
     Ok(v1::SnapshotReply { vote: Some(vote_to_wire(&found)) })
-}
-
-/// Waits until the entries up to the committed entry `last` are durable, and returns the replica's term and leader.
-///
-/// openraft skips a snapshot whose entries it knows to be committed and replies at once, although they may not be
-/// synced here yet. Its reply to an empty append after `last` does wait for the sync (L9).
-async fn wait_until_durable(group: &Group, vote: Vote, last: LogId) -> Result<Vote, ReceiveError> {
-    let last = Some(last);
-    let empty = AppendRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    match group.raft.append_entries(empty).await.map_err(|_| ReceiveError::Stopped)? {
-        AppendEntriesResponse::Success => Ok(vote),
-        AppendEntriesResponse::HigherVote(higher) => Ok(higher),
-        AppendEntriesResponse::Conflict | AppendEntriesResponse::PartialSuccess(_) => {
-            Err(ReceiveError::Contradiction)
-        }
-    }
 }
 
 struct IncomingSnapshot {

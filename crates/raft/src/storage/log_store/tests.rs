@@ -7,7 +7,7 @@ use annulus_runtime::{Clock, Random};
 use annulus_simulated::SimDisk;
 use annulus_types::{GroupId, NodeId};
 use annulus_wal::{StreamId, Wal, Writer};
-use bytes::Bytes;
+use futures_util::TryStreamExt as _;
 
 use super::*;
 use crate::lease::{LeaderLease, LeaseState, LeaseTiming};
@@ -176,19 +176,19 @@ fn entry_wrongly_flagged_as_membership_is_rejected() {
 }
 
 #[tokio::test]
-async fn log_entries_are_streamed_lazily_and_a_gap_is_an_error() {
+async fn commands_are_read_only_when_they_are_applied_and_a_gap_is_an_error() {
     let (log, _wal, _writer) = new_log();
-    let large = annulus_wal::Entry { payload: vec![u8::MAX; FRAME_BYTES].into(), ..undecodable(1) };
-    log.append(vec![change(0, [1, 2, 3]), large, change(2, [1, 2, 4])], Box::new(drop));
+    let payload = Payload::Normal(Command(vec![1; FRAME_BYTES].into()));
+    let large = entry_to_log(&Entry { log_id: log_id(id(1)), payload: payload.clone() });
+    log.append(vec![change(0, [1, 2, 3]), large, undecodable(2)], Box::new(drop));
     let mut store = open(&log, None).unwrap();
-    let mut entries = std::pin::pin!(store.entries_stream(0..3).await);
-    let first = entries.try_next().await.expect("the large entry is not read yet");
-    assert_eq!(first.map(|entry| entry.log_id.index), Some(0));
+    let entries: Vec<Entry> = store.entries_stream(0..3).await.try_collect().await.unwrap();
+    let payloads: Vec<Payload> = entries.iter().map(|entry| entry.payload.clone()).collect();
+    assert_eq!(payloads, [Payload::Membership(members([1, 2, 3])), PLACEHOLDER, PLACEHOLDER]);
+    assert_eq!(store.payload_of(entries[1].clone()).unwrap(), payload);
     log.purge(id(1));
-    assert_eq!(
-        entries.try_next().await.unwrap_err().to_string(),
-        "entry 1 is no longer in the log"
-    );
+    let error = store.payload_of(entries[1].clone()).unwrap_err();
+    assert_eq!(error.to_string(), "entry 1 is no longer in the log");
 }
 
 #[tokio::test]

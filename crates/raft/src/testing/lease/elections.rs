@@ -1,5 +1,6 @@
 //! Tests that restarted followers detect a dead leader as quickly as other followers.
 
+use annulus_peers::Timing;
 use tokio::time::Instant;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, until};
@@ -24,4 +25,21 @@ async fn restarted_followers_elect_a_new_leader_soon_after_the_old_one_dies() {
     cluster.leader_among(&[2, 3]).await;
     // openraft's own timers would need up to twice `timing.lease`.
     assert!(died.elapsed() < ms(900), "{:?}", died.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_that_restart_without_their_leader_campaign_soon_after_their_wait() {
+    let mut cluster = Box::pin(TestCluster::new(3, 72, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+    for node in 1..=3 {
+        cluster.stop(node, Crash::Kill).await;
+    }
+    for follower in [2, 3] {
+        cluster.restart(follower, Rows::Kept).await.expect("the log is intact");
+    }
+    let restarted = Instant::now();
+    cluster.leader_among(&[2, 3]).await;
+    let Timing { lease, election_min, .. } = Timing::default();
+    assert!(restarted.elapsed() < lease + election_min / 2, "{:?}", restarted.elapsed());
 }

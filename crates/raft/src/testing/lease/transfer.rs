@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use annulus_peers::Timing;
 use annulus_types::{ErrorKind, NodeId};
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
-use crate::testing::support::node::Crash;
+use crate::testing::support::node::{Crash, replica_of};
 use crate::types::MemberNode;
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
@@ -151,4 +152,46 @@ async fn voters_campaign_early_if_the_transfer_target_does_not_take_over() {
         with_resignation + ms(200) < without_resignation,
         "openraft's own timers took {without_resignation:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_overrides_the_promise_of_a_voter_that_missed_its_announcement() {
+    let cluster = Box::pin(TestCluster::new(3, 72, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    until("all replicas have the write", || cluster.everyone_holds("x", 1)).await;
+    cluster.silence(1, 3);
+    let began = tokio::time::Instant::now();
+    // The old leader's vote does not arrive, so the target needs that of node 3.
+    let group = cluster.group(1);
+    let (transfer, ()) = tokio::join!(group.transfer(NodeId(2), TIMEOUT), async {
+        until("node 2 is asked", || cluster.group(2).replica.promises.transfer_from().is_some())
+            .await;
+        cluster.silence(1, 2);
+    });
+    transfer.expect("the target is up to date");
+    until("node 2 is elected", || cluster.leads(2)).await;
+    assert!(began.elapsed() < Timing::default().election_min, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_does_not_take_its_leadership_back_after_a_failed_transfer() {
+    let cluster = Box::pin(TestCluster::new(3, 76, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    let group = cluster.group(1);
+    group.wait_flushed(replica_of(2), 0).await;
+    cluster.partition(1, 2);
+    cluster.partition(2, 3);
+    group.transfer(NodeId(2), TIMEOUT).await.expect("the target is up to date");
+    assert_eq!(cluster.leader_among(&[1, 3]).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_leader_starts_no_transfer_while_it_holds_the_lease() {
+    let cluster = Box::pin(TestCluster::new(3, 77, Weakened::default())).await;
+    let group = cluster.group(1);
+    let others = [2, 3].map(|node| replica_of(node).0);
+    Box::pin(group.raft.change_membership(others, false)).await.expect("the cluster works");
+    let elected = until("another leader is elected", || cluster.leads(2) || cluster.leads(3));
+    let elected = tokio::time::timeout(Timing::default().lease * 2, elected).await;
+    assert!(elected.is_err() || !cluster.has_lease(1));
 }

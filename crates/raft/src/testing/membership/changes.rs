@@ -6,6 +6,7 @@ use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, ReplicaId};
 
 use crate::group::members::MembershipView;
 use crate::membership::Change;
+use crate::storage::log_store::membership_of;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::replica_of;
 use crate::types::{MemberNode, Membership, Payload};
@@ -257,4 +258,15 @@ async fn joint_membership_is_finished_with_a_majority_of_both_old_and_new_voters
     let changed = change(&cluster, 1, swap_4_for(3)).await;
     assert_eq!((voters(&changed), changed.joint), (vec![1, 2, 4], false));
     cluster.propose(1, "x", 1, TIMEOUT).await.expect("the group works");
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_of_a_single_voter_goes_through_a_joint_membership() {
+    let cluster = Box::pin(TestCluster::new(3, 99, Weakened::default())).await;
+    let leave = Change { remove: Some(replica_of(3)), ..Change::default() };
+    let changed = change(&cluster, 1, leave).await;
+    assert_eq!((voters(&changed), changed.members.len()), (vec![1, 2], 2));
+    let log = &cluster.group(1).log;
+    let previous = membership_of(log, log.id_at(changed.index - 1).expect("nothing is purged"));
+    assert_eq!(previous.expect("the entry is a membership").get_joint_config().len(), 2);
 }

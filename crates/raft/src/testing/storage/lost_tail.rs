@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows};
-use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-/// Returns the final registers of the three nodes.
-async fn registers_after_a_leader_lost_its_tail(weaken: Weakened) -> Vec<BTreeMap<String, u64>> {
-    let mut cluster = TestCluster::new(3, 61, weaken).await;
+#[tokio::test(start_paused = true)]
+async fn leader_that_lost_unsynced_log_entries_does_not_resume_its_term() {
+    let mut cluster = Box::pin(TestCluster::new(3, 61, Weakened::default())).await;
     cluster.propose(1, "settled", 1, TIMEOUT).await.expect("the cluster works");
     until("all replicas have the write", || cluster.everyone_holds("settled", 1)).await;
     // Let the log sync finish.
@@ -29,22 +28,9 @@ async fn registers_after_a_leader_lost_its_tail(weaken: Weakened) -> Vec<BTreeMa
         (1..=3).all(|node| cluster.applied(node).index >= index)
     })
     .await;
-    (1..=3).map(|node| cluster.registers(node)).collect()
-}
-
-fn holding(registers: &[(&str, u64)]) -> BTreeMap<String, u64> {
-    registers.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect()
-}
-
-#[tokio::test(start_paused = true)]
-async fn leader_that_lost_unsynced_log_entries_does_not_resume_its_term() {
-    let values = Box::pin(registers_after_a_leader_lost_its_tail(Weakened::default())).await;
-    let all = holding(&[("settled", 1), ("first", 2), ("second", 3)]);
-    assert_eq!(values, [all.clone(), all.clone(), all]);
-
-    let weaken = Weakened::by(Weaken::LeaderRestore);
-    let values = Box::pin(registers_after_a_leader_lost_its_tail(weaken)).await;
-    let restored = holding(&[("settled", 1), ("second", 3)]);
-    let others = holding(&[("settled", 1), ("first", 2)]);
-    assert_eq!(values, [restored, others.clone(), others], "without the rule the replicas diverge");
+    let all = [("settled", 1), ("first", 2), ("second", 3)];
+    let all = BTreeMap::from(all.map(|(name, value)| (name.to_owned(), value)));
+    for node in 1..=3 {
+        assert_eq!(cluster.registers(node), all, "node {node}");
+    }
 }

@@ -169,6 +169,8 @@ async fn purged_log_passes_the_openraft_test_suite() {
         get_initial_state_membership_from_sm_inlog_is_smaller,
         get_initial_state_membership_from_log_insm_is_smaller,
         get_initial_state_last_log_lt_sm,
+        get_initial_state_last_log_lt_sm_past_snapshot,
+        get_initial_state_sm_lt_purged,
         get_initial_state_log_ids,
         get_initial_state_re_apply_committed,
         snapshot_meta,

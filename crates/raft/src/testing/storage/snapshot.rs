@@ -1,5 +1,6 @@
 //! Tests of snapshot transfers to a follower that needs purged entries.
 
+mod inside_log;
 mod retries;
 mod skipped;
 
@@ -18,6 +19,7 @@ use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::fake_client::about;
 use crate::testing::support::node::{CLUSTER, Crash, GROUP, Rows, info_of, replica_of};
 use crate::types::group_state::GroupState;
+use crate::types::{vote, vote_to_wire};
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
@@ -148,6 +150,19 @@ fn header(cluster: &TestCluster) -> v1::SnapshotHeader {
         manifest: Manifest { group: GROUP, state, files: Vec::new() }.encode(),
         about: Some(sender.links.ping()),
         probe: false,
+    }
+}
+
+/// Like [`header`], but from node 1 in its current term.
+fn header_from_leader(cluster: &TestCluster) -> v1::SnapshotHeader {
+    let leader = cluster.host(1);
+    v1::SnapshotHeader {
+        node: 1,
+        incarnation: leader.options().own.incarnation,
+        from: replica_of(1).0,
+        vote: cluster.log_state(1).vote.map(|leads| vote_to_wire(&vote(leads))),
+        about: Some(leader.links.ping()),
+        ..header(cluster)
     }
 }
 

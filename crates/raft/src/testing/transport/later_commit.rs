@@ -1,7 +1,8 @@
 //! Tests an append that pairs a leader's vote with the commit index of its next leadership (L10).
 //!
-//! openraft builds such a request only in a race between two threads, so the tests build it themselves. A follower that
-//! accepts it applies entries of the old term that were never committed.
+//! Leaders of 0.1.3 and older send such a request in a race between two threads, so the tests build it themselves. A
+//! follower of those releases then applies entries of the old term that were never committed. The current openraft
+//! accepts the request but ignores its commit index.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -76,11 +77,12 @@ async fn leader_is_given_the_request(weaken: Weakened) -> (bool, bool) {
 async fn leader_does_not_send_the_commit_index_of_a_later_term() {
     assert_eq!(Box::pin(leader_is_given_the_request(Weakened::default())).await, (false, false));
     let observed = Box::pin(leader_is_given_the_request(Weakened::by(Weaken::AnyCommit))).await;
-    assert_eq!(observed, (true, true), "without the rule an uncommitted write is applied");
+    assert_eq!(observed, (true, false), "without the rule the request is sent");
 }
 
-/// Sends the request to node 2 unchecked, like a leader of an older release. Returns whether node 2 applied the write.
-async fn follower_is_sent_the_request(weaken: Weakened, stream: u64) -> bool {
+/// Sends the request to node 2 unchecked, like a leader of an older release. Returns whether node 2 accepted it,
+/// and whether it applied the write.
+async fn follower_is_sent_the_request(weaken: Weakened, stream: u64) -> (bool, bool) {
     let (cluster, request) = Box::pin(uncommitted_write(weaken)).await;
     let mut caller = FakeClient::new(&cluster, 2, 99).await;
     let greeted = caller.ask(caller.ping(1, 1, 1)).await;
@@ -88,17 +90,19 @@ async fn follower_is_sent_the_request(weaken: Weakened, stream: u64) -> bool {
     let body = Some(Body::Append(append_to_wire(request, stream)));
     let envelope = v1::Envelope { group: GROUP.0, from: 99, to: replica_of(2).0, call: 2, body };
     let reply = caller.ask(envelope).await;
-    assert!(matches!(reply, Some(Body::AppendReply(_))), "{reply:?}");
-    is_write_applied(&cluster).await
+    let Some(Body::AppendReply(reply)) = reply else { panic!("{reply:?}") };
+    let is_accepted = matches!(reply.result, Some(v1::append_reply::Result::Ok(_)));
+    (is_accepted, is_write_applied(&cluster).await)
 }
 
 #[tokio::test(start_paused = true)]
 async fn follower_rejects_the_commit_index_of_a_later_term() {
     // Heartbeats have stream 0, and take another path through the server.
     for stream in [0, STREAM] {
-        assert!(!Box::pin(follower_is_sent_the_request(Weakened::default(), stream)).await);
+        let observed = Box::pin(follower_is_sent_the_request(Weakened::default(), stream)).await;
+        assert_eq!(observed, (false, false));
         let weaken = Weakened::by(Weaken::AnyCommit);
-        let is_applied = Box::pin(follower_is_sent_the_request(weaken, stream)).await;
-        assert!(is_applied, "without the rule an uncommitted write is applied");
+        let observed = Box::pin(follower_is_sent_the_request(weaken, stream)).await;
+        assert_eq!(observed, (true, false), "without the rule the request is accepted");
     }
 }
