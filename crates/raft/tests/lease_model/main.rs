@@ -16,6 +16,7 @@
 //! - *Revocation* (R1 c): the lease ends before a vote for another candidate is saved, and before a transfer starts.
 //! - *Elections* follow openraft's rules: votes are ordered by term and replica id, the candidate's log must be at
 //!   least as long, and no promise may be active. A transfer's vote request overrides the promise and may arrive late.
+//!   So does a request from the leader to which the promise was made.
 //! - *Restart* (N3): promises are lost, but votes and logs survive. The replica then abstains for one promise, except
 //!   in a transfer.
 //!

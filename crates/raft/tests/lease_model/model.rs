@@ -375,8 +375,9 @@ impl State {
 
     fn vote(&mut self, candidate: usize, voter: usize, rule: &Rule) -> bool {
         let Some(request) = self.requests[candidate] else { return false };
-        let Replica { ballot, bound, log, .. } = self.replicas[voter];
-        let refused = bound > 0 && !request.transfer;
+        let Replica { ballot, committed, bound, log, .. } = self.replicas[voter];
+        let is_from_own_leader = committed && ballot.leader == candidate;
+        let refused = bound > 0 && !request.transfer && !is_from_own_leader;
         if refused || request.ballot <= ballot || request.log < log {
             return false;
         }
