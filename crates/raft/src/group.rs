@@ -186,7 +186,7 @@ impl Group {
     ///
     /// Proposals are paused until the target has flushed the whole log, then the lease is revoked. If the target does
     /// not catch up within `limit`, nothing changes. Once openraft starts the transfer it cannot be undone: openraft
-    /// rejects writes and sends no heartbeats for the rest of the term, which only another replica's campaign ends.
+    /// rejects writes and sends no heartbeats for the rest of the term, which only an election ends.
     ///
     /// # Errors
     /// `NotLeader` if this replica is not the leader; `NotReady` if there is no link to the target; `NoQuorum` if the

@@ -4,7 +4,8 @@
 //!   pings and polls, so their messages share frames. Each heartbeat is still stamped and answered on its own (R1 a).
 //!   Without a valid lease, openraft's timer sends them.
 //! - A leader's election timer is off. Otherwise openraft would campaign when a leadership transfer times out, and a
-//!   replica that is about to stop or be removed would take its leadership back (H3).
+//!   replica that is about to stop or be removed would take its leadership back (H3). The timer is on again if no
+//!   other voter has taken over for [`FAILED_TRANSFER_LEASES`], because this one may be the only one that can win.
 //! - A restarted replica's election timer is off for `timing.lease` (N3).
 //!
 //! Setting a timer wakes openraft's core even if nothing changes, so a steady group sets none.
@@ -15,6 +16,9 @@ use annulus_peers::Timing;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::group::Group;
+
+/// How long a leader whose transfer has failed leaves the election to the other voters, in units of `timing.lease`.
+const FAILED_TRANSFER_LEASES: u32 = 4;
 
 /// Runs until the future is dropped. Each replica has its own task, so that a blocked core delays no other group.
 pub(crate) async fn run(group: Arc<Group>, timing: Timing, is_quarantined: bool) {
@@ -42,7 +46,14 @@ async fn lead(group: &Group, timing: Timing) {
     let (timers, clock) = (group.raft.runtime_config(), &group.env.clock);
     timers.elect(false);
     let mut ticker = clock.interval(timing.heartbeat);
+    let mut campaign_at = None;
     loop {
+        if group.replica.lease.view().revoked {
+            let now = Instant::now();
+            if now >= *campaign_at.get_or_insert(now + timing.lease * FAILED_TRANSFER_LEASES) {
+                timers.elect(true);
+            }
+        }
         let is_steady = group.replica.lease.is_valid(clock.boot());
         if timers.is_tick_enabled() == is_steady {
             timers.tick(!is_steady);

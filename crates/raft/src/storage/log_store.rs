@@ -20,7 +20,7 @@ use annulus_types::limits::FRAME_BYTES;
 use annulus_types::{NodeId, ReplicaId};
 use annulus_wal::{Completion, EntryId, GroupLog, WalError};
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -210,6 +210,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             let payload = membership.map_or(PLACEHOLDER, Payload::Membership);
             Ok(Entry { log_id: log_id(id), payload })
         }))
+        // A long backlog must not hold the thread.
+        .then(|entry| async {
+            tokio::task::coop::consume_budget().await;
+            entry
+        })
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

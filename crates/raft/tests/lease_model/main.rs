@@ -13,7 +13,7 @@
 //!   reply to a frame confirms that frame.
 //! - *Lease* (R1 b): valid for 0.75 of a promise on the leader's clock after the newest `t0` that a quorum confirmed,
 //!   once an entry of the leader's own term is applied.
-//! - *Revocation* (R1 c): the lease ends before a vote for another candidate is saved, and before a transfer starts.
+//! - *Revocation* (R1 c): the lease ends before any other vote is saved, and before a transfer starts.
 //! - *Elections* follow openraft's rules: votes are ordered by term and replica id, the candidate's log must be at
 //!   least as long, and no promise may be active. A transfer's vote request overrides the promise and may arrive late.
 //!   So does a request from the leader to which the promise was made.

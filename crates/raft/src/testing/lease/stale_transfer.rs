@@ -1,7 +1,8 @@
 //! Tests the race between a transfer's delayed vote request and a newer leader's heartbeat (R1 e).
 //!
 //! The request cannot elect its candidate, but a voter that grants it drops its promise. If that voter also confirms
-//! the heartbeat, it counts both for the leader's lease and for the election of a third replica.
+//! the heartbeat, it counts both for the leader's lease and for the election of a third replica. openraft also rejects
+//! such a request, so the test without the rule checks whether the heartbeat is confirmed.
 
 use annulus_peers::Timing;
 use annulus_proto::v1;
@@ -137,4 +138,23 @@ async fn voter_confirms_heartbeats_again_after_rejecting_a_leadership_transfer()
     let reply = answer_vote(&cluster.group(2), request).await;
     assert!(matches!(reply, Body::VoteReply(reply) if !reply.granted && reply.failed.is_empty()));
     cluster.read(1, "x", true, ms(500)).await.expect("node 2 confirms a heartbeat");
+}
+
+/// Returns whether a voter confirms its leader's heartbeat while it is handling a transfer's vote request.
+async fn confirms_during_a_transfer(weaken: Weakened) -> bool {
+    let cluster = Box::pin(TestCluster::new(2, 75, weaken)).await;
+    let (from, voter) = (leading(&cluster, 1), cluster.group(2));
+    let candidate = Vote { term: from.term + 1, leader: replica_of(3), committed: false };
+    let _pending = voter.replica.promises.admit_transfer(candidate, from).expect("node 1 leads");
+    let heartbeat = v1::AppendRequest { vote: wire(from), ..Default::default() };
+    let reply = answer_heartbeat(&voter, heartbeat, async {}).await;
+    matches!(reply, Body::AppendReply(v1::AppendReply { result: Some(WireAppend::Ok(_)) }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_confirms_no_heartbeat_while_it_may_vote_in_a_transfer() {
+    assert!(!Box::pin(confirms_during_a_transfer(Weakened::default())).await);
+    assert!(
+        Box::pin(confirms_during_a_transfer(Weakened::by(Weaken::ConfirmDuringTransfer))).await
+    );
 }

@@ -186,6 +186,20 @@ async fn leader_does_not_take_its_leadership_back_after_a_failed_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_campaigns_after_a_failed_transfer_if_no_other_voter_can_win() {
+    let cluster = Box::pin(TestCluster::new(5, 78, Weakened::default())).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    let group = cluster.group(1);
+    group.wait_flushed(replica_of(2), 0).await;
+    for (a, b) in [(1, 2), (2, 3), (2, 4), (2, 5), (3, 4), (3, 5), (4, 5)] {
+        cluster.partition(a, b);
+    }
+    group.transfer(NodeId(2), TIMEOUT).await.expect("the target is up to date");
+    until("node 1 is elected again", || cluster.has_lease(1)).await;
+    cluster.propose(1, "x", 2, TIMEOUT).await.expect("node 1 reaches a majority");
+}
+
+#[tokio::test(start_paused = true)]
 async fn removed_leader_starts_no_transfer_while_it_holds_the_lease() {
     let cluster = Box::pin(TestCluster::new(3, 77, Weakened::default())).await;
     let group = cluster.group(1);

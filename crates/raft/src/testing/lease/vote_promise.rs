@@ -1,12 +1,17 @@
-//! Tests that a restarted replica, which has forgotten its vote promise, does not vote immediately (N3).
+//! Tests that a restarted replica does not vote immediately (N3).
 //!
 //! The leader's lease relies on its followers' promises, which are kept only in memory. A third replica, whose own
-//! promise has expired behind a partition, needs just the restarted follower's vote.
+//! promise has expired behind a partition, needs just the restarted follower's vote. openraft also refuses
+//! that vote, so the test without the rule checks whether the request reaches openraft.
 
 use annulus_peers::Timing;
+use annulus_proto::v1;
+use annulus_proto::v1::envelope::Body;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows};
+use crate::transport::requests::answer_vote;
+use crate::types::{vote, vote_to_wire};
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
@@ -53,4 +58,22 @@ async fn restarted_replica_does_not_vote_while_the_leaders_lease_may_be_valid() 
     let observed = Box::pin(the_only_follower_starts_again(weaken)).await;
     let safe = Observed { two_could_answer: false, answer: None };
     assert_eq!(observed, safe, "openraft also renews the promise at startup");
+}
+
+/// Returns whether a replica that has just restarted passes a vote request on to openraft.
+async fn considers_a_vote_after_a_restart(weaken: Weakened) -> bool {
+    let mut cluster = TestCluster::new(3, 64, weaken).await;
+    let leader = cluster.group(1).replica.lease.view().leading.expect("node 1 leads");
+    cluster.stop(2, Crash::Kill).await;
+    cluster.restart(2, Rows::Kept).await.expect("the log is intact");
+    let vote = Some(vote_to_wire(&vote(leader)));
+    let request = v1::VoteRequest { vote, pre: true, ..Default::default() };
+    let reply = answer_vote(&cluster.group(2), request).await;
+    matches!(reply, Body::VoteReply(reply) if reply.failed.is_empty())
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_replica_refuses_vote_requests_itself() {
+    assert!(!Box::pin(considers_a_vote_after_a_restart(Weakened::default())).await);
+    assert!(Box::pin(considers_a_vote_after_a_restart(Weakened::by(Weaken::NoQuarantine))).await);
 }
