@@ -91,28 +91,32 @@ impl AdminService {
 
     /// Handles a request locally if this node is the manager's leader, and forwards it otherwise. `detail` describes
     /// the request in the audit log.
-    async fn on_manager_leader<Q: AdminRequest, R>(
+    ///
+    /// The future is boxed here, so that the compiler proves only once that it is `Send`. That proof takes seconds.
+    fn on_manager_leader<Q: AdminRequest + Send + 'static, R: Send + 'static>(
         &self,
-        (method, detail): (&str, String),
+        (method, detail): (&'static str, String),
         request: Request<Q>,
         local: LocalHandler<Q, R>,
         remote: RemoteHandler<Q, R>,
-    ) -> Result<Response<R>, Status> {
-        let parsed = self.open(method, request)?;
-        let permit = Arc::clone(&parsed.permit);
-        let work = async {
-            match self.view.manager_leader() {
-                ManagerLeader::Here(manager) => {
-                    let reply = local(manager, parsed.message, permit.caller.clone()).await;
-                    reply.map(Response::new).map_err(to_status)
+    ) -> BoxFuture<'_, Result<Response<R>, Status>> {
+        Box::pin(async move {
+            let parsed = self.open(method, request)?;
+            let permit = Arc::clone(&parsed.permit);
+            let work = async {
+                match self.view.manager_leader() {
+                    ManagerLeader::Here(manager) => {
+                        let reply = local(manager, parsed.message, permit.caller.clone()).await;
+                        reply.map(Response::new).map_err(to_status)
+                    }
+                    ManagerLeader::At(leader) => {
+                        self.forward_to(leader, "the manager", parsed, remote).await
+                    }
+                    ManagerLeader::Unknown => Err(not_leader(None)),
                 }
-                ManagerLeader::At(leader) => {
-                    self.forward_to(leader, "the manager", parsed, remote).await
-                }
-                ManagerLeader::Unknown => Err(not_leader(None)),
-            }
-        };
-        permit.audit(detail, Box::pin(work)).await
+            };
+            permit.audit(detail, Box::pin(work)).await
+        })
     }
 
     /// Forwards a request to `leader`, unless it was already forwarded. `what` names the group for error messages.
@@ -161,12 +165,12 @@ macro_rules! manager_methods {
         {
             let mut arguments = request.get_ref().to_owned();
             arguments.header = None;
-            Box::pin(self.on_manager_leader(
+            self.on_manager_leader(
                 (stringify!($request).trim_end_matches("Request"), format!("{arguments:?}")),
                 request,
                 |$manager, $parsed, _| Box::pin(async move { $body }),
                 |mut admin, parsed| Box::pin(async move { admin.$name(parsed).await }),
-            ))
+            )
         }
     )+};
 }
