@@ -4,6 +4,8 @@
 //!   adding one is a deliberate decision. Dev-dependencies are exempt, but nothing may depend on [`NEVER_USED`].
 //! - [`CONFINED`] confines some external crates to one package.
 //! - [`PINNED`] crates must have an exact version.
+//! - [`UNIFIER`] depends on every external crate with all the features that we use, so that all tests share one build.
+//!   It has no code, so the rules on who may use a crate do not apply to it.
 //!
 //! Two more rules protect programs that link our libraries, which inherit our features but not our lock file: only
 //! [`BINARIES`] set a static log level, and [`H2_USERS`] require a recent h2.
@@ -11,12 +13,11 @@
 //! The checks are pure functions of cargo's metadata and the text of the root manifest.
 
 use std::collections::BTreeSet;
-use std::process::Stdio;
 
 use anyhow::Context;
 use serde::Deserialize;
 
-use crate::step;
+use crate::step::{self, UNIFIER};
 
 /// The workspace packages that a package may depend on.
 enum Allowed {
@@ -120,10 +121,14 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-types",
         ]),
     ),
-    ("annulus", Allowed::AllExcept(&["annulus-xtask", "annulus-sim", "annulus-simulated"])),
+    (
+        "annulus",
+        Allowed::AllExcept(&["annulus-xtask", "annulus-sim", "annulus-simulated", UNIFIER]),
+    ),
     ("annulus-simulated", Allowed::Only(&["annulus-runtime"])),
     ("annulus-sim", Allowed::AllExcept(&["annulus", "annulus-kvctl", "annulus-xtask"])),
     ("annulus-xtask", Allowed::Only(&[])),
+    (UNIFIER, Allowed::Only(&[])),
 ];
 
 /// Allowed dependencies of a node's two roles, storage and manager.
@@ -169,11 +174,11 @@ const CONFINED: &[(&str, &str)] = &[
     ("sled", "annulus-engine"),
 ];
 
-/// Pre-release crates that depend on each other with caret requirements. Unless all are pinned, cargo may mix releases.
+/// Crates that depend on each other with caret requirements. Unless all are pinned, cargo may mix releases.
 const PINNED: &[&str] = &["openraft", "openraft-macros", "openraft-rt", "openraft-rt-tokio"];
 
 /// Packages that may compile log levels out. Such a feature applies to every crate in a build.
-const BINARIES: &[&str] = &["annulus", "annulus-sim"];
+const BINARIES: &[&str] = &["annulus", "annulus-sim", UNIFIER];
 
 /// Packages that must require [`MIN_H2`] although they never call it; see `docs/dependencies.md`.
 const H2_USERS: &[&str] = &["annulus-client", "annulus-node"];
@@ -199,6 +204,10 @@ struct Dependency {
     /// Includes the features inherited from the workspace.
     #[serde(default)]
     features: Vec<String>,
+    #[serde(default)]
+    optional: bool,
+    /// The platforms that the dependency is limited to.
+    target: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -211,19 +220,12 @@ enum Kind {
 pub fn run() -> anyhow::Result<()> {
     let root = step::root()?;
     step::timed("dependency edges", || {
-        let output = step::cargo(&root, &["metadata", "--format-version", "1", "--no-deps"])
-            .stderr(Stdio::inherit())
-            .output()
-            .context("cargo could not be started")?;
-        if !output.status.success() {
-            anyhow::bail!("`cargo metadata` failed: {}", output.status);
-        }
-        let metadata: Metadata =
-            serde_json::from_slice(&output.stdout).context("cannot parse cargo's metadata")?;
+        let metadata: Metadata = step::metadata(&root)?;
         let manifest = std::fs::read_to_string(root.join("Cargo.toml"))
             .context("cannot read the root Cargo.toml")?;
         let mut found = forbidden(&metadata);
         found.extend(unpinned(&manifest));
+        found.extend(not_unified(&metadata));
         found.extend(metadata.packages.iter().filter_map(static_log_level));
         found.extend(metadata.packages.iter().filter_map(missing_h2_minimum));
         step::report(&found)
@@ -254,12 +256,42 @@ fn forbidden(metadata: &Metadata) -> Vec<String> {
                 }
             }
             for (family, owner) in CONFINED {
-                if is_in_family(to, family) && from != *owner {
+                if is_in_family(to, family) && from != *owner && from != UNIFIER {
                     found.push(format!("{from} -> {to}: only {owner} may depend on {family}"));
                 }
             }
             if is_in_family(to, "openraft") && !dependency.req.starts_with('=') {
                 found.push(format!("{from} -> {to}: `{}` is not an exact version", dependency.req));
+            }
+        }
+    }
+    found
+}
+
+/// Reports what would make `cargo test -p` compile a dependency with other features than the workspace's tests do.
+fn not_unified(metadata: &Metadata) -> Vec<String> {
+    let (unifier, others): (Vec<_>, Vec<_>) =
+        metadata.packages.iter().partition(|package| package.name == UNIFIER);
+    let is_build = |dependency: &Dependency| dependency.kind == Some(Kind::Build);
+    let mut found = Vec::new();
+    for package in &others {
+        let from = &package.name;
+        if !package.dependencies.iter().any(|to| to.name == UNIFIER) {
+            found.push(format!("{from}: add {UNIFIER} to its dev-dependencies"));
+        }
+        for to in &package.dependencies {
+            let is_ours = metadata.packages.iter().any(|it| it.name == to.name);
+            let mut listed = unifier.iter().flat_map(|it| &it.dependencies);
+            let listed = listed.find(|it| it.name == to.name && is_build(it) == is_build(to));
+            // Without an entry, an optional crate is built only by those who ask for it, as with the feature `otel`.
+            let is_unified = listed.map_or(to.optional || to.target.is_some(), |it| {
+                to.features.iter().all(|feature| it.features.contains(feature))
+            });
+            if !is_ours && !is_unified {
+                found.push(format!(
+                    "{from} -> {}: list it with the features {:?} in crates/workspace-hack/Cargo.toml",
+                    to.name, to.features
+                ));
             }
         }
     }
@@ -398,10 +430,10 @@ mod tests {
     #[test]
     fn external_crates_are_confined_to_their_package() {
         for (from, to, req, findings) in [
-            ("annulus-raft", "openraft", "=0.10.0-alpha.37", 0),
-            ("annulus-raft", "openraft-rt", "^0.10.0-alpha.37", 1),
-            ("annulus-server", "openraft", "=0.10.0-alpha.37", 1),
-            ("annulus-server", "openraft-rt-tokio", "^0.10.0-alpha.37", 2),
+            ("annulus-raft", "openraft", "=0.10.2", 0),
+            ("annulus-raft", "openraft-rt", "^0.10.2", 1),
+            ("annulus-server", "openraft", "=0.10.2", 1),
+            ("annulus-server", "openraft-rt-tokio", "^0.10.2", 2),
             ("annulus-engine", "fjall", "^3.1", 0),
             ("annulus-raft", "fjall", "^3.1", 1),
             ("annulus", "sled", "^0.34.7", 1),
@@ -417,6 +449,27 @@ mod tests {
     fn package(name: &str, dependency: &str) -> Package {
         let text = format!(r#"{{"name":"{name}","dependencies":[{{{dependency}}}]}}"#);
         serde_json::from_str(&text).unwrap()
+    }
+
+    #[test]
+    fn crate_or_feature_that_the_unifier_lacks_is_reported() {
+        let unifier = format!(r#""name":"{UNIFIER}","req":"*","kind":"dev""#);
+        let findings = |dependencies: &str| {
+            let listed = package(UNIFIER, r#""name":"tokio","req":"*","features":["net"]"#);
+            not_unified(&Metadata { packages: vec![listed, package("annulus-wal", dependencies)] })
+        };
+        for (dependency, count) in [
+            (r#""name":"tokio","features":["net"]"#, 0),
+            (r#""name":"tokio","features":["net","fs"]"#, 1),
+            (r#""name":"tokio","features":["fs"],"optional":true"#, 1),
+            (r#""name":"tokio","kind":"build""#, 1),
+            (r#""name":"bytes""#, 1),
+            (r#""name":"bytes","optional":true"#, 0),
+        ] {
+            let found = findings(&format!(r#"{unifier}}},{{"req":"*",{dependency}"#));
+            assert_eq!(found.len(), count, "{dependency}: {found:?}");
+        }
+        assert_eq!(findings(r#""name":"tokio","req":"*""#).len(), 1);
     }
 
     #[test]
@@ -454,20 +507,20 @@ mod tests {
     fn pinned_crate_without_an_exact_version_is_reported() {
         let pinned = r#"
             [workspace.dependencies]
-            openraft = { version = "=0.10.0-alpha.37", default-features = false }
-            openraft-macros = "=0.10.0-alpha.37"
-            openraft-rt = "=0.10.0-alpha.37"
-            openraft-rt-tokio = "=0.10.0-alpha.37"
+            openraft = { version = "=0.10.2", default-features = false }
+            openraft-macros = "=0.10.2"
+            openraft-rt = "=0.10.2"
+            openraft-rt-tokio = "=0.10.2"
 
             [profile.dev]
             openraft = "1"
         "#;
         assert_eq!(unpinned(pinned), Vec::<String>::new());
         for (exact, loose, name) in [
-            (r#""=0.10.0-alpha.37", default"#, r#""0.10.0-alpha.37", default"#, "openraft "),
+            (r#""=0.10.2", default"#, r#""0.10.2", default"#, "openraft "),
             (r#"rt = "="#, r#"rt = ""#, "openraft-rt "),
             ("openraft-macros =", "other =", "openraft-macros "),
-            (r#"version = "=0.10.0-alpha.37", "#, "", "openraft "),
+            (r#"version = "=0.10.2", "#, "", "openraft "),
         ] {
             let found = unpinned(&pinned.replacen(exact, loose, 1));
             assert_eq!(found.len(), 1, "{name}: {found:?}");

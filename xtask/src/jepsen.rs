@@ -6,6 +6,8 @@
 
 use crate::step;
 
+const HARNESS: &str = "annulus-harness";
+
 /// Adds the harness's command `run`, unless the arguments start with a command.
 fn harness_args<'a>(args: &[&'a str]) -> Vec<&'a str> {
     let has_command = args.first().is_some_and(|first| !first.starts_with('-'));
@@ -17,12 +19,18 @@ pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     let (args, is_tested) = step::tested(args);
     let args = harness_args(args);
     let is_mistaken = args.contains(&"--tested");
-    (!is_mistaken).then(|| harness(None, is_tested, &args))
+    (!is_mistaken).then(|| harness(!is_tested && needs_binary(&args), &args))
 }
 
 /// Runs a closed-loop workload on a `dist` build.
 pub fn load(args: &[&str]) -> anyhow::Result<()> {
-    harness(Some("--profile=dist"), false, &[&["load"], args].concat())
+    let root = step::root()?;
+    if needs_binary(args) {
+        let build = ["build", "--profile=dist", "--package", "annulus", "--bin", "annulus"];
+        step::run_cargo(&root, &build, &[])?;
+    }
+    let run = ["run", "--quiet", "--profile=dist", "--package", HARNESS, "--", "load"];
+    step::run_cargo(&root, &[&run, args].concat(), &[])
 }
 
 /// Whether the harness will start nodes from this workspace's binary.
@@ -31,23 +39,12 @@ fn needs_binary(args: &[&str]) -> bool {
     !args.iter().any(|word| word.split('=').next().is_some_and(|name| flags.contains(&name)))
 }
 
-fn harness(profile: Option<&str>, is_tested: bool, args: &[&str]) -> anyhow::Result<()> {
+/// Builds the harness, and `annulus` if `with_binary` is set, with the dev profile, and runs the harness.
+fn harness(with_binary: bool, args: &[&str]) -> anyhow::Result<()> {
     let root = step::root()?;
-    if is_tested {
-        // `cargo test` does not link the harness. With the same selection of targets, only that step is left.
-        step::run_cargo(&root, &[&["build", "--bins", "--tests"], step::EVERYTHING].concat(), &[])?;
-        return step::run_binary(&root, "annulus-harness", args);
-    }
-    if needs_binary(args) {
-        let mut build = vec!["build", "--package", "annulus", "--bin", "annulus"];
-        build.extend(profile);
-        step::run_cargo(&root, &build, &[])?;
-    }
-    let mut command = vec!["run", "--quiet", "--package", "annulus-harness"];
-    command.extend(profile);
-    command.push("--");
-    command.extend(args);
-    step::run_cargo(&root, &command, &[])
+    let packages: &[&str] = if with_binary { &[HARNESS, "annulus"] } else { &[HARNESS] };
+    step::build(&root, packages)?;
+    step::run_binary(&root, HARNESS, args)
 }
 
 #[cfg(test)]

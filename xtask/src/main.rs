@@ -13,6 +13,7 @@ mod dist;
 mod jepsen;
 mod nightly;
 mod python;
+mod quick;
 mod sim;
 mod step;
 mod test;
@@ -44,13 +45,19 @@ usage: cargo xtask COMMAND
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
   load    run a closed-loop workload on a dist build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
-  nightly run all scenarios and interoperability checks, or the named ones: --from OLD [NAME...],
+  nightly run the checks that are too slow for CI or need more tools, or the named ones: --from OLD [NAME...],
           where OLD is the annulus binary of an earlier release
-  python  lint all Python code, and type-check and test the Python client; with `check`, skip the tests
+  python  lint all Python code, and type-check and test the Python client: [PART] [--program PATH], where PART is
+          check: no tests; oldest: some tests with the oldest allowed dependencies;
+          released COMMIT: the client and tests of that commit; and PATH replaces the dev build of annulus
+  quick   run `check`, `deps` and the tests of the packages that differ from a revision: [REVISION], by default
+          the upstream branch, or HEAD without one
   sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
-          then --seed N [--trace], or --seeds A..B
-          (a final --tested makes sim, jepsen, python and interop reuse the binaries that `test` built)
-  test    run all workspace tests with the dev profile";
+          then --seed N [--trace], --seeds A..B, or --story put|move
+  test    run tests with the dev profile: [-p PACKAGE]... [FILTER]..., where a filter is part of a test's name;
+          RUST_TEST_THREADS sets how many run at once, and target/tests/times.tsv lists their times
+
+A final --tested makes jepsen, python and interop use the annulus binary as it was last built.";
 
 fn main() -> ExitCode {
     let args: Vec<String> =
@@ -86,8 +93,9 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["load", rest @ ..] => Some(jepsen::load(rest)),
         ["nightly", rest @ ..] => nightly::run(rest),
         ["python", rest @ ..] => python::run(rest),
+        ["quick", rest @ ..] => quick::run(rest),
         ["sim", rest @ ..] => sim::run(rest),
-        ["test"] => Some(test::run()),
+        ["test", rest @ ..] => test::run(rest),
         _ => None,
     }
 }

@@ -18,6 +18,8 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
     };
     let is_valid = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
+        ["--seed", seed, "--seconds", time, "--trace"] => is_number(seed) && is_number(time),
+        ["--story", _] => true,
         ["--seeds", range] => {
             range.split_once("..").is_some_and(|(first, end)| is_number(first) && is_number(end))
         }
@@ -28,16 +30,11 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
 
 /// Runs the requested seeds. Returns `None` if the arguments are invalid.
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
-    let (args, is_tested) = step::tested(args);
-    let sim_args = sim_args(args)?;
-    if is_tested {
-        return Some(
-            step::root().and_then(|root| step::run_binary(&root, "annulus-sim", &sim_args)),
-        );
-    }
-    let mut command = vec!["run", "--quiet", "--package", "annulus-sim", "--"];
-    command.extend(sim_args);
-    Some(step::root().and_then(|root| step::run_cargo(&root, &command, &[])))
+    let sim_args = sim_args(step::tested(args).0)?;
+    Some(step::root().and_then(|root| {
+        step::build(&root, &["annulus-sim"])?;
+        step::run_binary(&root, "annulus-sim", &sim_args)
+    }))
 }
 
 #[cfg(test)]
@@ -51,6 +48,7 @@ mod tests {
         }
         assert!(sim_args(&["--voters", "5", "--seeds", "0..20"]).is_some());
         assert!(sim_args(&["--voters", "5", "--via", "forwarded", "--seed", "7"]).is_some());
+        assert!(sim_args(&["--voters", "3", "--seed", "7", "--seconds", "2", "--trace"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
             assert_eq!(sim_args(bad), None, "{bad:?}");
         }

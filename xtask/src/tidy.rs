@@ -15,7 +15,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use anyhow::Context;
 use serde::Deserialize;
@@ -235,11 +234,7 @@ fn tested_roots(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
         test: bool,
     }
 
-    let mut cargo = step::cargo(root, &["metadata", "--format-version", "1", "--no-deps"]);
-    let output = cargo.stderr(Stdio::inherit()).output().context("cargo could not be started")?;
-    anyhow::ensure!(output.status.success(), "`cargo metadata` failed: {}", output.status);
-    let Metadata { workspace_root, packages } =
-        serde_json::from_slice(&output.stdout).context("cannot parse cargo's metadata")?;
+    let Metadata { workspace_root, packages } = step::metadata(root)?;
     let tested = packages.iter().flat_map(|package| &package.targets).filter(|target| target.test);
     tested.map(|target| Ok(target.src_path.strip_prefix(&workspace_root)?.to_owned())).collect()
 }

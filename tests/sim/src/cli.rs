@@ -4,9 +4,12 @@
 //! requested, and one result line per seed. Violations, the replay command and node logs (`--log`) go to standard
 //! error. The exit code is 0 if every seed passed, 1 if any failed, and 2 for invalid arguments.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -88,22 +91,23 @@ pub fn main() -> ExitCode {
         init_logging();
     }
     let (mut failed, mut counts) = (0_u64, Vec::new());
-    let parallelism = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut seeds = args.first..args.end;
-    while !seeds.is_empty() {
-        let options = |seed| Options {
-            active: args.active,
-            voters: args.voters,
-            via: args.via,
-            prints: args.prints,
-            ..Options::new(seed)
-        };
-        let batch: Vec<Options> = seeds.by_ref().take(parallelism).map(options).collect();
-        for (options, outcome) in batch.iter().zip(run_in_parallel(&batch)) {
-            counts.extend(outcome.iter().map(|report| report.counts));
-            failed += u64::from(!print_outcome(options, outcome));
-        }
-    }
+    let options = |seed| Options {
+        active: args.active,
+        voters: args.voters,
+        via: args.via,
+        prints: args.prints,
+        ..Options::new(seed)
+    };
+    let simulate = |seed| {
+        // Each simulation gets a new thread, because the thread-local state of a library could change its trace.
+        let joined = std::thread::scope(|scope| scope.spawn(|| run(&options(seed))).join());
+        joined.unwrap_or_else(|_| Err(anyhow::anyhow!("simulation thread panicked, see above")))
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    for_each_seed(args.first..args.end, threads, simulate, |seed, outcome| {
+        counts.extend(outcome.iter().map(|report| report.counts));
+        failed += u64::from(!print_outcome(&options(seed), outcome));
+    });
     if args.end - args.first > 1 {
         println!("{} seeds, {failed} failed, {}", args.end - args.first, coverage(&counts));
     }
@@ -139,16 +143,33 @@ fn print_scenario(scenario: Scenario) -> ExitCode {
     }
 }
 
-/// Runs independent simulations in parallel, one thread each.
-fn run_in_parallel(all: &[Options]) -> Vec<anyhow::Result<Report>> {
+/// Runs `work` for every seed, on threads that each take the next seed as soon as they are free. Calls `report` in the
+/// order of the seeds.
+fn for_each_seed<T: Send>(
+    seeds: Range<u64>,
+    threads: usize,
+    work: impl Fn(u64) -> T + Sync,
+    mut report: impl FnMut(u64, T),
+) {
+    let queue = Mutex::new(seeds.clone());
+    let (sender, results) = std::sync::mpsc::sync_channel(threads);
     std::thread::scope(|scope| {
-        let threads: Vec<_> = all.iter().map(|options| scope.spawn(|| run(options))).collect();
-        let outcomes = threads.into_iter().map(|threads| match threads.join() {
-            Ok(outcome) => outcome,
-            Err(_) => Err(anyhow::anyhow!("simulation thread panicked, see above")),
-        });
-        outcomes.collect()
-    })
+        for sender in vec![sender; threads] {
+            let (queue, work) = (&queue, &work);
+            scope.spawn(move || {
+                let taken = std::iter::from_fn(|| queue.lock().next());
+                taken.map(|seed| (seed, work(seed))).try_for_each(|done| sender.send(done).ok())
+            });
+        }
+        let (mut next, mut finished) = (seeds.start, BTreeMap::new());
+        for (seed, result) in results {
+            finished.insert(seed, result);
+            while let Some(result) = finished.remove(&next) {
+                report(next, result);
+                next += 1;
+            }
+        }
+    });
 }
 
 /// Prints the outcome of a run and returns whether it passed.
@@ -189,6 +210,20 @@ fn init_logging() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_seed_holds_up_only_its_own_thread_and_results_stay_in_order() {
+        let first_and_last = std::sync::Barrier::new(2);
+        let work = |seed| {
+            if seed == 3 || seed == 8 {
+                first_and_last.wait();
+            }
+            seed * 10
+        };
+        let mut reported = Vec::new();
+        for_each_seed(3..9, 2, work, |seed, result| reported.push((seed, result)));
+        assert_eq!(reported, (3..9).map(|seed| (seed, seed * 10)).collect::<Vec<_>>());
+    }
 
     #[test]
     fn valid_arguments_are_parsed_and_invalid_ones_are_rejected() {

@@ -162,7 +162,7 @@ impl Options {
         } else {
             let seconds = self.active.as_secs();
             format!(
-                "cargo run -p annulus-sim -- --voters {voters}{via} --seed {seed} --seconds {seconds} --trace"
+                "cargo xtask sim --voters {voters}{via} --seed {seed} --seconds {seconds} --trace"
             )
         }
     }

@@ -11,9 +11,8 @@ fn compare(name: &str) {
         std::fs::read_to_string(path.with_extension("txt")).expect("the golden file exists");
     let actual =
         Scenario::named(name).expect("the scenario exists").run().expect("the scenario runs");
-    let hint = format!(
-        "to accept the change: cargo run -p annulus-sim -- --story {name} > docs/traces/{name}.txt"
-    );
+    let hint =
+        format!("to accept the change: cargo xtask sim --story {name} > docs/traces/{name}.txt");
     for (number, (golden, actual)) in golden.lines().zip(actual.lines()).enumerate() {
         assert_eq!(golden, actual, "line {} of {name}; {hint}", number + 1);
     }
