@@ -57,6 +57,14 @@ fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
 }
 
 #[test]
+fn campaign_on_sled_omits_splits() {
+    let target = options("campaign --program BINARY --engine sled").target;
+    let Target::Local(local) = target else { panic!("expected a local cluster") };
+    assert_eq!(local.engine, "sled");
+    assert!(local.nemeses.contains(&Nemesis::Kill) && !local.nemeses.contains(&Nemesis::Split));
+}
+
+#[test]
 fn redis_runs_the_workloads_that_it_supports() {
     let workloads = |line| options(&format!("{line} --via redis --program BINARY")).workloads;
     assert_eq!(workloads("campaign"), [Kind::Register, Kind::Counter, Kind::Transfer]);

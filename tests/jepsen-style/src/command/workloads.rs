@@ -121,6 +121,10 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=50))]
     #[arg(help_heading = LOCAL)]
     nodes: u32,
+    /// Storage engine of the nodes. Groups on sled do not split, so `campaign` then omits that fault
+    #[arg(long, value_name = "NAME", default_value = "fjall", value_parser = ["fjall", "sled"])]
+    #[arg(conflicts_with = "endpoints", help_heading = LOCAL)]
+    engine: String,
     /// Least time between two faults, and that a stopped node stays down [default: 0; 2 for `campaign`]
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(..=3_600), help_heading = LOCAL)]
     interval_seconds: Option<u64>,
@@ -164,9 +168,11 @@ impl RunArgs {
             let faults = Nemesis::parse_list(if is_campaign { CAMPAIGN_FAULTS } else { "kill" });
             let mut faults = faults.unwrap_or_default();
             faults.retain(|fault| cfg!(target_os = "linux") || !fault.needs_proxy());
+            faults.retain(|fault| self.engine != "sled" || *fault != Nemesis::Split);
             let interval = self.interval_seconds.unwrap_or(if is_campaign { 2 } else { 0 });
             Target::Local(Local {
                 program: self.program.find()?,
+                engine: self.engine,
                 nemeses: self.nemesis.map_or(faults, Vec::from),
                 interval: Duration::from_secs(interval),
             })

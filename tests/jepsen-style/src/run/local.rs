@@ -31,11 +31,12 @@ impl Local {
         interrupts: &mut Interrupts,
     ) -> Result<()> {
         let nodes = u16::try_from(options.shape.nodes)?;
-        let description = format!("{nodes} local nodes of {}", self.program.display());
+        let description =
+            format!("{nodes} local nodes of {} on {}", self.program.display(), self.engine);
         eprintln!("starting {description}");
         report.settings.push(("Cluster", description));
         let proxied = self.nemeses.iter().any(|nemesis| nemesis.needs_proxy());
-        let layout = Layout { nodes, proxied, ..Layout::default() };
+        let layout = Layout { nodes, proxied, engine: self.engine.clone(), ..Layout::default() };
         let starting = Box::pin(Cluster::start_with_layout(&self.program, "jepsen", &layout));
         let mut cluster = interrupts.guard(starting).await.context("cannot start the cluster")?;
         let (own, endpoints) = (cluster.client().await?, cluster.endpoints());

@@ -34,6 +34,7 @@ pub enum Target {
 #[derive(Clone, Debug)]
 pub struct Local {
     pub program: PathBuf,
+    pub engine: String,
     /// The faults to inject in rotation, each at least once.
     pub nemeses: Vec<Nemesis>,
     /// The least time between two faults, and that a stopped node stays down.
