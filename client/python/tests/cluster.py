@@ -16,6 +16,7 @@ import grpc
 from annulus import _pb as pb
 
 PATIENCE = 60
+RESET = "connection reset"
 
 
 def wait_until(condition: Callable[[], object]) -> None:
@@ -27,7 +28,10 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def free_port_base() -> int:
     """Finds room for four nodes below the ephemeral ports, so that a stopped node gets its ports back."""
-    for base in random.sample(range(26000, 27000, 40), 25):
+    # The ports are free again until the nodes start, so parallel workers must not try the same ones.
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    bases = range(26000, 27000, 40)[worker :: int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))]
+    for base in random.sample(bases, len(bases)):
         with suppress(OSError), ExitStack() as sockets:
             for port in range(base, base + 40):
                 sockets.enter_context(socket.create_server(("127.0.0.1", port)))
@@ -115,7 +119,7 @@ class Proxy(grpc.GenericRpcHandler):
             try:
                 return self.rules.get(name, lambda it: it())(forward)
             except ConnectionError:
-                context.abort(grpc.StatusCode.UNAVAILABLE, "connection reset")
+                context.abort(grpc.StatusCode.UNAVAILABLE, RESET)
                 raise
             except grpc.RpcError as error:
                 context.set_trailing_metadata(error.trailing_metadata())

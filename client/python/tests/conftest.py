@@ -1,9 +1,10 @@
-"""The tests share one cluster, and each uses its own keys."""
+"""The tests of a worker share one cluster. Each uses its own keys, so they can run in any order."""
 
 from collections.abc import Iterator
 
 import pytest
-from cluster import Cluster, Proxy, proxy_to, start
+from annulus._cluster import Retry
+from cluster import RESET, Cluster, Proxy, proxy_to, start
 
 import annulus
 
@@ -24,6 +25,17 @@ def client(cluster: Cluster) -> Iterator[annulus.Client]:
 def proxy(cluster: Cluster) -> Iterator[Proxy]:
     with proxy_to(cluster.endpoints[0]) as proxy:
         yield proxy
+
+
+@pytest.fixture
+def few_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call gives up at the proxy's third reset, as if its time were up. A short timeout would fail on a busy host."""
+    again = Retry.again
+
+    async def limited(retry: Retry, error: Exception) -> bool:
+        return (retry._failures < 2 or RESET not in str(error)) and await again(retry, error)
+
+    monkeypatch.setattr(Retry, "again", limited)
 
 
 @pytest.fixture

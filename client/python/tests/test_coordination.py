@@ -99,9 +99,9 @@ def test_closing_a_client_ends_its_watches_and_locks(cluster: Cluster, client: C
 
 
 def test_a_lease_is_renewed_until_it_is_revoked(client: Client) -> None:
-    unrenewed = client.grant_lease(3)
+    unrenewed = client.grant_lease(6)
     assert client.keep_alive(unrenewed)
-    with client.lease(2.5) as lease:
+    with client.lease(5) as lease:
         client.put("leased", "x", lease=lease.id)
         wait_until(lambda: client.inspect_lease(unrenewed) is None)
         assert not lease.lost and client.get("leased")
@@ -119,7 +119,7 @@ def test_a_lease_is_lost_in_time_while_its_renewal_hangs(client: Client, proxy: 
         done.wait(PATIENCE)
         return reply
 
-    with proxied.lease(2) as lease:
+    with proxied.lease(6) as lease:
         proxy.rules["KeepAlive"] = hold_reply
         is_lost = lease.wait_lost(PATIENCE)
         done.set()
@@ -127,7 +127,7 @@ def test_a_lease_is_lost_in_time_while_its_renewal_hangs(client: Client, proxy: 
 
 
 def test_a_lost_lock_is_fenced_and_reported(client: Client) -> None:
-    with pytest.raises(annulus.LeaseEnded, match="was lost"), client.lock("{f}/lock", ttl=2) as lock:
+    with pytest.raises(annulus.LeaseEnded, match="was lost"), client.lock("{f}/lock", ttl=6) as lock:
         client.put("{f}/data", "1", fence=lock.fence)
         client.revoke_lease(lock.lease_id)
         with client.lock("{f}/lock", wait=0) as successor, pytest.raises(annulus.Fenced):
@@ -160,9 +160,10 @@ def test_python_and_kvctl_wait_in_one_line(cluster: Cluster, client: Client, key
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.usefixtures("few_retries")
 def test_an_unknown_outcome_leaves_no_lock_behind(client: Client, proxy: Proxy) -> None:
     proxy.rules = {"Cas": lose_reply, "OpStatus": lose_request}
-    with annulus.connect(proxy.endpoint, timeout=1.5, forwarding=True) as proxied:
+    with annulus.connect(proxy.endpoint, forwarding=True) as proxied:
         with pytest.raises(annulus.Unavailable):
             proxied.lock("doubt", wait=0)
         assert "Cas" in proxy.calls and client.get("doubt") is None

@@ -16,8 +16,6 @@ import annulus
 from annulus import Client
 from annulus import _pb as pb
 
-SHORT = 2
-
 
 def close_writer(client: Client) -> None:
     """Ends the client's only writer behind its back, as an expiry would."""
@@ -43,8 +41,13 @@ def test_a_retry_returns_the_original_result(proxy: Proxy, proxied: Client) -> N
 def test_a_status_request_resolves_a_write_without_replies(proxy: Proxy, proxied: Client) -> None:
     proxied.incr("resolved")
     proxy.rules["Incr"] = lose_reply
-    assert proxied.incr("resolved", timeout=SHORT) == 2
+    # The attempts use up the time, apart from the 2 s that the client keeps for the status request.
+    assert proxied.incr("resolved", timeout=8) == 2
 
+
+@pytest.mark.usefixtures("few_retries")
+def test_a_status_request_cancels_a_delayed_write(proxy: Proxy, proxied: Client) -> None:
+    proxied.incr("delayed")
     delayed: list[Forward] = []
 
     def delay(forward: Forward) -> bytes:
@@ -53,17 +56,18 @@ def test_a_status_request_resolves_a_write_without_replies(proxy: Proxy, proxied
 
     proxy.rules["Incr"] = delay
     with pytest.raises(annulus.Unavailable, match="not applied"):
-        proxied.incr("resolved", timeout=SHORT)
+        proxied.incr("delayed")
     with pytest.raises(Exception, match="FAILED_PRECONDITION"):
         delayed[0]()
-    assert (entry := proxied.get("resolved")) and entry.value == b"2"
+    assert (entry := proxied.get("delayed")) and entry.value == b"1"
 
 
+@pytest.mark.usefixtures("few_retries")
 def test_an_unknown_outcome_can_be_looked_up_later(cluster: Cluster, proxy: Proxy, proxied: Client) -> None:
     proxied.incr("unknown")
     proxy.rules = {"Incr": lose_reply, "OpStatus": lose_request}
     with pytest.raises(annulus.OutcomeUnknown) as unknown:
-        proxied.incr("unknown", timeout=SHORT)
+        proxied.incr("unknown")
     op_id = pickle.loads(pickle.dumps(unknown.value)).op_id
     proxy.rules = {}
     assert proxied.incr("unknown") == 3
@@ -153,7 +157,7 @@ def test_a_call_leaves_an_endpoint_that_hangs(cluster: Cluster, proxy: Proxy) ->
         raise ConnectionError
 
     proxy.rules["Incr"] = hang
-    with annulus.connect([proxy.endpoint, cluster.endpoints[1]], timeout=4, forwarding=True) as client:
+    with annulus.connect([proxy.endpoint, cluster.endpoints[1]], forwarding=True) as client:
         try:
             assert [client.incr("hung"), client.incr("hung")] == [1, 2]
         finally:

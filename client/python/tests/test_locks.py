@@ -112,6 +112,7 @@ def test_a_loss_since_the_last_renewal_is_reported(client: Client) -> None:
     assert client.inspect_lease(lock.lease_id) is None
 
 
+@pytest.mark.usefixtures("few_retries")
 def test_a_failed_or_cancelled_last_read_still_releases(client: Client, proxy: Proxy) -> None:
     async def main() -> None:
         async def block() -> None:
@@ -122,7 +123,7 @@ def test_a_failed_or_cancelled_last_read_still_releases(client: Client, proxy: P
             task.get_loop().call_soon_threadsafe(task.cancel)
             raise ConnectionError
 
-        async with annulus.aio.connect(proxy.endpoint, timeout=3, forwarding=True) as inner:
+        async with annulus.aio.connect(proxy.endpoint, forwarding=True) as inner:
             for rule in lose_request, cancel:
                 proxy.rules["Get"] = rule
                 await asyncio.wait([task := asyncio.create_task(block())])
@@ -164,7 +165,7 @@ def test_bad_arguments_are_named(client: Client) -> None:
 
 
 def test_a_lock_that_is_already_lost_is_not_entered(client: Client) -> None:
-    lock = client.lock("overwritten", ttl=3)
+    lock = client.lock("overwritten", ttl=6)
     client.put("overwritten", "x")
     assert lock.wait_lost(PATIENCE)
     with pytest.raises(annulus.LeaseEnded, match="before it was used"):

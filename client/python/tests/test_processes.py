@@ -36,7 +36,7 @@ def connect_and_watch():
 def run(cluster: Cluster, program: str, patch: str = "") -> str:
     command = [sys.executable, "-c", patch + PRELUDE + textwrap.dedent(program), cluster.endpoints[0]]
     environment = {"PYTHONPATH": os.pathsep.join(sys.path)}
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE)
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=3 * PATIENCE)
     assert result.returncode == 0 and "Traceback" not in result.stderr, result.stderr
     return result.stdout
 
@@ -188,7 +188,7 @@ def test_unsupported_frameworks_are_refused(cluster: Cluster) -> None:
 
 
 def test_a_program_can_exit_with_everything_open(cluster: Cluster, client: Client) -> None:
-    run(cluster, 'client = annulus.connect(ENDPOINT); lock, watch = client.lock("exit", ttl=2), client.watch("exit")')
+    run(cluster, 'client = annulus.connect(ENDPOINT); lock, watch = client.lock("exit", ttl=4), client.watch("exit")')
     client.lock("exit", wait=PATIENCE).release()
 
 

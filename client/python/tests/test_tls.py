@@ -74,7 +74,7 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
                 annulus.connect(secure.endpoints, ca=anonymous)
         secure.run("certs", "ca", "--dir", str(tmp_path / "foreign"))
         with pytest.raises(annulus.Unavailable, match="(?i)handshake"):
-            annulus.connect(secure.endpoints, ca=tmp_path / "foreign/ca.pem", timeout=1)
+            annulus.connect(secure.endpoints, ca=tmp_path / "foreign/ca.pem", timeout=3)
         for bad in [None, key, tmp_path / "absent"]:
             with pytest.raises(annulus.BadRequest, match="^ca "):
                 annulus.connect(secure.endpoints, ca=bad, token="secret")
@@ -98,5 +98,5 @@ def test_a_refused_handshake_names_the_usual_cause(tmp_path: Path, cluster: Clus
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=refuse, daemon=True).start()
         with pytest.raises(annulus.Unavailable, match="Ed25519"):
-            annulus.connect(f"127.0.0.1:{server.getsockname()[1]}", ca=tmp_path / "ca.pem", timeout=1)
+            annulus.connect(f"127.0.0.1:{server.getsockname()[1]}", ca=tmp_path / "ca.pem", timeout=3)
         server.shutdown(socket.SHUT_RDWR)

@@ -15,8 +15,6 @@ from cluster import PATIENCE, Cluster, Forward, Proxy, first, lose_reply, lose_r
 import annulus
 from annulus import Client, Delete, Entry, Exists, Expect, Incr, Put, Transaction, TxnResult
 
-SHORT = 2
-
 
 def numbers(entries: list[Entry | None]) -> list[int | None]:
     return [int(it.value) if it else None for it in entries]
@@ -210,6 +208,7 @@ def test_a_failed_run_writes_nothing(client: Client) -> None:
     assert client.get("failed/a") is None and not client._inner._cluster.reruns._queues
 
 
+@pytest.mark.usefixtures("few_retries")
 def test_lost_replies_never_repeat_a_transaction(proxy: Proxy, proxied: Client) -> None:
     keys, runs = ["lost/a", "lost/b"], []
     items = [Incr(it) for it in keys]
@@ -222,7 +221,7 @@ def test_lost_replies_never_repeat_a_transaction(proxy: Proxy, proxied: Client) 
     proxy.rules["Txn"] = first(lose_reply)
     proxied.transact(add)
     proxy.rules["Txn"] = lose_reply
-    version = proxied.txn(items, timeout=SHORT).version
+    version = proxied.txn(items).version
     assert (entry := proxied.get(keys[0])) and entry.version == version
     calls: list[tuple[Any, dict[str, Any]]] = [
         (partial(proxied.txn, items, results=True), {}),
@@ -232,7 +231,7 @@ def test_lost_replies_never_repeat_a_transaction(proxy: Proxy, proxied: Client) 
     for call, rules in calls:
         proxy.rules = {"Txn": lose_reply, **rules}
         with pytest.raises(annulus.OutcomeUnknown) as unknown:
-            call(timeout=SHORT)
+            call()
         proxy.rules = {}
         assert proxied.op_status(unknown.value.op_id or "").state == "applied"
     assert numbers(runs) == [None, 4] and numbers(proxied.txn_get(keys)) == [5, 5]
