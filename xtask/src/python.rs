@@ -1,6 +1,7 @@
 //! `cargo xtask python` and `cargo xtask interop`: the checks that are written in Python.
 //!
-//! Both install their packages into a virtual environment in `target/python`.
+//! Both install their packages into a virtual environment in `target/python`. The tests of an earlier release get
+//! their own, with the versions that the release pinned.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,45 +16,45 @@ const PLAYWRIGHT: &str = "playwright==1.66.1";
 const OLDEST_DIRECTORY: &str = "target/python-oldest";
 /// The tests that depend most on the version of gRPC, and so also run with the oldest dependencies.
 const OLDEST_TESTS: &str = "test_processes or test_asyncio or test_routing or test_tls or dropped";
+const RELEASED_DIRECTORY: &str = "target/python-released";
+const PYTEST: &[&str] = &["-m", "pytest", "-q", "-p", "no:cacheprovider", "client/python/tests"];
+/// The tests mostly wait for timeouts and leases, so more workers than cores pay off.
+const PARALLEL: &[&str] = &["--numprocesses=3", "--dist=worksteal"];
 
-/// Lints all Python code, and type-checks the client. Unless only `check` is asked for, it then installs the client from
-/// a wheel and tests it. Returns `None` if the arguments are invalid.
+/// Lints all Python code, and type-checks and tests the client, or runs the part that the arguments name. Returns
+/// `None` if they are invalid.
 pub fn run(args: &[&str]) -> Option<anyhow::Result<()>> {
     let (args, is_tested) = step::tested(args);
+    let (args, program) = match args {
+        [rest @ .., "--program", path] => (rest, Some(*path)),
+        _ => (args, None),
+    };
+    let annulus = || match program {
+        Some(path) => Ok(std::path::absolute(path)?),
+        None => Python::annulus(is_tested),
+    };
     let run = || {
+        if let ["released", commit] = args {
+            return Python::install_released(commit)?.pytest(&annulus()?, &[]);
+        }
         let python = Python::install()?;
-        python.run(&["-m", "ruff", "check", "--no-cache"])?;
-        python.run(&["-m", "ruff", "format", "--check", "--no-cache"])?;
-        // The build also generates the stubs that mypy needs.
-        python.run(&[
-            "-m",
-            "build",
-            "--quiet",
-            "--outdir",
-            "target/python-dist",
-            "client/python",
-        ])?;
-        let config = "--config-file=client/python/pyproject.toml";
-        let driver = "tests/jepsen-style/src/python/driver.py";
-        python.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])?;
+        // The build also generates the stubs that mypy needs. Isolation would install its tools twice more.
+        let output = "--outdir=target/python-dist";
+        python.run(&["-m", "build", "--quiet", "--no-isolation", output, "client/python"])?;
+        if args == ["oldest"] {
+            python.install_wheel()?;
+            python.install_oldest()?;
+            let path = format!("--override-ini=pythonpath=../../{OLDEST_DIRECTORY}");
+            return python.pytest(&annulus()?, &[PARALLEL, &[&path, "-k", OLDEST_TESTS]].concat());
+        }
+        python.lint()?;
         if args == ["check"] {
             return Ok(());
         }
-        python.annulus(is_tested)?;
-        python.pip(&[
-            "--force-reinstall",
-            "--no-deps",
-            "--no-index",
-            "--find-links=target/python-dist",
-            "annulus",
-        ])?;
-        let pytest = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "client/python/tests"];
-        python.run(&pytest)?;
-        let path = format!("--override-ini=pythonpath=../../{OLDEST_DIRECTORY}");
-        python.install_oldest()?;
-        python.run(&[&pytest[..], &[&path, "-k", OLDEST_TESTS]].concat())
+        python.install_wheel()?;
+        python.pytest(&annulus()?, PARALLEL)
     };
-    matches!(args, [] | ["check"]).then(run)
+    matches!(args, [] | ["check" | "oldest"] | ["released", _]).then(run)
 }
 
 /// Runs `tests/interop/NAME.py` on the dev build of `annulus`. Returns `None` if the arguments are invalid.
@@ -65,7 +66,7 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
         if *name == "console" {
             python.pip(&[PLAYWRIGHT])?;
         }
-        let program = python.annulus(is_tested)?;
+        let program = Python::annulus(is_tested)?.display().to_string();
         python.run(&[&[script.as_str(), &program], rest].concat())
     };
     step::root().ok()?.join(&script).is_file().then(run)
@@ -91,7 +92,11 @@ struct Python {
 
 impl Python {
     fn install() -> anyhow::Result<Self> {
-        let root = step::root()?;
+        Self::install_in(step::root()?)
+    }
+
+    /// Creates or updates the virtual environment of the source tree at `root`.
+    fn install_in(root: PathBuf) -> anyhow::Result<Self> {
         let program = root.join("target/python/bin/python");
         if !program.exists() {
             let system = Self { root: root.clone(), program: Path::new("python3").into() };
@@ -102,6 +107,33 @@ impl Python {
         let python = Self { root, program };
         python.pip(&["-r", REQUIREMENTS])?;
         Ok(python)
+    }
+
+    /// Extracts the client and its tests from an earlier commit, and installs that client.
+    #[expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
+    fn install_released(commit: &str) -> anyhow::Result<Self> {
+        let root = step::root()?;
+        let tree = root.join(RELEASED_DIRECTORY);
+        if tree.exists() {
+            std::fs::remove_dir_all(&tree)?;
+        }
+        std::fs::create_dir_all(&tree)?;
+        let output = format!("--output={RELEASED_DIRECTORY}/source.tar");
+        let archive = ["archive", &output, "--", commit, "client/python", "proto", REQUIREMENTS];
+        step::output(Command::new("git").args(archive).current_dir(&root)).with_context(|| {
+            format!(
+                "cannot read the commit {commit}; a shallow clone needs `git fetch --unshallow`"
+            )
+        })?;
+        step::output(Command::new("tar").args(["-xf", "source.tar"]).current_dir(&tree))?;
+        let python = Self::install_in(tree)?;
+        python.pip(&["--no-deps", "./client/python"])?;
+        Ok(python)
+    }
+
+    fn install_wheel(&self) -> anyhow::Result<()> {
+        let links = "--find-links=target/python-dist";
+        self.pip(&["--force-reinstall", "--no-deps", "--no-index", links, "annulus"])
     }
 
     fn pip(&self, args: &[&str]) -> anyhow::Result<()> {
@@ -120,20 +152,38 @@ impl Python {
         self.pip(&args)
     }
 
-    /// The path of the `annulus` binary, which is built first unless `cargo xtask test` has done so.
-    fn annulus(&self, is_tested: bool) -> anyhow::Result<String> {
+    /// The path of the dev build of `annulus`, which is built first unless `is_tested`.
+    fn annulus(is_tested: bool) -> anyhow::Result<PathBuf> {
+        let root = step::root()?;
         if !is_tested {
-            step::run_cargo(&self.root, &["build", "--package", "annulus", "--bins"], &[])?;
+            // The check of the console needs `kvctl` next to it.
+            step::build(&root, &["annulus", "kvctl"])?;
         }
-        Ok(step::binary(&self.root, "debug", "annulus").display().to_string())
+        Ok(step::binary(&root, "debug", "annulus"))
+    }
+
+    fn lint(&self) -> anyhow::Result<()> {
+        self.run(&["-m", "ruff", "check", "--no-cache"])?;
+        self.run(&["-m", "ruff", "format", "--check", "--no-cache"])?;
+        let config = "--config-file=client/python/pyproject.toml";
+        let driver = "tests/jepsen-style/src/python/driver.py";
+        self.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])
+    }
+
+    fn pytest(&self, annulus: &Path, args: &[&str]) -> anyhow::Result<()> {
+        self.run_with(&[PYTEST, args].concat(), &[("ANNULUS_BIN", annulus)])
     }
 
     fn run(&self, args: &[&str]) -> anyhow::Result<()> {
+        self.run_with(args, &[])
+    }
+
+    fn run_with(&self, args: &[&str], variables: &[(&str, &Path)]) -> anyhow::Result<()> {
         let label = format!("python {}", args.join(" "));
         step::timed(&label, || {
             let mut command = Command::new(&self.program);
             command.arg("-B").args(args).current_dir(&self.root).stdin(Stdio::null());
-            command.env("ANNULUS_BIN", step::binary(&self.root, "debug", "annulus"));
+            command.envs(variables.iter().copied());
             let status = command.status().context("python could not be started")?;
             anyhow::ensure!(status.success(), "`{label}` failed: {status}");
             Ok(())
