@@ -1,10 +1,12 @@
-//! `cargo xtask nightly`: runs every scenario of the harness and every interoperability check on the release artifacts.
+//! `cargo xtask nightly`: runs the checks that are too slow for CI or need more tools, mostly on the release artifacts.
 //!
-//! The checks are discovered from the harness's help and from `tests/interop`, so a new one cannot be forgotten. They
-//! run one at a time, because many measure latencies. A failure or a missing tool fails its check, and the rest still
-//! run.
+//! Scenarios are discovered from the harness's help, and scripts from `tests/interop`, so a new one cannot be
+//! forgotten. The checks run one at a time, because many measure latencies. A failure or a missing tool fails its
+//! check, and the rest still run. [`verdict`] then decides whether the run has passed.
 
 #![expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
+
+mod verdict;
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -12,6 +14,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use self::verdict::{KNOWN_FAILURES, KnownFailure, Outcome, Verdict};
 use crate::{dist, python, step};
 
 const LOGS: &str = "target/nightly";
@@ -21,6 +24,7 @@ const LIMIT_S: u32 = 1_200;
 /// scenarios get less data or fewer faults. No bound is changed. `OLD` stands for the previous release, and `DYNAMIC`
 /// for a dynamically linked build, because the static artifacts ignore the library that injects disk faults.
 const RUNS: &[(&str, &str)] = &[
+    ("campaign-sled", "campaign --engine sled"),
     ("containers", "containers --from OLD"),
     ("deposed", "deposed --times 10"),
     ("failover", "failover --times 3"),
@@ -42,9 +46,43 @@ const RUNS: &[(&str, &str)] = &[
     ("upgrade", "upgrade --from OLD"),
 ];
 
+/// The checks that are neither harness commands nor scripts. `NEW` stands for the release artifact, and `COMMIT` for
+/// the commit of the previous release. The seeds are split to keep each check well within the limit.
+const OTHERS: &[(&str, &str)] = &[
+    ("advisories", "cargo deny --locked check advisories"),
+    ("bench-overload", "BENCH overload --seconds 40 --program NEW"),
+    ("python-oldest", "cargo xtask python oldest --program NEW"),
+    ("python-released", "cargo xtask python released COMMIT --program NEW"),
+    ("sim-0", "SIM --seeds 0..25"),
+    ("sim-25", "SIM --seeds 25..50"),
+    ("sim-50", "SIM --seeds 50..75"),
+    ("sim-75", "SIM --seeds 75..100"),
+    ("sim-voters", "SIM --voters 5 --seeds 100..105"),
+];
+
+/// The programs besides the release artifacts: the word for one, its path in the target directory, and the arguments
+/// that build it. The benchmark has the `dist` profile, because it must send several times more than the nodes apply.
+const BUILDS: [(&str, &str, &str); 3] = [
+    ("DYNAMIC", "release/annulus", "--release --package annulus"),
+    ("SIM", "release/annulus-sim", "--release --package annulus-sim"),
+    ("BENCH", "dist/annulus-bench", "--profile dist --package annulus-benches --features compare"),
+];
+
 struct Check {
     name: String,
     command: Vec<String>,
+}
+
+impl Check {
+    fn new(name: &str, line: &str) -> Self {
+        Self { name: name.into(), command: line.split(' ').map(Into::into).collect() }
+    }
+
+    /// Replaces a placeholder in the command. Returns whether the command had it.
+    fn fill(&mut self, placeholder: &str, value: &str) -> bool {
+        let word = self.command.iter_mut().find(|word| *word == placeholder);
+        word.map(|word| value.clone_into(word)).is_some()
+    }
 }
 
 /// Runs the named checks, or all. Returns `None` if the arguments are invalid.
@@ -55,63 +93,62 @@ pub fn run(args: &[&str]) -> Option<Result<()>> {
 
 fn nightly(old: &str, names: &[&str]) -> Result<()> {
     let root = step::root()?;
-    let path = std::path::absolute(old)?;
-    let runs = Command::new(&path).arg("version").output().is_ok_and(|it| it.status.success());
-    ensure!(
-        runs,
-        "--from: cannot run `{old} version`; name the annulus binary of an earlier release"
-    );
+    let old = std::path::absolute(old)?;
+    let version = step::output(Command::new(&old).arg("version"))
+        .context("--from must name the annulus binary of an earlier release")?;
     let python = python::with_playwright()?;
     let built = dist::build("release")?;
     let text = |path: &Path| path.display().to_string();
 
-    // Without `--target`, cargo puts a profile's directory one level higher.
-    let dynamic = text(&built.join("../../release/annulus"));
     let harness = built.join("annulus-harness");
-    let help = Command::new(&harness).arg("--help").output().context("cannot run the harness")?;
-    let mut checks =
-        scenarios(&String::from_utf8_lossy(&help.stdout), &text(&harness), &text(&path), &dynamic)?;
+    let mut checks = scenarios(&step::output(Command::new(&harness).arg("--help"))?)?;
+    checks.extend(OTHERS.iter().map(|(name, line)| Check::new(name, line)));
     for entry in fs::read_dir(root.join("tests/interop"))? {
-        let entry = entry?;
-        if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(".py") {
-            let command = vec![
-                text(&python),
-                "-Bu".into(),
-                text(&entry.path()),
-                text(&built.join("annulus")),
-            ];
-            checks.push(Check { name: format!("interop-{name}"), command });
+        if let Some(name) = entry?.file_name().to_string_lossy().strip_suffix(".py") {
+            let line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
+            checks.push(Check::new(&format!("interop-{name}"), &line));
         }
     }
     checks.sort_by(|a, b| a.name.cmp(&b.name));
-    let checks = select(checks, names)?;
-    if checks.iter().any(|check| check.command.contains(&dynamic)) {
-        step::run_cargo(&root, &["build", "--locked", "--release", "--package", "annulus"], &[])?;
+    let all: Vec<&str> = checks.iter().map(|check| check.name.as_str()).collect();
+    let mut problems = verdict::stale_entries(KNOWN_FAILURES, &all);
+    let mut checks = select(checks, names)?;
+
+    let mut fill = |word, value: &str| {
+        checks.iter_mut().fold(false, |is_used, check| check.fill(word, value) || is_used)
+    };
+    fill("HARNESS", &text(&harness));
+    fill("PYTHON", &text(&python));
+    fill("NEW", &text(&built.join("annulus")));
+    fill("OLD", &text(&old));
+    fill("COMMIT", commit(&version));
+    for (word, path, args) in BUILDS {
+        // Without `--target`, cargo puts a profile's directory one level higher.
+        if fill(word, &text(&built.join("../..").join(path))) {
+            let build: Vec<&str> =
+                ["build", "--locked"].into_iter().chain(args.split(' ')).collect();
+            step::run_cargo(&root, &build, &[])?;
+        }
     }
-    step::report(&failures(&root, &checks, LIMIT_S)?)
+    problems.extend(run_checks(&root, &checks, KNOWN_FAILURES, LIMIT_S)?);
+    step::report(&problems)
+}
+
+/// Finds the commit in the output of `annulus version`.
+fn commit(version: &str) -> &str {
+    version.split(['(', ')']).nth(1).unwrap_or("unknown")
 }
 
 /// Returns at least one check for each command in the harness's help. `campaign` covers the command `run`.
-fn scenarios(help: &str, harness: &str, old: &str, dynamic: &str) -> Result<Vec<Check>> {
+fn scenarios(help: &str) -> Result<Vec<Check>> {
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
     let listed: Vec<&str> = listed.map_while(|line| line.split_whitespace().next()).collect();
-    ensure!(!listed.is_empty(), "`{harness} --help` lists no commands");
+    ensure!(!listed.is_empty(), "`annulus-harness --help` lists no commands");
     let is_plain =
         |name: &&str| !["run", "help"].contains(name) && RUNS.iter().all(|run| run.0 != *name);
     let runs =
         listed.into_iter().filter(is_plain).map(|name| (name, name)).chain(RUNS.iter().copied());
-    let check = |(name, line): (&str, &str)| {
-        let args = line.split(' ').map(|word| match word {
-            "OLD" => old,
-            "DYNAMIC" => dynamic,
-            _ => word,
-        });
-        Check {
-            name: name.into(),
-            command: [harness].into_iter().chain(args).map(Into::into).collect(),
-        }
-    };
-    Ok(runs.map(check).collect())
+    Ok(runs.map(|(name, line)| Check::new(name, &format!("HARNESS {line}"))).collect())
 }
 
 fn select(mut checks: Vec<Check>, names: &[&str]) -> Result<Vec<Check>> {
@@ -123,13 +160,19 @@ fn select(mut checks: Vec<Check>, names: &[&str]) -> Result<Vec<Check>> {
     Ok(checks)
 }
 
-/// Runs each check with its output in a log, and returns a line for each failure.
-fn failures(root: &Path, checks: &[Check], limit_s: u32) -> Result<Vec<String>> {
+/// Runs each check with its output in a log, and returns a line for each outcome that fails the run.
+fn run_checks(
+    root: &Path,
+    checks: &[Check],
+    known: &[KnownFailure],
+    limit_s: u32,
+) -> Result<Vec<String>> {
     fs::create_dir_all(root.join(LOGS))?;
-    let mut failed = Vec::new();
+    let (mut passed, mut expected, mut problems) = (0, Vec::new(), Vec::new());
     for Check { name, command } in checks {
         let path = format!("{LOGS}/{name}.log");
-        let outcome = step::timed(name, || {
+        let mut code = None;
+        let result = step::timed(name, || {
             let log = File::create(root.join(&path))?;
             // `timeout` signals the check's process group, with its nodes. Ctrl-C does not reach that group, so
             // `setpriv` passes on the end of xtask. SIGINT lets the Python checks clean up.
@@ -148,14 +191,30 @@ fn failures(root: &Path, checks: &[Check], limit_s: u32) -> Result<Vec<String>> 
                 .stderr(log)
                 .status()
                 .context("cannot run setpriv; install the package util-linux")?;
-            ensure!(status.code() != Some(124), "stopped after {limit_s} s");
+            code = status.code();
+            ensure!(code != Some(124), "stopped after {limit_s} s");
             ensure!(status.success(), "{status}");
             Ok(())
         });
-        failed.extend(outcome.err().map(|error| format!("{name} failed ({error:#}); see {path}")));
+        let outcome = match result {
+            Ok(()) => Outcome::Passed,
+            Err(_) if code == Some(1) => Outcome::Failed {
+                log: String::from_utf8_lossy(&fs::read(root.join(&path))?).into(),
+            },
+            Err(error) => Outcome::Aborted { cause: format!("{error:#}") },
+        };
+        passed += usize::from(matches!(outcome, Outcome::Passed));
+        match verdict::judge(known, name, &outcome) {
+            Verdict::Passed => {}
+            Verdict::Known(reason) => expected.push(format!("{name} is a known failure: {reason}")),
+            Verdict::Unexpected(problem) => problems.push(format!("{name} {problem}; see {path}")),
+        }
     }
-    eprintln!("xtask: {} of {} checks passed", checks.len() - failed.len(), checks.len());
-    Ok(failed)
+    eprintln!("xtask: {passed} of {} checks passed", checks.len());
+    for line in expected {
+        eprintln!("{line}");
+    }
+    Ok(problems)
 }
 
 #[cfg(test)]
@@ -166,13 +225,34 @@ mod tests {
     fn new_scenarios_are_found_and_unknown_names_are_refused() {
         let help =
             "Usage: h\n\nCommands:\n  new  Test\n  upgrade  Test\n  help  Print\n\nOptions:\n  -h";
-        let checks = |names| select(scenarios(help, "h", "an old one", "d").unwrap(), names);
+        let checks = |names| select(scenarios(help).unwrap(), names);
         assert_eq!(checks(&[]).unwrap().len(), RUNS.len() + 1);
-        let chosen = checks(&["new", "upgrade"]).unwrap();
-        assert_eq!(chosen[0].command, ["h", "new"]);
-        assert_eq!(chosen[1].command, ["h", "upgrade", "--from", "an old one"]);
-        assert_eq!(checks(&["stuck"]).unwrap()[0].command[4..], ["--program", "d"]);
+        let mut chosen = checks(&["new", "upgrade"]).unwrap();
+        assert!(!chosen[0].fill("OLD", "an old one") && chosen[1].fill("OLD", "an old one"));
+        assert_eq!(chosen[0].command, ["HARNESS", "new"]);
+        assert_eq!(chosen[1].command, ["HARNESS", "upgrade", "--from", "an old one"]);
         assert!(checks(&["new", "help"]).is_err());
-        assert!(scenarios("", "h", "old", "d").is_err());
+        assert!(scenarios("").is_err());
+    }
+
+    #[test]
+    fn commit_is_read_from_the_version() {
+        assert_eq!(commit("annulus 0.1.4 (79e242a)\n"), "79e242a");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn crash_timeout_and_missing_tool_are_not_the_known_failure() {
+        let root = std::env::temp_dir().join(format!("annulus-nightly-{}", std::process::id()));
+        let known = [KnownFailure { check: "slow", reason: "", errors: &["too slow"] }];
+        let problems = |end: &str, limit_s| {
+            let mut check = Check::new("slow", "sh -c SCRIPT");
+            check.fill("SCRIPT", &format!("echo too slow; exec 2>/dev/null; {end}"));
+            run_checks(&root, &[check], &known, limit_s).unwrap().len()
+        };
+        let found = ["exit 1", "exit 0", "kill -KILL $$", "./absent"].map(|end| problems(end, 60));
+        let after_timeout = problems("trap 'exit 1' INT; sleep 60", 1);
+        fs::remove_dir_all(&root).unwrap();
+        assert_eq!((found, after_timeout), ([0, 1, 1, 1], 1));
     }
 }
