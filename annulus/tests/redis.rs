@@ -109,9 +109,6 @@ async fn gateways_keep_their_guarantees_and_limits() {
     pipelines_keep_the_order_of_each_key(&first);
     increments_of_every_kind_count_once([&first, &second]);
     scan_finds_each_key_once_on_any_gateway([&first, &second]);
-    limits_change_nothing(&first);
-    scripts_are_confined(&first);
-    a_client_that_does_not_read_delays_nobody(&first).await;
 
     let small = Gateway::start(&cluster, "gateway-3", "--max-connections 1").await;
     let mut admitted = small.connect();
@@ -140,6 +137,18 @@ async fn gateways_keep_their_guarantees_and_limits() {
     assert!(admitted.reply().starts_with("TRYAGAIN"));
     small.wait_for("/readyz", "503").await;
     small.wait_for("/healthz", "200 OK").await;
+}
+
+/// The gateway enforces these limits itself, so one node is enough. Its keys still span three groups.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_confines_requests_scripts_and_stalled_clients() {
+    let layout = Layout { nodes: 1, lanes: 3, ..Layout::default() };
+    let cluster = start_with_shards("redis-limits", &layout, 8).await;
+    let mut gateway = Gateway::start(&cluster, "gateway", "").await;
+    limits_change_nothing(&gateway);
+    scripts_are_confined(&gateway);
+    a_client_that_does_not_read_delays_nobody(&gateway).await;
+    assert!(gateway.process.stop(READY).await.unwrap().success());
 }
 
 fn pipelines_keep_the_order_of_each_key(gateway: &Gateway) {
