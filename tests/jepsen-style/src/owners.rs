@@ -29,9 +29,11 @@ impl Owners {
     #[must_use]
     pub fn of(&self, local: SocketAddr, remote: SocketAddr) -> Option<u16> {
         let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-        let all: Vec<Socket> = sockets(&table).collect();
+        // Redials of a dead node leave thousands of closed sockets in the table, so parse only the candidates.
+        let port = format!(":{:04X} ", local.port());
+        let mut candidates = table.lines().filter(|line| line.contains(&port)).flat_map(sockets);
         let own =
-            all.iter().find(|it| it.local == local && it.remote == remote && it.inode != 0)?;
+            candidates.find(|it| it.local == local && it.remote == remote && it.inode != 0)?;
         let nodes = self.0.lock().clone();
         nodes.into_iter().find(|(_, process)| inodes(*process).contains(&own.inode)).map(|it| it.0)
     }

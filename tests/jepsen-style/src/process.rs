@@ -25,6 +25,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// How often [`wait_until`] checks its condition. Much shorter than a startup or an election.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A child process that is killed on drop.
 #[derive(Debug)]
@@ -227,6 +228,12 @@ impl Drop for WorkDir {
     }
 }
 
+/// The pause before the next poll of a wait. It grows, because polls of a cluster take the CPU time that the cluster
+/// needs to make progress. It makes a measured wait at most 10 ms or 5% longer.
+fn poll_interval(started: Instant) -> Duration {
+    (started.elapsed() / 20).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
+}
+
 /// Polls `condition` until it holds. The future is dropped at the deadline, so it must be cancel-safe.
 ///
 /// # Errors
@@ -236,7 +243,8 @@ where
     F: FnMut() -> L,
     L: Future<Output = bool>,
 {
-    let deadline = Instant::now() + limit;
+    let started = Instant::now();
+    let deadline = started + limit;
     loop {
         if let Ok(true) = tokio::time::timeout_at(deadline, condition()).await {
             return Ok(());
@@ -245,7 +253,7 @@ where
         if now >= deadline {
             bail!("timed out after {limit:?} waiting until {what}");
         }
-        tokio::time::sleep_until(deadline.min(now + POLL_INTERVAL)).await;
+        tokio::time::sleep_until(deadline.min(now + poll_interval(started))).await;
     }
 }
 
@@ -258,14 +266,14 @@ pub(crate) async fn wait_for<T, L>(
 where
     L: Future<Output = Result<T>>,
 {
-    let mut reason = anyhow!("no attempt completed");
+    let (started, mut reason) = (Instant::now(), anyhow!("no attempt completed"));
     let attempts = Box::pin(async {
         loop {
             match attempt().await {
                 Ok(found) => return found,
                 Err(error) => reason = error,
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(poll_interval(started)).await;
         }
     });
     let result = tokio::time::timeout(limit, attempts).await;
