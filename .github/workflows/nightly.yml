@@ -33,7 +33,7 @@ jobs:
             kubernetes-helm kubernetes-client=1.34 kubernetes-server=1.34 etcd seaweedfs \
             valkey-server=9.1 nodejs=20 python=3.11 cargo-deny=0.19.0
           echo "$RUNNER_TEMP/tools/bin" >> "$GITHUB_PATH"
-      # The runner's image provides some of these. A missing one should not take hours to show.
+      # The runner's image provides some of these. Fail early if one is missing.
       - name: Find the tools of all checks
         run: |
           hash cargo-deny cc chromium curl etcd git haproxy helm kube-apiserver kube-controller-manager kube-scheduler \

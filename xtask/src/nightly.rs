@@ -115,7 +115,7 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
     let mut checks = select(checks, names)?;
 
     let mut fill = |word, value: &str| {
-        checks.iter_mut().fold(false, |is_used, check| check.fill(word, value) || is_used)
+        checks.iter_mut().map(|check| usize::from(check.fill(word, value))).sum::<usize>() > 0
     };
     fill("HARNESS", &text(&harness));
     fill("PYTHON", &text(&python));

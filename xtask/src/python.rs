@@ -156,8 +156,7 @@ impl Python {
     fn annulus(is_tested: bool) -> anyhow::Result<PathBuf> {
         let root = step::root()?;
         if !is_tested {
-            // The check of the console needs `kvctl` next to it.
-            step::build(&root, &["annulus", "kvctl"])?;
+            step::build(&root, &["annulus"])?;
         }
         Ok(step::binary(&root, "debug", "annulus"))
     }

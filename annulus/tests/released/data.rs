@@ -33,8 +33,8 @@ const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
 const BLOCK: usize = 64 * 1024;
 
-/// Runs one cluster at a time: eight unoptimized nodes starve each other on two cores. The clusters share no ports or
-/// files, so tests in separate processes need no lock.
+/// Runs one cluster at a time under `cargo test`, whose number of threads takes no account of clusters. They share no
+/// ports or files, so tests in separate processes need no lock.
 pub static ONE_CLUSTER: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Unpacks an archive. Files keep their length and get holes where they are empty: a log and a journal are

@@ -2,7 +2,8 @@
 //!
 //! The run passes only if the list is exact: every listed check exists and fails as listed, and every other check
 //! passes. An exit code does not say why a check failed, so an entry also names the errors that its log may contain.
-//! If one of those messages is reworded, the run fails until the entry follows.
+//! If one of those messages is reworded, the run fails until the entry follows. An entry does not limit how far a bound
+//! may be missed.
 
 /// The checks that are known to fail.
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
