@@ -12,7 +12,7 @@ use std::time::Duration;
 use annulus_runtime::{Clock, Disk as _, RealDisk};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use rustls::{CertificateError, Error};
 use x509_parser::extensions::ParsedExtension;
@@ -131,7 +131,7 @@ impl Authority {
         let mut params = params(name, Vec::new(), validity)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let cert_pem = params.self_signed(&key).map_err(failed)?.pem();
         let pem = |text: String| Pem::new("the new CA".to_owned(), text.as_bytes());
         Self::from_pem(pem(cert_pem), pem(key.serialize_pem()))
@@ -256,13 +256,18 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         let draft = params.signed_by(&key, &self.issuer).map_err(failed)?;
         let signed =
             der::with_issuer(draft.der(), &self.subject, self.issuer.key()).map_err(failed)?;
         let cert_pem = der::to_pem(&signed) + &self.intermediates_pem;
         Ok(Issued { cert_pem, key_pem: key.serialize_pem() })
     }
+}
+
+/// rcgen's default is P-384, for which ring has no optimised code. Every handshake would take several times as long.
+fn new_key() -> Result<KeyPair, TlsError> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 fn params(
@@ -286,4 +291,19 @@ fn params(
 
 fn failed(error: rcgen::Error) -> TlsError {
     TlsError(format!("cannot issue a certificate: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_p256() {
+        let ca = Authority::new("test", Validity::days(1)).unwrap();
+        let client = ca.client("ann", Validity::days(1)).unwrap();
+        for issued in [ca.issued(), &client] {
+            let key = KeyPair::from_pem(&issued.key_pem).unwrap();
+            assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
+    }
 }
