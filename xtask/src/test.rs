@@ -9,10 +9,14 @@ mod queue;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use serde::Deserialize;
+use signal_hook::consts::SIGTERM;
+use signal_hook::flag;
 
 use self::queue::{Finished, Job};
 use crate::step;
@@ -101,7 +105,13 @@ fn run_selected(root: &Path, selection: &Selection) -> anyhow::Result<()> {
     }
     let logs = step::target(root).join("tests");
     step::timed(&format!("run {} tests, {slots} at a time", jobs.len()), || {
-        summarise(queue::run(jobs, slots, TIME_LIMIT, &logs, print_result)?, &logs)
+        // The first SIGTERM stops the queue. Any other ends this process at once.
+        let stop = Arc::default();
+        flag::register_conditional_default(SIGTERM, Arc::clone(&stop))?;
+        flag::register(SIGTERM, Arc::clone(&stop))?;
+        let finished = queue::run(jobs, slots, TIME_LIMIT, &logs, &stop, print_result);
+        stop.store(true, Ordering::Relaxed);
+        summarise(finished?, &logs)
     })?;
     // xtask has no library, and cargo refuses `--doc` if no selected package has one.
     if selection.filters.is_empty() && selection.packages != ["annulus-xtask"] {

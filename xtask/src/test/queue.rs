@@ -3,13 +3,14 @@
 //! One thread starts and reaps all processes. The kernel adds a process's CPU time to its parent's account when it is
 //! reaped, so the difference around that call belongs to one test, including the nodes that the test has waited for.
 //! Output goes to a file, because a process that outlives its test could keep a pipe open for ever. The tests stay in
-//! our process group, so that Ctrl-C reaches them.
+//! our process group, so that Ctrl-C reaches them. SIGTERM reaches only us, so we kill them before we exit.
 
 #![expect(clippy::disallowed_methods, reason = "xtask does not use the runtime's clock and disk")]
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -43,11 +44,13 @@ struct Running {
 }
 
 /// Runs all jobs in their order, and calls `report` as each one ends. Kills a job that runs for longer than `limit`.
+/// Once `stop` is set, kills the running jobs and fails.
 pub fn run(
     jobs: Vec<Job>,
     slots: usize,
     limit: Duration,
     logs: &Path,
+    stop: &AtomicBool,
     report: impl Fn(&Finished),
 ) -> anyhow::Result<Vec<Finished>> {
     // Names are not unique across packages, and another run may be using the directory.
@@ -63,6 +66,10 @@ pub fn run(
             return Ok(finished);
         }
         std::thread::sleep(POLL_INTERVAL);
+        if stop.load(Ordering::Relaxed) {
+            running.iter_mut().try_for_each(Running::kill)?;
+            anyhow::bail!("stopped by a signal");
+        }
         for mut test in std::mem::take(&mut running) {
             match test.poll(limit)? {
                 Some(result) => {
@@ -85,16 +92,20 @@ impl Running {
         Ok(Self { name, child, log, started: Instant::now() })
     }
 
+    /// A killed test cannot stop its nodes. Without `pkill` they keep running.
+    fn kill(&mut self) -> std::io::Result<()> {
+        let test = self.child.id().to_string();
+        drop(Command::new("pkill").args(["-KILL", "-P", &test]).status());
+        self.child.kill()?;
+        self.child.wait().map(drop)
+    }
+
     fn poll(&mut self, limit: Duration) -> anyhow::Result<Option<Finished>> {
         let (wall, cpu_before) = (self.started.elapsed(), cpu_of_children()?);
         let status = match self.child.try_wait()? {
             None if wall <= limit => return Ok(None),
             None => {
-                // A killed test cannot stop its nodes. Without `pkill` they keep running, as the failure says.
-                let test = self.child.id().to_string();
-                drop(Command::new("pkill").args(["-KILL", "-P", &test]).status());
-                self.child.kill()?;
-                self.child.wait()?;
+                self.kill()?;
                 None
             }
             status => status,
@@ -137,7 +148,8 @@ mod tests {
             command.args(["-c", script]).env("PASSED", PASSED).current_dir(&dir);
             Job { binary: "sh".to_owned(), test: number.to_string(), command }
         });
-        let mut finished = run(jobs.collect(), 2, limit, dir.path(), |_| ()).unwrap();
+        let stop = AtomicBool::new(false);
+        let mut finished = run(jobs.collect(), 2, limit, dir.path(), &stop, |_| ()).unwrap();
         finished.sort_by_key(|test| test.name.clone());
         finished
     }
@@ -158,6 +170,23 @@ mod tests {
         let finished = run_scripts(&scripts, Duration::from_secs(60));
         assert!(finished.iter().all(|test| test.failure.is_none()));
         assert!(finished[0].cpu > Duration::ZERO);
+    }
+
+    #[test]
+    fn stop_kills_the_running_tests() {
+        let dir = tempfile::tempdir().unwrap();
+        let jobs = ["echo $$ > new; mv new pid; exec sleep 600", "until [ -e pid ]; do :; done"];
+        let jobs = jobs.map(|script| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]).current_dir(&dir);
+            Job { binary: "sh".to_owned(), test: script.to_owned(), command }
+        });
+        let stop = AtomicBool::new(false);
+        let after_the_first = |_: &Finished| stop.store(true, Ordering::Relaxed);
+        assert!(run(jobs.into(), 2, Duration::MAX, dir.path(), &stop, after_the_first).is_err());
+        let mut probe = Command::new("sh");
+        probe.args(["-c", "kill -0 $(cat pid)"]).current_dir(&dir);
+        assert!(!probe.output().unwrap().status.success());
     }
 
     #[test]
