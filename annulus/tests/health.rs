@@ -21,11 +21,12 @@ const RESTORE_MARKER: &str = "annulus/restore-in-progress";
 /// The steps that lead to a state from the one before, and the state's findings and verdict.
 type State = (&'static [Step], &'static [(&'static str, u64)], &'static str);
 
-/// A finding that the next state lacks has been repaired.
-const STATES: [State; 12] = {
+const PAUSE: Step = Step::Run("kvctl rebalance pause --yes");
+const RESUME: Step = Step::Run("kvctl rebalance resume --yes");
+
+/// The states that need a proxy between the nodes.
+const LINK_STATES: [State; 2] = {
     use Step::*;
-    const PAUSE: Step = Run("kvctl rebalance pause --yes");
-    const RESUME: Step = Run("kvctl rebalance resume --yes");
     [
         (
             &[
@@ -38,6 +39,23 @@ const STATES: [State; 12] = {
             "degraded",
         ),
         (&[Heal, Run("kvctl leader balance --yes"), PAUSE], &[("moves-paused", 0)], "healthy"),
+    ]
+};
+
+/// A finding that the next state lacks has been repaired.
+const STATES: [State; 11] = {
+    use Step::*;
+    [
+        (
+            &[
+                Run("kvctl leader move manager 1 --yes"),
+                Run("kvctl put a 1"),
+                Run("kvctl put b 1"),
+                PAUSE,
+            ],
+            &[("moves-paused", 0)],
+            "healthy",
+        ),
         (&[Lose(3), Start(3)], &[("moves-paused", 0), ("replica-missing", 3)], "degraded"),
         (
             &[RESUME, Ready(3), Run("kvctl put annulus/restore-in-progress 1")],
@@ -92,9 +110,21 @@ const STATES: [State; 12] = {
 
 /// The proxy between the nodes runs in this process, so it needs a thread that no step blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_sources_agree_on_a_cut_link_and_on_its_repair() {
+    let mut scene = Box::pin(Scene::proxied()).await;
+    Box::pin(check_states(&mut scene, &LINK_STATES)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_sources_agree_on_each_bad_state_and_on_its_repair() {
     let mut scene = Box::pin(Scene::new()).await;
-    for (steps, findings, verdict) in STATES {
+    Box::pin(check_states(&mut scene, &STATES)).await;
+    Box::pin(scene.setup.check_and_repair_node_2(&scene.cluster, &scene.observer)).await;
+    Box::pin(scene.setup.expire_and_renew_node_3(&scene.cluster)).await;
+}
+
+async fn check_states(scene: &mut Scene, states: &[State]) {
+    for &(steps, findings, verdict) in states {
         println!("{steps:?}");
         if !steps.iter().all(|step| scene.can_take(*step)) {
             eprintln!("not checked: this system does not allow {steps:?}");
@@ -121,8 +151,6 @@ async fn all_sources_agree_on_each_bad_state_and_on_its_repair() {
             .unwrap();
         }
     }
-    Box::pin(scene.setup.check_and_repair_node_2(&scene.cluster, &scene.observer)).await;
-    Box::pin(scene.setup.expire_and_renew_node_3(&scene.cluster)).await;
 }
 
 #[tokio::test]

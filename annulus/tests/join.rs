@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use annulus_client::{Client, StatusReply};
-use annulus_harness::cluster::Cluster;
+use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -13,7 +13,7 @@ use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
 use tonic::transport::Channel;
 
-use crate::support::{channel, program};
+use crate::support::{channel, start_with_shards};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a whole rebalance: a few replica replacements, each of which waits for a few heartbeats.
@@ -23,10 +23,16 @@ const LOAD_INTERVAL: Duration = Duration::from_millis(20);
 /// Groups per original node.
 const LANES: u32 = 2;
 const GROUPS: u32 = 6;
+/// Several per group, but not the same number in each.
+const SHARDS: u32 = 16;
 const REPLICAS: u32 = 18;
 const DRAINED: u32 = 1;
 const WIPED: u32 = 3;
 const KEYS: u32 = 200;
+
+async fn start(name: &str) -> Cluster {
+    start_with_shards(name, &Layout { lanes: LANES, ..Layout::default() }, SHARDS).await
+}
 
 async fn admin(cluster: &Cluster, node: u16) -> AdminClient<Channel> {
     AdminClient::new(channel(&cluster.endpoint(node)).await)
@@ -181,7 +187,7 @@ async fn leave(cluster: &Cluster, client: &Client) {
 
 #[tokio::test]
 async fn node_joins_and_another_leaves_under_write_load() {
-    let mut cluster = Cluster::start_with_lanes(program(), 3, "join", LANES).await.unwrap();
+    let mut cluster = start("join").await;
     let client = cluster.client().await.unwrap();
     let acknowledged = RefCell::new(Vec::new());
     tokio::select! {
@@ -229,7 +235,7 @@ async fn votes(client: &Client) -> Option<Vec<u64>> {
 
 #[tokio::test]
 async fn wiped_node_is_repopulated_under_its_old_id() {
-    let mut cluster = Cluster::start_with_lanes(program(), 3, "wiped", LANES).await.unwrap();
+    let mut cluster = start("wiped").await;
     let client = cluster.client().await.unwrap();
     for n in 0..KEYS {
         client.put(format!("key-{n}"), format!("value-{n}")).deadline(TIMEOUT).await.unwrap();

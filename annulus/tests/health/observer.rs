@@ -11,6 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{kvctl_command, run};
 
+/// A reading starts a process and queries every node, and the console renews its result only once a second.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The checks that a small, busy or slow machine makes true. None of them changes the verdict.
 const MACHINE_CHECKS: [&str; 8] = [
     "busy-node",
@@ -122,7 +125,7 @@ impl Observer {
             }
             let is_late = Instant::now() > deadline;
             assert!(!is_late, "{source:?} reports {health:?}, not {verdict} with {expected:?}");
-            sleep(Duration::from_millis(250)).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

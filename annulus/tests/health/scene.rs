@@ -12,8 +12,9 @@ use annulus_runtime::{Disk as _, RealDisk};
 
 use super::observer::Observer;
 use super::setup::Setup;
-use crate::support::{Finished, program, run};
+use crate::support::{Finished, program, run, start_with_shards};
 
+const SHARDS: u32 = 16;
 const SMALL_DISK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/health/small_disk.sh");
 
 #[derive(Clone, Copy, Debug)]
@@ -52,10 +53,20 @@ pub struct Scene {
 }
 
 impl Scene {
+    /// Without a proxy, so the steps cannot cut links.
     pub async fn new() -> Self {
         let variables = vec![("TESTED_PROGRAM".to_owned(), program().display().to_string())];
-        let layout = Layout { lanes: 1, proxied: true, variables, ..Layout::default() };
-        let cluster = Cluster::start_with_layout(program(), "health", &layout).await.unwrap();
+        let layout = Layout { lanes: 1, variables, ..Layout::default() };
+        Self::of(start_with_shards("health", &layout, SHARDS).await)
+    }
+
+    /// The proxy reads `/proc` for each connection, which is costly while nodes keep dialing a peer that is down.
+    pub async fn proxied() -> Self {
+        let layout = Layout { lanes: 1, proxied: true, ..Layout::default() };
+        Self::of(Cluster::start_with_layout(program(), "health-link", &layout).await.unwrap())
+    }
+
+    fn of(cluster: Cluster) -> Self {
         let (observer, setup) = (Observer::of(&cluster, 1), Setup::new(cluster.path()));
         Self { cluster, observer, setup, plain_client: None }
     }

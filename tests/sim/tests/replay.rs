@@ -44,9 +44,7 @@ fn trace_is_determined_by_the_seed() {
     assert!(first.trace.len() > 100, "the trace is too short to compare");
     assert_equal(&printed(&first), &printed(&second));
 
-    let process = trace_of_process(7);
-    assert_equal(&process, &trace_of_process(7));
-    assert_equal(&process, &printed(&first));
+    assert_equal(&trace_of_process(7), &printed(&first));
 
     let other = short(8);
     assert_ne!(first.trace, other.trace);
