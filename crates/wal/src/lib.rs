@@ -48,8 +48,10 @@
 //! Every other bad batch is corrupt, and affects the replicas listed in its *manifest*. The manifest is stored at both
 //! ends of the batch with its own checksum, so it is usually readable when the records are not. If it is unreadable,
 //! every replica on the node is affected. The manifest also repeats the hard state of the listed replicas, so a vote
-//! survives corruption of a neighbouring record (L4). A corrupt log is never repaired: [`Wal::damage`] reports the file
-//! and offset, and the replica stops and is replaced under a new id (L5).
+//! survives corruption of a neighbouring record (L4). If a batch that is known to be durable only appended one leader's
+//! entries to a log, their ids follow from the manifest, and the log is corrupt only once one of them is read. A
+//! corrupt log is never repaired: [`Wal::damage`] reports the file and offset, and the replica stops and is replaced
+//! under a new id (L5).
 //!
 //! # Segments
 //!

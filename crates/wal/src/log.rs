@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crate::format::record::{Change, Record};
 use crate::format::{BLOCK, Location, NEWEST_VERSION, Position, file_name, sectors_of};
 use crate::index::{Index, SelectedEntry, Source};
-use crate::recovery::{Files as _, Scanner};
+use crate::recovery::{Files as _, Scanner, UNREADABLE_LEN};
 use crate::segment::{ReadError, Segment, Store};
 use crate::shared::{Hook, Request, Shared, State};
 use crate::weaken::Weakened;
@@ -94,6 +94,7 @@ impl Wal {
         let (index, resume) = scanner.finish(index, &store)?;
         let recovered_end = resume.end;
         let shared = Arc::new(Shared::new(index, &found));
+        shared.state.lock().corrupt_segment = resume.corrupt_segment;
         let segment_bytes = options.segment_bytes.next_multiple_of(BLOCK);
         let writer =
             Writer::begin(Arc::clone(&shared), store, segment_bytes, resume, found, weakened)?;
@@ -382,6 +383,13 @@ impl GroupLog {
                 Ok(None)
             }
         }
+    }
+
+    /// Whether recovery found the entry in a corrupt batch, so that reading it would mark the replica corrupt.
+    #[must_use]
+    pub fn is_unreadable(&self, index: u64) -> bool {
+        let selected = self.shared.state.lock().index.select(self.stream, index..index + 1, 0);
+        selected.iter().any(|it| matches!(it.source, Source::Disk(at) if at.len == UNREADABLE_LEN))
     }
 
     /// The id of the entry at `index`, if it is stored or is the last purged entry.

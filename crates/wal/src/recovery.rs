@@ -13,7 +13,8 @@
 //! - L3: a batch is discarded as torn only if no durable mark covers it and one of its sectors was provably never
 //!   written. The rest of its segment is discarded with it.
 //! - L4: any other failed check is corruption. It affects the replicas listed in a readable manifest, or otherwise all
-//!   replicas. The hard state in a readable manifest, especially the votes, is still applied.
+//!   replicas. The hard state in a readable manifest, especially the votes, is still applied. If a durable batch
+//!   only appended one leader's entries to a log, the manifest also gives their ids, and that log stays usable.
 //!
 //! Corruption is reported as a result, not as an error, and stops only the affected replicas. A header with an unknown
 //! version stops the node.
@@ -23,22 +24,25 @@ mod parts;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::parts::{Bad, Part, examine, scan};
-use crate::format::batch::{Batch, Manifest, Seal};
+use crate::format::batch::{Batch, Item, Manifest, Seal};
 use crate::format::record::Change;
 use crate::format::{
-    BLOCK, BadHeader, HEADER_BYTES, Header, Location, NEWEST_VERSION, Position, file_name,
-    segment_index,
+    BLOCK, BadHeader, HEADER_BYTES, Header, Location, NEWEST_VERSION, Position, content_at,
+    file_name, segment_index,
 };
 use crate::index::Index;
 use crate::ledger::Ledger;
 use crate::weaken::{Weaken, Weakened};
-use crate::{Damage, StreamId, WalError};
+use crate::{Damage, EntryId, StreamId, WalError};
 
 /// Recovery copies a last segment of at most this many bytes into the new one, so that the old file can be removed.
 const MAX_REWRITE_BYTES: u64 = 1 << 20;
 
 /// Maximum number of records cached from the first pass, about 20 MB. Small in tests, to exercise both paths.
 const MAX_CACHED_RECORDS: usize = if cfg!(test) { 12 } else { 100_000 };
+
+/// The length in the location of an entry that is known only from a manifest. No record is this short.
+pub(crate) const UNREADABLE_LEN: u32 = 1;
 
 pub(crate) trait Files {
     fn segment(&self, number: u64) -> Result<Vec<u8>, WalError>;
@@ -175,6 +179,8 @@ pub(crate) struct Resume {
     pub(crate) newest: u64,
     /// The end of the log (see [`crate::Wal::recovered_end`]).
     pub(crate) end: Position,
+    /// The newest segment with a corrupt batch whose manifest is readable.
+    pub(crate) corrupt_segment: Option<u64>,
 }
 
 /// The first pass of recovery, which scans segments newest first.
@@ -378,8 +384,13 @@ impl Scanner {
             self.rewrite_small_last_segment();
         }
 
-        let mut replay =
-            Replay { index, at_mark: None, rewrites: Vec::new(), weakened: self.weakened };
+        let mut replay = Replay {
+            index,
+            at_mark: None,
+            rewrites: Vec::new(),
+            corrupt_segment: None,
+            weakened: self.weakened,
+        };
         let mut ends = BTreeMap::new();
         self.lost.sort_by_key(|(number, _)| *number);
         let mut lost = self.lost.iter().peekable();
@@ -420,6 +431,7 @@ impl Scanner {
             void,
             newest: self.newest.max(self.named.last().copied().unwrap_or(0)),
             end: self.end,
+            corrupt_segment: replay.corrupt_segment,
         };
         Ok((replay.index, resume))
     }
@@ -471,6 +483,7 @@ struct Replay {
     /// The hard state at the last position known to be durable, once replay has reached it.
     at_mark: Option<Ledger>,
     rewrites: Vec<Rewrite>,
+    corrupt_segment: Option<u64>,
     weakened: Weakened,
 }
 
@@ -494,7 +507,9 @@ impl Replay {
                 }
             }
             Part::Bad(Bad { manifest: Some(manifest), .. }) => {
-                self.damage_listed(manifest, &damage_here("a batch fails its check".to_owned()));
+                self.corrupt_segment = Some(number);
+                let damage = damage_here("a batch fails its check".to_owned());
+                self.damage_listed(number, manifest, &damage);
             }
             Part::Bad(_) => {
                 self.damage_all(&damage_here(
@@ -505,12 +520,12 @@ impl Replay {
     }
 
     /// Handles a corrupt batch whose list of affected replicas (its manifest) is still readable (L4).
-    fn damage_listed(&mut self, manifest: &Manifest, damage: &Damage) {
+    fn damage_listed(&mut self, segment: u64, manifest: &Manifest, damage: &Damage) {
         for item in &manifest.items {
             if self.index.ledger.tombstones.contains(&item.stream) {
                 continue;
             }
-            if item.vital {
+            if item.vital && !self.add_unreadable_entries(item, segment, damage.offset) {
                 self.damage(item.stream, damage.clone());
             }
             if item.stream == StreamId::NODE || self.weakened.is(Weaken::IgnoreManifests) {
@@ -524,6 +539,39 @@ impl Replay {
                 let _ = self.apply(item.stream, &state, None);
             }
         }
+    }
+
+    /// Adds a replica's entries in a corrupt batch to the index, if the manifest proves their ids (L4). Their location
+    /// holds no record, so reading one marks the replica corrupt. Usually the engine has applied them already.
+    fn add_unreadable_entries(&mut self, item: &Item, segment: u64, offset: u64) -> bool {
+        // Entries that may not be durable must be rewritten (L2). A segment's first batch may hide that the log was
+        // corrupt before.
+        if self.at_mark.is_some() || offset == HEADER_BYTES {
+            return false;
+        }
+        let Some(before) = self.index.ledger.streams.get(&item.stream) else { return false };
+        let (Some(mut prev), Some(first), Some(last)) = (before.last, item.first, item.state.last)
+        else {
+            return false;
+        };
+        // The log ends with an entry of the same leader, so by log matching it has that leader's entries in between.
+        let only_appends = Some(first.index) == prev.index.checked_add(1)
+            && first.index <= last.index
+            && (first.term, first.leader) == (last.term, last.leader)
+            && item.state.membership == before.membership
+            && (item.state.purged == before.purged
+                || item
+                    .state
+                    .purged
+                    .is_some_and(|it| self.index.id_at(item.stream, it.index) == Some(it)));
+        let location = Location { segment, at: content_at(offset), len: UNREADABLE_LEN };
+        only_appends
+            && (first.index..=last.index).all(|index| {
+                let id = EntryId { index, ..first };
+                let prev = Some(std::mem::replace(&mut prev, id));
+                let entry = Change::Entry { id, prev, membership: false };
+                self.apply(item.stream, &entry, Some(location)).is_ok()
+            })
     }
 
     /// Marks every replica created so far as corrupt, including unknown ones.

@@ -5,6 +5,7 @@
 //! corrupt entry before that.
 
 use super::Wal;
+use crate::format::file_name;
 use crate::recovery::is_intact;
 
 impl Wal {
@@ -39,9 +40,15 @@ impl Wal {
         }
     }
 
-    /// The newest segment in which [`Wal::scrub`] found corruption, until that segment is removed.
+    /// The newest segment in which recovery or [`Wal::scrub`] found corruption, until that segment is removed.
     #[must_use]
     pub fn corrupt_segment(&self) -> Option<u64> {
         self.shared.state.lock().corrupt_segment
+    }
+
+    /// The name of that segment's file.
+    #[must_use]
+    pub fn corrupt_file(&self) -> Option<String> {
+        self.corrupt_segment().map(file_name)
     }
 }

@@ -358,3 +358,42 @@ fn corruption_found_on_read_is_recorded_durably() {
     assert!(wal.damage(stream(1)).is_some());
     assert_eq!(wal.log(stream(2)).unwrap().state().vote, Some(vote(1)));
 }
+
+#[test]
+fn durable_batch_that_only_appends_costs_a_replica_only_if_it_reads_those_entries() {
+    for (second_leader, is_usable) in [(7, true), (8, false)] {
+        let disk = TestDisk::default();
+        let (wal, mut writer) = open(&disk);
+        for number in 1..=2 {
+            wal.create(stream(number), ignored());
+            wal.log(stream(number)).unwrap().append(vec![entry(id(1, 7, 0), 10)], ignored());
+        }
+        writer.step().unwrap();
+        let logs = [1, 2].map(|number| wal.log(stream(number)).unwrap());
+        let offset = wal.durable_position().offset;
+        for log in &logs {
+            let entries = vec![entry(id(1, 7, 1), 500), entry(id(1, second_leader, 2), 500)];
+            log.append(entries, ignored());
+        }
+        writer.step().unwrap();
+        // This batch proves that the previous one was synced.
+        logs[0].append(vec![entry(id(2, 8, 3), 10)], ignored());
+        writer.step().unwrap();
+        disk.corrupt(&file_name(1), |bytes| bytes[offset as usize + 1_200] ^= 1);
+
+        let (wal, _writer) = open(&disk);
+        assert_eq!(wal.corrupt_segment(), Some(1));
+        assert_eq!([1, 2].map(|it| wal.damage(stream(it)).is_none()), [is_usable; 2]);
+        if is_usable {
+            let logs = [1, 2].map(|number| wal.log(stream(number)).unwrap());
+            assert_eq!(logs[1].state().last, Some(id(1, 7, 2)));
+            assert_eq!(
+                [0, 1, 2, 3].map(|it| logs[0].is_unreadable(it)),
+                [false, true, true, false]
+            );
+            assert_eq!(logs[0].entries(3..4, 100).unwrap().len(), 1);
+            assert!(matches!(logs[1].entries(2..3, 100), Err(WalError::Damaged { .. })));
+            assert_eq!([1, 2].map(|it| wal.damage(stream(it)).is_some()), [false, true]);
+        }
+    }
+}
