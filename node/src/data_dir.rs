@@ -1,5 +1,6 @@
 //! The data directory: its identity and the files in it.
 
+pub(crate) mod corruption;
 pub(crate) mod identity;
 pub(crate) mod last_backup;
 pub(crate) mod plans;

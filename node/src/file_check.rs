@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::control::fences::Fences;
 use crate::control::policy;
-use crate::data_dir::{last_backup, plans, records};
+use crate::data_dir::{corruption, last_backup, plans, records};
 use crate::report::forecast;
 use crate::{DataDir, Options};
 
@@ -57,6 +57,7 @@ pub fn check_data_dir(disk: &dyn Disk, options: &Options) -> Vec<v1::FileProblem
         (plans::PLAN_FILE, defect::<v1::Plan> as fn(_, _, _) -> _, RESUME),
         (plans::ADOPTION_FILE, defect::<v1::Adoption>, RESUME),
         (last_backup::FILE, defect::<u64>, DELETE),
+        (corruption::FILE, defect::<v1::CorruptionHistory>, DELETE),
         (forecast::FILE, defect::<v1::SizeHistory>, DELETE),
     ];
     for (name, defect, action) in records {

@@ -22,11 +22,14 @@
 //!
 //! If a peer rejects the data directory as outdated (N1), the node marks the directory dead and stops.
 //!
+//! A corrupt table costs only the replicas that have rows in its bad blocks (`containment`).
+//!
 //! If a critical task exits, such as the log writer after a failed sync, the process stops. Only unacknowledged writes
 //! are lost, and the next start recovers from disk.
 
 mod bootstrap;
 mod connections;
+mod containment;
 mod control;
 mod data_dir;
 mod file_check;
@@ -53,6 +56,7 @@ mod wiring;
 
 pub use annulus_health::memory_shortage;
 pub use data_dir::identity::{DataDir, Identity, IdentityError};
+pub use data_dir::stores::contain_damage;
 pub use file_check::check_data_dir;
 pub use log::{LogDriver, LogThread};
 pub use memory::{MemoryBudget, memory_limit_bytes};

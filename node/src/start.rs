@@ -84,7 +84,8 @@ impl Node {
         let log_ms = lap_ms();
         let tables = Arc::new(Tables::open(&env, &dir)?);
         let is_only_copy = stores::is_only_copy(&tables, &log.0);
-        let engine = stores::open_engine(&env, &options, is_only_copy)?;
+        let engine = stores::open_engine(&env, &options, &log.0, is_only_copy)?;
+        stores::contain_damage(&env, &dir, &*engine, &log.0)?;
         let engine_ms = lap_ms();
         let shards = Shards::open(Arc::clone(&engine), options.memory.key_cache)?;
         let shards_ms = lap_ms();
@@ -103,7 +104,7 @@ impl Node {
         let local = Arc::new(Local { env, options, info, data_dir, commit, started_us });
         let opened =
             Opened { store: Store { engine, shards }, log, tables, book, fences, authority };
-        let Components { node, servers, monitor, heartbeat, recorder, forecaster } =
+        let Components { node, servers, monitor, heartbeat, recorder, forecaster, containment } =
             wire(&local, opened, health, &registry)?;
         let tasks = &local.env.tasks;
         node.readiness.publish().await;
@@ -125,6 +126,7 @@ impl Node {
         tasks.spawn("heartbeat", OnEnd::StopNode, heartbeat.run());
         tasks.spawn_until_stop("history", recorder.run());
         tasks.spawn_until_stop("disk forecast", forecaster.run());
+        tasks.spawn_until_stop("containment", Box::pin(containment.run()));
         if let Some(interval) = local.options.verify_interval {
             let scrubber = scrub::run(local.env.clone(), Arc::clone(&node.view), interval);
             tasks.spawn_until_stop("scrubber", scrubber);

@@ -17,10 +17,12 @@ use tonic_health::server::HealthReporter;
 use crate::bootstrap::Bootstrapper;
 use crate::bootstrap::adoption::Adopter;
 use crate::connections::Connections;
+use crate::containment::Containment;
 use crate::control::command::Commands;
 use crate::control::fences::Fences;
 use crate::control::policy::PolicyUpdater;
 use crate::control::replicas::Replicas;
+use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
 use crate::heartbeat::HeartbeatSender;
 use crate::join::HostStarter;
@@ -64,6 +66,7 @@ pub(crate) struct Components {
     pub(crate) heartbeat: HeartbeatSender,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) forecaster: Arc<Forecaster>,
+    pub(crate) containment: Containment,
 }
 
 /// Blocking.
@@ -79,6 +82,7 @@ pub(crate) fn wire(
     let observer =
         Arc::new(Observer::register(view.serving.clone(), local.options.observer, registry)?);
     let last_backup = LastBackup::open(&local.env, &local.options.data_dir);
+    let corruption = Arc::new(CorruptionLog::open(&local.env, &local.options.data_dir)?);
     let plain_text = Arc::new(PlainTextClients::new(local.env.clock.clone()));
     let (client_connections, peer_connections) = (Connections::default(), Connections::default());
     let backups = Arc::<Copies>::default();
@@ -107,7 +111,7 @@ pub(crate) fn wire(
         view.clone(),
         observer.clone(),
         setup.clone(),
-        last_backup.clone(),
+        (last_backup.clone(), corruption.clone()),
         forecaster.clone(),
         client_connections.clone(),
     ));
@@ -117,6 +121,13 @@ pub(crate) fn wire(
         Arc::new(Recorder::new(local.clone(), view.clone(), observer.clone(), last_backup));
 
     // Changes to the replicas and to the node's membership.
+    let containment = Containment {
+        local: local.clone(),
+        view: view.clone(),
+        store: store.clone(),
+        monitor: monitor.clone(),
+        log: corruption,
+    };
     let replicas =
         Arc::new(Replicas::new(local.clone(), view.clone(), store.clone(), machines, fences));
     let commands =
@@ -218,5 +229,5 @@ pub(crate) fn wire(
         http,
     };
     let node = Node { local: local.clone(), view, store, readiness, setup, starter };
-    Ok(Components { node, servers, monitor, heartbeat, recorder, forecaster })
+    Ok(Components { node, servers, monitor, heartbeat, recorder, forecaster, containment })
 }

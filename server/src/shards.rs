@@ -4,7 +4,7 @@
 //! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
 //! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
 //! `live` lets watches and leases follow a shard. `snapshot` exports and imports shards, `split` gives them to another
-//! group, and `gc` tracks unreferenced data until it is deleted.
+//! group, `gc` tracks unreferenced data until it is deleted, and `damage` sets corrupt replicas aside.
 //!
 //! # Invariants
 //!
@@ -22,6 +22,7 @@
 //!   the same entry on every replica.
 
 mod apply;
+pub mod damage;
 mod gc;
 mod head_cache;
 mod key_cache;
@@ -389,17 +390,27 @@ impl Shards {
         self.signal_leases();
     }
 
-    /// Deletes data that no shard or reader refers to (E3, E6), and returns the number of deleted key prefixes. Blocks,
-    /// possibly for a long time. After an error, the next call retries the remaining prefixes.
+    /// Deletes data that no shard, reader or damaged copy refers to (E3, E6, E7), and returns the number of deleted key
+    /// prefixes. Blocks, possibly for a long time. The next call retries the prefixes that fail.
     pub fn sweep(&self) -> Result<usize, EngineError> {
         let free = self.deletions.take_unpinned();
-        for (deleted, prefix) in free.iter().enumerate() {
-            if let Err(error) = self.engine.delete_range(key::data_range(*prefix)) {
-                free[deleted..].iter().for_each(|left| self.deletions.add(*left, Weak::new()));
-                return Err(error);
+        if free.is_empty() {
+            return Ok(0);
+        }
+        let retry = |prefix: &Prefix| self.deletions.add(*prefix, Weak::new());
+        let kept = damage::kept_prefixes(self.engine.as_ref());
+        let kept = kept.inspect_err(|_| free.iter().for_each(retry))?;
+        let mut deleted = Ok(0);
+        for prefix in &free {
+            if kept.contains(prefix) {
+                retry(prefix);
+            } else {
+                let result = self.engine.delete_range(key::data_range(*prefix));
+                let result = result.inspect_err(|_| retry(prefix));
+                deleted = deleted.and_then(|count| result.map(|()| count + 1));
             }
         }
-        Ok(free.len())
+        deleted
     }
 }
 

@@ -184,7 +184,8 @@ impl Value {
 
     /// The TTL that remains at `shard_time_ms`, or 0 if the key does not expire. It is at least 1 ms, because a key exists
     /// until an entry expires it (W5).
-    pub(crate) fn ttl_ms(&self, shard_time_ms: u64) -> u64 {
+    #[must_use]
+    pub fn ttl_ms(&self, shard_time_ms: u64) -> u64 {
         // A deadline is 1 ms later than its TTL requires, which an import or restore would add again.
         let left_ms = self.deadline_ms.saturating_sub(shard_time_ms + 1).max(1);
         if self.deadline_ms == 0 { 0 } else { left_ms }

@@ -20,7 +20,7 @@ use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_proto::v1;
 
 use crate::node_command::{CommandKey, CommandKind, Response};
-use crate::state::{StateExt, id_of, is_settled, is_up, members_on};
+use crate::state::{StateExt, find_member, id_of, is_settled, is_up, members_on};
 use copies::Copies;
 
 /// A node without a heartbeat for this long is marked down.
@@ -308,11 +308,26 @@ impl ObservedState {
         self.reported(state).filter(move |seen| is_fresh(seen, now_ms))
     }
 
-    /// The replicas that their nodes report as halted or not opened.
+    /// The replicas to replace now: those that their nodes report as halted or not opened, and one distrusted voter of
+    /// each group that lacks no voter. The others count as intact until it is their turn, because they still vote.
     #[must_use]
     pub fn corrupt(&self, state: &v1::ManagerState) -> BTreeSet<u64> {
-        let halted = |seen: &&ReplicaObservation| seen.absent || !seen.report.halted.is_empty();
-        self.reported(state).filter(halted).map(|seen| seen.report.replica).collect()
+        let bad = self.reported(state).filter(|it| it.absent || !it.report.halted.is_empty());
+        let mut bad: Vec<&v1::GroupReport> = bad.map(|seen| &seen.report).collect();
+        bad.sort_by_key(|report| report.is_distrusted);
+        let is_gone = |it: &v1::MemberRoute| {
+            !it.learner && (state.is_lost(it.replica) || !state.node(it.node).is_some_and(is_up))
+        };
+        let distrusted =
+            bad.iter().filter(|it| it.is_distrusted).filter_map(|it| state.group(it.group));
+        let mut under_repair: BTreeSet<u64> =
+            distrusted.filter(|group| group.members.iter().any(is_gone)).map(|it| it.id).collect();
+        bad.retain(|report| {
+            let member = state.group(report.group).and_then(|it| find_member(it, report.replica));
+            let is_voter = member.is_some_and(|member| !member.learner);
+            !is_voter || under_repair.insert(report.group) || !report.is_distrusted
+        });
+        bad.iter().map(|report| report.replica).collect()
     }
 
     /// The leader of each group, by group id. A leader needs a fresh report, a valid lease, and a membership at least

@@ -16,7 +16,8 @@
 //!
 //! # Invariants
 //!
-//! - Only an operator starts a recovery, and only with nodes that are down or have lost their data directory.
+//! - Only an operator starts a recovery, and only with nodes that are down or have lost their data directory, or
+//!   with corrupt replicas. A distrusted replica gives up its shards when it is frozen, so it is never a source.
 //! - Copies are chosen only after every surviving member is frozen, so no survivor has a newer one. A replica that
 //!   is reported open after its freeze is frozen again. So is one without shards, if a later freeze on its node may
 //!   have created it.

@@ -22,13 +22,15 @@
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
 //! Corruption that fjall finds while opening surfaces as an error or a caught panic. A panic while fjall holds its
 //! keyspace table cannot be caught, because fjall panics again during unwinding; `aborts` counts those cases. `check`,
-//! `journal` and `numbers` detect corruption that fjall would miss.
+//! `journal` and `numbers` detect corruption that fjall would miss. A bad block in a table fails only the reads that
+//! need it, and is removed at the next start (`damage`, `table_file`).
 
 mod aborts;
 mod buffer;
 mod cancel;
 mod check;
 mod control;
+mod damage;
 mod garbage;
 mod journal;
 mod layout;
@@ -36,10 +38,12 @@ mod numbers;
 mod reader;
 mod reclaim;
 mod resident;
+mod table_file;
 mod throttle;
 mod view;
 mod writer;
 
+use std::ops::Bound::{self, Excluded, Included};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,12 +53,14 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 use ::fjall::compaction::filter::Factory;
-use ::fjall::{Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
+use ::fjall::{AbstractTree as _, Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
 use self::buffer::{Buffer, Overlay, merged};
+pub use self::check::mark_suspect;
 use self::control::WriterControl;
+use self::damage::Findings;
 use self::numbers::BatchNumbers;
 use self::reader::FjallReader;
 use self::reclaim::{Activity, Reclaimer};
@@ -67,8 +73,8 @@ use crate::common::{
 };
 use crate::row_cache::RowCache;
 use crate::{
-    Batch, DEFAULT_MEMORY_BYTES, Engine, EngineError, EngineStats, OnFailure, Reader, Row, View,
-    key,
+    Batch, DEFAULT_MEMORY_BYTES, Damage, Engine, EngineError, EngineStats, OnFailure, Reader, Row,
+    View, key,
 };
 
 /// The name of the fjall keyspace. It is stored on disk and must never change.
@@ -193,17 +199,23 @@ impl FjallEngine {
         catch_open_panic(dir, || {
             let throttle =
                 Throttle::new((options.cache_bytes / CACHE_PER_COMPACTION).min(MAX_COMPACTIONS));
-            let opened = open_database(dir, options, &throttle);
-            let (database, keyspace) = opened.map_err(|error| open_error(dir, &error))?;
-            let tree = database.snapshot();
-            let numbers = BatchNumbers::read(&keyspace, &tree);
-            let numbers = numbers.map_err(|error| open_error(dir, &error))?.map_err(damaged)?;
-            if check::is_suspect(dir).map_err(unusable)? {
-                for row in tree.iter(&keyspace) {
-                    row.into_inner().map_err(|error| open_error(dir, &error))?;
+            let load = || -> ::fjall::Result<_> {
+                let (database, keyspace, findings) = open_database(dir, options, &throttle)?;
+                let tree = database.snapshot();
+                let numbers = BatchNumbers::read(&keyspace, &tree)?;
+                Ok((database, keyspace, findings, tree, numbers))
+            };
+            let loaded = load().or_else(|error| match error {
+                // Opening reads a few blocks of the tables.
+                ::fjall::Error::Storage(_) if !is_environmental(&error) => {
+                    mark_suspect(dir);
+                    load()
                 }
-                check::clear_suspect(dir).map_err(unusable)?;
-            }
+                _ => Err(error),
+            });
+            let (database, keyspace, findings, tree, numbers) =
+                loaded.map_err(|error| open_error(dir, &error))?;
+            let numbers = numbers.map_err(damaged)?;
             let shared = Arc::new(Shared {
                 latest: RwLock::new(Latest {
                     buffer: Buffer::default(),
@@ -218,6 +230,7 @@ impl FjallEngine {
                 table_bytes: options.table_bytes(),
                 generation_bytes: options.generation_bytes(),
                 dir: dir.to_owned(),
+                findings,
                 keyspace,
                 database,
             });
@@ -289,8 +302,9 @@ fn open_database(
     dir: &Path,
     options: FjallOptions,
     throttle: &Throttle,
-) -> ::fjall::Result<(Database, Keyspace)> {
+) -> ::fjall::Result<(Database, Keyspace, Arc<Findings>)> {
     let lock = journal::lock(dir)?;
+    let findings = Findings::open(dir)?;
     journal::seal(dir)?;
     if let Err(error) = layout::update_stored(dir) {
         // The old options still work, and fjall reports corruption when it opens the same files.
@@ -309,7 +323,10 @@ fn open_database(
         layout::create_options(options.memtable_bytes, options.table_bytes())
     })?;
     throttle.sample(&keyspace);
-    Ok((database, keyspace))
+    if findings.all().iter().any(|damage| damage.overlaps(&numbers::range())) {
+        numbers::clear(&database, &keyspace)?;
+    }
+    Ok((database, keyspace, findings))
 }
 
 impl fmt::Debug for FjallEngine {
@@ -396,8 +413,12 @@ impl Engine for FjallEngine {
         while from < end {
             let tree = Arc::clone(&self.shared.latest.read().tree);
             let mut changes = LastChanges::new();
-            for row in tree.range(&self.shared.keyspace, from..end.clone()).take(DELETE_KEYS) {
-                let key = row.key().map_err(|error| read_failed(&self.shared, error))?;
+            let failed =
+                |error| read_failed(&self.shared, (Included(&from), Excluded(&end)), error);
+            for row in
+                tree.range(&self.shared.keyspace, from.clone()..end.clone()).take(DELETE_KEYS)
+            {
+                let key = row.key().map_err(failed)?;
                 changes.insert(Bytes::copy_from_slice(&key), None);
             }
             let Some((last, _)) = changes.last_key_value() else { break };
@@ -424,6 +445,9 @@ impl Engine for FjallEngine {
     }
 
     fn reclaim_space(&self) -> Result<(), EngineError> {
+        if self.shared.findings.has_bad_table() {
+            return Err(EngineError::failed("reclaim space", "a table is corrupt"));
+        }
         let compacted = self.shared.flush().and_then(|()| {
             // A compaction that runs out of space leaves files behind; the next open removes them.
             self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))
@@ -455,6 +479,25 @@ impl Engine for FjallEngine {
         self.shared.control.on_failure(callback);
     }
 
+    fn damage(&self) -> Vec<Damage> {
+        self.shared.findings.all()
+    }
+
+    fn forget_mended(&self) -> Result<(), EngineError> {
+        let forgotten = self.shared.findings.forget_mended();
+        forgotten.map_err(|error| EngineError::failed("delete its list of holes", error))
+    }
+
+    fn scrub(&self, position: u64) -> Option<u64> {
+        let table = {
+            let version = self.shared.keyspace.tree.current_version();
+            let later = version.iter_tables().filter(|table| table.id() >= position);
+            later.min_by_key(|table| table.id())?.clone()
+        };
+        self.shared.findings.verify(&table);
+        Some(table.id() + 1)
+    }
+
     fn stats(&self) -> EngineStats {
         EngineStats {
             bytes: self.shared.disk_bytes.load(Ordering::Relaxed),
@@ -463,33 +506,40 @@ impl Engine for FjallEngine {
     }
 }
 
-/// Converts a read error, and fails the engine permanently if the error may indicate corrupt data.
-fn read_failed(shared: &Shared, error: ::fjall::Error) -> EngineError {
+type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// Converts the error of a read within `bounds`, and starts a search for the corruption that may have caused it.
+fn read_failed(shared: &Shared, bounds: Bounds<'_>, error: ::fjall::Error) -> EngineError {
     if !is_environmental(&error) {
-        if let ::fjall::Error::Storage(damage) = &error
-            && !matches!(damage, LsmError::Io(_))
-        {
-            check::mark_corrupt(&shared.dir);
-        }
-        shared.fail(&error);
+        shared.findings.search(&shared.keyspace.tree, bounds);
     }
     EngineError::failed(READ, error)
 }
 
 fn value_of(shared: &Shared, tree: &Snapshot, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-    let value = tree.get(&shared.keyspace, key).map_err(|error| read_failed(shared, error))?;
+    let value = tree.get(&shared.keyspace, key);
+    let value =
+        value.map_err(|error| read_failed(shared, (Included(key), Included(key)), error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
-/// Iterates over a range of the tree, ignoring the write buffer.
+/// Iterates over a range of the tree, ignoring the write buffer. After an error it yields only errors, because fjall
+/// would continue with outdated rows.
 fn stored(
     shared: &Shared,
     tree: &Snapshot,
     range: Range<Bytes>,
 ) -> impl DoubleEndedIterator<Item = Result<Row, EngineError>> {
-    let rows = (!range.is_empty()).then(|| tree.range(&shared.keyspace, range));
-    rows.into_iter().flatten().map(|row| {
-        let (key, value) = row.into_inner().map_err(|error| read_failed(shared, error))?;
+    let rows = (!range.is_empty()).then(|| tree.range(&shared.keyspace, range.clone()));
+    let mut has_failed = false;
+    rows.into_iter().flatten().map(move |row| {
+        if has_failed {
+            return Err(EngineError::failed(READ, "an earlier row is unreadable"));
+        }
+        let (key, value) = row.into_inner().map_err(|error| {
+            has_failed = true;
+            read_failed(shared, (Included(&range.start), Excluded(&range.end)), error)
+        })?;
         Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
     })
 }

@@ -23,6 +23,7 @@ pub mod quarantine;
 
 use std::fmt::Debug;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -98,6 +99,24 @@ pub struct EngineStats {
     pub bytes: u64,
     /// Sorted runs in level 0 that wait for compaction. Always 0 for an engine without levels.
     pub uncompacted_runs: u64,
+}
+
+/// A corrupt part of one of the engine's files (E7).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    pub file: PathBuf,
+    /// The keys that may have had a row there. Empty if no row is lost.
+    pub hole: Range<Bytes>,
+    /// Whether the engine removed the corrupt part when it opened. Reads in the hole fail until then. Afterwards they
+    /// succeed, but rows may be missing or outdated, and deleted ones may be back.
+    pub is_mended: bool,
+}
+
+impl Damage {
+    #[must_use]
+    pub fn overlaps(&self, range: &Range<Bytes>) -> bool {
+        self.hole.start < range.end && range.start < self.hole.end
+    }
 }
 
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;
@@ -201,6 +220,23 @@ pub trait Engine: Send + Sync + Debug {
     ///
     /// An engine that returns every failure to a caller need not implement it.
     fn on_failure(&self, _callback: OnFailure) {}
+
+    /// The corruption that failed reads and [`Engine::scrub`] have revealed, or that was mended. Does not block.
+    ///
+    /// After opening an engine, the caller must give up all data in the holes of mended files, make that durable, and
+    /// call [`Engine::forget_mended`]. An engine that cannot locate corruption reports none.
+    fn damage(&self) -> Vec<Damage> {
+        Vec::new()
+    }
+
+    fn forget_mended(&self) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Verifies one file. Start a pass with 0 and continue with the result, which is `None` at the end.
+    fn scrub(&self, _position: u64) -> Option<u64> {
+        None
+    }
 
     /// Returns statistics for the whole engine without blocking.
     fn stats(&self) -> EngineStats;

@@ -2,8 +2,8 @@
 //!
 //! The log and the peers hold the same data, so a corrupt engine is recoverable. Its directory is renamed to
 //! `<dir>.damaged-<n>` and kept for inspection, and an empty engine replaces it. [`Opened::quarantined`] then tells the
-//! caller to rebuild the engine from the log, a checkpoint or a peer before the replicas start (E1). This module never
-//! deletes a quarantined directory.
+//! caller to rebuild the engine from the log, a checkpoint or a peer before the replicas start (E1). It also decides
+//! when the quarantined directory can be deleted.
 //!
 //! Only corruption triggers a quarantine. A locked directory, a full disk or a permission failure is returned as an
 //! error, because the data may be intact.

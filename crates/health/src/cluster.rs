@@ -20,6 +20,7 @@ use serde::Serialize;
 
 pub use self::catch_up::{Baseline, Blocker};
 pub use self::majority::LostMajority;
+pub(crate) use self::majority::Repair;
 
 /// The figures of `kvctl status`.
 #[derive(Clone, Debug, PartialEq, Serialize)]

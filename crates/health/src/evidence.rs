@@ -11,7 +11,7 @@ use annulus_types::Error;
 use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::{data, groups, nodes, setup, transactions};
+use crate::{corruption, data, groups, nodes, setup, transactions};
 
 /// A replica may trail its group for this long, and a group may take this long to change its leader.
 pub const GRACE: Duration = Duration::from_secs(1);
@@ -107,7 +107,9 @@ impl Evidence {
             let cluster = self.cluster_at(sample)?;
             let (groups, data) = (groups::check(sample, &cluster), data::check(sample, &cluster));
             let transactions = transactions::check(sample);
-            Ok([groups, data, transactions, nodes::check(sample), setup::check(sample)].concat())
+            let (nodes, setup) = (nodes::check(sample), setup::check(sample));
+            Ok([groups, data, corruption::check(sample, &cluster), transactions, nodes, setup]
+                .concat())
         };
         let mut seen = self.samples.iter().map(check).collect::<Result<Vec<_>, Error>>()?;
         let latest = seen.pop().unwrap_or_default();

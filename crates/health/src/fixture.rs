@@ -87,6 +87,6 @@ fn replica(group: u64, node: u32, leads: bool) -> v1::ReplicaStatus {
         last_index: 60,
         applied_index: if node == 3 { 50 } else { 54 },
         gate_open: leads,
-        halted: String::new(),
+        ..Default::default()
     }
 }

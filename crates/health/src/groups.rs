@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 use annulus_types::GroupId;
 
-use crate::cluster::{Cluster, NodeView, StatusView};
+use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
 use crate::finding::{Finding, Verdict};
 use crate::sample::Sample;
@@ -15,6 +15,35 @@ use crate::text::{commas, name_nodes};
 const MIN_UPTIME_MS: u64 = 60_000;
 /// The most shards that a node may lead, as a percentage of those whose home it is.
 const MAX_LEADERS_PERCENT: usize = 150;
+
+const ADOPT: &str = "Too many replicas of the manager are corrupt. If this lasts for over a minute, run \
+    `annulus init --adopt --force` to create a new one.";
+
+/// The steps for the data groups that need an operator, if there are any.
+fn manual_repair(sample: &Sample, cluster: &Cluster<'_>) -> Option<String> {
+    let groups = |repair| {
+        let ids = sample.groups().filter(|it| cluster.repair_of(it.id, &it.members) == repair);
+        let ids: Vec<String> = ids.map(|group| group.id.to_string()).collect();
+        (!ids.is_empty()).then(|| ids.join(","))
+    };
+    let salvage = |ids| format!("`annulus debug salvage FILE --group {ids} --data-dir DIR`");
+    let without_copy = groups(Repair::Salvage).map(|ids| {
+        format!(
+            "A group has no intact copy. Restart one of its nodes, which rebuilds the replica if its log is complete. \
+                If that does not help, stop the node, run {}, start the node, and run `kvctl recover --allow-empty` \
+                and `kvctl import --if-absent FILE`.",
+            salvage(ids)
+        )
+    });
+    without_copy.or(groups(Repair::Recover).map(|ids| {
+        format!(
+            "A group has too few intact replicas to repair itself. If this lasts for over a minute, run \
+                `kvctl recover`, which rebuilds it from an intact copy and erases the corrupt ones. These may have \
+                later writes, which {} saves from a stopped node.",
+            salvage(ids)
+        )
+    }))
+}
 
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let status = cluster.status();
@@ -26,7 +55,7 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let members = cluster.memberships().flat_map(|(_, members)| members);
     let mut hosts: BTreeSet<u32> = members.map(|member| member.node).collect();
     hosts.retain(|id| down().all(|node| node.id != *id));
-    findings.extend(hosts.into_iter().flat_map(|id| voters_on(cluster, id)));
+    findings.extend(hosts.into_iter().flat_map(|id| voters_on(sample, cluster, id)));
     findings.extend(paused(sample));
     findings.extend(uneven_leaders(sample, &status));
     findings.extend(zones(sample));
@@ -38,9 +67,14 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
     let groups: Vec<u64> = ids.filter(|id| cluster.leader(*id).is_none()).collect();
     let (shards, total) = (status.shards.no_leader, status.shards.total);
     (!groups.is_empty()).then(|| {
-        let problem = format!("Writes to {shards} of {total} shards fail, because their groups have no leader.");
-        let action = "Start the nodes that are down, or repair their links. If they are lost for good, see \
-            `kvctl recover --help`.";
+        let problem = format!(
+            "Writes to {shards} of {total} shards fail, because their groups have no leader."
+        );
+        let action = manual_repair(sample, cluster).unwrap_or_else(|| {
+            "Start the nodes that are down, or repair their links. If they are lost for good, see \
+                `kvctl recover --help`."
+                .to_owned()
+        });
         let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
         // Every leadership transfer and split leaves a group without a lease for a moment.
         let can_be_brief = cluster.lost_majority().is_none();
@@ -62,9 +96,12 @@ fn no_manager(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
     (!cluster.has_manager_leader()).then(|| {
         let problem = "The manager has no leader. Reads and writes do not need it, but no replica is \
             repaired or moved.";
-        let action = "Start a majority of the manager's nodes. If they are lost for good, see `annulus init --help` \
-            for `--adopt`.";
         let members = &sample.status.manager;
+        let action = match cluster.repair_of(GroupId::MANAGER.0, members) {
+            Repair::Recover | Repair::Salvage => ADOPT,
+            _ => "Start a majority of the manager's nodes. If they are lost for good, see `annulus init --help` for \
+                `--adopt`.",
+        };
         let may_elect =
             members.is_empty() || cluster.missing_majority(GroupId::MANAGER.0, members).is_none();
         Finding::new("no-manager", None, problem, action).degrades_if(true).brief_if(may_elect)
@@ -87,25 +124,34 @@ fn node_down(sample: &Sample, node: &NodeView) -> Finding {
 
 /// Checks the voters on a node that is not down. Replicas that are no members, such as the spare copies of a recovery
 /// and those that a move leaves behind, are no fault.
-fn voters_on(cluster: &Cluster<'_>, id: u32) -> impl Iterator<Item = Finding> {
-    let (mut halted, mut missing, mut lagging) = (None, Vec::new(), Vec::new());
+fn voters_on(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> impl Iterator<Item = Finding> {
+    let (mut halted, mut missing, mut lagging) = (Vec::new(), Vec::new(), Vec::new());
     for (group, members) in cluster.memberships() {
         for member in members.iter().filter(|member| member.node == id && !member.learner) {
             match cluster.reported(group, member) {
                 None => missing.push(group),
-                Some(replica) if !replica.halted.is_empty() => halted = halted.or(Some(replica)),
+                Some(replica) if !replica.halted.is_empty() => {
+                    halted.push((cluster.repair_of(group, members), replica));
+                }
                 Some(_) if cluster.is_catching_up(group, member) => lagging.push(group),
                 Some(_) => {}
             }
         }
     }
-    let halted = halted.map(|replica| {
+    let halted = halted.into_iter().rev().max_by_key(|(repair, _)| *repair).map(|(repair, replica)| {
         let problem = format!(
             "The replica of group {} on node {id} is out of service: {}.",
             replica.group,
             replica.halted.escape_debug()
         );
-        let action = "Check the node's log and disk. The manager replaces the replica; follow that with `kvctl moves`.";
+        let manual = manual_repair(sample, cluster).unwrap_or_default();
+        let action = match repair {
+            Repair::Automatic => "Check the node's log and disk. The manager replaces the replica once the group has \
+                a majority without it; follow that with `kvctl moves`.",
+            Repair::StartNodes => "Start or replace the group's nodes that are down. The replica is replaced next.",
+            _ if replica.group == GroupId::MANAGER.0 => ADOPT,
+            Repair::Recover | Repair::Salvage => &manual,
+        };
         Finding::new("replica-halted", Some(id), problem, action).critical_if(true)
     });
     let missing = (!missing.is_empty()).then(|| {

@@ -3,8 +3,8 @@
 //! `kvctl status`, `doctor`, `node can-stop`, the console and the findings metric collect [`Sample`]s into
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
-//! for machines, `setup` for their configuration, `capacity` for load, `transactions` for locked keys, and
-//! `shard_count` for the limits of growth. `forecast` says when the disks will be full.
+//! for machines, `setup` for their configuration, `corruption` for their files, `capacity` for load, `transactions` for
+//! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -15,6 +15,7 @@
 
 mod capacity;
 mod cluster;
+mod corruption;
 mod data;
 mod evidence;
 mod finding;
@@ -36,6 +37,7 @@ pub use crate::capacity::Advice;
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
 };
+pub use crate::corruption::next_to_restart;
 pub use crate::evidence::{Evidence, PAUSES};
 pub use crate::finding::{Finding, Severity, Verdict};
 pub use crate::forecast::{

@@ -73,6 +73,7 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
                 "some replicas are missing".to_owned()
             }
             "no-manager" => "the manager has no leader".to_owned(),
+            "corrupt-data" => format!("node {id} has a corrupt file"),
             "link-down" => format!("node {id} lacks a link"),
             "disk-full" => format!("the disk of node {id} is full"),
             "restore-incomplete" => "a restore is incomplete".to_owned(),

@@ -94,7 +94,9 @@ impl Sample {
     /// `None` if the node did not respond or cannot measure its disk.
     pub fn space(&self, id: u32) -> Option<Space> {
         let (_, node) = self.all_reported().find(|(other, _)| *other == id)?;
-        let (used, free) = (node.engine_bytes + node.wal_bytes, node.disk_free_bytes);
+        let copies = self.measured(id).into_iter().flat_map(|node| &node.damaged_copies);
+        let used = node.engine_bytes + node.wal_bytes + copies.map(|copy| copy.bytes).sum::<u64>();
+        let free = node.disk_free_bytes;
         let total = self.measured(id).map_or(0, |node| node.disk_total_bytes);
         (free > 0 || total > 0).then_some(Space { used, free, total: total.max(used + free) })
     }

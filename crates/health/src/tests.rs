@@ -288,3 +288,37 @@ fn advice_follows_cpu_and_disk_use() {
         |gib| found(|it| it.status.nodes.iter_mut().for_each(|node| node.engine_bytes = gib * GIB));
     assert_eq!([data(46), data(47)], ["", "add-node"]);
 }
+
+#[test]
+fn node_with_a_corrupt_table_restarts_only_in_turn_and_if_no_group_needs_it() {
+    let mut sample = sample(3, 0);
+    let corruption = v1::Corruption { awaits_restart: true, ..Default::default() };
+    let distrust = |sample: &mut Sample, node: usize| {
+        let replica = &mut sample.status.nodes[node].replicas[0];
+        (replica.halted, replica.is_distrusted) = ("corrupt".to_owned(), true);
+    };
+    assert_eq!(next_to_restart(&sample), None);
+    for node in [2, 1] {
+        sample.diagnostics.nodes[node].corruptions.push(corruption.clone());
+        assert_eq!(next_to_restart(&sample), Some(node as u32 + 1));
+    }
+    distrust(&mut sample, 2);
+    assert_eq!(next_to_restart(&sample), Some(3), "the manager may close the replica on node 3");
+    distrust(&mut sample, 1);
+    assert_eq!(next_to_restart(&sample), None, "each must wait for the other's replacement");
+}
+
+#[test]
+fn healed_corruption_and_its_leftovers_are_findings_of_a_healthy_cluster() {
+    let report = diagnose(&evidence(3, |it| {
+        let node = &mut it.diagnostics.nodes[1];
+        node.corruptions = vec![v1::Corruption { place: "7\n".into(), ..Default::default() }; 4];
+        node.damaged_copies = vec![v1::DamagedCopy { path: "old".into(), bytes: GIB }];
+    }));
+    let report = report.unwrap();
+    let problems: Vec<&str> = report.findings.iter().map(|it| it.problem.as_str()).collect();
+    let found =
+        r"Node 2 found corrupt data 24 h ago in 7\n, 7\n, 7\n and 1 more. Groups affected: none.";
+    assert_eq!(problems, [found, "Node 2 keeps 1.0 GiB of corrupt files: old."]);
+    assert_eq!(report.verdict, Verdict::Healthy);
+}

@@ -68,6 +68,8 @@ pub struct GroupStatus {
     pub lease_valid: bool,
     /// Why the replica has halted or is suspected of corruption, if either applies.
     pub halted: Option<String>,
+    /// Whether it is only suspected of corruption, and therefore still votes.
+    pub is_distrusted: bool,
     /// The members, sorted by replica id.
     pub members: Vec<MemberView>,
     pub membership_index: u64,
@@ -165,6 +167,12 @@ impl Group {
     /// transfers leadership as soon as another voter can take it.
     pub fn distrust(&self, reason: &str) {
         self.replica.health.distrust(reason);
+    }
+
+    /// Why the replica is suspected of corruption, if it is.
+    #[must_use]
+    pub fn distrusted(&self) -> Option<String> {
+        self.replica.health.distrusted()
     }
 
     pub(crate) fn check_trusted(&self) -> Result<(), Error> {
@@ -372,6 +380,9 @@ impl Group {
         let (role, term) = self.role();
         let membership = MembershipView::of(&metrics);
         let applied = self.replica.progress.applied();
+        let fatal = || metrics.running_state.as_ref().err().map(ToString::to_string);
+        let (stopped, distrusted) =
+            (self.replica.health.halted().or_else(fatal), self.distrusted());
         GroupStatus {
             group: self.replica.group,
             replica: self.replica.me,
@@ -382,14 +393,8 @@ impl Group {
             applied_index: applied.id.index,
             group_time_ms: applied.group_time_ms,
             lease_valid: self.replica.lease.is_valid(self.env.clock.boot()),
-            halted: self
-                .replica
-                .health
-                .halted()
-                .or_else(|| self.replica.health.distrusted())
-                .or_else(|| {
-                    metrics.running_state.as_ref().err().map(std::string::ToString::to_string)
-                }),
+            is_distrusted: stopped.is_none() && distrusted.is_some(),
+            halted: stopped.or(distrusted),
             members: membership.members,
             membership_index: membership.index,
             membership_committed: membership.committed,
@@ -400,7 +405,8 @@ impl Group {
 
 pub(crate) fn last_entry_wall_ms(log: &GroupLog) -> Option<u64> {
     let last = log.state().last?.index;
-    (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev().find_map(|index| {
+    let newest_first = (last.saturating_sub(MAX_ENTRIES_SEARCHED)..=last).rev();
+    newest_first.filter(|index| !log.is_unreadable(*index)).find_map(|index| {
         let entry = log.entries(index..index + 1, 1).ok()?.pop()?;
         let Payload::Normal(command) = entry_from_log(entry).ok()?.payload else { return None };
         match Decoded::read(command.0).ok()? {

@@ -168,6 +168,12 @@ impl Host {
         absent.collect()
     }
 
+    /// Whether the replica stays closed because it is frozen, or because the engine lacks its state.
+    #[must_use]
+    pub fn has_lost_state(&self, group: GroupId, replica: ReplicaId) -> bool {
+        self.registry.absent(StreamId { group, replica }).is_some()
+    }
+
     /// The shared log, for its counters.
     #[must_use]
     pub fn wal(&self) -> &Wal {

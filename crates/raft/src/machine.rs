@@ -12,7 +12,7 @@ use annulus_wal::EntryId;
 use bytes::Bytes;
 
 use crate::entry::Operation;
-pub use crate::types::group_state::{group_time_of, state_key};
+pub use crate::types::group_state::{applied_index_of, group_time_of, state_key};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApplyContext {

@@ -34,6 +34,10 @@ impl Replicas {
         let replica = ReplicaId(wanted.replica);
         let _change_guard = self.change_lock.lock().await;
         self.open_children(host).await;
+        // A corrupt copy could be the newest (H8 d). Once the copies are chosen, a rebuild needs its source.
+        if wanted.rebuild_epoch == 0 && self.is_corrupt(host, group, replica) {
+            self.store.shards.condemn(group).map_err(failed)?;
+        }
         let frozen = Box::pin(self.freeze_locked(host, group, replica)).await.map_err(failed)?;
         let Some(EntryId { term, leader, index }) = frozen else {
             return Ok(v1::FrozenReplica::default());
@@ -53,6 +57,15 @@ impl Replicas {
         })
     }
 
+    fn is_corrupt(&self, host: &Host, group: GroupId, replica: ReplicaId) -> bool {
+        let damage = self.store.engine.damage();
+        let has_hole = damage.iter().any(|damage| self.store.shards.is_affected(damage, group));
+        match host.group(group) {
+            Some(open) => open.replica() == replica && (has_hole || open.distrusted().is_some()),
+            None => has_hole,
+        }
+    }
+
     async fn freeze_locked(
         &self,
         host: &Host,
@@ -62,6 +75,7 @@ impl Replicas {
         if !host.recovery().freeze(group, replica).await? {
             return Ok(None);
         }
+        in_place(|| self.store.shards.set_aside_if_condemned(group))?;
         // A machine that has failed to apply an entry may be ahead of the engine.
         let reload = || {
             self.forget(host, group);

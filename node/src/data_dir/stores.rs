@@ -1,15 +1,17 @@
 //! Opens the write-ahead log and the storage engine in the data directory.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_engine::{Engine, EngineKind};
 use annulus_runtime::{Disk, Env};
 use annulus_server::Tables;
+use annulus_server::shards::damage;
 use annulus_wal::{Wal, Writer};
 use anyhow::Context as _;
 
 use crate::Options;
+use crate::data_dir::corruption::CorruptionLog;
 
 /// Returns the directories of the log and of the engine.
 fn dirs(options: &Options) -> [PathBuf; 2] {
@@ -37,6 +39,7 @@ pub(crate) fn open_log(env: &Env, options: &Options) -> anyhow::Result<(Wal, Wri
 pub(crate) fn open_engine(
     env: &Env,
     options: &Options,
+    log: &Wal,
     is_only_copy: bool,
 ) -> anyhow::Result<Arc<dyn Engine>> {
     if let Some(engine) = &options.engine_override {
@@ -59,8 +62,26 @@ pub(crate) fn open_engine(
             folder = %quarantined.display(),
             "the engine failed to open and was quarantined; rebuilding it from snapshots and the log"
         );
+        let groups: Vec<_> = log.streams().into_iter().map(|stream| stream.group).collect();
+        let place = quarantined.display().to_string();
+        CorruptionLog::open(env, &options.data_dir)?.record(&place, &groups, false);
     }
     stop_on_failure(env, opened.engine)
+}
+
+/// Sets aside the replicas in the holes of tables that were mended when the engine opened, and records that in the data
+/// directory `dir` (E7). Call this before any other use of the engine. Blocking.
+///
+/// # Errors
+/// If the engine fails, or the directory cannot be listed.
+pub fn contain_damage(env: &Env, dir: &Path, engine: &dyn Engine, log: &Wal) -> anyhow::Result<()> {
+    let logs = log.streams().into_iter().map(|stream| stream.group).collect();
+    for (damage, groups) in damage::contain(engine, &logs)? {
+        let file = damage.file.display().to_string();
+        tracing::warn!(file, ?groups, "set aside the replicas that had rows in a corrupt block");
+        CorruptionLog::open(env, dir)?.record(&file, &groups, false);
+    }
+    Ok(())
 }
 
 /// Stops the node when the engine fails. Log replay restores the unwritten changes at the next start.

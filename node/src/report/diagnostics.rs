@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::forecast::Forecaster;
 use super::setup::Setup;
 use crate::connections::Connections;
+use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
 use crate::local::Local;
 use crate::process;
@@ -33,6 +34,7 @@ pub(crate) struct Diagnostics {
     pub(super) observer: Arc<Observer>,
     setup: Arc<Setup>,
     last_backup: Arc<LastBackup>,
+    corruption: Arc<CorruptionLog>,
     forecaster: Arc<Forecaster>,
     client_connections: Connections,
     /// Whether the node asks not to lead groups, because its disk is slow.
@@ -45,7 +47,7 @@ impl Diagnostics {
         view: Arc<ClusterView>,
         observer: Arc<Observer>,
         setup: Arc<Setup>,
-        last_backup: Arc<LastBackup>,
+        (last_backup, corruption): (Arc<LastBackup>, Arc<CorruptionLog>),
         forecaster: Arc<Forecaster>,
         client_connections: Connections,
     ) -> Self {
@@ -55,6 +57,7 @@ impl Diagnostics {
             observer,
             setup,
             last_backup,
+            corruption,
             forecaster,
             client_connections,
             has_slow_disk: AtomicBool::new(false),
@@ -138,6 +141,8 @@ impl Diagnostics {
             setup: Some(self.setup.facts()),
             oldest_transaction: self.oldest_transaction(),
             forecast: self.forecaster.forecast(),
+            corruptions: self.corruption.recent(),
+            damaged_copies: self.corruption.copies(),
         }
     }
 

@@ -82,6 +82,8 @@ impl ReplicaReporter {
             copies: group.copies(),
             machine_version: group.machine_version().into(),
             frozen: false,
+            is_distrusted: status.is_distrusted,
+            is_empty: false,
         }
     }
 
@@ -141,6 +143,8 @@ impl ReplicaReporter {
                 replica: replica.0,
                 halted,
                 frozen: record.is_some(),
+                is_empty: host.has_lost_state(group, replica)
+                    && self.store.shard_epochs(group).is_empty(),
                 shards: record.map(|_| self.store.shard_epochs(group)).unwrap_or_default(),
                 last_write_ms: record.map_or(0, |record| record.last_write_ms),
                 ..Default::default()

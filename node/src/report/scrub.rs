@@ -1,5 +1,5 @@
-//! Background scrubbing: verifies the log and checkpoint files, and compares the replicas of the groups that this node
-//! leads (E5).
+//! Background scrubbing: verifies the log, the engine's tables and checkpoint files, and compares the replicas of the
+//! groups that this node leads (E5).
 //!
 //! A comparison reads every row from the engines, including cold data, so corruption is found while the other copies
 //! are still intact. A replica that differs from the majority is no longer trusted, and the manager replaces it.
@@ -26,7 +26,13 @@ pub(crate) async fn run(env: Env, view: Arc<ClusterView>, interval: Duration) {
         let Some(host) = view.host() else { continue };
         for number in host.wal().full_segments() {
             let log = host.wal().clone();
-            throttled(&env, env.blocking.run(move || log.scrub(number))).await;
+            drop(throttled(&env, env.blocking.run(move || log.scrub(number))).await);
+        }
+        let mut next = Some(0);
+        while let Some(position) = next {
+            let engine = Arc::clone(host.engine());
+            let verified = env.blocking.run(move || engine.scrub(position));
+            next = throttled(&env, verified).await.ok().flatten();
         }
         if !host.engine().is_crash_safe() {
             for group in host.groups() {
@@ -40,11 +46,12 @@ pub(crate) async fn run(env: Env, view: Arc<ClusterView>, interval: Duration) {
 }
 
 /// Runs `work`, which logs its own outcome, and then sleeps in proportion to its duration.
-async fn throttled(env: &Env, work: impl Future) {
+async fn throttled<T>(env: &Env, work: impl Future<Output = T>) -> T {
     let started_us = env.clock.monotonic_us();
-    work.await;
+    let result = work.await;
     let took_us = env.clock.monotonic_us().saturating_sub(started_us);
     tokio::time::sleep(Duration::from_micros(took_us) * SLEEP_FACTOR).await;
+    result
 }
 
 async fn compare(group: &Group) {

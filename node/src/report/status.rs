@@ -189,6 +189,7 @@ fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
                 applied_index: status.applied_index,
                 gate_open: status.lease_valid,
                 halted: status.halted.unwrap_or_default(),
+                is_distrusted: status.is_distrusted,
             }
         })
         .collect();

@@ -217,6 +217,16 @@ impl Samples {
                 engine.uncompacted_runs,
             ),
             (
+                "annulus_corrupt_data_findings",
+                "Files and replicas in which the node has found corruption in the last week.",
+                own.corruptions.len() as u64,
+            ),
+            (
+                "annulus_damaged_copy_bytes",
+                "Size of the corrupt files that the node has set aside.",
+                own.damaged_copies.iter().map(|copy| copy.bytes).sum(),
+            ),
+            (
                 "annulus_backup_last_success_timestamp_seconds",
                 "When the last backup with data from this node was stored, in seconds since the Unix epoch.",
                 own.last_backup_at_ms() / 1_000,

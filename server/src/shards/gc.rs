@@ -88,6 +88,11 @@ pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineErr
     Ok(PrefixScan { orphans, next })
 }
 
+/// The key prefixes that have data, in order.
+pub(super) fn all_prefixes(engine: &dyn Engine) -> Result<Vec<Prefix>, EngineError> {
+    prefixes_in(engine, key::data_range(Prefix(0)).start..key::data_range(Prefix(u64::MAX)).end)
+}
+
 /// The key prefixes that have data in a range, in order.
 fn prefixes_in(engine: &dyn Engine, mut rest: Range<Bytes>) -> Result<Vec<Prefix>, EngineError> {
     let mut found = Vec::new();

@@ -1,5 +1,6 @@
 //! Tests the state machine on the memory engine: operations, revisions, counts, recovery and snapshots.
 
+mod damage;
 mod dedup;
 mod dedup_model;
 mod eviction;

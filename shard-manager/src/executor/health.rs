@@ -56,6 +56,20 @@ impl View<'_> {
         }
     }
 
+    /// Whether the voters of a leader's `report` have a running majority without those on `node`. Distrusted replicas
+    /// count, because they vote.
+    pub(super) fn has_majority_without(&self, report: &v1::GroupReport, node: u32) -> bool {
+        let is_running = |it: &&v1::SeatReport| {
+            let seen = self.observations.replica(it.node, it.replica, self.now.mono_ms);
+            let is_distrusted = seen.is_some_and(|seen| !seen.absent && seen.report.is_distrusted)
+                && self.state.node(it.node).is_some_and(is_up);
+            is_distrusted || self.health(it.node, it.replica) == Health::Healthy
+        };
+        let voters = || report.seats.iter().filter(|member| member.voter);
+        let others = voters().filter(|member| member.node != node).filter(is_running).count();
+        !report.joint && 2 * others > voters().count()
+    }
+
     /// Whether the group keeps its target size without the outgoing member. Always `Yes` if the move adds a replica.
     pub(super) fn can_remove(&self, step: &v1::Move, report: &v1::GroupReport) -> Removable {
         let Some(from) = step.from.filter(|_| step.to.is_none()) else { return Removable::Yes };

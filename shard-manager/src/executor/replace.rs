@@ -50,9 +50,18 @@ impl Round<'_> {
             return;
         }
         let Some(to) = step.to.filter(|_| self.target_is_up(step)) else { return };
-        // The new replica erases a failed one on its node, which a recovery needs if the group has lost its majority.
-        if members_on(record, to.node).next().is_some() && self.view.leader(step.group).is_none() {
-            return self.wait(step, "a group leader");
+        // The new replica closes and erases a failed one on its node, whose vote or data the group may need (H4).
+        if members_on(record, to.node).next().is_some() {
+            let Some(leader) = self.view.leader(step.group) else {
+                return self.wait(step, "a group leader");
+            };
+            if !self.view.has_majority_without(&leader.report, to.node) {
+                if self.is_slow(step) {
+                    let why = "the group has no majority without the replica";
+                    return self.advance(step, MoveState::Cancelled, why);
+                }
+                return self.wait(step, "a majority of the voters on other nodes");
+            }
         }
         let command = Command::Create(v1::CreateReplica { replica: to.replica });
         let request = self.view.request(to.node, record, command);

@@ -6,6 +6,7 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{Error, GroupId};
 
+use crate::executor::MOVE_TIMEOUT_MS;
 use crate::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
 use crate::state::{StateExt, id_of, is_up, members_on, reported_members};
 
@@ -32,14 +33,11 @@ impl<'a> Survey<'a> {
         request: &v1::RecoverRequest,
     ) -> Result<(v1::RecoverReply, v1::StartRecovery), Error> {
         let lost = &request.lost;
-        if lost.is_empty() {
-            return Err(Error::bad_request("lost", "must name at least one node"));
-        }
         lost.iter().try_for_each(|id| self.check_lost(*id))?;
         if let Some(node) = self.unreported_node() {
             return Err(Error::not_ready(format!("waiting for a heartbeat from node {node}")));
         }
-        let groups = self.lost_groups(lost);
+        let groups = self.stuck_groups(lost, true);
         if let Some(node) = self.missing_survivor(groups.iter().copied(), lost) {
             let message = format!(
                 "node {node} is down and may have the newest copy of a lost group: start it, or list it too"
@@ -140,8 +138,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The stored or reported data groups that can never have a majority again and are not abandoned yet.
+    /// The stored or reported data groups that are not abandoned yet, and can never have a majority with an intact copy
+    /// again.
     pub fn lost_groups(self, lost: &[u32]) -> BTreeSet<u64> {
+        self.stuck_groups(lost, false)
+    }
+
+    /// Groups that have lost no node count only `with_corrupt`, because an operator must have seen them.
+    fn stuck_groups(self, lost: &[u32], with_corrupt: bool) -> BTreeSet<u64> {
         let stored = self.state.groups.iter().map(|group| group.id);
         let mut groups: BTreeSet<u64> =
             stored.chain(self.reports().map(|seen| seen.report.group)).collect();
@@ -150,16 +154,26 @@ impl<'a> Survey<'a> {
             groups.remove(&other);
         }
         groups.remove(&GroupId::MANAGER.0);
-        let corrupt = self.observed.corrupt(self.state);
+        let bad = self.observed.reported(self.state);
+        let bad = bad.filter(|it| it.absent || !it.report.halted.is_empty()).map(|it| &it.report);
+        let bad: BTreeMap<u64, &v1::GroupReport> = bad.map(|it| (it.replica, it)).collect();
         groups.retain(|&group| {
             let (mut voters, is_joint) = self.membership(group);
             voters.retain(|member| !member.learner);
             let left: Vec<_> = voters.iter().filter(|it| !self.is_gone(**it, lost)).collect();
-            let working = left.iter().filter(|it| !corrupt.contains(&it.replica)).count();
+            let damaged: Vec<_> = left.iter().filter_map(|it| bad.get(&it.replica)).collect();
+            let voting = left.len() - damaged.iter().filter(|it| !it.is_distrusted).count();
+            let cannot_elect = voting * 2 <= voters.len() || damaged.len() == left.len();
             // A report does not show which half of a joint membership a voter is in.
-            let is_stuck = working * 2 <= voters.len() || (is_joint && !self.has_leader(group));
+            let is_stuck = cannot_elect || (is_joint && !self.has_leader(group));
+            // One voter of two cannot be replaced, and a corrupt leader cannot bring a stale replica up to date.
+            let cannot_heal = voters.len() == 2
+                || self.observed.unsettled_ms(group, self.now_ms) >= MOVE_TIMEOUT_MS;
+            let is_corrupt = with_corrupt
+                && (cannot_elect || cannot_heal)
+                && damaged.iter().any(|it| !it.frozen);
             // Without known voters, the group is a child that no replica has opened.
-            voters.is_empty() || (left.len() < voters.len() && is_stuck)
+            voters.is_empty() || (left.len() < voters.len() && is_stuck) || is_corrupt
         });
         groups
     }
@@ -208,7 +222,10 @@ impl<'a> Survey<'a> {
         let holds_data = |seen: &&ReplicaObservation| {
             let report = &seen.report;
             // The shards of other closed replicas are unknown.
-            !report.shards.is_empty() || (!report.frozen && (seen.absent || report.last_index > 0))
+            let may_have_shards = !report.frozen && (seen.absent || report.last_index > 0);
+            !report.is_distrusted
+                && !report.is_empty
+                && (!report.shards.is_empty() || may_have_shards)
         };
         let copies = self.reports().filter(|seen| groups.contains(&seen.report.group));
         let copies: Vec<&ReplicaObservation> = copies.filter(holds_data).collect();

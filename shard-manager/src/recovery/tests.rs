@@ -339,7 +339,7 @@ fn nodes_that_have_already_rejoined_empty_stay() {
 #[test]
 fn request_must_name_exactly_the_unavailable_nodes_of_lost_groups() {
     let mut world = World::new(5, 5, &[2, 3, 4, 5]);
-    assert!(world.refusal(&[]).contains("at least one node"));
+    assert!(world.recover(&[], false).is_empty(), "no replica is corrupt");
     assert!(world.refusal(&[2, 9]).contains("there is no node 9"));
     assert!(world.refusal(&[1, 2]).contains("node 1 is alive"));
     assert!(world.refusal(&[2, 3, 4]).contains("node 5 is down"));

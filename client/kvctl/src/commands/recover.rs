@@ -19,17 +19,18 @@ use crate::exit;
 use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
-Use this only if the data directories of the listed nodes are gone for good. Each group that has no majority
-without them is rebuilt from its newest surviving replica. Writes that no survivor has are lost, even if they were
-acknowledged, and a transaction across shards can be left half applied. The lost data directories are rejected
-from then on; the nodes may rejoin with empty ones.
+Use this only if the data directories of the listed nodes are gone for good, or too many replicas of a group are
+corrupt. Each group that has no majority without them is rebuilt from its newest intact replica. Writes that it lacks
+are lost, even if they were acknowledged, and a transaction across shards can be left half applied. The lost data
+directories are rejected from then on; the nodes may rejoin with empty ones.
 
 If the manager has lost its majority too, first run `annulus init --adopt --force` on a surviving node.
 The command waits until the groups serve again; --timeout applies to each request. It is safe to repeat.
 
 Examples:
   kvctl recover --lost 2,3 --dry-run
-  kvctl recover --lost 2,3";
+  kvctl recover --lost 2,3
+  kvctl recover               # all nodes are running, but replicas are corrupt";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The last millisecond of the year 9999. Later times cannot be formatted.
@@ -39,9 +40,9 @@ const MAX_TIME_MS: u64 = 253_402_300_799_999;
 #[group(id = "recover")]
 pub struct Args {
     /// The nodes whose data is gone. Each must be down, or have rejoined with an empty data directory
-    #[arg(long, value_name = "ID,...", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
     lost: Vec<u32>,
-    /// Recreate shards of which no copy survives. All their keys are lost
+    /// Recreate shards of which no copy survives. All their keys are lost, and their corrupt copies erased
     #[arg(long)]
     allow_empty: bool,
     #[command(flatten)]
@@ -100,6 +101,14 @@ impl RecoverView {
             warnings,
             recovered: false,
             dry_run: args.consent.dry_run,
+        }
+    }
+
+    /// Completes a sentence about a majority.
+    fn without(&self) -> String {
+        match &self.lost[..] {
+            [] => "without corrupt replicas".to_owned(),
+            lost => format!("without nodes {}", ids(lost)),
         }
     }
 
@@ -172,9 +181,9 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         return Err(Error::bad_request("allow_empty", NO_COPY));
     }
     let change = format!(
-        "rebuild {} shards without nodes {}, accepting the loss of recent writes",
+        "rebuild {} shards {}, accepting the loss of recent writes",
         view.shards(),
-        ids(&view.lost)
+        view.without()
     );
     if !consent::confirm(&args.consent, &change).await? {
         return Ok(consent::declined());
@@ -264,8 +273,7 @@ fn tell(text: &str) {
 
 fn preview_text(view: &RecoverView) -> String {
     if view.groups.is_empty() {
-        let lost = ids(&view.lost);
-        return format!("Every group has a majority without nodes {lost}. Nothing was changed.\n");
+        return format!("Every group has a majority {}. Nothing was changed.\n", view.without());
     }
     format!("{}Nothing was changed.\n", consequences(view))
 }
@@ -283,16 +291,22 @@ fn consequences(view: &RecoverView) -> String {
         ],
     );
     let mut text = format!(
-        "These groups have no majority without nodes {}:\n\n{table}\n\
-            Later writes to these shards are lost, even if they were acknowledged, and sessions do not notice.\n\
-            Never start the lost data directories again: together they could still serve clients.\n",
-        ids(&view.lost)
+        "These groups have no majority {}:\n\n{table}\n\
+            Later writes to these shards are lost, even if they were acknowledged, and sessions do not notice.\n",
+        view.without()
     );
+    if !view.lost.is_empty() {
+        text += "Never start the lost data directories again: together they could still serve clients.\n";
+    }
     text.extend(view.warnings.iter().flat_map(|warning| [warning, "\n"]));
     let empty: usize = view.groups.iter().map(|it| it.empty_slices.len()).sum();
     if empty > 0 {
         text +=
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
+    }
+    if empty > 0 || view.lost.is_empty() {
+        text += "Corrupt copies are erased, even if they are the newest. Save their readable keys first, with \
+            `annulus debug salvage`.\n";
     }
     let outdated: usize = view.groups.iter().map(|it| it.outdated_slices.len()).sum();
     if outdated > 0 {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use annulus_client::Error;
+use annulus_client::{Client, Error};
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
@@ -27,7 +27,7 @@ use crate::output::{Answer, Format};
 pub const HELP: &str = "\
 Every voter of a group computes a digest of its stored data at the same log index, and the leader compares
 the digests. Groups are checked one at a time. Each check reads all rows of the group and can take up to a
-minute, so set --timeout to suit the amount of data. Nothing is changed or repaired.
+minute, so set --timeout to suit the amount of data. A replica with unreadable rows is replaced.
 
 Examples:
   kvctl verify --timeout 10m
@@ -35,7 +35,7 @@ Examples:
 
 Exit codes:
   0  all replicas are equal
-  1  some replicas differ
+  1  some replicas differ, or are corrupt
   3  some replicas could not be checked, and the rest are equal
 See `kvctl --help` for the other codes.";
 
@@ -43,6 +43,7 @@ See `kvctl --help` for the other codes.";
 const MANAGER: u64 = 0;
 /// A group is skipped if less time than this remains.
 const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct Verify {
@@ -99,18 +100,41 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let mut views = Vec::new();
     for (group, shards) in groups_to_check(&table, args.shard)? {
         let budget = context.budget();
-        let reply = if budget < MIN_TIME_PER_GROUP {
-            Err("out of time; increase --timeout".to_owned())
-        } else {
-            let reply = client.admin().deadline(budget).verify(group).await;
-            match reply {
+        if budget < MIN_TIME_PER_GROUP {
+            let reason = "out of time; increase --timeout".to_owned();
+            views.push(view(group, shards, args.shard, Err(reason)));
+            continue;
+        }
+        let admin = client.admin().deadline(budget);
+        views.push(tokio::select! {
+            reply = Box::pin(admin.verify(group)) => match reply {
                 Err(error) if exit_code(&error) == exit::DENIED => return Err(error),
-                reply => reply.map_err(|error| error.to_string()),
+                reply => view(group, shards, args.shard, reply.map_err(|error| error.to_string())),
+            },
+            reason = Box::pin(corrupt_replica(&client, group)) => {
+                GroupView { verdict: Verdict::Different, ..view(group, shards, args.shard, Err(reason)) }
             }
-        };
-        views.push(view(group, shards, args.shard, reply));
+        });
     }
     Ok(answer(context.format, &views, args.shard, &GroupNames::of(&table)))
+}
+
+/// Waits until a replica of the group is distrusted, and describes it. A leader that cannot read its own rows gives no
+/// result, and the comparison would be retried until the replica is replaced or the time is up.
+async fn corrupt_replica(client: &Client, group: u64) -> String {
+    loop {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        for node in client.status(false).await.map(|status| status.nodes).unwrap_or_default() {
+            if let Some(it) = node.replicas.iter().find(|it| it.group == group && it.is_distrusted)
+            {
+                let id = node.info.as_ref().map_or(0, |info| info.id);
+                return format!(
+                    "the replica on node {id} is corrupt: {}",
+                    it.halted.escape_debug()
+                );
+            }
+        }
+    }
 }
 
 /// The groups to check, manager first, each with its shards. With `shard`, only that shard's group.
@@ -254,6 +278,7 @@ fn table(views: &[GroupView], shard: Option<u64>, names: &GroupNames) -> String 
         }
         if let Some(reason) = &view.reason {
             let none = || "-".to_owned();
+            let verdict = if view.verdict == Verdict::Different { "different" } else { "unknown" };
             table.row([
                 names.name(view.group),
                 shards,
@@ -262,7 +287,7 @@ fn table(views: &[GroupView], shard: Option<u64>, names: &GroupNames) -> String 
                 none(),
                 none(),
                 none(),
-                format!("unknown: {}", names.shorten(reason)),
+                format!("{verdict}: {}", names.shorten(reason)),
             ]);
         }
     }

@@ -5,7 +5,7 @@
 //! missing, fjall starts an empty database and the next open deletes the tables. If all journals are missing, sequence
 //! numbers restart at zero and the rows in the tables become invisible.
 //!
-//! This module also manages the marker files that flag an engine as suspect or corrupt.
+//! This module also manages the marker file that flags an engine as suspect.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,9 +19,8 @@ const TABLES: &str = "tables";
 const CURRENT: &str = "current";
 const MARKER: &str = "version";
 const JOURNAL: &str = ".jnl";
-/// Marker files that this module keeps in fjall's directory. fjall ignores unknown files, unless they end in `.jnl`.
+/// A marker file that this module keeps in fjall's directory. fjall ignores unknown files, unless they end in `.jnl`.
 const SUSPECT: &str = "doubted";
-const DAMAGED: &str = "damaged";
 /// Larger than the manifest of a million tables.
 const MAX_MANIFEST_BYTES: u64 = 64 << 20;
 
@@ -30,9 +29,6 @@ pub(super) fn check(dir: &Path) -> io::Result<Result<(), String>> {
     let trees = dir.join(TREES);
     if !RealDisk.exists(&trees)? {
         return Ok(Ok(()));
-    }
-    if RealDisk.exists(&dir.join(DAMAGED))? {
-        return Ok(Err("an earlier read found corrupt data".to_owned()));
     }
     let names = RealDisk.list(&trees)?.into_iter().filter(|name| name.parse::<u64>().is_ok());
     let trees: Vec<PathBuf> = names.map(|name| trees.join(name)).collect();
@@ -70,24 +66,15 @@ fn missing(dir: &Path, trees: &[PathBuf]) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Marks the engine as corrupt, so that the next start quarantines it.
-pub(super) fn mark_corrupt(dir: &Path) {
-    write_marker(dir, DAMAGED);
-}
-
-/// Marks the engine as suspect after a read error or an unexplained failure, so that the next start scans every row.
-pub(super) fn mark_suspect(dir: &Path) {
-    write_marker(dir, SUSPECT);
-}
-
-fn write_marker(dir: &Path, what: &str) {
-    let written = match RealDisk.open(&dir.join(what), Open::CreateNew) {
+/// Marks the engine in `dir` as suspect, so that all its tables are verified, and mended, when it is next opened.
+pub fn mark_suspect(dir: &Path) {
+    let written = match RealDisk.open(&dir.join(SUSPECT), Open::CreateNew) {
         Ok(_) => RealDisk.sync_dir(dir),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     };
     if let Err(error) = written {
-        tracing::warn!(folder = %dir.display(), what, %error, "could not write the engine's marker file");
+        tracing::warn!(folder = %dir.display(), %error, "could not write the engine's marker file");
     }
 }
 
@@ -95,7 +82,7 @@ pub(super) fn is_suspect(dir: &Path) -> io::Result<bool> {
     RealDisk.exists(&dir.join(SUSPECT))
 }
 
-/// Removes the suspect marker after a successful full scan.
+/// Removes the suspect marker after all tables were verified.
 pub(super) fn clear_suspect(dir: &Path) -> io::Result<()> {
     RealDisk.remove_file(&dir.join(SUSPECT))
 }

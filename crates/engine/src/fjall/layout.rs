@@ -126,7 +126,7 @@ mod tests {
             (options.filter_policy.clone(), flags.map(Clone::clone))
         };
         for _ in 0..2 {
-            let (_database, keyspace) =
+            let (_database, keyspace, _) =
                 open_database(dir.path(), FjallOptions::default(), &Throttle::new(1)).unwrap();
             assert_eq!(policies(&keyspace.config), policies(&create_options(1 << 20, 1 << 20)));
             assert_eq!(keyspace.get("key").unwrap().as_deref(), Some(&b"value"[..]));

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use ::fjall::{AbstractTree, Keyspace, OwnedWriteBatch, Readable, Snapshot};
+use ::fjall::{AbstractTree, Database, Keyspace, OwnedWriteBatch, Readable, Snapshot};
 use bytes::Bytes;
 
 /// The key prefix of the rows that store batch numbers. No other key has it (see [`crate::key`]).
@@ -36,6 +36,20 @@ pub(super) fn unused_key() -> Bytes {
     Bytes::copy_from_slice(&FAMILY)
 }
 
+/// The keys of all batch numbers.
+pub(super) fn range() -> Range<Bytes> {
+    Bytes::copy_from_slice(&key_of(0))..Bytes::copy_from_slice(&key_of(u64::MAX))
+}
+
+/// Restarts the numbering, because a hole in a table has left gaps that say nothing about the journals.
+pub(super) fn clear(database: &Database, keyspace: &Keyspace) -> ::fjall::Result<()> {
+    let mut batch = database.batch();
+    for row in keyspace.range(range()) {
+        batch.remove(keyspace, row.key()?);
+    }
+    batch.commit()
+}
+
 fn number_of(bytes: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
@@ -46,10 +60,9 @@ impl BatchNumbers {
         keyspace: &Keyspace,
         snapshot: &Snapshot,
     ) -> ::fjall::Result<Result<Self, String>> {
-        let rows = Range { start: key_of(0), end: key_of(u64::MAX) };
         let mut kept = VecDeque::new();
         let mut oldest = None;
-        for row in snapshot.range(keyspace, rows) {
+        for row in snapshot.range(keyspace, range()) {
             let (key, value) = row.into_inner()?;
             let number = key.get(FAMILY.len()..).and_then(number_of);
             let (Some(number), Some(first_kept)) = (number, number_of(&value)) else {

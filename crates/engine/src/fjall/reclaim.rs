@@ -10,6 +10,7 @@
 mod shrink;
 
 use std::collections::BTreeSet;
+use std::ops::Bound::Unbounded;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -107,7 +108,7 @@ impl Reclaimer {
         if !is_quiet || database.active_compactions() > 0 {
             return Ok(());
         }
-        if self.may_have_garbage {
+        if self.may_have_garbage && !shared.findings.has_bad_table() {
             self.may_have_garbage = !self.compact_garbage()?;
         }
         let replaced = self.replaced_bytes();
@@ -128,8 +129,8 @@ impl Reclaimer {
     fn compact_garbage(&mut self) -> Result<bool, EngineError> {
         let (shared, tree) = (&self.shared, &self.shared.keyspace.tree);
         let table_bytes = tree.disk_space();
-        let garbage_bytes =
-            garbage::deleted_bytes(tree).map_err(|error| read_failed(shared, error.into()))?;
+        let garbage_bytes = garbage::deleted_bytes(tree)
+            .map_err(|error| read_failed(shared, (Unbounded, Unbounded), error.into()))?;
         if garbage_bytes < MIN_GARBAGE_BYTES.max(table_bytes / MAX_REWRITE_FACTOR) {
             return Ok(true);
         }

@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn growing_tables_are_found_and_synced() {
         let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
-        let (_database, keyspace) =
+        let (_database, keyspace, _) =
             open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
         keyspace.insert("k", "v").unwrap();
         keyspace.rotate_memtable_and_wait().unwrap();
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn compaction_that_waits_for_a_permit_does_not_block_flushes() {
         let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
-        let (_database, keyspace) =
+        let (_database, keyspace, _) =
             open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
         let permit = throttle.acquire();
         for value in 0..10_u8 {

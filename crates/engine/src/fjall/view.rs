@@ -5,7 +5,7 @@
 //! a compaction may replace them, but their files remain until the view is dropped.
 
 use std::fmt;
-use std::ops::Bound::{self, Excluded, Included};
+use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -14,12 +14,11 @@ use bytes::Bytes;
 use lsm_tree::{AbstractTree as _, InternalValue, Slice, Tree};
 
 use super::buffer::merged;
-use super::read_failed;
 use super::writer::Shared;
+use super::{Bounds, read_failed};
 use crate::common::{LastChanges, intersect};
 use crate::{EngineError, Row, View};
 
-type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 type Items = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 
 pub(super) struct FjallView {
@@ -49,8 +48,8 @@ impl FjallView {
     }
 
     fn stored(&self, bounds: Bounds<'_>) -> impl Iterator<Item = Result<Row, EngineError>> {
-        (self.scan)(bounds).map(|item| {
-            let item = item.map_err(|error| read_failed(&self.shared, error.into()))?;
+        (self.scan)(bounds).map(move |item| {
+            let item = item.map_err(|error| read_failed(&self.shared, bounds, error.into()))?;
             Ok((Bytes::copy_from_slice(&item.key.user_key), Bytes::copy_from_slice(&item.value)))
         })
     }

@@ -22,6 +22,7 @@ use parking_lot::RwLock;
 
 use super::buffer::{Buffer, Generation};
 use super::control::WriterControl;
+use super::damage::Findings;
 use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
@@ -58,6 +59,7 @@ pub(super) struct Shared {
     /// Buffered changes are written without the batching delay once they reach this size.
     pub(super) generation_bytes: usize,
     pub(super) dir: PathBuf,
+    pub(super) findings: Arc<Findings>,
     pub(super) keyspace: Keyspace,
     pub(super) database: Database,
 }
@@ -101,8 +103,8 @@ impl Shared {
         self.control.wait_written(latest)
     }
 
-    /// Fails the engine permanently. If the error may indicate corrupt data, the next start scans every row; otherwise
-    /// the engine might fail in the same way on every run.
+    /// Fails the engine permanently. If the error may indicate corrupt data, the next start verifies all tables;
+    /// otherwise the engine might fail in the same way on every run.
     pub(super) fn fail(&self, error: &::fjall::Error) {
         if !is_environmental(error) {
             check::mark_suspect(&self.dir);

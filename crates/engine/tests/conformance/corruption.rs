@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use annulus_engine::{Batch, Engine as _, EngineError, FjallEngine, FjallOptions};
+use annulus_engine::fjall::mark_suspect;
+use annulus_engine::{Batch, Engine as _, EngineError, FjallEngine, FjallOptions, Row};
 use annulus_runtime::disk::read_file;
 use annulus_runtime::{Disk, Open, RealDisk};
 use bytes::Bytes;
@@ -21,20 +22,6 @@ fn find(test_dir: &Path, suffix: &str) -> PathBuf {
 fn overwrite(path: &Path, at: usize, with: &[u8]) {
     let file = RealDisk.open(path, Open::Write).expect("open file");
     file.write_all_at(with, at as u64).expect("write to disk");
-}
-
-fn copy(from: &Path, to: &Path) {
-    RealDisk.create_dir_all(to).expect("write to disk");
-    for name in RealDisk.list(from).expect("list directory") {
-        let (from, to) = (from.join(&name), to.join(&name));
-        match read_file(&RealDisk, &from, u64::MAX) {
-            Ok(bytes) => {
-                let file = RealDisk.open(&to, Open::CreateNew).expect("create file");
-                file.write_all_at(&bytes, 0).expect("write to disk");
-            }
-            Err(_) => copy(&from, &to),
-        }
-    }
 }
 
 /// Returns the directory of a closed engine that has flushed tables.
@@ -158,19 +145,110 @@ fn tables_without_their_metadata_files_are_reported_as_corruption() {
     }
 }
 
-#[test]
-fn corrupt_table_fails_the_engine_and_is_detected_on_the_next_open() {
-    let test_dir = with_tables();
-    let tables = test_dir.engine().join("keyspaces/1/tables");
-    for name in RealDisk.list(&tables).expect("tables") {
-        overwrite(&tables.join(name), 40, &[0x55; 8]);
+/// Returns a closed engine whose newest table overwrites or deletes each row of an older one, with the current rows.
+fn with_overwritten_rows() -> (TestDir, Vec<Row>, PathBuf) {
+    let Fixture { engine, test_dir, .. } = Fixture::new(Variant::Fjall);
+    let old = numbered("row/", 1_500);
+    put(&*engine, &old);
+    engine.reclaim_space().expect("write a table");
+    let (mut batch, mut rows) = (Batch::default(), Vec::new());
+    for (nth, (key, _)) in old.into_iter().enumerate() {
+        batch.delete(key.clone());
+        if nth % 3 != 0 {
+            batch.put(key.clone(), "the new value");
+            rows.push((key, bytes("the new value")));
+        }
     }
-    let engine = open(&test_dir).expect("opening does not read the rows");
-    let read = engine.rows(everything(), usize::MAX);
-    assert!(read.is_err(), "{read:?}");
+    engine.apply(batch).expect("overwrite");
     drop(engine);
-    // The failed engine keeps its directory locked in this process, so open a copy to simulate a restart.
-    let next = TestDir::new();
-    copy(&test_dir.engine(), &next.engine());
-    assert!(matches!(open(&next), Err(EngineError::DoesNotOpen { .. })));
+    // A recovered journal becomes a table.
+    open(&test_dir).expect("reopen").make_durable().expect("write a table");
+    let tables = test_dir.engine().join("keyspaces/1/tables");
+    let ids = RealDisk.list(&tables).expect("tables").into_iter();
+    let newest = ids.map(|name| name.parse::<u64>().expect("a table id")).max().expect("a table");
+    (test_dir, rows, tables.join(newest.to_string()))
+}
+
+fn flip(path: &Path, at: usize) {
+    overwrite(path, at, &[read_file(&RealDisk, path, u64::MAX).expect("read table")[at] ^ 4]);
+}
+
+/// Asserts that only rows in the reported holes differ from `expected`, and returns the number of those in holes.
+fn rows_in_holes(engine: &FjallEngine, expected: &[Row]) -> usize {
+    let damage = engine.damage();
+    assert!(damage.iter().all(|it| it.is_mended), "{damage:?}");
+    let is_outside = |(key, _): &&Row| damage.iter().all(|it| !it.hole.contains(key));
+    let found = engine.rows(everything(), usize::MAX).expect("read a mended engine");
+    assert!(found.iter().filter(is_outside).eq(expected.iter().filter(is_outside)));
+    expected.len() - expected.iter().filter(is_outside).count()
+}
+
+#[test]
+fn bad_block_fails_only_its_reads_and_is_mended_at_the_next_open() {
+    let (test_dir, rows, table) = with_overwritten_rows();
+    flip(&table, 100);
+    let engine = open(&test_dir).expect("opening does not read the rows");
+    assert!(engine.rows(everything(), usize::MAX).is_err());
+    let reader = engine.reader(&[everything()]);
+    assert!(reader.rows(everything(), true).skip_while(Result::is_ok).all(|row| row.is_err()));
+    drop(reader);
+    assert_eq!(get(&engine, "row/01499"), Some(bytes("the new value")));
+    put(&engine, &[(bytes("row/01499"), bytes("the new value"))]);
+    engine.make_durable().expect("the engine keeps running");
+    std::iter::successors(Some(0), |position| engine.scrub(*position)).for_each(drop);
+    let found = engine.damage();
+    assert!(matches!(&found[..], [it] if it.file == table && !it.is_mended), "{found:?}");
+    drop(engine);
+
+    // The hole is reported until the caller has dealt with it.
+    for _ in 0..2 {
+        let engine = open(&test_dir).expect("open a suspect engine");
+        assert_eq!(engine.damage()[0].hole, found[0].hole);
+        assert!((1..300).contains(&rows_in_holes(&engine, &rows)));
+    }
+    let engine = open(&test_dir).expect("reopen");
+    engine.reclaim_space().expect("compact the mended table");
+    engine.forget_mended().expect("forget the hole");
+    drop(engine);
+    assert_eq!(open(&test_dir).expect("reopen").damage(), []);
+}
+
+#[test]
+fn bit_flip_anywhere_in_a_table_changes_no_row_outside_a_reported_hole() {
+    let (source, rows, table) = with_overwritten_rows();
+    flip_throughout(&source, &rows, &table);
+    // A compaction writes a compressed table, whose index and filter have two levels.
+    let engine = open(&source).expect("reopen");
+    engine.reclaim_space().expect("compact");
+    drop(engine);
+    drop(open(&source).expect("delete the replaced tables"));
+    let tables = table.parent().expect("a directory");
+    let len = |path: &PathBuf| path.metadata().expect("a table").len();
+    let paths = RealDisk.list(tables).expect("tables").into_iter().map(|name| tables.join(name));
+    flip_throughout(&source, &rows, &paths.max_by_key(len).expect("a table"));
+}
+
+fn flip_throughout(source: &TestDir, rows: &[Row], table: &Path) {
+    let len = read_file(&RealDisk, table, u64::MAX).expect("read table").len();
+    let (mut with_hole, mut without_hole) = (0, 0);
+    // The index, the filter and the metadata are at the end.
+    for at in (0..len).step_by(len / 12).chain((len - 5_000..len).step_by(199)) {
+        let test_dir = TestDir::new();
+        let mut copy = std::process::Command::new("cp");
+        assert!(
+            copy.arg("-R")
+                .args([source.engine(), test_dir.engine()])
+                .status()
+                .expect("cp")
+                .success()
+        );
+        flip(&test_dir.engine().join(table.strip_prefix(source.engine()).expect("a path")), at);
+        mark_suspect(&test_dir.engine());
+        match open(&test_dir) {
+            Ok(engine) if rows_in_holes(&engine, rows) > 0 => with_hole += 1,
+            Ok(_) => without_hole += 1,
+            Err(error) => panic!("byte {at} of {len}: {error}"),
+        }
+    }
+    assert!(with_hole > 0 && without_hole > 0, "{with_hole} with a hole, {without_hole} without");
 }

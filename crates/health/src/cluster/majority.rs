@@ -28,7 +28,76 @@ pub(super) fn wanted_voters(reply: &v1::StatusReply) -> Option<v1::WantedVoters>
     reports.max_by_key(|(id, _)| Some(*id) == reply.manager_leader).map(|(_, wanted)| wanted)
 }
 
+/// How a group can get its corrupt or closed replicas back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Repair {
+    /// It has a majority and an intact copy.
+    Automatic,
+    /// It lacks one of them, and a node that is down may have it.
+    StartNodes,
+    /// It has an intact copy, but too few to elect a leader or to replace the others.
+    Recover,
+    /// All its replicas are corrupt.
+    Salvage,
+}
+
 impl Cluster<'_> {
+    /// Whether the member is running, or is only distrusted.
+    fn votes(&self, group: u64, member: &v1::MemberRoute) -> bool {
+        self.reported(group, member).is_some_and(|it| it.halted.is_empty() || it.is_distrusted)
+    }
+
+    /// Whether a majority votes, and one of them is intact.
+    fn can_elect(&self, group: u64, members: &[v1::MemberRoute]) -> bool {
+        let voters = || members.iter().filter(|member| !member.learner);
+        2 * voters().filter(|member| self.votes(group, member)).count() > voters().count()
+            && voters().any(|member| self.running(group, member).is_some())
+    }
+
+    pub(crate) fn repair_of(&self, group: u64, members: &[v1::MemberRoute]) -> Repair {
+        let voters = || members.iter().filter(|member| !member.learner);
+        let intact = voters().filter(|member| self.running(group, member).is_some()).count();
+        // One voter of two cannot be replaced.
+        let can_heal = self.leader(group).is_some() && (voters().count(), intact) != (2, 1);
+        if members.is_empty() || voters().any(|it| self.reported(group, it).is_none()) {
+            if 2 * intact > voters().count() { Repair::Automatic } else { Repair::StartNodes }
+        } else if can_heal || 2 * intact > voters().count() {
+            Repair::Automatic
+        } else if intact > 0 {
+            Repair::Recover
+        } else {
+            Repair::Salvage
+        }
+    }
+
+    /// A group in which `node` votes, and that has no leader or no intact majority on other nodes. Distrusted voters do
+    /// not count, because the manager may close them at any moment.
+    pub(crate) fn group_that_needs(&self, node: u32) -> Option<u64> {
+        let needs = |(group, members): &(u64, &[v1::MemberRoute])| {
+            let voters = || members.iter().filter(|member| !member.learner);
+            let others =
+                voters().filter(|it| it.node != node && self.running(*group, it).is_some());
+            voters().any(|it| it.node == node && self.votes(*group, it))
+                && (self.leader(*group).is_none() || 2 * others.count() <= voters().count())
+        };
+        self.memberships().find(needs).map(|(group, _)| group)
+    }
+
+    /// The groups whose replica on `node` is missing, out of service or still a learner. `None` if any group has no
+    /// leader.
+    #[must_use]
+    pub fn unrepaired_groups(&self, node: u32) -> Option<Vec<u64>> {
+        let mut unrepaired = Vec::new();
+        for (group, members) in self.memberships() {
+            self.leader(group)?;
+            let mut own = members.iter().filter(|member| member.node == node);
+            if own.any(|member| member.learner || self.running(group, member).is_none()) {
+                unrepaired.push(group);
+            }
+        }
+        Some(unrepaired)
+    }
+
     /// The number of voters and the number wanted, if the former is lower. `None` also if either is unknown.
     pub(crate) fn too_few_voters(
         &self,
@@ -58,16 +127,15 @@ impl Cluster<'_> {
         (!groups.is_empty()).then_some(LostMajority { groups, shards, nodes, has_manager })
     }
 
-    /// The nodes that do not report their voters, if too few voters are running for the group to have a leader.
+    /// The nodes that do not report their voters, if the group lacks the majority or the intact copy for a leader.
     pub(crate) fn missing_majority(
         &self,
         group: u64,
         members: &[v1::MemberRoute],
     ) -> Option<Vec<u32>> {
         let voters = || members.iter().filter(|member| !member.learner);
-        let stopped = voters().filter(|member| self.running(group, member).is_none()).count();
         let missing = voters().filter(|it| !self.replicas.contains_key(&(group, it.replica)));
-        (self.leader(group).is_none() && 2 * stopped >= voters().count())
+        (self.leader(group).is_none() && !self.can_elect(group, members))
             .then(|| missing.map(|member| member.node).collect())
     }
 }

@@ -72,7 +72,12 @@ impl Leadership {
         let members = group.status().members.into_iter();
         let voters = members.filter(|member| member.voter && can_lead(member.node));
         // Proposals are paused until the target has caught up.
-        let Some(target) = voters.max_by_key(|member| member.matched) else { return };
+        let target = match group.distrusted() {
+            None => voters.max_by_key(|member| member.matched),
+            // The target may be distrusted too, and a fixed choice could pass leadership back and forth for ever.
+            Some(_) => voters.max_by_key(|_| group.env.random.u64()),
+        };
+        let Some(target) = target else { return };
         let target = target.node;
         match group.transfer(target, limit).await {
             Ok(()) => {

@@ -7,6 +7,7 @@
 //! group | part 1      the owner: replica u64, big-endian
 //! group | part 2      present only if the owner is frozen for a recovery (H8): replica u64, big-endian
 //! group | part 3      with part 2, except from release 0.1.3: the fields of `FrozenRecord`, each u64, big-endian
+//! group | part 4, 5   belong to the state machine, and are deleted with the other rows
 //! ```
 //!
 //! Rows outlive their replica: briefly after its tombstone is written, or indefinitely if it can never be opened again.

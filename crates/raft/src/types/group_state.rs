@@ -48,6 +48,14 @@ pub fn group_time_of(row: Option<&[u8]>) -> Result<u64, EngineError> {
     }
 }
 
+/// Reads the index of the last applied entry from a group's state row. A missing row gives 0.
+///
+/// # Errors
+/// If the row is malformed.
+pub fn applied_index_of(row: Option<Bytes>) -> Result<u64, EngineError> {
+    Ok(GroupState::of_row(row)?.applied.map_or(0, |id| id.index))
+}
+
 /// The Raft state of a replica at its last applied entry.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupState {
@@ -131,8 +139,11 @@ impl GroupState {
     }
 
     pub(crate) fn load(engine: &dyn Engine, group: GroupId) -> Result<Self, EngineError> {
-        let found = engine.get(&[&Self::key(group)])?.into_iter().next().flatten();
-        let Some(bytes) = found else { return Ok(Self::default()) };
+        Self::of_row(engine.get(&[&Self::key(group)])?.into_iter().next().flatten())
+    }
+
+    fn of_row(row: Option<Bytes>) -> Result<Self, EngineError> {
+        let Some(bytes) = row else { return Ok(Self::default()) };
         Self::decode(bytes).map_err(|error| EngineError::Failed {
             action: "read a group's state",
             reason: error.to_string(),

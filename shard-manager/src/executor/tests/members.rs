@@ -113,6 +113,48 @@ fn new_replica_that_recovers_in_time_is_promoted() {
     assert!(voters(&world, group).contains(&to.node));
 }
 
+fn distrust(world: &mut World, member: v1::MemberRoute) {
+    let replicas = &mut world.nodes.get_mut(&member.node).unwrap().replicas;
+    replicas.get_mut(&member.replica).unwrap().is_distrusted = true;
+}
+
+#[test]
+fn distrusted_voter_is_not_closed_while_the_majority_needs_it() {
+    let mut world = World::new(5, 3);
+    let [_, down, corrupt] = world.state.groups[0].members[..] else { unreachable!() };
+    distrust(&mut world, corrupt);
+    world.kill(down.node);
+    pass(&mut world, 5_000);
+    assert!(world.observations.corrupt(&world.state).is_empty(), "the dead voter comes first");
+    let step = replacement(&world, Some(2), Some(corrupt.node));
+    let id = add(&mut world, vec![step])[0];
+    pass(&mut world, 10_000);
+    let step = move_of(&world, id);
+    assert_eq!(step.state(), MoveState::Create);
+    assert_eq!(step.waiting, "a majority of the voters on other nodes");
+    world.revive(down.node);
+    until(&mut world, 30_000, reached(id, MoveState::Seed));
+}
+
+#[test]
+fn distrusted_voters_are_replaced_one_at_a_time_and_after_a_halted_one() {
+    let mut world = World::new(5, 3);
+    let [_, second, third] = world.state.groups[0].members[..] else { unreachable!() };
+    distrust(&mut world, second);
+    distrust(&mut world, third);
+    world.heartbeats();
+    assert_eq!(world.observations.corrupt(&world.state).len(), 1);
+    for halted in [second, third] {
+        let replicas = &mut world.nodes.get_mut(&halted.node).unwrap().replicas;
+        let held = replicas.get_mut(&halted.replica).unwrap();
+        (held.halted, held.is_distrusted) = (true, false);
+        world.heartbeats();
+        let corrupt = world.observations.corrupt(&world.state);
+        assert_eq!(corrupt.contains(&third.replica), halted == third);
+        assert!(corrupt.contains(&second.replica));
+    }
+}
+
 #[test]
 fn halted_voter_does_not_count_towards_the_remaining_majority() {
     let mut world = World::new(5, 3);

@@ -36,6 +36,8 @@ pub struct Replica {
     pub group: u64,
     pub matched: u64,
     pub halted: bool,
+    /// It is out of service, but still votes.
+    pub is_distrusted: bool,
     /// The log is lost, so the replica cannot tell when it was a member.
     pub is_partial: bool,
     /// The index of the newest membership entry in the replica's log that includes the replica.
@@ -358,7 +360,12 @@ impl World {
             },
             last_index: group.last,
             gate_open: leads,
-            halted: if held.halted { "broken".to_owned() } else { String::new() },
+            is_distrusted: held.is_distrusted,
+            halted: if held.halted || held.is_distrusted {
+                "broken".to_owned()
+            } else {
+                String::new()
+            },
             membership_committed: group.next.is_none(),
             copies: self.copies.clone(),
             ..Default::default()

@@ -42,7 +42,7 @@ fn failed_flush_unblocks_the_writer_thread() {
 #[test]
 fn watchdog_extends_its_timeout_while_tombstones_are_compacted() {
     let (dir, throttle) = (tempfile::tempdir().unwrap(), Throttle::new(1));
-    let (database, keyspace) =
+    let (database, keyspace, _) =
         open_database(dir.path(), FjallOptions::default(), &throttle).unwrap();
     let limit_s = || {
         throttle.sample(&keyspace);
