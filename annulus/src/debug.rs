@@ -2,12 +2,14 @@
 //!
 //! `debug find` lists the local replicas that hold a key. It locates shards by their stored metadata rather than a
 //! routing table, so it shows what this node would serve. It reads only the engine and does not see unapplied log
-//! entries.
+//! entries. `debug salvage` exports the readable keys of corrupt replicas.
 //!
 //! The directory is locked while it is read, so the command fails on a running node. The identity file is not changed,
 //! because an inspection does not count as a node start (N1). Opening the engine may repair it, as a start would.
 //!
-//! Exit codes: 1 if no replica holds the key, 2 for a usage error, 3 if the directory cannot be read.
+//! Exit codes: 1 if no replica holds the key or keys are lost, 2 for a usage error, 3 if the directory cannot be read.
+
+mod salvage;
 
 use std::io::{ErrorKind, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -16,6 +18,7 @@ use annulus_engine::key::{self, data};
 use annulus_engine::{Engine, EngineKind};
 use annulus_node::Identity;
 use annulus_runtime::Env;
+use annulus_runtime::disk::DiskLock;
 use annulus_server::stored::{ShardHead, Value};
 use annulus_text::table::{Table, numbers, or_dash, words};
 use annulus_types::{GroupId, NamespaceId, ShardId, token_of};
@@ -51,6 +54,9 @@ enum DebugCommand {
         #[arg(short, long, value_enum, value_name = "FORMAT")]
         output: Option<Format>,
     },
+    /// Save the readable keys of a stopped node's corrupt replicas to a file for `kvctl import`
+    #[command(after_help = salvage::HELP)]
+    Salvage(salvage::Args),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -84,65 +90,89 @@ struct Replica {
 
 /// Runs the command and returns the exit code.
 pub async fn run(args: DebugArgs) -> u8 {
-    let DebugCommand::Find { key, data_dir, output } = args.what;
     let env = Env::real().map_err(anyhow::Error::from);
-    let replicas = match env.and_then(|env| find(&env, &data_dir, &key)) {
-        Ok(replicas) => replicas,
-        Err(error) => {
+    let is_complete = env.and_then(|env| match args.what {
+        DebugCommand::Find { key, data_dir, output } => {
+            print_replicas(&env, &data_dir, &key, output)
+        }
+        DebugCommand::Salvage(args) => {
+            let report = salvage::salvage(&env, &args)?;
+            println!("{}", serde_json::to_string_pretty(&report)?);
+            Ok(report.is_complete())
+        }
+    });
+    is_complete.map_or_else(
+        |error| {
             eprintln!("annulus debug: {error:#}");
-            return exit_code(&error);
-        }
-    };
-    let by_default = if std::io::stdout().is_terminal() { Format::Table } else { Format::Json };
-    match render(&replicas, output.unwrap_or(by_default)) {
-        Ok(text) => print!("{text}"),
-        Err(error) => {
-            eprintln!("annulus debug: {error}");
-            return 3;
-        }
-    }
-    if replicas.is_empty() {
-        eprintln!("no replica in {} hosts the shard of this key", data_dir.display());
-    }
-    u8::from(!replicas.iter().any(|replica| replica.found))
+            exit_code(&error)
+        },
+        |is_complete| u8::from(!is_complete),
+    )
 }
 
-/// Returns every replica in `dir` whose shard owns `key`.
-fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
-    let disk = env.disk.as_ref();
-    let place = dir.display();
-    if key.is_empty() {
-        return Err(UsageError("the key must not be empty".to_owned()).into());
+/// Returns whether a replica holds the key.
+fn print_replicas(
+    env: &Env,
+    dir: &Path,
+    key: &str,
+    output: Option<Format>,
+) -> anyhow::Result<bool> {
+    let replicas = find(env, dir, key)?;
+    let by_default = if std::io::stdout().is_terminal() { Format::Table } else { Format::Json };
+    print!("{}", render(&replicas, output.unwrap_or(by_default))?);
+    if replicas.is_empty() {
+        eprintln!("no replica in {} hosts the shard of this key", dir.display());
     }
+    Ok(replicas.iter().any(|replica| replica.found))
+}
+
+fn lock(env: &Env, dir: &Path) -> anyhow::Result<(Identity, Box<dyn DiskLock>)> {
+    let (disk, place) = (env.disk.as_ref(), dir.display());
     let Some(identity) =
         Identity::read(disk, dir).with_context(|| format!("cannot read {place}"))?
     else {
         return Err(UsageError(format!("{place} is not the data directory of a node")).into());
     };
-    let _lock = match disk.lock_dir(dir) {
-        Ok(lock) => lock,
+    match disk.lock_dir(dir) {
+        Ok(lock) => Ok((identity, lock)),
         Err(error) if error.kind() == ErrorKind::WouldBlock => {
             bail!("{place} is in use by a running node; stop it first");
         }
-        Err(error) => return Err(error).with_context(|| format!("cannot lock {place}")),
-    };
-    let mut replicas = Vec::new();
-    let mut engines = 0;
-    // After a change of engine, the previous engine's directory is still there.
-    for kind in [EngineKind::Fjall, EngineKind::Sled] {
-        let node_dir = dir.join(format!("engine-{kind}"));
-        if !disk.exists(&node_dir)? {
-            continue;
-        }
-        engines += 1;
-        let engine = annulus_engine::open(kind, &node_dir, annulus_engine::DEFAULT_MEMORY_BYTES)?;
-        let found = find_in(engine.as_ref(), key.as_bytes())?;
-        replicas.extend(found.into_iter().map(|found| found.on(identity.node.0, kind)));
+        Err(error) => Err(error).with_context(|| format!("cannot lock {place}")),
     }
-    if engines == 0 {
+}
+
+/// After a change of engine, the previous engine's directory is still there.
+fn engine_dirs(env: &Env, dir: &Path) -> anyhow::Result<Vec<(EngineKind, PathBuf)>> {
+    let mut found = Vec::new();
+    for kind in [EngineKind::Fjall, EngineKind::Sled] {
+        let path = dir.join(format!("engine-{kind}"));
+        found.extend(env.disk.exists(&path)?.then_some((kind, path)));
+    }
+    if found.is_empty() {
+        let place = dir.display();
         bail!(
             "{place} contains no engine: the node uses the memory engine or has never stored data"
         );
+    }
+    Ok(found)
+}
+
+/// Returns every replica in `dir` whose shard owns `key`.
+fn find(env: &Env, dir: &Path, key: &str) -> anyhow::Result<Vec<Replica>> {
+    if key.is_empty() {
+        return Err(UsageError("the key must not be empty".to_owned()).into());
+    }
+    let (identity, _lock) = lock(env, dir)?;
+    let mut replicas = Vec::new();
+    for (kind, path) in engine_dirs(env, dir)? {
+        let engine = annulus_engine::open(kind, &path, annulus_engine::DEFAULT_MEMORY_BYTES)?;
+        if let Some(damage) = engine.damage().first() {
+            let file = damage.file.display();
+            bail!("{file} was corrupt; start the node once, or run `annulus debug salvage`");
+        }
+        let found = find_in(engine.as_ref(), key.as_bytes())?;
+        replicas.extend(found.into_iter().map(|found| found.on(identity.node.0, kind)));
     }
     Ok(replicas)
 }

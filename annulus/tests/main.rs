@@ -18,6 +18,7 @@ mod backup_dest;
 mod cache;
 mod catch_up;
 mod console;
+mod corruption;
 mod delete_range;
 mod doctor;
 mod export;
