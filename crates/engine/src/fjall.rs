@@ -223,7 +223,7 @@ impl FjallEngine {
                     resident: None,
                 }),
                 rows: RowCache::new(options.row_cache_bytes),
-                control: WriterControl::default(),
+                control: Arc::new(WriterControl::default()),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 throttle,
@@ -511,7 +511,7 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// Converts the error of a read within `bounds`, and starts a search for the corruption that may have caused it.
 fn read_failed(shared: &Shared, bounds: Bounds<'_>, error: ::fjall::Error) -> EngineError {
     if !is_environmental(&error) {
-        shared.findings.search(&shared.keyspace.tree, bounds);
+        shared.findings.search(&shared.keyspace.tree, bounds, &shared.control);
     }
     EngineError::failed(READ, error)
 }

@@ -12,7 +12,7 @@
 //! ```
 
 use std::io::{self, ErrorKind};
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,7 +26,8 @@ use lsm_tree::{AbstractTree as _, AnyTree, Config, SequenceNumberCounter, Table,
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{check, table_file};
+use super::control::WriterControl;
+use super::{Bounds, check, table_file};
 use crate::Damage;
 
 const FILE: &str = "damaged";
@@ -88,7 +89,14 @@ impl Findings {
 
     /// Verifies the tables that overlap a failed read, on a thread of its own. Does nothing if corruption is already
     /// known, because the next start verifies all tables.
-    pub(super) fn search(self: &Arc<Self>, tree: &AnyTree, bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
+    ///
+    /// If they are intact, the engine fails. The read has taken a replica out of service, and a restart brings it back.
+    pub(super) fn search(
+        self: &Arc<Self>,
+        tree: &AnyTree,
+        bounds: Bounds<'_>,
+        control: &Arc<WriterControl>,
+    ) {
         if self.has_bad_table() || self.is_searching.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -96,9 +104,12 @@ impl Findings {
         let version = tree.current_version();
         let overlaps = |table: &&Table| table.metadata.key_range.overlaps_with_bounds(&bounds);
         let tables: Vec<Table> = version.iter_tables().filter(overlaps).cloned().collect();
-        let findings = Arc::clone(self);
+        let (findings, control) = (Arc::clone(self), Arc::clone(control));
         let searching = thread::Builder::new().name("engine verify".to_owned()).spawn(move || {
             tables.iter().for_each(|table| findings.verify(table));
+            if !findings.has_bad_table() {
+                control.fail("a read failed, although the tables are intact");
+            }
             findings.is_searching.store(false, Ordering::Release);
         });
         if let Err(error) = searching {
@@ -225,4 +236,26 @@ fn decode(bytes: &[u8]) -> Option<Vec<Hole>> {
         holes.push((table, key(&mut rest)?..key(&mut rest)?));
     }
     Some(holes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Bound::Unbounded;
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use crate::fjall::read_failed;
+    use crate::{Engine as _, FjallEngine, FjallOptions};
+
+    #[test]
+    fn read_error_without_corruption_fails_the_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
+        let (failed, failure) = mpsc::sync_channel(1);
+        engine.on_failure(Box::new(move |reason| failed.send(reason.to_owned()).unwrap()));
+        let error = std::io::Error::other("the disk timed out");
+        drop(read_failed(&engine.shared, (Unbounded, Unbounded), error.into()));
+        assert!(failure.recv_timeout(Duration::from_secs(60)).unwrap().contains("intact"));
+        assert_eq!(engine.damage(), []);
+    }
 }

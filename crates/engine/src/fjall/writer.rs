@@ -50,7 +50,7 @@ pub(super) struct Shared {
     pub(super) latest: RwLock<Latest>,
     /// Caches rows of `latest.tree`. A row may be newer only while the write buffer still overrides it.
     pub(super) rows: RowCache,
-    pub(super) control: WriterControl,
+    pub(super) control: Arc<WriterControl>,
     pub(super) activity: Activity,
     /// Size of the tables and memtables, as last sampled by the writer.
     pub(super) disk_bytes: AtomicU64,
