@@ -65,6 +65,10 @@ pub struct Report {
     lost: u64,
     /// Log entries whose writes the file lacks. An idle group also writes entries.
     unapplied_entries: u64,
+    /// Whether the log may have more such entries.
+    is_log_corrupt: bool,
+    /// The last applied log entry of each group. Of several nodes' copies, the one with the highest is the newest.
+    applied_index: BTreeMap<u64, u64>,
     lost_ranges: Vec<LostRange>,
     notes: Vec<String>,
 }
@@ -115,7 +119,9 @@ struct Record {
 
 impl Report {
     pub fn is_complete(&self) -> bool {
-        self.lost_ranges.is_empty() && self.doubtful + self.lost + self.unapplied_entries == 0
+        !self.is_log_corrupt
+            && self.lost_ranges.is_empty()
+            && self.doubtful + self.lost + self.unapplied_entries == 0
     }
 }
 
@@ -153,6 +159,8 @@ pub fn salvage(env: &Env, args: &Args) -> Result<Report> {
             .into());
         };
         let streams = wal.streams().into_iter().filter(|stream| stream.group.0 == *id);
+        report.is_log_corrupt |= streams.clone().any(|stream| wal.damage(stream).is_some());
+        report.applied_index.insert(*id, copy.applied_index);
         let last = streams.filter_map(|it| Some(wal.log(it).ok()?.state().last?.index)).max();
         report.unapplied_entries += last.unwrap_or(0).saturating_sub(copy.applied_index);
     }

@@ -49,7 +49,8 @@ fn corrupt_data(cluster: &Cluster<'_>, id: u32, node: &v1::NodeDiagnostics) -> O
         _ if !awaits_restart(node) => "The other findings say how its replicas are repaired.".to_owned(),
         None => "The node is about to exit, and mends the file when its supervisor restarts it.".to_owned(),
         Some(group) => format!(
-            "A restart mends the file. The node does not exit by itself yet, because group {group} needs it."
+            "Group {group} needs it, so the node does not exit yet to mend the file. Do not restart it unless \
+                another finding says so, because its corrupt replicas would stop voting."
         ),
     };
     let action = format!("{step} Check the node's disk and memory.");

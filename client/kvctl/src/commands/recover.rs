@@ -304,10 +304,8 @@ fn consequences(view: &RecoverView) -> String {
         text +=
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");
     }
-    if empty > 0 || view.lost.is_empty() {
-        text += "Corrupt copies are erased, even if they are the newest. Save their readable keys first, with \
-            `annulus debug salvage`.\n";
-    }
+    text += "Any corrupt copies are erased, even if they are the newest. Save their readable keys first, with \
+        `annulus debug salvage`.\n";
     let outdated: usize = view.groups.iter().map(|it| it.outdated_slices.len()).sum();
     if outdated > 0 {
         text += &format!(
