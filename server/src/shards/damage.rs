@@ -27,7 +27,7 @@ const COPY: u8 = 4;
 /// The part whose row says that the replica must be set aside once it has stopped.
 const CONDEMNED: u8 = 5;
 
-/// What remains of a replica that was set aside.
+/// The shard heads, holes and log position of a replica that was set aside.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct DamagedCopy {
     #[prost(uint64, tag = "1")]
