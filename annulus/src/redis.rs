@@ -9,11 +9,13 @@ use annulus_tls::ServerTls;
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::config::{ListenAddr, LogFormat};
+use crate::config::{ByteSize, ListenAddr, LogFormat};
 use crate::stderr;
 
 /// Kept free for connections to nodes, refusals and the HTTP port.
 const RESERVED_FILES: u64 = 512;
+/// Fits the largest request, block or reply of one connection.
+const MIN_MEMORY: ByteSize = ByteSize(64 << 20);
 
 #[derive(Debug, clap::Args)]
 pub struct RedisArgs {
@@ -43,6 +45,9 @@ pub struct RedisArgs {
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     max_connections: u64,
+    /// The memory that all connections may hold together; at least 64MiB
+    #[arg(long, value_name = "SIZE", default_value = "1GiB")]
+    memory: ByteSize,
     /// The log format: text or json
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
@@ -50,6 +55,7 @@ pub struct RedisArgs {
 
 impl RedisArgs {
     fn into_options(self, open_files: Option<u64>) -> anyhow::Result<Options> {
+        anyhow::ensure!(self.memory >= MIN_MEMORY, "--memory must be at least {MIN_MEMORY}");
         let mut addresses = std::iter::once(&self.listen).chain(&self.http_listen);
         if let Some(addr) = addresses.find(|addr| !addr.get().ip().is_loopback())
             && self.tls_cert.is_none()
@@ -73,6 +79,7 @@ impl RedisArgs {
             http_listen: self.http_listen.map(|addr| addr.get()),
             tls: tls.transpose().context("--tls-cert and --tls-key")?,
             max_connections: self.max_connections.min(possible).try_into()?,
+            memory_bytes: self.memory.0.try_into()?,
             endpoints: self.endpoints,
             cluster_tls: self.ca.map(ClientTls::from_ca_file).transpose().context("--ca")?,
         })

@@ -11,6 +11,8 @@ use annulus_harness::process::{PortBlock, Process, wait_until};
 
 use crate::support::{connect, program, start_with_shards};
 
+mod memory;
+
 struct Gateway {
     process: Process,
     addr: String,
@@ -32,15 +34,18 @@ impl Gateway {
         gateway
     }
 
+    fn get(&self, path: &str) -> std::io::Result<String> {
+        let mut stream = TcpStream::connect(&self.http)?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        std::io::read_to_string(stream)
+    }
+
     async fn wait_for(&self, path: &str, expected: &str) {
-        let get = || -> std::io::Result<String> {
-            let mut stream = TcpStream::connect(&self.http)?;
-            stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-            std::io::read_to_string(stream)
-        };
-        wait_until(expected, READY, || async { get().is_ok_and(|page| page.contains(expected)) })
-            .await
-            .unwrap();
+        wait_until(expected, READY, || async {
+            self.get(path).is_ok_and(|page| page.contains(expected))
+        })
+        .await
+        .unwrap();
     }
 
     fn connect(&self) -> Connection {

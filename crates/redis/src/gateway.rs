@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::limits::TOKENS;
+use crate::memory::Memory;
 use crate::metrics::Metrics;
 use crate::optimistic::Executor;
 use crate::reply::{Outcome, failure};
@@ -23,6 +24,7 @@ const MAX_CONCURRENT_LOGINS: usize = 8;
 pub struct Gateway {
     pub env: Env,
     pub metrics: Metrics,
+    pub memory: Arc<Memory>,
     pub scripts: Arc<Scripts>,
     builder: Builder,
     has_tls: bool,
@@ -37,6 +39,7 @@ impl Gateway {
     pub fn new(
         env: Env,
         metrics: Metrics,
+        memory_bytes: usize,
         endpoints: Vec<String>,
         tls: Option<ClientTls>,
     ) -> Result<Self, Error> {
@@ -51,6 +54,7 @@ impl Gateway {
                 Arc::clone(&scripts),
                 metrics.conflicts.clone(),
             )),
+            memory: Arc::new(Memory::new(memory_bytes, metrics.memory_bytes.clone())),
             env,
             metrics,
             scripts,

@@ -81,8 +81,10 @@ impl Job {
             .map_or("exec", |command| command.spec.name)
     }
 
+    /// The memory that the commands and the stored keys take.
     pub fn size(&self) -> usize {
-        self.commands.iter().map(Command::size).sum()
+        let keys = self.keys.iter().map(|key| size_of::<Bytes>() + key.len());
+        self.commands.iter().map(Command::size).chain(keys).sum()
     }
 
     pub fn max_reply_bytes(&self) -> usize {

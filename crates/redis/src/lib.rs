@@ -2,7 +2,8 @@
 //!
 //! A `connection` parses requests and orders them, and its `session` turns each into a local command or a `job`. The
 //! data commands in `strings` and the scripts run against a `view`, which is a local copy of their keys. `optimistic`
-//! fills the view and commits it, and `native` has shortcuts for the commonest commands.
+//! fills the view and commits it, and `native` has shortcuts for the commonest commands. `memory` bounds what all
+//! connections hold together.
 //!
 //! Invariants:
 //! - A reply that depends on data comes from one atomic read, which a commit then guards.
@@ -11,6 +12,7 @@
 //! - The gateway has no credentials of its own.
 
 mod args;
+mod buffers;
 mod commands;
 mod connection;
 mod gateway;
@@ -20,6 +22,7 @@ mod job;
 mod keyspace;
 mod limits;
 mod local;
+mod memory;
 mod metrics;
 mod native;
 mod optimistic;

@@ -21,6 +21,10 @@ pub const RUNNING_REPLY_BYTES: usize = 128 * MIB;
 /// A connection stops taking requests while it has this much to send.
 pub const UNSENT_BYTES: usize = 32 * MIB;
 pub const UNSENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A connection that holds at most this much is never slowed down for memory.
+pub const SMALL_HOLDING_BYTES: usize = 64 * KIB;
+/// A large request that takes longer to arrive goes on, but no longer makes others wait.
+pub const TURN_TIME: Duration = Duration::from_secs(1);
 /// How long a job may keep losing to other writers, or wait for its turn.
 pub const RETRY_TIME: Duration = Duration::from_secs(5);
 pub const GLOB_BYTES: usize = KIB;

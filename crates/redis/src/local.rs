@@ -102,6 +102,7 @@ fn select(session: &mut Session, index: &[u8]) -> Outcome {
 fn info(session: &Session, wanted: &[Bytes]) -> Reply {
     let (version, connections) =
         (env!("CARGO_PKG_VERSION"), session.gateway.metrics.connections.get());
+    let memory_bytes = session.gateway.metrics.memory_bytes.get();
     let sections = [
         (
             "Server",
@@ -110,7 +111,7 @@ fn info(session: &Session, wanted: &[Bytes]) -> Reply {
             ),
         ),
         ("Clients", format!("connected_clients:{connections}")),
-        ("Memory", "maxmemory_policy:noeviction".to_owned()),
+        ("Memory", format!("used_memory:{memory_bytes}\r\nmaxmemory_policy:noeviction")),
         ("Persistence", "loading:0".to_owned()),
         ("Replication", "role:master\r\nconnected_slaves:0".to_owned()),
         ("Cluster", "cluster_enabled:0".to_owned()),

@@ -12,6 +12,7 @@ pub struct Metrics {
     pub registry: Registry,
     pub ready: IntGauge,
     pub connections: IntGauge,
+    pub memory_bytes: IntGauge,
     pub command_seconds: HistogramVec,
     pub conflicts: IntCounter,
     errors: IntCounterVec,
@@ -37,6 +38,10 @@ impl Metrics {
         Ok(Self {
             ready: add(&registry, IntGauge::new("ready", "Whether a node responds."))?,
             connections: add(&registry, IntGauge::new("connections", "Open client connections."))?,
+            memory_bytes: add(
+                &registry,
+                IntGauge::new("memory_bytes", "Memory that client connections hold."),
+            )?,
             command_seconds: add(&registry, HistogramVec::new(seconds, &["command"]))?,
             conflicts: add(
                 &registry,

@@ -24,6 +24,16 @@ impl Parser {
         self.missing == 0
     }
 
+    /// The memory that the finished arguments of an incomplete request take.
+    pub fn held_bytes(&self) -> usize {
+        if self.is_idle() { 0 } else { self.bytes + self.args.capacity() * size_of::<Bytes>() }
+    }
+
+    /// The stated length of the argument for which `next` needs more input.
+    pub fn awaited_bytes(&self, input: &[u8]) -> Option<usize> {
+        if self.is_idle() { None } else { header(input, "").ok()??.0.try_into().ok() }
+    }
+
     /// Takes the next request from `input`, if it is complete. It has at least one argument. An error is final.
     pub fn next(
         &mut self,

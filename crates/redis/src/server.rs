@@ -28,6 +28,8 @@ pub struct Options {
     pub http_listen: Option<SocketAddr>,
     pub tls: Option<ServerTls>,
     pub max_connections: usize,
+    /// The most that all connections may hold together.
+    pub memory_bytes: usize,
     pub endpoints: Vec<String>,
     pub cluster_tls: Option<ClientTls>,
 }
@@ -52,8 +54,13 @@ pub struct Server {
 impl Server {
     /// Succeeds even if the cluster is unreachable, unless the options are at fault.
     pub async fn start(env: Env, options: Options) -> Result<Self, StartError> {
-        let gateway =
-            Gateway::new(env.clone(), Metrics::new()?, options.endpoints, options.cluster_tls);
+        let gateway = Gateway::new(
+            env.clone(),
+            Metrics::new()?,
+            options.memory_bytes,
+            options.endpoints,
+            options.cluster_tls,
+        );
         let gateway = Arc::new(gateway.map_err(StartError::Cluster)?);
         let server = Self { gateway: Arc::clone(&gateway), tls: options.tls.map(Arc::new) };
         let listen = async |addr| {

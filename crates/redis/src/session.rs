@@ -28,6 +28,7 @@ pub struct Session {
     pub script_threads: Arc<Semaphore>,
     block: Option<Block>,
     watched: Watched,
+    watched_bytes: usize,
     /// Why a `WATCH` failed. A client that pipelines does not see that in time, so the next `EXEC` must fail too.
     watch_failure: Option<String>,
 }
@@ -47,6 +48,16 @@ pub enum Step {
     Local(Command),
 }
 
+impl Step {
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Reply(reply) => reply.size(),
+            Self::Job(_, job) => job.size(),
+            Self::Local(command) => command.size(),
+        }
+    }
+}
+
 impl Session {
     pub fn new(gateway: Arc<Gateway>, id: i64) -> Self {
         Self {
@@ -59,6 +70,7 @@ impl Session {
             script_threads: Arc::new(Semaphore::new(SCRIPT_THREADS_PER_CONNECTION)),
             block: None,
             watched: Watched::new(),
+            watched_bytes: 0,
             watch_failure: None,
         }
     }
@@ -73,6 +85,16 @@ impl Session {
 
     pub fn max_request_bytes(&self) -> usize {
         if self.must_log_in() { SMALL_REQUEST_BYTES } else { REQUEST_BYTES }
+    }
+
+    pub fn is_in_block(&self) -> bool {
+        self.block.is_some()
+    }
+
+    /// The memory that the open block and the watched keys take.
+    pub fn held_bytes(&self) -> usize {
+        let size = |block: &Block| block.bytes + block.commands.capacity() * size_of::<Command>();
+        self.watched_bytes + self.block.as_ref().map_or(0, size)
     }
 
     pub fn route(&mut self, args: Vec<Bytes>) -> Step {
@@ -129,6 +151,7 @@ impl Session {
     }
 
     fn end_block(&mut self) -> (Block, Watched, Option<String>) {
+        self.watched_bytes = 0;
         (
             self.block.take().unwrap_or_default(),
             std::mem::take(&mut self.watched),
@@ -163,6 +186,10 @@ impl Session {
             .read_versions(keys)
             .await
             .inspect_err(|problem| self.watch_failure = Some(problem.clone()))?;
+        self.watched_bytes += versions
+            .iter()
+            .map(|(key, version)| size_of_val(key) + key.len() + size_of_val(version))
+            .sum::<usize>();
         self.watched.extend(versions);
         Ok(Reply::OK)
     }
