@@ -29,6 +29,8 @@ pub(crate) const BLOCK: u64 = 4096;
 pub(crate) const BLOCK_CONTENT: u64 = BLOCK / SECTOR * SECTOR_CONTENT;
 /// Size of the two copies of a segment's header, one block each.
 pub(crate) const HEADER_BYTES: u64 = 2 * BLOCK;
+/// No segment is this long, because its sector tags would repeat.
+const MAX_OFFSET: u64 = SECTOR << 31;
 
 const MAGIC: [u8; 8] = *b"ANNULWAL";
 const HEADER_CRC_BYTES: usize = 33;

@@ -22,6 +22,7 @@
 mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use self::parts::{Bad, Part, examine, scan};
 use crate::format::batch::{Batch, Item, Manifest, Seal};
@@ -67,7 +68,7 @@ struct Recovered {
     records_dropped: bool,
     /// The segment's recorded end, if its batches were loaded from its index.
     index_seal: Option<Seal>,
-    /// The number of bytes scanned. Bytes missing from the file were treated as zeros.
+    /// The number of bytes scanned. The file may be shorter.
     until: u64,
 }
 
@@ -81,8 +82,7 @@ impl Recovered {
         {
             parts.iter().for_each(visit);
         } else {
-            let mut data = files.segment(self.header.number)?;
-            data.resize((self.until as usize).max(data.len()), 0);
+            let data = files.segment(self.header.number)?;
             if self.index_seal.is_some() {
                 scan(&self.header, &data, self.until).iter().for_each(visit);
                 return Ok(());
@@ -225,7 +225,7 @@ impl Scanner {
     pub(crate) fn add(
         &mut self,
         number: u64,
-        mut data: Vec<u8>,
+        data: Vec<u8>,
     ) -> Result<Option<Header>, UnknownVersion> {
         self.newest = self.newest.max(number);
         let seal = self.seals.get(&number).copied();
@@ -246,11 +246,8 @@ impl Scanner {
             }
         };
 
+        // If the file is shorter than its recorded end, the missing part counts as corruption.
         let until = seal.map_or(data.len() as u64 / BLOCK * BLOCK, |seal| seal.end);
-        if data.len() < until as usize {
-            // Pad the file to its recorded end. The zeros fail every check, so the missing part counts as corruption.
-            data.resize(until as usize, 0);
-        }
         let mut parts = scan(&header, &data, until);
         if let Some(seal) = seal {
             self.verify_seal(&seal, &parts);
@@ -509,7 +506,7 @@ impl Replay {
             Part::Bad(Bad { manifest: Some(manifest), .. }) => {
                 self.corrupt_segment = Some(number);
                 let damage = damage_here("a batch fails its check".to_owned());
-                self.damage_listed(number, manifest, &damage);
+                self.damage_listed(number, manifest, part.end(), &damage);
             }
             Part::Bad(_) => {
                 self.damage_all(&damage_here(
@@ -520,12 +517,12 @@ impl Replay {
     }
 
     /// Handles a corrupt batch whose list of affected replicas (its manifest) is still readable (L4).
-    fn damage_listed(&mut self, segment: u64, manifest: &Manifest, damage: &Damage) {
+    fn damage_listed(&mut self, segment: u64, manifest: &Manifest, end: u64, damage: &Damage) {
         for item in &manifest.items {
             if self.index.ledger.tombstones.contains(&item.stream) {
                 continue;
             }
-            if item.vital && !self.add_unreadable_entries(item, segment, damage.offset) {
+            if item.vital && !self.add_unreadable_entries(item, segment, damage.offset..end) {
                 self.damage(item.stream, damage.clone());
             }
             if item.stream == StreamId::NODE || self.weakened.is(Weaken::IgnoreManifests) {
@@ -543,10 +540,10 @@ impl Replay {
 
     /// Adds a replica's entries in a corrupt batch to the index, if the manifest proves their ids (L4). Their location
     /// holds no record, so reading one marks the replica corrupt. Usually the engine has applied them already.
-    fn add_unreadable_entries(&mut self, item: &Item, segment: u64, offset: u64) -> bool {
+    fn add_unreadable_entries(&mut self, item: &Item, segment: u64, batch: Range<u64>) -> bool {
         // Entries that may not be durable must be rewritten (L2). A segment's first batch may hide that the log was
         // corrupt before.
-        if self.at_mark.is_some() || offset == HEADER_BYTES {
+        if self.at_mark.is_some() || batch.start == HEADER_BYTES {
             return false;
         }
         let Some(before) = self.index.ledger.streams.get(&item.stream) else { return false };
@@ -556,7 +553,10 @@ impl Replay {
         };
         // The log ends with an entry of the same leader, so by log matching it has that leader's entries in between.
         let only_appends = Some(first.index) == prev.index.checked_add(1)
-            && first.index <= last.index
+            && last
+                .index
+                .checked_sub(first.index)
+                .is_some_and(|more| more < batch.end - batch.start)
             && (first.term, first.leader) == (last.term, last.leader)
             && item.state.membership == before.membership
             && (item.state.purged == before.purged
@@ -564,7 +564,7 @@ impl Replay {
                     .state
                     .purged
                     .is_some_and(|it| self.index.id_at(item.stream, it.index) == Some(it)));
-        let location = Location { segment, at: content_at(offset), len: UNREADABLE_LEN };
+        let location = Location { segment, at: content_at(batch.start), len: UNREADABLE_LEN };
         only_appends
             && (first.index..=last.index).all(|index| {
                 let id = EntryId { index, ..first };

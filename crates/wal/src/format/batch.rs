@@ -16,8 +16,8 @@ use super::record::{
     Change, Frames, Record, put_id, put_state, put_stream, take_id, take_state, take_stream,
 };
 use super::{
-    BLOCK, BLOCK_CONTENT, Cursor, HEADER_BYTES, Header, Location, Position, SECTOR_CONTENT,
-    content, content_at, record, sectors_of, slice, tag_sectors,
+    BLOCK, BLOCK_CONTENT, Cursor, HEADER_BYTES, Header, Location, MAX_OFFSET, Position,
+    SECTOR_CONTENT, content, content_at, record, sectors_of, slice, tag_sectors,
 };
 use crate::{EntryId, LogState, StreamId};
 
@@ -51,7 +51,7 @@ pub(crate) struct Head {
     pub(crate) mark: Position,
     manifest_bytes: u32,
     manifest_crc: u32,
-    records_bytes: u64,
+    pub(super) records_bytes: u64,
     /// The checksum of the records and the padding.
     body_crc: u32,
 }
@@ -129,7 +129,14 @@ impl Head {
             records_bytes: cursor.u64()?,
             body_crc: cursor.u32()?,
         };
-        (head.encode(header, end) == bytes).then_some(head)
+        (head.encode(header, end) == bytes && head.is_possible()).then_some(head)
+    }
+
+    /// Whether the offsets fit into a segment, and the lengths into the batch.
+    fn is_possible(&self) -> bool {
+        let ends = 2 * (HEAD_BYTES + u64::from(self.manifest_bytes));
+        self.offset.max(self.mark.offset) <= MAX_OFFSET
+            && self.records_bytes.saturating_add(ends) <= u64::from(self.blocks) * BLOCK_CONTENT
     }
 }
 
@@ -164,8 +171,10 @@ impl Seal {
 
     pub(super) fn take_all(cursor: &mut Cursor<'_>) -> Option<Vec<Self>> {
         let count = cursor.u32()?;
-        let take =
-            |_| Some(Self { segment: cursor.u64()?, end: cursor.u64()?, checksum: cursor.u32()? });
+        let take = |_| {
+            let seal = Self { segment: cursor.u64()?, end: cursor.u64()?, checksum: cursor.u32()? };
+            (seal.end <= MAX_OFFSET).then_some(seal)
+        };
         (0..count).map(take).collect()
     }
 }

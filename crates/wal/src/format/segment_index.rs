@@ -99,5 +99,7 @@ fn take_batch(header: &Header, cursor: &mut Cursor<'_>) -> Option<Batch> {
         });
         at += u64::from(location.len);
     }
-    Some(Batch { head, checksum: u32::from_le_bytes(*first.last_chunk()?), manifest, records })
+    let checksum = u32::from_le_bytes(*first.last_chunk()?);
+    let is_complete = at == head.records_at() + head.records_bytes;
+    is_complete.then_some(Batch { head, checksum, manifest, records })
 }

@@ -50,7 +50,7 @@ impl Part {
     }
 }
 
-/// Splits a segment into intact batches and bad regions, up to offset `until`. `data` must be at least that long.
+/// Splits a segment into intact batches and bad regions, up to offset `until`. Missing bytes fail every check.
 pub(super) fn scan(header: &Header, data: &[u8], until: u64) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut at = HEADER_BYTES;
@@ -67,7 +67,7 @@ pub(super) fn scan(header: &Header, data: &[u8], until: u64) -> Vec<Part> {
 
 /// Reads whatever remains of the batch header and manifest in a bad region, and determines where the region ends.
 pub(super) fn examine(header: &Header, data: &[u8], at: u64, until: u64) -> Bad {
-    let blocks = move || (at..until).step_by(BLOCK as usize);
+    let blocks = move || (at..until.min(data.len() as u64)).step_by(BLOCK as usize);
     let last_heads = move || blocks().filter_map(move |block| Head::last(header, data, block));
     let head = Head::first(header, data, at)
         .or_else(|| last_heads().find(|head| head.offset == at))
