@@ -10,6 +10,7 @@ mod check;
 mod cycles;
 mod deps;
 mod dist;
+mod fuzz;
 mod jepsen;
 mod nightly;
 mod python;
@@ -40,6 +41,8 @@ usage: cargo xtask COMMAND
   check   check formatting, lints, documentation and the rules for project files
   deps    check the dependencies between packages
   dist    build the release artifacts and the image's build context: [--profile dist|release]
+  fuzz    run the parsers on mutated input, with fresh seeds: [--seconds N] [TARGET], by default 120 s for each of
+          backup, csv, json, log, resp and snapshot
   interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
   jepsen  test real processes under faults: `campaign` for all workloads and faults, or the harness's options,
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
@@ -88,6 +91,7 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["check"] => Some(check::run()),
         ["deps"] => Some(deps::run()),
         ["dist", rest @ ..] => dist::run(rest),
+        ["fuzz", rest @ ..] => fuzz::run(rest),
         ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
         ["load", rest @ ..] => Some(jepsen::load(rest)),

@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 
 use self::verdict::{KNOWN_FAILURES, KnownFailure, Outcome, Verdict};
-use crate::{dist, python, step};
+use crate::{dist, fuzz, python, step};
 
 const LOGS: &str = "target/nightly";
 const LIMIT_S: u32 = 1_200;
@@ -51,6 +51,7 @@ const RUNS: &[(&str, &str)] = &[
 const OTHERS: &[(&str, &str)] = &[
     ("advisories", "cargo deny --locked check advisories"),
     ("bench-overload", "BENCH overload --seconds 40 --program NEW"),
+    ("fuzz", "cargo xtask fuzz --seconds 120"),
     ("python-oldest", "cargo xtask python oldest --program NEW"),
     ("python-released", "cargo xtask python released COMMIT --program NEW"),
     ("sim-0", "SIM --seeds 0..25"),
@@ -129,6 +130,10 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
                 ["build", "--locked"].into_iter().chain(args.split(' ')).collect();
             step::run_cargo(&root, &build, &[])?;
         }
+    }
+    if checks.iter().any(|check| check.name == "fuzz") {
+        // The build would use up the check's time.
+        fuzz::build(&root)?;
     }
     problems.extend(run_checks(&root, &checks, KNOWN_FAILURES, LIMIT_S)?);
     step::report(&problems)

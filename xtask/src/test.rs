@@ -90,8 +90,17 @@ impl Selection<'_> {
     }
 }
 
-fn run_selected(root: &Path, selection: &Selection) -> anyhow::Result<()> {
-    let slots = slots()?;
+/// Builds the tests of `packages`, and returns a command for each that matches `filters`.
+pub fn commands(
+    root: &Path,
+    packages: Vec<&str>,
+    filters: Vec<&str>,
+) -> anyhow::Result<Vec<Command>> {
+    let jobs = jobs(root, &Selection { packages, filters })?;
+    Ok(jobs.into_iter().map(|job| job.command).collect())
+}
+
+fn jobs(root: &Path, selection: &Selection) -> anyhow::Result<Vec<Job>> {
     let mut jobs = Vec::new();
     step::timed("build the tests", || {
         for binary in build(root, selection)? {
@@ -103,6 +112,12 @@ fn run_selected(root: &Path, selection: &Selection) -> anyhow::Result<()> {
         let is_used = jobs.iter().any(|job| job.test.contains(filter));
         anyhow::ensure!(is_used, "no test has `{filter}` in its name");
     }
+    Ok(jobs)
+}
+
+fn run_selected(root: &Path, selection: &Selection) -> anyhow::Result<()> {
+    let slots = slots()?;
+    let jobs = jobs(root, selection)?;
     let logs = step::target(root).join("tests");
     step::timed(&format!("run {} tests, {slots} at a time", jobs.len()), || {
         // The first SIGTERM stops the queue. Any other ends this process at once.

@@ -15,6 +15,8 @@ mod args;
 mod buffers;
 mod commands;
 mod connection;
+#[cfg(test)]
+mod fuzz;
 mod gateway;
 mod glob;
 mod http;

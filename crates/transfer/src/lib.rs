@@ -38,6 +38,9 @@ mod connection;
 mod errors;
 pub mod export;
 pub mod files;
+#[cfg(test)]
+#[path = "../../../tests/fuzz/driver.rs"]
+mod fuzzing;
 pub mod import;
 pub mod mirror;
 mod observer;

@@ -7,6 +7,7 @@ mod corruption;
 mod crash;
 mod disk;
 mod format;
+mod fuzz;
 mod handles;
 mod memberships;
 mod model;

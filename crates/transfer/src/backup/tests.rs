@@ -1,5 +1,7 @@
 //! Tests of the backup format on invalid input, and of the choice between an incremental and a full backup.
 
+mod fuzz;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +80,11 @@ async fn store_chain(
 async fn read_chain(backups: &[&[Record]], edit: fn(&mut Manifest)) -> Result<Vec<Record>, Error> {
     let dir = tempfile::tempdir().unwrap();
     let (dest, chain) = store_chain(dir.path(), backups, edit).await?;
-    let mut reader = reader::Reader::open(&dest, &chain, Stage::Verifying).await?;
+    read_records(&dest, &chain).await
+}
+
+async fn read_records(dest: &Dest, chain: &Chain) -> Result<Vec<Record>, Error> {
+    let mut reader = reader::Reader::open(dest, chain, Stage::Verifying).await?;
     let mut records = Vec::new();
     while let Some(record) = reader.next().await? {
         records.push(record);

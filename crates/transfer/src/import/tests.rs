@@ -1,5 +1,6 @@
 //! Tests of the readers, on real files.
 
+mod fuzz;
 mod inputs;
 
 use std::fs;

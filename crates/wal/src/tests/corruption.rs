@@ -12,7 +12,7 @@ use crate::weaken::{Weaken, Weakened};
 use crate::{StreamId, Wal, WalError};
 
 /// Checks that every replica either matches the model or is reported as corrupt, and that no unexpected replica exists.
-fn intact_or_reported(wal: &Wal, model: &Model) -> Result<(), String> {
+pub(super) fn intact_or_reported(wal: &Wal, model: &Model) -> Result<(), String> {
     for (stream, expected) in &model.logs {
         match observe_log(wal, *stream) {
             Ok(found) if found == *expected && wal.damage(*stream).is_none() => {}

@@ -1,6 +1,8 @@
 //! Tests of the snapshot format and of corruption detection. The expected bytes come from an independent implementation
 //! of the documented layout.
 
+mod fuzz;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
