@@ -4,6 +4,7 @@
 //! - `nemesis/partition.rs`: network partitions and delays at the proxy.
 //! - `nemesis/moves.rs`: operator commands that move replicas and leadership.
 //! - `nemesis/split.rs` and `nemesis/backup.rs`: splits and backups, which both pause writes.
+//! - `nemesis/corrupt.rs`: flipped bits in the tables of running nodes.
 //!
 //! Invariants:
 //! - A step reports *installed* only after it has confirmed the fault: the process exited or was signalled, the
@@ -17,6 +18,7 @@
 //! Clients keep running throughout, and each step first waits for their operations to succeed again.
 
 mod backup;
+mod corrupt;
 mod moves;
 mod partition;
 mod split;
@@ -61,11 +63,13 @@ pub enum Nemesis {
     Split,
     /// Takes and checks backups.
     Backup,
+    /// Flips bits in the engine tables of several running nodes.
+    Corrupt,
 }
 
 impl Nemesis {
     /// Every nemesis with its command-line name.
-    pub const NAMES: [(&'static str, Self); 14] = [
+    pub const NAMES: [(&'static str, Self); 15] = [
         ("none", Self::None),
         ("kill", Self::Kill),
         ("kill-all", Self::KillAll),
@@ -80,6 +84,7 @@ impl Nemesis {
         ("weight", Self::Weight),
         ("split", Self::Split),
         ("backup", Self::Backup),
+        ("corrupt", Self::Corrupt),
     ];
 
     /// Command-line aliases for several nemeses.
@@ -204,6 +209,7 @@ pub(crate) async fn inject(
         Nemesis::Weight => Box::pin(moves::weight(context)).await?,
         Nemesis::Split => Box::pin(split::step(context)).await?,
         Nemesis::Backup => Box::pin(backup::step(context)).await?,
+        Nemesis::Corrupt => Box::pin(corrupt::step(context)).await?,
     })
 }
 

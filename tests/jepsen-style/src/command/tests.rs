@@ -57,11 +57,12 @@ fn campaign_has_every_workload_and_fault_and_run_has_one_of_each() {
 }
 
 #[test]
-fn campaign_on_sled_omits_splits() {
+fn campaign_on_sled_omits_splits_and_corruption() {
     let target = options("campaign --program BINARY --engine sled").target;
     let Target::Local(local) = target else { panic!("expected a local cluster") };
     assert_eq!(local.engine, "sled");
     assert!(local.nemeses.contains(&Nemesis::Kill) && !local.nemeses.contains(&Nemesis::Split));
+    assert!(!local.nemeses.contains(&Nemesis::Corrupt));
 }
 
 #[test]

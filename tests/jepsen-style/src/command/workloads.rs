@@ -39,6 +39,7 @@ Faults:
   drain, weight, add-node    Replica moves; `moves` is all three
   split                      A group is split
   backup                     Backups, in which the accounts of `transfer` must add up
+  corrupt                    Flipped bits in the tables of two or three running nodes, in different groups
   all, none                  Every fault, or no fault
 
 Examples:
@@ -49,8 +50,8 @@ Examples:
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move.
-const CAMPAIGN_FAULTS: &str =
-    "kill,halves,split,pause,add-node,one-way,backup,stop,delay,drain,isolate,kill-all,weight";
+const CAMPAIGN_FAULTS: &str = "kill,halves,split,pause,add-node,one-way,backup,stop,delay,drain,isolate,corrupt,\
+    kill-all,weight";
 const MAX_SECONDS: u64 = 7 * 24 * 60 * 60;
 const MAX_PREFIX_BYTES: usize = 256;
 /// Each Python client is a process.
@@ -121,7 +122,7 @@ pub(super) struct RunArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u32).range(1..=50))]
     #[arg(help_heading = LOCAL)]
     nodes: u32,
-    /// Storage engine of the nodes. Groups on sled do not split, so `campaign` then omits that fault
+    /// Storage engine of the nodes. On sled, `campaign` omits the faults split and corrupt
     #[arg(long, value_name = "NAME", default_value = "fjall", value_parser = ["fjall", "sled"])]
     #[arg(conflicts_with = "endpoints", help_heading = LOCAL)]
     engine: String,
@@ -168,7 +169,8 @@ impl RunArgs {
             let faults = Nemesis::parse_list(if is_campaign { CAMPAIGN_FAULTS } else { "kill" });
             let mut faults = faults.unwrap_or_default();
             faults.retain(|fault| cfg!(target_os = "linux") || !fault.needs_proxy());
-            faults.retain(|fault| self.engine != "sled" || *fault != Nemesis::Split);
+            let needs_fjall = [Nemesis::Split, Nemesis::Corrupt];
+            faults.retain(|fault| self.engine != "sled" || !needs_fjall.contains(fault));
             let interval = self.interval_seconds.unwrap_or(if is_campaign { 2 } else { 0 });
             Target::Local(Local {
                 program: self.program.find()?,
