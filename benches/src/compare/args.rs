@@ -144,7 +144,7 @@ pub struct Overload {
     /// Path to a release build of `annulus`
     #[arg(long, value_name = "PATH")]
     pub program: PathBuf,
-    /// Duration of the overload, in seconds
+    /// Duration of the overload, and of the closed loop that it is compared with, in seconds
     #[arg(long, value_name = "S", default_value = "60", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
 }

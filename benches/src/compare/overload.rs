@@ -4,13 +4,17 @@
 //! A closed loop first finds the peak rate. An open loop then offers a multiple of it, with one attempt per write. The
 //! client library is not used, because it applies backpressure and retries rejected writes. Every write has its own
 //! key, so reading the keys back shows which writes were applied.
+//!
+//! Throughput falls as a store grows. The goodput is therefore compared with an equally long closed loop, which runs
+//! first, on another cluster that has gone through the same search for the peak.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_client::{Client, MayHaveApplied};
-use annulus_harness::cluster::Cluster as Nodes;
+use annulus_harness::cluster::{Cluster as Nodes, Layout};
 use annulus_load::cost::{Count, Reading, spent};
 use annulus_load::drive::MAX_IN_FLIGHT;
 use annulus_load::{
@@ -42,10 +46,15 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const MAX_CALLS_PER_MESSAGE: usize = 512;
 const COLUMNS: usize = 80;
 const READ_CONCURRENCY: usize = 4;
+const PREFIX: &str = "overload:";
+/// With the default budget, the caches and buffers alone may exceed [`MAX_MEMORY_GROWTH_MIB`].
+const MEMORY_FLAG: &str = "--memory=128MiB";
 
 const MIN_GOODPUT_PERCENT: f64 = 90.0;
 /// The maximum memory that a node may use under overload, in addition to its idle memory.
 const MAX_MEMORY_GROWTH_MIB: u64 = 256;
+/// The last quarter of the overload must add less than this to the peak memory of each node.
+const LATE_GROWTH_LIMIT_PERCENT: f64 = 5.0;
 /// The minimum rate that must reach the nodes, as a multiple of the peak rate.
 const MIN_SENT_FACTOR: f64 = 4.0;
 
@@ -56,21 +65,38 @@ pub fn run(args: &Overload) -> Result<()> {
     let program = program.with_context(|| format!("cannot find {}", args.program.display()))?;
     let (node_core, own_core) = two_cores()?;
     println!("{}; nodes on core {node_core}, load on core {own_core}", Host::read());
+    let (cores, length) = ((node_core, own_core), Duration::from_secs(args.seconds));
+    let sustained =
+        on_new_cluster(&program, cores, async |nodes| closed_loop(nodes, length).await)?;
+    on_new_cluster(&program, cores, async |nodes| overload(nodes, length, sustained).await)
+}
+
+/// Starts three nodes on the first of `cores`, runs `work` on the second, and stops the nodes.
+fn on_new_cluster<T>(
+    program: &Path,
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(unused_variables, reason = "only Linux pins threads")
+    )]
+    cores: (usize, usize),
+    work: impl AsyncFnOnce(&Nodes) -> Result<T>,
+) -> Result<T> {
+    let layout = Layout { flags: vec![MEMORY_FLAG.to_owned()], ..Layout::default() };
     #[cfg(target_os = "linux")]
-    pin(node_core)?;
+    pin(cores.0)?;
     let starting = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let nodes = starting.block_on(async {
         tokio::select! {
-            nodes = Nodes::start(&program, 3, "overload") => nodes,
+            nodes = Nodes::start_with_layout(program, "overload", &layout) => nodes,
             name = interrupted() => Err(anyhow::anyhow!("{name}")),
         }
     })?;
     drop(starting);
     #[cfg(target_os = "linux")]
-    pin(own_core)?;
+    pin(cores.1)?;
     runtime()?.block_on(async {
         tokio::select! {
-            outcome = Box::pin(overload(&nodes, Duration::from_secs(args.seconds))) => outcome,
+            outcome = Box::pin(work(&nodes)) => outcome,
             name = interrupted() => Err(anyhow::anyhow!("{name}")),
         }
     })
@@ -128,6 +154,14 @@ struct Bench {
 }
 
 impl Bench {
+    async fn connect(nodes: &Nodes, client: &Client) -> Result<Self> {
+        let env = Env::real()?;
+        let routes = Routes::to_leaders(nodes, client).await?;
+        let streams = Streams::open(&env.tasks, &routes, MAX_CALLS_PER_MESSAGE).await?;
+        let target = CheckedTarget { streams, ambiguous: Arc::default() };
+        Ok(Self { env, target, meter: annulus::meter(nodes) })
+    }
+
     async fn drive(
         &self,
         space: &Arc<Space>,
@@ -154,30 +188,45 @@ impl Bench {
     fn space(&self, prefix: &str) -> Arc<Space> {
         Arc::new(Space::new(prefix, 0, VALUE_BYTES, &self.env.random))
     }
+
+    /// Returns the peak rate, and the concurrency that reached it.
+    async fn find_peak(&self) -> Result<(f64, usize)> {
+        let (mut best, space) = ((0.0, 0), self.space("best:"));
+        for in_flight in PEAK_CONCURRENCY {
+            let report = Box::pin(self.drive(&space, in_flight, None, PEAK_DURATION)).await?;
+            println!("{in_flight} in flight: {:.0} puts/s", report.throughput);
+            if report.throughput > best.0 {
+                best = (report.throughput, in_flight);
+            }
+        }
+        ensure!(best.0 > 0.0, "cannot measure the peak rate, because no write succeeded");
+        Ok(best)
+    }
 }
 
-async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
-    let env = Env::real()?;
-    let client = nodes.client().await?;
-    let routes = Routes::to_leaders(nodes, &client).await?;
-    let streams = Streams::open(&env.tasks, &routes, MAX_CALLS_PER_MESSAGE).await?;
-    let target = CheckedTarget { streams, ambiguous: Arc::default() };
-    let bench = Bench { env, target, meter: annulus::meter(nodes) };
-    let idle = memory(nodes, "VmRSS")?;
+/// Returns the rate that a closed loop sustains for `length`, at its best concurrency.
+async fn closed_loop(nodes: &Nodes, length: Duration) -> Result<f64> {
+    let bench = Bench::connect(nodes, &nodes.client().await?).await?;
+    let (_, in_flight) = bench.find_peak().await?;
+    let report = Box::pin(bench.drive(&bench.space(PREFIX), in_flight, None, length)).await?;
+    println!("{in_flight} in flight for {} s: {:.0} puts/s\n", length.as_secs(), report.throughput);
+    ensure!(report.throughput > 0.0, "no write succeeded in the closed loop");
+    Ok(report.throughput)
+}
 
-    let mut peak: f64 = 0.0;
-    let space = bench.space("best:");
-    for in_flight in PEAK_CONCURRENCY {
-        let report = Box::pin(bench.drive(&space, in_flight, None, PEAK_DURATION)).await?;
-        println!("{in_flight} in flight: {:.0} puts/s", report.throughput);
-        peak = peak.max(report.throughput);
-    }
-    ensure!(peak > 0.0, "cannot measure the peak rate, because no write succeeded");
+async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<()> {
+    let client = nodes.client().await?;
+    let bench = Bench::connect(nodes, &client).await?;
+    let idle = memory(nodes, "VmRSS")?;
+    let (peak, _) = bench.find_peak().await?;
 
     let before = bench.meter.read(&bench.env).await;
-    let space = bench.space("overload:");
-    let report =
-        Box::pin(bench.drive(&space, MAX_IN_FLIGHT, Some(peak * OVERLOAD_FACTOR), length)).await?;
+    let space = bench.space(PREFIX);
+    let load = Box::pin(bench.drive(&space, MAX_IN_FLIGHT, Some(peak * OVERLOAD_FACTOR), length));
+    let (report, early_memory) = tokio::try_join!(load, async {
+        tokio::time::sleep(WARM_UP + length * 3 / 4).await;
+        memory(nodes, "VmHWM")
+    })?;
     let after = bench.meter.read(&bench.env).await;
     println!(
         "\noffered {:.0} puts/s for {} s:\n{report}",
@@ -192,8 +241,9 @@ async fn overload(nodes: &Nodes, length: Duration) -> Result<()> {
     let (checked, wrong) = read_back(&client, &space).await?;
     let verdicts = [
         sent(peak, &report),
-        goodput(peak, &report),
+        goodput(sustained, &report),
         growth(&idle, &peak_memory),
+        late_growth(&early_memory, &peak_memory),
         elections(&before, &after)?,
         none(
             bench.target.ambiguous.load(Ordering::Relaxed),
@@ -219,10 +269,10 @@ struct Verdict {
     text: String,
 }
 
-fn goodput(peak: f64, report: &Report) -> Verdict {
-    let percent = report.throughput / peak * 100.0;
+fn goodput(sustained: f64, report: &Report) -> Verdict {
+    let percent = report.throughput / sustained * 100.0;
     let text = format!(
-        "goodput {:.0} puts/s, {percent:.0} % of the peak rate ({peak:.0}/s); required: at least \
+        "goodput {:.0} puts/s, {percent:.0} % of the closed loop ({sustained:.0}/s); required: at least \
             {MIN_GOODPUT_PERCENT} %",
         report.throughput
     );
@@ -246,6 +296,17 @@ fn growth(idle: &[u64], peaks: &[u64]) -> Verdict {
         "node memory up to {max} MiB above idle (all nodes: {sum} MiB); required: at most {MAX_MEMORY_GROWTH_MIB} MiB"
     );
     Verdict { holds: max <= MAX_MEMORY_GROWTH_MIB, text }
+}
+
+/// Compares each node's peak memory with its peak after three quarters of the overload.
+fn late_growth(early: &[u64], peaks: &[u64]) -> Verdict {
+    let added =
+        |(early, peak): (&u64, &u64)| peak.saturating_sub(*early) as f64 * 100.0 / *early as f64;
+    let percent = early.iter().zip(peaks).map(added).fold(0.0, f64::max);
+    let text = format!(
+        "node memory grew by up to {percent:.1} % in the last quarter; required: under {LATE_GROWTH_LIMIT_PERCENT} %"
+    );
+    Verdict { holds: percent < LATE_GROWTH_LIMIT_PERCENT, text }
 }
 
 /// Checks that the nodes were really overloaded. Writes that waited in the load generator do not count.
@@ -302,6 +363,12 @@ mod tests {
         assert!(
             growth(&idle, &[50 * mib, 70 * mib]).text.contains("20 MiB above idle (all nodes: 30")
         );
+    }
+
+    #[test]
+    fn memory_of_every_node_must_level_off() {
+        assert!(late_growth(&[100, 200], &[104, 209]).holds);
+        assert!(!late_growth(&[100, 200], &[105, 200]).holds);
     }
 
     #[test]
