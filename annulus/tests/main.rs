@@ -44,6 +44,7 @@ mod pipeline;
 mod policy;
 mod recover;
 mod redis;
+mod request_memory;
 mod restore;
 mod scan;
 mod shop;

@@ -52,6 +52,12 @@ impl Error {
         Limit::of(&self.kind, self.retry_after_ms)
     }
 
+    /// The name of the limit behind an [`ErrorKind::Overloaded`]. Unlike [`Self::limit`], it covers `request_memory`.
+    #[must_use]
+    pub fn limit_name(&self) -> Option<&'static str> {
+        Limit::describe(&self.kind, self.retry_after_ms).map(|(name, _)| name)
+    }
+
     /// Whether the call needed a lease that has expired or was revoked.
     #[must_use]
     pub fn is_lease_ended(&self) -> bool {
@@ -68,8 +74,8 @@ impl From<annulus_types::Error> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.limit() {
-            Some(limit) => limit.fmt(f)?,
+        match Limit::describe(&self.kind, self.retry_after_ms) {
+            Some((_, text)) => f.write_str(&text)?,
             None => self.kind.fmt(f)?,
         }
         match &self.op {

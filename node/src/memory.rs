@@ -1,7 +1,7 @@
 //! Divides a node's memory budget among its components.
 //!
-//! One setting bounds caches, log entries, unwritten engine changes, queued operations, and unsent replies and events.
-//! Connection buffers and allocator overhead are not included.
+//! One setting bounds caches, log entries, unwritten engine changes, requests, queued operations, and unsent replies and
+//! events. Connection buffers and allocator overhead are not included.
 
 mod limit;
 
@@ -27,6 +27,9 @@ pub struct MemoryBudget {
     pub log_tail: usize,
     /// Operations queued for their groups.
     pub queues: usize,
+    /// Requests, from their first byte until their reply. The client port and the peer port each get this amount for
+    /// large messages, and again for small ones.
+    pub requests: usize,
     /// Unsent replies. The client port and the peer port each get this amount.
     pub replies: usize,
     /// Unsent events of watches. Those from this node's shards and those that it forwards each get this amount.
@@ -47,6 +50,7 @@ impl MemoryBudget {
             backlog: share(32).clamp(8 * MIB, MAX_BACKLOG_BYTES),
             log_tail: share(32).max(4 * MIB),
             queues: share(8),
+            requests: share(8),
             replies: share(8),
             watches: share(16),
         }

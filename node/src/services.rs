@@ -21,11 +21,12 @@ use annulus_proto::v1::routes_server::RoutesServer;
 use annulus_proto::v1::watch_server::WatchServer;
 use annulus_runtime::{Env, Listener, OnEnd};
 use annulus_server::backup::{Copies, Dial};
+use annulus_server::intake::RequestMemory;
 use annulus_server::kv::{Observer, ReplyBudget, Unsent};
 use annulus_server::watch::Chunks;
 use annulus_server::{BackupService, KvService, RoutesService, WatchService};
 use annulus_tls::Port;
-use annulus_types::limits::{CLIENT_WINDOW_BYTES, DECODE_BYTES};
+use annulus_types::limits::{CLIENT_STREAM_WINDOW_BYTES, CLIENT_WINDOW_BYTES, DECODE_BYTES};
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::Response;
@@ -50,8 +51,8 @@ use crate::report::history::Recorder;
 use crate::state::plain_text::PlainTextClients;
 use crate::view::ClusterView;
 
-/// The HTTP/2 receive window of a client stream. It fits the largest message.
-const CLIENT_STREAM_BYTES: u32 = 4 * 1024 * 1024;
+/// The size of a request for gRPC reflection, whose stream keeps a buffer for its largest message.
+const MAX_REFLECTION_BYTES: usize = 16 * 1024;
 /// A connection is closed as a flood if its client cancels more than this many calls before the node has accepted them.
 /// The limit is high enough for a client whose callers all time out at once.
 const MAX_PENDING_RESETS: usize = 1_024;
@@ -112,11 +113,6 @@ impl Servers {
                 recorder.record_backup();
             });
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
-        let reflected = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(annulus_proto::DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        };
         let peers = PeerServer::new(self.peer)
             .max_decoding_message_size(DECODE_BYTES)
             .max_encoding_message_size(DECODE_BYTES);
@@ -136,7 +132,7 @@ impl Servers {
                     dates.put(insert_chunks(charge_frames(response)))
                 }))
                 .layer(layer_fn(guard))
-                .initial_stream_window_size(CLIENT_STREAM_BYTES)
+                .initial_stream_window_size(CLIENT_STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CLIENT_WINDOW_BYTES)
                 .max_concurrent_streams(MAX_STREAMS)
                 .http2_max_header_list_size(guard::MAX_HEADER_BYTES)
@@ -152,11 +148,25 @@ impl Servers {
             .add_service(admin.clone())
             .add_service(backup.clone())
             .add_service(health.accept_compressed(Gzip))
-            .add_service(reflected().build_v1()?.accept_compressed(Gzip))
+            .add_service(
+                reflection()
+                    .build_v1()?
+                    .accept_compressed(Gzip)
+                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
+            )
             // Also serve the older `v1alpha` gRPC reflection, because many tools support only that version.
-            .add_service(reflected().build_v1alpha()?.accept_compressed(Gzip));
-        let clients_in = acceptor(client, Port::Client)
-            .incoming(ReplyBudget::new(reply_bytes), &self.client_connections);
+            .add_service(
+                reflection()
+                    .build_v1alpha()?
+                    .accept_compressed(Gzip)
+                    .max_decoding_message_size(MAX_REFLECTION_BYTES),
+            );
+        let requests = |port| RequestMemory::new(options.memory.requests, port, &registry);
+        let clients_in = acceptor(client, Port::Client).incoming(
+            requests("client")?,
+            ReplyBudget::new(reply_bytes),
+            &self.client_connections,
+        );
         let served = clients.serve_with_incoming_shutdown(clients_in, stopping(env));
         run_server(env, "client server", served);
         let peers = server(Port::Peer)
@@ -166,15 +176,24 @@ impl Servers {
             .add_service(InterceptedService::new(admin, reject_non_nodes))
             .add_service(InterceptedService::new(backup, reject_non_nodes))
             .add_service(peers);
-        // Peers get their own reply memory budget, or else nodes that forward reads to each other could deadlock.
-        let peers_in = acceptor(peer, Port::Peer)
-            .incoming(ReplyBudget::for_peers(reply_bytes), &self.peer_connections);
+        // Peers get their own memory budgets, or else nodes that forward calls to each other could deadlock.
+        let peers_in = acceptor(peer, Port::Peer).incoming(
+            requests("peer")?,
+            ReplyBudget::for_peers(reply_bytes),
+            &self.peer_connections,
+        );
         let served = peers.serve_with_incoming_shutdown(peers_in, stopping(env));
         run_server(env, "peer server", served);
         let page = self.http.run(console_kv, acceptor(http, Port::Http));
         env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
     }
+}
+
+fn reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(annulus_proto::DESCRIPTORS)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 fn dial(view: Arc<ClusterView>) -> Dial {

@@ -46,21 +46,30 @@ impl<T, U: Message + Default> Decoder for ServerCodec<T, U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let decoded = if bytes.remaining() <= MAX_READS {
-            U::decode(bytes)
-        } else {
-            let mut counted = Counted { bytes, reads: 0 };
-            let decoded = U::decode(&mut counted);
-            if counted.reads > MAX_READS {
-                let reason = format!(
-                    "has more than {REQUEST_FIELDS} fields and list items; send smaller requests"
-                );
-                return Err(standard_status_of(&Error::bad_request("request", reason)));
-            }
-            decoded
-        };
-        decoded.map(Some).map_err(|error| Status::internal(error.to_string()))
+        decode_request(bytes).map(Some)
     }
+}
+
+/// Decodes a request, unless it has more than [`REQUEST_FIELDS`] fields.
+pub fn decode_request<U: Message + Default>(bytes: impl Buf) -> Result<U, Status> {
+    let decoded = if bytes.remaining() <= MAX_READS {
+        U::decode(bytes)
+    } else {
+        let mut counted = Counted { bytes, reads: 0 };
+        let decoded = U::decode(&mut counted);
+        if counted.reads > MAX_READS {
+            return Err(too_many_fields(REQUEST_FIELDS));
+        }
+        decoded
+    };
+    decoded.map_err(|error| Status::internal(error.to_string()))
+}
+
+/// The error for a request with more than `limit` fields.
+#[must_use]
+pub fn too_many_fields(limit: usize) -> Status {
+    let reason = format!("has more than {limit} fields and list items; send smaller requests");
+    standard_status_of(&Error::bad_request("request", reason))
 }
 
 /// A buffer that ends after [`MAX_READS`] reads.

@@ -7,7 +7,8 @@
 mod admin_request;
 #[doc(hidden)]
 pub mod calls;
-mod codec;
+#[doc(hidden)]
+pub mod codec;
 pub mod convert;
 pub mod metadata;
 

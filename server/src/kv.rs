@@ -56,6 +56,7 @@ use self::trace::TraceParent;
 pub use self::trace::export_traces;
 pub use self::transactions::resolve_transactions;
 pub use crate::forwarder::{CountValues, Forward, Updates};
+use crate::intake::Messages;
 pub use crate::serving::{Serving, ServingCell};
 
 /// The implementation of the `Kv` gRPC service.
@@ -141,7 +142,7 @@ impl Kv for KvService {
         let (budget, unsent) = (budget_of(&request), Unsent::default());
         let (caller, trace) = (caller_of(&request), TraceParent::of(request.metadata()));
         let pipeline =
-            Pipeline::new(self, caller, trace, request.into_inner(), budget, unsent.clone());
+            Pipeline::new(self, caller, trace, Messages::of(&request), budget, unsent.clone());
         let mut response = Response::new(pipeline);
         response.extensions_mut().insert(unsent);
         Ok(response)

@@ -1,6 +1,7 @@
 //! The storage layer of a node: shards on top of Raft groups, and the gRPC services for clients.
 //!
 //! - [`kv`], [`watch`], [`routes`] and [`backup`] are the gRPC services, and [`tables`] persists the routing table.
+//! - [`intake`] reads the requests of these services within a memory budget.
 //! - [`shards`] is the replicated state machine. It owns the shards of all groups on this node.
 //! - [`operation`] defines the operations in the log, and [`outcome`] their results.
 //! - [`stored`] defines the rows in the engine.
@@ -14,6 +15,7 @@
 pub mod backup;
 pub mod deadline;
 pub mod history;
+pub mod intake;
 pub mod intents;
 pub mod kv;
 pub mod lease_table;

@@ -37,7 +37,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use annulus_auth::Caller;
-use annulus_proto::convert::{Header, header_of, standard_status_of};
+use annulus_proto::convert::{Header, error_of, header_of, standard_status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::watch_server::Watch;
 use annulus_runtime::Blocking;
@@ -56,6 +56,7 @@ use self::memory::Memory;
 pub use self::sender::Chunks;
 pub use crate::forwarder::Reserve;
 use crate::forwarder::Updates;
+use crate::intake::Messages;
 use crate::kv::caller_of;
 use crate::serving::{Serving, ServingCell};
 
@@ -163,14 +164,15 @@ impl WatchService {
     async fn forward(
         &self,
         caller: &Caller,
-        mut requests: Streaming<v1::WatchRequest>,
+        mut requests: BoxStream<'static, Result<v1::WatchRequest, Status>>,
     ) -> Result<Updates<v1::WatchReply>, Error> {
-        let first = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await;
-        let Ok(Ok(Some(first))) = first else {
+        let first = tokio::time::timeout(FIRST_REQUEST_TIMEOUT, requests.next()).await;
+        let Ok(Some(first)) = first else {
             let message =
                 format!("must arrive in the first request, within {FIRST_REQUEST_TIMEOUT:?}");
             return Err(Error::bad_request("key", message));
         };
+        let first = first.map_err(|status| unreadable(&status))?;
         let filter = Filter::new(&first.key, first.prefix)?;
         let admitted = self.admit(caller, first.header.as_ref(), filter, FORWARDED_CURSORS)?;
         let (progress, requested) = watch::channel(first.progress);
@@ -190,7 +192,11 @@ impl WatchService {
         })?;
         let end = async move {
             let later_requests = async {
-                while let Ok(Some(request)) = requests.message().await {
+                while let Some(request) = requests.next().await {
+                    let request = match request {
+                        Ok(request) => request,
+                        Err(status) => return unreadable(&status),
+                    };
                     if !request.key.is_empty() && !admitted.filter.is(&request.key, request.prefix)
                     {
                         return Error::bad_request(
@@ -216,6 +222,14 @@ impl WatchService {
     }
 }
 
+/// The error that ends a stream whose next request is refused or cannot be read.
+fn unreadable(status: &Status) -> Error {
+    if status.details().is_empty() {
+        return Error::not_ready(status.message());
+    }
+    error_of(status)
+}
+
 fn no_leader() -> Error {
     Error::not_ready("it cannot reach the leader of a watched shard; try another node")
 }
@@ -235,7 +249,8 @@ impl Watch for WatchService {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = caller_of(&request);
         let status = |error: Error| standard_status_of(&error);
-        let replies = self.forward(&caller, request.into_inner()).await.map_err(status)?;
+        let replies =
+            self.forward(&caller, Messages::of(&request).decoded()).await.map_err(status)?;
         let env = &self.serving.get(&Header::default()).map_err(status)?.env;
         let messages = replies.map_ok(|reply| [reply.encode_to_vec().into()].into());
         Ok(sender::respond(&env.tasks, &self.memory, messages.boxed()))
@@ -248,7 +263,7 @@ impl Watch for WatchService {
         let caller = caller_of(&request);
         let status = |error: Error| standard_status_of(&error);
         let env = &self.serving.get(&Header::default()).map_err(status)?.env;
-        let messages = session::serve(self.clone(), env, caller, request.into_inner());
+        let messages = session::serve(self.clone(), env, caller, Messages::of(&request).decoded());
         Ok(sender::respond(&env.tasks, &self.memory, messages))
     }
 }

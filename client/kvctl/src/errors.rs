@@ -140,7 +140,8 @@ fn kind_name(error: &Error) -> &'static str {
 
 /// Describes the limit that was hit, or else the kind of error.
 fn cause(error: &Error) -> String {
-    error.limit().map_or_else(|| error.kind.to_string(), |limit| limit.to_string())
+    let limit = Limit::describe(&error.kind, error.retry_after_ms);
+    limit.map_or_else(|| error.kind.to_string(), |(_, text)| text)
 }
 
 /// Joins `text` into one line, whatever control characters a node put into it.
@@ -268,7 +269,7 @@ fn document_with(error: &Error, message: String, details: impl Serialize) -> Str
         may_have_applied: error.may_have_applied.as_str(),
         retry_after_ms: error.retry_after_ms,
         op: error.op.map(|op| op.to_string()),
-        limit: error.limit().map(Limit::name),
+        limit: error.limit_name(),
         own,
         details,
     })

@@ -236,8 +236,8 @@ pub struct Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.limit() {
-            Some(limit) => limit.fmt(f),
+        match crate::Limit::describe(&self.kind, self.retry_after_ms) {
+            Some((_, text)) => f.write_str(&text),
             None => self.kind.fmt(f),
         }
     }

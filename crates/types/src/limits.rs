@@ -10,6 +10,8 @@ pub const VALUE_BYTES: usize = 1024 * 1024;
 pub const DECODE_BYTES: usize = 16 * 1024 * 1024;
 /// The number of fields and list items that a client's request may have at all levels together.
 pub const REQUEST_FIELDS: usize = 500_000;
+/// The number of fields and list items that one call may have at its top level. No valid call comes close.
+pub const CALL_FIELDS: usize = 32 * 1024;
 /// The maximum size of the pieces into which a peer message is split (N2).
 pub const PEER_PIECE_BYTES: usize = 64 * 1024;
 /// The maximum size of the operations in one Raft entry. A larger operation gets an entry of its own (W9).
@@ -95,6 +97,8 @@ pub const PIPELINE_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// The HTTP/2 receive window on both sides of a client connection. h2 closes connections that buffer many small frames,
 /// and a larger window raises that threshold.
 pub const CLIENT_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+/// A node's HTTP/2 receive window for one stream of a client.
+pub const CLIENT_STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The maximum size of a session token.
 pub const SESSION_TOKEN_BYTES: usize = 64 * 1024;
 /// The maximum number of shards in a cluster. The shard count must be a power of two.

@@ -3,6 +3,8 @@
 //! Callers match and construct the error types field by field, so these cannot grow. In memory, the limit therefore
 //! travels in `retry_after_ms`: the delay is rounded up until its remainder modulo 20 is the limit's number, and a
 //! multiple of 20 names no limit. The wire has a field of its own, which alone decides the limit of a received error.
+//!
+//! [`Limit`] is released and gets no new variants, so the limits in [`LATER_LIMITS`] have only a name and a text.
 
 use std::fmt;
 
@@ -14,6 +16,14 @@ use crate::limits::{
 use crate::{Error, ErrorKind};
 
 const DELAY_STEP_MS: u32 = 20;
+/// The name of the limit on the memory for requests.
+pub const REQUEST_MEMORY: &str = "request_memory";
+/// Their numbers follow those of [`Limit::ALL`].
+const LATER_LIMITS: &[(&str, &str)] = &[(
+    REQUEST_MEMORY,
+    "requests are at their limit of 1/8 of `memory` for messages above 512 KiB, or 1/8 for smaller ones; keep fewer \
+     calls in flight, finish sending them sooner, or raise `memory`",
+)];
 
 /// A limit that makes a node reject a call as [`ErrorKind::Overloaded`]. It displays with its value and a remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +95,18 @@ impl Limit {
     pub fn of(kind: &ErrorKind, retry_after_ms: u32) -> Option<Self> {
         let index = (retry_after_ms % DELAY_STEP_MS).checked_sub(1)?;
         Self::ALL.get(index as usize).filter(|_| *kind == ErrorKind::Overloaded).map(|it| it.0)
+    }
+
+    /// Returns the name and the description of the limit of an error with these fields, even if it has no variant.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(kind: &ErrorKind, retry_after_ms: u32) -> Option<(&'static str, String)> {
+        if let Some(limit) = Self::of(kind, retry_after_ms) {
+            return Some((limit.name(), limit.to_string()));
+        }
+        let index = ((retry_after_ms % DELAY_STEP_MS) as usize).checked_sub(Self::ALL.len() + 1)?;
+        let (name, text) = LATER_LIMITS.get(index).filter(|_| *kind == ErrorKind::Overloaded)?;
+        Some((name, (*text).to_owned()))
     }
 }
 
@@ -171,7 +193,19 @@ impl Error {
     /// rounded up by less than 20 ms.
     #[must_use]
     pub fn overloaded(limit: impl Into<Option<Limit>>, retry_after_ms: u32) -> Self {
-        let number = limit.into().map_or(0, |limit| limit as u32);
+        Self::overloaded_at_number(limit.into().map_or(0, |limit| limit as u32), retry_after_ms)
+    }
+
+    /// Like [`Self::overloaded`], for the limit with this name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn overloaded_at(name: &str, retry_after_ms: u32) -> Self {
+        let names = Limit::ALL.iter().map(|it| it.1).chain(LATER_LIMITS.iter().map(|it| it.0));
+        let number = names.zip(1..).find(|(known, _)| *known == name).map_or(0, |it| it.1);
+        Self::overloaded_at_number(number, retry_after_ms)
+    }
+
+    fn overloaded_at_number(number: u32, retry_after_ms: u32) -> Self {
         let wanted_ms = retry_after_ms.min(u32::MAX - DELAY_STEP_MS);
         let extra_ms = (number + DELAY_STEP_MS - wanted_ms % DELAY_STEP_MS) % DELAY_STEP_MS;
         Self { retry_after_ms: wanted_ms + extra_ms, ..Self::refused(ErrorKind::Overloaded) }
@@ -203,5 +237,11 @@ mod tests {
         }
         let text = Error::overloaded(Limit::Leases, 0).to_string();
         assert!(text.contains("limit of 8192 leases; revoke"), "{text}");
+        for name in Limit::ALL.iter().map(|it| it.1).chain(LATER_LIMITS.iter().map(|it| it.0)) {
+            let error = Error::overloaded_at(name, 20);
+            assert_eq!(error.limit(), Limit::named(name));
+            let described = Limit::describe(&error.kind, error.retry_after_ms);
+            assert_eq!(described, Some((name, error.to_string())));
+        }
     }
 }

@@ -1,17 +1,20 @@
-//! Authenticates every request, and checks that the caller may use the method.
+//! Authenticates every request, checks that the caller may use the method, and charges its body to request memory.
 //!
 //! The identity comes from the connection's certificate or the `authorization` header. No other header counts. The
 //! guard does not see the message, so the services check its keys with the [`Caller`] in the request's extensions.
 
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use annulus_auth::{Authority, Caller, Connection, MAX_TOKEN_BYTES, Requirement, requirement};
 use annulus_proto::convert::standard_status_of;
+use annulus_server::intake::{Intake, Kind, Messages};
 use annulus_tls::Port;
-use futures_util::future::Either;
-use http_body_util::Limited;
+use futures_util::future::BoxFuture;
+use futures_util::stream::poll_fn;
+use http_body_util::{Limited, StreamBody};
+use hyper::body::Frame;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Request, Response};
 use tonic::Status;
@@ -30,6 +33,8 @@ const MAX_PUBLIC_REQUEST_BYTES: usize = 4 * 1024;
 /// that says so.
 pub(super) const MAX_HEADER_BYTES: u32 = 2 * MAX_TOKEN_BYTES as u32;
 const PEER_SERVICE: &str = "/annulus.v1.Peer/";
+const WATCH_SERVICE: &str = "/annulus.v1.Watch/";
+const REFLECTION: &str = "/grpc.reflection.";
 
 /// Identifies the sender of a request.
 pub(super) fn authenticate<B>(
@@ -50,9 +55,10 @@ pub(super) struct Guard<S> {
 }
 
 impl<S> Guard<S> {
-    fn admit<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+    fn admit<B>(&self, request: &mut Request<B>) -> Result<Arc<Intake>, Status> {
         let info = request.extensions_mut().remove::<ConnectionInfo>();
-        let ConnectionInfo { connection, replies } = info.expect("tonic adds the connection info");
+        let ConnectionInfo { connection, intake, replies } =
+            info.expect("tonic adds the connection info");
         if self.port == Port::Client {
             self.plain_text.record(&connection, request);
         }
@@ -73,26 +79,75 @@ impl<S> Guard<S> {
         request.headers_mut().remove(AUTHORIZATION);
         request.extensions_mut().insert(caller);
         request.extensions_mut().insert(replies);
-        Ok(())
+        Ok(intake)
     }
 }
 
-impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Guard<S> {
+/// Replaces the body with one that is bounded. The returned messages stay charged until they are dropped (N7).
+fn bound_body(request: &mut Request<Body>, intake: &Arc<Intake>) -> Option<Messages> {
+    let path = request.uri().path();
+    let kind = match (requirement(path), path) {
+        (None | Some(Requirement::Public), _) => {
+            let body = Limited::new(std::mem::take(request.body_mut()), MAX_PUBLIC_REQUEST_BYTES);
+            *request.body_mut() = Body::new(body);
+            return None;
+        }
+        (_, "/annulus.v1.Kv/Pipeline") => Kind::Pipeline,
+        _ if path.starts_with(WATCH_SERVICE) || path.starts_with(REFLECTION) => Kind::Stream,
+        _ => Kind::Unary,
+    };
+    let is_decoded_by_tonic = kind == Kind::Unary || path.starts_with(REFLECTION);
+    let is_gzip = request.headers().get("grpc-encoding").is_some_and(|name| name == "gzip");
+    let messages = Messages::new(intake, std::mem::take(request.body_mut()), kind, is_gzip);
+    let shared = messages.clone();
+    if is_decoded_by_tonic {
+        let frames = poll_fn(move |cx| shared.poll_frame(cx).map_ok(Frame::data));
+        *request.body_mut() = Body::new(StreamBody::new(frames));
+    } else {
+        request.extensions_mut().insert(shared);
+    }
+    Some(messages)
+}
+
+impl<S> Service<Request<Body>> for Guard<S>
+where
+    S: Service<
+            Request<Body>,
+            Response = Response<Body>,
+            Error: Send + 'static,
+            Future: Send + 'static,
+        >,
+{
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = BoxFuture<'static, Result<Response<Body>, S::Error>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.services.poll_ready(cx)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if requirement(request.uri().path()) == Some(Requirement::Public) {
-            request = request.map(|body| Body::new(Limited::new(body, MAX_PUBLIC_REQUEST_BYTES)));
-        }
-        match self.admit(&mut request) {
-            Ok(()) => Either::Left(self.services.call(request)),
-            Err(status) => Either::Right(ready(Ok(status.into_http()))),
-        }
+        let intake = match self.admit(&mut request) {
+            Ok(intake) => intake,
+            Err(status) => return Box::pin(ready(Ok(status.into_http()))),
+        };
+        // Raft links and snapshots have bounds of their own, and so do the steps of a transaction, at its coordinator.
+        // Coordinators that refused each other's steps would never finish.
+        let path = request.uri().path();
+        let messages = if path.starts_with(PEER_SERVICE) {
+            if self.port == Port::Peer {
+                intake.exempt();
+            }
+            None
+        } else if self.port == Port::Peer && path == "/annulus.v1.Kv/TxnStep" {
+            None
+        } else {
+            bound_body(&mut request, &intake)
+        };
+        let response = self.services.call(request);
+        Box::pin(async move {
+            let _charged = messages;
+            response.await
+        })
     }
 }

@@ -5,11 +5,12 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use annulus_auth::Connection;
 use annulus_runtime::{Listener, Stream};
+use annulus_server::intake::{Intake, RequestMemory};
 use annulus_server::kv::ReplyBudget;
 use annulus_tls::{NodeTls, Port};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -55,21 +56,23 @@ impl Acceptor {
         }
     }
 
-    /// Returns the connections as a stream. They share the memory budget `replies`, and count in `open`.
+    /// Returns the connections as a stream. They share the memory budgets, and count in `open`.
     pub(super) fn incoming(
         self,
+        requests: Arc<RequestMemory>,
         replies: ReplyBudget,
         open: &Connections,
     ) -> impl futures_util::Stream<Item = Result<Incoming, std::io::Error>> + use<> {
         let open = open.clone();
         futures_util::stream::unfold(
-            (self, replies, open),
-            |(mut acceptor, replies, open)| async move {
+            (self, requests, replies, open),
+            |(mut acceptor, requests, replies, open)| async move {
                 let Accepted { stream, connection, permit } = acceptor.next().await;
                 let connection = Arc::new(connection);
-                let info = ConnectionInfo { connection, replies: replies.for_connection() };
+                let intake = Intake::new(&requests);
+                let info = ConnectionInfo { connection, intake, replies: replies.for_connection() };
                 let incoming = Incoming { stream, info, _permit: permit, _counted: open.add() };
-                Some((Ok(incoming), (acceptor, replies, open)))
+                Some((Ok(incoming), (acceptor, requests, replies, open)))
             },
         )
     }
@@ -130,6 +133,7 @@ impl Sockets {
 #[derive(Clone)]
 pub(super) struct ConnectionInfo {
     pub(super) connection: Arc<Connection>,
+    pub(super) intake: Arc<Intake>,
     pub(super) replies: ReplyBudget,
 }
 
@@ -155,7 +159,11 @@ impl AsyncRead for Incoming {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        ready!(self.info.intake.poll_readable(cx))?;
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        self.info.intake.count(buf.filled().len() - before);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -165,6 +173,7 @@ impl AsyncWrite for Incoming {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<std::io::Result<usize>> {
+        self.info.intake.check_open()?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 

@@ -38,11 +38,13 @@ fn applied_of(wire: i32) -> MayHaveApplied {
 
 impl From<&Error> for v1::ErrorDetail {
     fn from(error: &Error) -> Self {
+        let (limit, limit_message) =
+            Limit::describe(&error.kind, error.retry_after_ms).unwrap_or_default();
         Self {
             may_have_applied: v1::MayHaveApplied::from(error.may_have_applied).into(),
             retry_after_ms: error.retry_after_ms,
-            limit: error.limit().map(Limit::name).unwrap_or_default().to_owned(),
-            limit_message: error.limit().map(|limit| limit.to_string()).unwrap_or_default(),
+            limit: limit.to_owned(),
+            limit_message,
             kind: Some(Kind::from(&error.kind)),
         }
     }
@@ -56,7 +58,7 @@ impl From<v1::ErrorDetail> for Error {
         let may_have_applied = applied_of(wire.may_have_applied);
         match ErrorKind::from(kind) {
             ErrorKind::Overloaded => {
-                let error = Self::overloaded(Limit::named(&wire.limit), wire.retry_after_ms);
+                let error = Self::overloaded_at(&wire.limit, wire.retry_after_ms);
                 Self { may_have_applied, ..error }
             }
             kind => Self { kind, may_have_applied, retry_after_ms: wire.retry_after_ms },

@@ -131,6 +131,19 @@ impl RequestMetrics {
         }
     }
 
+    /// Counts `count` requests that were rejected at once as `Overloaded`.
+    pub(super) fn shed(&self, timer: &Timer, count: u64) {
+        let (series, [operation, mode]) = (self.series(timer), timer.labels());
+        series.requests.inc_by(count);
+        let durations = series.durations.local();
+        (0..count).for_each(|_| durations.observe(0.0));
+        let counter =
+            || self.errors.with_label_values(&[operation, mode, ErrorKind::Overloaded.name()]);
+        series.overloaded.get_or_init(counter).inc_by(count);
+        series.errors.fetch_add(count, Ordering::Relaxed);
+        series.faults.fetch_add(count, Ordering::Relaxed);
+    }
+
     /// Sums the series of either the writes or the reads.
     pub(super) fn totals(&self, of_writes: bool) -> v1::RequestTotals {
         let bucket =

@@ -106,6 +106,13 @@ impl Observer {
         parent.record(timer, error, took);
     }
 
+    /// Counts requests that a full pipeline has rejected. They are not traced.
+    pub(super) fn shed(&self, timer: &Timer, count: u64) {
+        if self.options.has_metrics {
+            self.metrics.shed(timer, count);
+        }
+    }
+
     /// Decides whether a request counts for the hot keys.
     #[inline]
     pub(super) fn sample(&self, request: &impl KvRequest, now: Instant) -> Option<Sample> {

@@ -2,7 +2,7 @@
 //!
 //! Polling the reply stream does all the work. Each poll admits the calls that have arrived, proposes their writes in
 //! one batch per group, starts their reads, and returns the answers that are ready. Only a call that waits for a
-//! disk, a lock or another shard gets a task. A client that does not read its answers is not read from.
+//! disk, a lock or another shard gets a task. A client that does not read its answers gets no calls started.
 //!
 //! # Invariants
 //!
@@ -10,13 +10,16 @@
 //! - Writes with the same routing key in one message reach their group in order. If the node rejects one, it also
 //!   rejects the later ones.
 //! - Unsent answers hold at most [`MAX_UNSENT_BYTES`] plus the output of one read job.
+//! - A call counts against the node's request memory until its answer is sent (N7).
 //! - At most one unsent answer has a routing table. A client that misses it fetches the table itself.
 //! - While calls are outstanding, the node sends a message at least every [`PIPELINE_KEEPALIVE_INTERVAL`].
 //! - After an oversized or malformed message, the node answers the earlier calls and ends the stream with that error.
 
+mod message;
 mod outbox;
 mod reads;
 mod remote;
+mod shed;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -26,23 +29,23 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest as _;
-use annulus_proto::convert::standard_status_of;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposal};
 use annulus_types::limits::{
     PIPELINE_BYTES, PIPELINE_CALLS, PIPELINE_KEEPALIVE_INTERVAL, PIPELINE_MESSAGE_BYTES,
-    PIPELINE_MESSAGE_CALLS,
 };
 use annulus_types::{Error, ErrorKind, Limit, Token};
+use bytes::Bytes;
 use futures_util::Stream;
 use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
 use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
+use self::shed::Shed;
 use super::KvService;
 use super::admit::{self, Admitted, Context, Write};
 use super::budget::{RETRY_AFTER_MS, ReplyBudget, Reservation, Unsent};
@@ -50,6 +53,7 @@ use super::explain;
 use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
+use crate::intake::{Messages, RequestMemory, Sizes};
 use crate::serving::Serving;
 
 /// The stream takes no new requests while its unsent replies exceed this size.
@@ -58,6 +62,10 @@ const MAX_UNSENT_BYTES: usize = 4 * 1024 * 1024;
 const MAX_MESSAGES_PER_POLL: usize = 4;
 /// The approximate size of a call's reply without its values.
 const ANSWER_OVERHEAD_BYTES: usize = 64;
+/// The approximate memory of an open call or an unsent answer, without keys and values.
+const CALL_OVERHEAD_BYTES: usize = 512;
+/// A message that was admitted may start this many calls, even if request memory has filled up since.
+const MIN_CALLS_PER_MESSAGE: usize = 128;
 
 /// A call that has not been answered yet.
 #[derive(Clone, Copy)]
@@ -65,6 +73,9 @@ struct OpenCall {
     id: u64,
     /// The encoded size of the request.
     bytes: usize,
+    /// Its request memory, and the size of its message, which selects the pool.
+    charge: usize,
+    message_bytes: usize,
     timer: Timer,
 }
 
@@ -76,8 +87,10 @@ struct WriteBatch {
     blocked: BTreeSet<Token>,
     /// The writes that wait for a lease check, by key hash.
     held: BTreeMap<Token, Vec<HeldWrite<OpenCall>>>,
-    /// Set once the stream has too many open calls. It answers the rest of the message, at little cost per call.
-    overflow: Option<Answer>,
+    /// How many more calls may start.
+    room: usize,
+    /// Whether the stream's own limit ended the room, rather than the node's request memory.
+    is_stream_full: bool,
 }
 
 impl WriteBatch {
@@ -96,7 +109,8 @@ pub struct Pipeline {
     /// The identity that opened the stream. Its rights are checked again for each call.
     sender: Caller,
     trace: TraceParent,
-    requests: Option<Streaming<v1::PipelineRequest>>,
+    requests: Messages,
+    has_ended: bool,
     /// Why the request stream failed.
     failure: Option<Status>,
     outbox: Arc<WriteOutbox>,
@@ -105,6 +119,8 @@ pub struct Pipeline {
     remote: RemoteJobs<OpenCall>,
     open_calls: usize,
     open_bytes: usize,
+    charged: Sizes,
+    shed: Shed,
     /// The unsent replies. The last reply of a read job carries the memory reservation for all of the job's values.
     answers: VecDeque<(v1::PipelineAnswer, Option<Reservation>)>,
     answers_bytes: usize,
@@ -121,7 +137,7 @@ impl Pipeline {
         service: &KvService,
         sender: Caller,
         trace: TraceParent,
-        requests: Streaming<v1::PipelineRequest>,
+        requests: Messages,
         budget: ReplyBudget,
         unsent: Unsent,
     ) -> Self {
@@ -129,7 +145,8 @@ impl Pipeline {
             service: service.clone(),
             sender,
             trace,
-            requests: Some(requests),
+            requests,
+            has_ended: false,
             failure: None,
             outbox: Arc::default(),
             writes: Slab::new(),
@@ -137,6 +154,8 @@ impl Pipeline {
             remote: RemoteJobs::new(),
             open_calls: 0,
             open_bytes: 0,
+            charged: Sizes::default(),
+            shed: Shed::default(),
             answers: VecDeque::new(),
             answers_bytes: 0,
             answers_to_table: 0,
@@ -147,21 +166,20 @@ impl Pipeline {
         }
     }
 
-    fn start_message(&mut self, message: v1::PipelineRequest) {
-        let calls: usize = message.sections.iter().map(|section| section.calls.len()).sum();
-        if calls > PIPELINE_MESSAGE_CALLS {
-            let reason = format!(
-                "a message has {calls}, above the limit of {PIPELINE_MESSAGE_CALLS}; send smaller messages"
-            );
-            let failure = standard_status_of(&Error::bad_request("calls", reason));
-            (self.requests, self.failure) = (None, Some(failure));
-            return;
-        }
-        let mut batch = WriteBatch::default();
-        for section in message.sections {
-            self.start_section(section, &mut batch);
-        }
+    fn start_message(&mut self, message: &Bytes) -> Result<(), Status> {
+        message::check_size(message)?;
+        let room = (self.requests.spare_bytes() / CALL_OVERHEAD_BYTES).max(MIN_CALLS_PER_MESSAGE);
+        let (mut batch, mut sections) = (WriteBatch { room, ..Default::default() }, &message[..]);
+        let mut start = || {
+            while let Some(section) = message::next_section(&mut sections)? {
+                self.start_section(message, section, &mut batch)?;
+            }
+            Ok(())
+        };
+        // The calls before a malformed one have been started, and must complete.
+        let started = start();
         self.submit(batch);
+        started
     }
 
     fn submit(&mut self, batch: WriteBatch) {
@@ -192,31 +210,58 @@ impl Pipeline {
         self.submit(batch);
     }
 
-    /// Starts calls that share a header.
-    fn start_section(&mut self, section: v1::PipelineSection, batch: &mut WriteBatch) {
-        let (now, header) = (Instant::now(), section.header.as_ref());
+    /// Starts calls that share a header, and sheds those for which there is no room.
+    fn start_section(
+        &mut self,
+        message: &Bytes,
+        mut section: &[u8],
+        batch: &mut WriteBatch,
+    ) -> Result<(), Status> {
+        let (header, mut failure) = (message::header_of(section)?, None);
+        if batch.room > 0 {
+            let mut next = || {
+                let call = message::next_call(&mut section)?;
+                call.map(|call| message::decode(message, call)).transpose()
+            };
+            let calls =
+                std::iter::from_fn(|| next().map_err(|status| failure = Some(status)).ok()?);
+            self.start_calls(message.len(), header.as_ref(), calls, batch);
+        }
+        failure.map_or_else(|| self.shed(message, header.as_ref(), section, batch), Err)
+    }
+
+    /// Starts `calls` until there is no more room.
+    fn start_calls(
+        &mut self,
+        message_bytes: usize,
+        header: Option<&v1::RequestHeader>,
+        mut calls: impl Iterator<Item = (v1::PipelineCall, usize)>,
+        batch: &mut WriteBatch,
+    ) {
+        let now = Instant::now();
         let mut shared = Context::new(header, &self.sender, now).and_then(|context| {
             Ok((Arc::clone(self.service.serving.get(&context.header)?), context))
         });
         let (mut reads, mut read_deadline) = ((Vec::new(), Vec::new()), now);
-        for v1::PipelineCall { id, limit_ms, op, call } in section.calls {
+        while batch.room > 0
+            && self.open_calls < PIPELINE_CALLS
+            && let Some((v1::PipelineCall { id, limit_ms, op, call }, list_bytes)) = calls.next()
+        {
+            batch.room = batch.room.saturating_sub(1 + list_bytes / CALL_OVERHEAD_BYTES);
             let Some(mut call) = call else {
                 self.push_answer(id, refusal(&Error::refused(ErrorKind::Unimplemented)), None);
                 continue;
             };
-            if batch.overflow.is_some() || self.open_calls >= PIPELINE_CALLS {
-                self.shed(id, &self.service.observer.start(call.spec(), header, now), batch);
-                continue;
-            }
             if let Ok((serving, _)) = &shared {
                 serving.place_lease(&mut call);
             }
             let (spec, bytes) = (call.spec(), call.encoded_len());
-            let open =
-                OpenCall { id, bytes, timer: self.service.observer.start(spec, header, now) };
+            let timer = self.service.observer.start(spec, header, now);
+            let open = OpenCall { id, bytes, charge: bytes + list_bytes, message_bytes, timer };
             let is_full = self.open_bytes + bytes > PIPELINE_BYTES;
             self.open_calls += 1;
             self.open_bytes += bytes;
+            *self.charged.pool_for(message_bytes) += open.charge;
             // Use the call's own operation id for a write, and the one in the shared header for a read.
             let token = spec.effect.uses_log().then(|| call.token());
             let op = if token.is_some() { op } else { header.and_then(|header| header.op) };
@@ -267,6 +312,10 @@ impl Pipeline {
                 self.finish([(open, Err(error))]);
             }
         }
+        if self.open_calls == PIPELINE_CALLS {
+            // Shed the rest of the message even if calls finish meanwhile, so that none overtakes a shed one.
+            (batch.room, batch.is_stream_full) = (0, true);
+        }
         if let Ok((serving, mut context)) = shared
             && !reads.0.is_empty()
         {
@@ -277,11 +326,34 @@ impl Pipeline {
         }
     }
 
-    /// Rejects a call without looking at its keys, because the stream is full.
-    fn shed(&mut self, id: u64, timer: &Timer, batch: &mut WriteBatch) {
-        let error = Error::overloaded(Limit::Pipeline, RETRY_AFTER_MS);
-        self.service.observer.finish(timer, Some(&error), &self.trace, timer.started);
-        self.push_answer(id, batch.overflow.get_or_insert_with(|| refusal(&error)).clone(), None);
+    /// Rejects the rest of a section. Only one call of each kind is decoded, to find its metrics.
+    fn shed(
+        &mut self,
+        message: &Bytes,
+        header: Option<&v1::RequestHeader>,
+        mut section: &[u8],
+        batch: &WriteBatch,
+    ) -> Result<(), Status> {
+        let (mut ids, mut kinds) = (Vec::new(), BTreeMap::new());
+        while let Some(call) = message::next_call(&mut section)? {
+            let (id, tag) = message::peek(call)?;
+            ids.push(id);
+            kinds.entry(tag).or_insert((call, 0)).1 += 1;
+        }
+        for (call, count) in kinds.into_values() {
+            if let Some(call) = message::decode(message, call)?.0.call {
+                self.service.observer.shed(&Timer::new(call.spec(), header, Instant::now()), count);
+            }
+        }
+        if !ids.is_empty() {
+            let error = if batch.is_stream_full {
+                Error::overloaded(Limit::Pipeline, RETRY_AFTER_MS)
+            } else {
+                RequestMemory::exhausted()
+            };
+            self.shed.add(&error, ids);
+        }
+        Ok(())
     }
 
     fn add_write(
@@ -310,6 +382,7 @@ impl Pipeline {
         for (call, mut result) in results {
             self.open_calls -= 1;
             self.open_bytes -= call.bytes;
+            *self.charged.pool_for(call.message_bytes) -= call.charge;
             self.service.observer.finish(&call.timer, result.as_ref().err(), &self.trace, now);
             if call.timer.explains
                 && let (Ok(answer), Some(serving)) = (&mut result, self.service.serving.peek())
@@ -345,7 +418,7 @@ impl Pipeline {
     }
 
     fn next_reply(&mut self) -> Option<v1::PipelineReply> {
-        if self.answers.is_empty() {
+        if self.answers.is_empty() && self.shed.len() == 0 {
             return None;
         }
         let (mut answers, mut bytes) = (Vec::with_capacity(self.answers.len()), 0);
@@ -360,21 +433,43 @@ impl Pipeline {
         }
         self.answers_bytes -= bytes;
         self.answers_to_table = self.answers_to_table.saturating_sub(answers.len());
+        self.shed.answer(&mut answers);
         Some(v1::PipelineReply { answers })
+    }
+
+    /// Charges the open calls and unsent answers to the node's request memory.
+    fn charge(&mut self) {
+        if self.answers.is_empty() {
+            self.answers.shrink_to(MIN_CALLS_PER_MESSAGE);
+        }
+        if self.writes.is_empty() && self.writes.capacity() > 8 * MIN_CALLS_PER_MESSAGE {
+            self.writes = Slab::new();
+        }
+        let calls = (self.open_calls + self.answers.len()) * CALL_OVERHEAD_BYTES;
+        self.requests.hold(self.charged.with_small(calls + self.shed.len() * size_of::<u64>()));
     }
 
     fn poll_requests(&mut self, cx: &mut task::Context<'_>) {
         for _ in 0..MAX_MESSAGES_PER_POLL {
-            if self.answers_bytes >= MAX_UNSENT_BYTES {
+            if self.has_ended
+                || self.answers_bytes >= MAX_UNSENT_BYTES
+                || self.shed.len() >= PIPELINE_CALLS
+            {
                 return;
             }
-            let Some(requests) = &mut self.requests else { return };
-            match Pin::new(requests).poll_next(cx) {
-                Poll::Ready(Some(Ok(message))) => self.start_message(message),
-                Poll::Ready(end) => {
-                    (self.requests, self.failure) = (None, end.and_then(Result::err))
+            let next = self.requests.poll_message(cx);
+            let refused = self.requests.take_refused();
+            if !refused.is_empty() {
+                self.shed.add(&RequestMemory::exhausted(), refused);
+            }
+            let Poll::Ready(next) = next else { return };
+            match next.map(|message| self.start_message(&message?)) {
+                Some(Ok(())) => self.charge(),
+                Some(Err(status)) => {
+                    self.requests.abort(status.clone());
+                    (self.has_ended, self.failure) = (true, Some(status));
                 }
-                Poll::Pending => return,
+                None => self.has_ended = true,
             }
         }
         // More messages may be waiting.
@@ -431,6 +526,7 @@ impl Stream for Pipeline {
         this.poll_requests(cx);
         this.poll_answers(cx);
         let mut reply = this.next_reply();
+        this.charge();
         if reply.is_none() && this.open_calls > 0 && this.poll_keepalive(cx).is_ready() {
             reply = Some(v1::PipelineReply::default());
         }
@@ -439,7 +535,7 @@ impl Stream for Pipeline {
                 this.last_sent = Instant::now();
                 Poll::Ready(Some(Ok(reply)))
             }
-            None if this.requests.is_none() && this.open_calls == 0 => {
+            None if this.has_ended && this.open_calls == 0 => {
                 Poll::Ready(this.failure.take().map(Err))
             }
             None => Poll::Pending,

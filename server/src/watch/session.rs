@@ -21,13 +21,13 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::Interval;
-use tonic::Streaming;
+use tonic::Status;
 
 use super::cursor::Filter;
 use super::mailbox::{Copies, Mailbox, Queued};
 use super::outlet::{Control, Outlet};
 use super::sender::Pieces;
-use super::{WatchService, part};
+use super::{WatchService, part, unreadable};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A message takes no further updates at this size. An update has at most three values of 1 MiB and 384 KiB besides.
@@ -39,7 +39,7 @@ struct Session {
     service: WatchService,
     tasks: Tasks,
     caller: Caller,
-    requests: Fuse<Streaming<v1::WatchShardsRequest>>,
+    requests: Fuse<BoxStream<'static, Result<v1::WatchShardsRequest, Status>>>,
     parts: BTreeMap<u64, Handle>,
     mailbox: Arc<Mailbox>,
     updates: mpsc::Receiver<Queued>,
@@ -66,7 +66,7 @@ pub(super) fn serve(
     service: WatchService,
     env: &Env,
     caller: Caller,
-    requests: Streaming<v1::WatchShardsRequest>,
+    requests: BoxStream<'static, Result<v1::WatchShardsRequest, Status>>,
 ) -> BoxStream<'static, Result<Pieces, Error>> {
     let id = service.next_session.fetch_add(1, Relaxed);
     let (mailbox, updates) = Mailbox::new(id, Arc::clone(&service.memory), service.events.clone());
@@ -99,8 +99,7 @@ impl Session {
                 }
                 Some(request) = self.requests.next() => {
                     self.has_sent_table = false;
-                    let unreadable = |status: tonic::Status| Error::not_ready(status.message());
-                    let request = request.map_err(unreadable)?;
+                    let request = request.map_err(|status| unreadable(&status))?;
                     self.mailbox.shares_updates.fetch_or(request.share_updates, Relaxed);
                     let refusals = self.execute(request.commands)?;
                     if !refusals.is_empty() {
