@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_engine::{Batch, key};
 use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
 use annulus_raft::{Group, GroupSpec, Host, HostError, Machine};
 use annulus_runtime::OnEnd;
@@ -105,6 +106,19 @@ impl Replicas {
             return;
         }
         self.machines.forget(group);
+    }
+
+    /// Like [`Self::forget`], after a replica was destroyed. If it never opened, as with a corrupt log, the host did
+    /// not know its state machine. Its shards are then still listed, and keep their data from being swept.
+    pub(crate) fn forget_destroyed(&self, host: &Host, group: GroupId) {
+        let records = || in_place(|| self.store.engine.rows(key::records_range(group), 1));
+        if let Some((_, machine)) = self.machines.all().into_iter().find(|(id, _)| *id == group)
+            && records().is_ok_and(|rows| rows.is_empty())
+            && host.group(group).is_none()
+        {
+            machine.destroy(&mut Batch::default());
+        }
+        self.forget(host, group);
     }
 
     /// Opens each child as soon as a split has created it.
