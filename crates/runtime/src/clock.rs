@@ -6,7 +6,7 @@
 //!
 //! Readings from different process runs are never compared. A simulated clock follows tokio's paused time, so that
 //! timers and readings agree. Each simulated node can run fast or slow, and can be suspended, which moves boot time
-//! ahead of monotonic time.
+//! ahead of monotonic time. Its wall clock can jump.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,7 @@ enum Kind {
 #[derive(Debug)]
 struct SimulatedClock {
     start: Instant,
-    wall_start_ms: u64,
+    wall_start_ms: AtomicU64,
     /// The clock rate in thousandths of the simulation's rate.
     rate_per_mille: u64,
     slept_us: AtomicU64,
@@ -70,7 +70,7 @@ impl Clock {
     pub fn simulated(rate_per_mille: u64, wall_start_ms: u64) -> Self {
         Self(Kind::Simulated(Arc::new(SimulatedClock {
             start: Instant::now(),
-            wall_start_ms,
+            wall_start_ms: AtomicU64::new(wall_start_ms),
             rate_per_mille,
             slept_us: AtomicU64::new(0),
         })))
@@ -99,7 +99,7 @@ impl Clock {
         match &self.0 {
             Kind::Real { .. } => kernel_us(os::WALL) / 1000,
             Kind::Simulated(clock) => {
-                clock.wall_start_ms
+                clock.wall_start_ms.load(Ordering::Relaxed)
                     + (clock.awake_us() + clock.slept_us.load(Ordering::Relaxed)) / 1000
             }
         }
@@ -135,6 +135,13 @@ impl Clock {
         if let Kind::Simulated(clock) = &self.0 {
             let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
             clock.slept_us.fetch_add(micros, Ordering::Relaxed);
+        }
+    }
+
+    /// Makes the wall clock jump, as if this clock had been created at `wall_start_ms`. Has no effect on real clocks.
+    pub fn simulate_wall_jump(&self, wall_start_ms: u64) {
+        if let Kind::Simulated(clock) = &self.0 {
+            clock.wall_start_ms.store(wall_start_ms, Ordering::Relaxed);
         }
     }
 }
@@ -190,6 +197,8 @@ mod tests {
         slow.simulate_suspend(Duration::from_secs(10));
         assert_eq!((slow.monotonic_us(), slow.boot().0), (3_000_000, 13_000_000));
         assert_eq!(exact.wall_ms(), 4_005);
+        exact.simulate_wall_jump(0);
+        assert_eq!((exact.wall_ms(), exact.boot().0), (4_000, 4_000_000));
     }
 
     #[tokio::test(start_paused = true)]

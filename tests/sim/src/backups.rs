@@ -19,7 +19,7 @@ use crate::clients::{OP_TIMEOUT, find_cluster};
 use crate::invariants::Violation;
 use crate::invariants::backups::{self, CopiedShard, sequence_key};
 use crate::plan::Span;
-use crate::requests::{OpResult, classify_error};
+use crate::requests::classify_error;
 use crate::world::World;
 
 const PAUSE_MS: Span = Span { min: 1_500, max: 5_000 };
@@ -42,8 +42,8 @@ pub(crate) async fn run(world: &World, random: Random, stop: &AtomicBool) {
         if let Err(error) = Box::pin(take(world, &library)).await {
             world.trace.line("backup", format_args!("failed: {}", error.kind.name()));
             world.seen.lock().counts.backups.failed += 1;
-            if let OpResult::Bug(detail) = classify_error(&error) {
-                world.violation(Violation::new("R3 stored data is readable", detail));
+            if let Some(violation) = classify_error(&error).violation(world) {
+                world.violation(violation);
             }
         }
     }

@@ -25,7 +25,10 @@ use crate::routes::client_addr;
 use crate::world::World;
 
 mod counter;
+mod transaction;
 mod ttl_key;
+
+pub(crate) use transaction::TXN_KEYS;
 
 pub(crate) const OP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Time allowed for connecting to the cluster, even during faults.
@@ -105,9 +108,10 @@ impl Client {
 
     async fn work(mut self, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
-            match self.random.below(12) {
+            match self.random.below(14) {
                 0 => self.increment().await,
                 1 => self.poll_ttl_key().await,
+                2 => Box::pin(self.transact()).await,
                 _ => self.register_op().await,
             }
             let think_ms = self.world.plan.think_ms.draw(&self.random);
@@ -187,7 +191,9 @@ impl Client {
         match result {
             None | Some(OpResult::Answered(_)) => counts.answered += 1,
             Some(OpResult::Failed) => counts.failed += 1,
-            Some(OpResult::Unknown | OpResult::Bug(_)) => counts.unknown += 1,
+            Some(OpResult::Unknown | OpResult::Internal(_) | OpResult::Malformed) => {
+                counts.unknown += 1
+            }
         }
     }
 
@@ -216,7 +222,7 @@ impl Client {
 fn outcome_of(call: Call, result: &OpResult) -> Outcome {
     match (call, result) {
         (_, OpResult::Failed) => Outcome::Failed,
-        (_, OpResult::Unknown | OpResult::Bug(_)) => Outcome::Unknown,
+        (_, OpResult::Unknown | OpResult::Internal(_) | OpResult::Malformed) => Outcome::Unknown,
         (_, OpResult::Answered(Answer::Read { value, .. })) => {
             Outcome::Ok(Value::Read(value.map(|(number, _)| number)))
         }
@@ -239,6 +245,9 @@ fn check_reply(
     call: Call,
     result: &OpResult,
 ) -> Option<Violation> {
+    if let Some(violation) = result.violation(world) {
+        return Some(violation);
+    }
     let mut guard = world.seen.lock();
     let seen = &mut *guard;
     let left = match call {
@@ -247,13 +256,12 @@ fn check_reply(
     };
     match result {
         OpResult::Failed | OpResult::Answered(Answer::VersionMismatch) => None,
-        OpResult::Unknown => {
+        OpResult::Unknown | OpResult::Internal(_) | OpResult::Malformed => {
             if call != Call::Read {
                 seen.ledger.unknown(key, left);
             }
             None
         }
-        OpResult::Bug(detail) => Some(Violation::new("R3 stored data is readable", detail.clone())),
         OpResult::Answered(Answer::Read { revision, .. }) => {
             seen.revisions.answered(shard, min_revision, *revision, false)
         }

@@ -3,6 +3,11 @@
 //! A process kill loses the last few batches, and a power failure may lose more. Only a suffix is ever lost, and never
 //! a batch applied before the last [`Engine::make_durable`]. The default engine behaves the same way, as
 //! `annulus-harness power` verifies.
+//!
+//! A bad block makes the reads in its hole fail. Once a read, the scrubber or a compaction has found it, the next start
+//! mends it: every key in the hole returns to its previous value, or disappears if it had none (E7).
+
+mod holes;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +15,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use annulus_engine::{
-    Batch, Change, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, Rows, View, key,
+    Batch, Change, Damage, Engine, EngineError, EngineStats, MemoryEngine, Reader, Row, Rows, View,
+    key,
 };
 use annulus_harness::workloads::{append, lease};
 use annulus_runtime::Random;
@@ -18,6 +24,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::holes::{Checked, Holes};
 use crate::Bug;
 
 /// Maximum number of batches lost in a process kill. Models the engine's write buffer.
@@ -28,6 +35,11 @@ struct State {
     /// Incremented whenever a process exits, which invalidates its engine handle.
     process: u64,
     durable: BTreeMap<Bytes, Bytes>,
+    /// The value that each durable row had before it was last overwritten or deleted, as in an older table.
+    older: BTreeMap<Bytes, Bytes>,
+    holes: Holes,
+    /// Whether a compaction has met a hole, which fails all writes of the current process.
+    has_failed: bool,
     /// Batches applied since the last sync, in order.
     since: Vec<Batch>,
     /// While set, syncs fail and notify this.
@@ -37,10 +49,21 @@ struct State {
 impl State {
     fn settle(&mut self) {
         for change in self.since.drain(..).flat_map(|batch| batch.changes) {
-            match change {
-                Change::Put(key, value) => drop(self.durable.insert(key, value)),
-                Change::Delete(key) => drop(self.durable.remove(&key)),
-            }
+            let replaced = match change {
+                Change::Put(key, value) => {
+                    self.durable.insert(key.clone(), value).map(|it| (key, it))
+                }
+                Change::Delete(key) => self.durable.remove_entry(&key),
+            };
+            self.older.extend(replaced);
+        }
+    }
+
+    fn mend(&mut self) {
+        for hole in self.holes.mend() {
+            self.settle();
+            self.durable.retain(|key, _| !hole.contains(key));
+            self.durable.extend(self.older.extract_if(hole, |_, _| true));
         }
     }
 }
@@ -60,6 +83,29 @@ impl EngineDisk {
     /// Fails all further syncs of the current process. The result is notified when one has failed.
     pub(crate) fn fail_syncs(&self) -> Arc<Notify> {
         Arc::clone(self.state.lock().failing_syncs.insert(Arc::default()))
+    }
+
+    pub(crate) fn holes(&self) -> Holes {
+        self.state.lock().holes.clone()
+    }
+
+    /// Flushes the engine, and corrupts a block of rows within `range`. Returns its hole, unless there are no rows.
+    pub(crate) fn add_hole(&self, range: Range<Bytes>) -> Option<Range<Bytes>> {
+        let mut state = self.state.lock();
+        state.settle();
+        let keys: Vec<&Bytes> = state.durable.range(range).map(|(key, _)| key).collect();
+        let mut ends = [0; 2].map(|_| self.random.below(keys.len().max(1) as u64) as usize);
+        ends.sort_unstable();
+        let hole = (*keys.get(ends[0])?).clone()..key::after(keys[ends[1]]);
+        state.holes.add(hole.clone());
+        Some(hole)
+    }
+
+    /// Lets a compaction meet the holes. The caller must kill the process, as the node's failure handler would.
+    pub(crate) fn fail_compaction(&self) {
+        let mut state = self.state.lock();
+        state.holes.find_all();
+        state.has_failed = true;
     }
 
     pub(crate) fn kill(&self) {
@@ -88,7 +134,12 @@ impl EngineDisk {
 
     /// Opens the engine for a new process.
     pub(crate) fn open(&self) -> Arc<dyn Engine> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.has_failed = false;
+        state.mend();
+        if self.bug == Some(Bug::HoleIsIgnored) {
+            state.holes.forget_mended();
+        }
         let rows = MemoryEngine::new();
         let durable = state.durable.iter();
         let durable = durable.map(|(key, value)| Change::Put(key.clone(), value.clone()));
@@ -96,8 +147,8 @@ impl EngineDisk {
         for batch in batches {
             rows.apply(batch).expect("the batch was applied successfully before");
         }
-        let (process, bug) = (state.process, self.bug);
-        Arc::new(EngineHandle { state: Arc::clone(&self.state), process, rows, bug })
+        let (process, holes, bug) = (state.process, state.holes.clone(), self.bug);
+        Arc::new(EngineHandle { state: Arc::clone(&self.state), process, rows, holes, bug })
     }
 }
 
@@ -106,6 +157,7 @@ struct EngineHandle {
     state: Arc<Mutex<State>>,
     process: u64,
     rows: MemoryEngine,
+    holes: Holes,
     bug: Option<Bug>,
 }
 
@@ -147,13 +199,13 @@ impl fmt::Debug for EngineHandle {
 }
 
 impl EngineHandle {
-    /// Runs `change` on the surviving state, or fails if this handle's process has exited.
+    /// Runs `change` on the surviving state, or fails if this handle's process has exited or its engine has failed.
     fn if_alive<T>(&self, change: impl FnOnce(&mut State) -> T) -> Result<T, EngineError> {
         let mut state = self.state.lock();
-        if state.process == self.process {
+        if state.process == self.process && !state.has_failed {
             return Ok(change(&mut state));
         }
-        Err(EngineError::Failed { action: "write", reason: "the process has exited".to_owned() })
+        Err(EngineError::Failed { action: "write", reason: "the engine has stopped".to_owned() })
     }
 }
 
@@ -170,6 +222,7 @@ impl Engine for EngineHandle {
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.holes.check_keys(keys)?;
         self.rows.get(keys)
     }
 
@@ -179,6 +232,7 @@ impl Engine for EngineHandle {
         keys: &[&[u8]],
         max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.holes.check_keys(always).and_then(|()| self.holes.check_keys(keys))?;
         self.rows.get_within(always, keys, max_bytes)
     }
 
@@ -188,15 +242,16 @@ impl Engine for EngineHandle {
         keys: &[&[u8]],
         max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
-        self.rows.get_cached(always, keys, max_bytes)
+        // A bad block is in no cache, so the caller falls back to a read that fails.
+        Ok(self.get_within(always, keys, max_bytes).ok())
     }
 
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
-        self.rows.rows(range, limit)
+        self.holes.check_page(&range, limit, self.rows.rows(range.clone(), limit)?)
     }
 
     fn reader(&self, ranges: &[Range<Bytes>]) -> Box<dyn Reader + '_> {
-        let reader = self.rows.reader(ranges);
+        let reader = Box::new(Checked(self.rows.reader(ranges), self.holes.clone()));
         if self.bug == Some(Bug::ScanSkipsStart) {
             Box::new(ExclusiveStart(reader))
         } else {
@@ -205,12 +260,12 @@ impl Engine for EngineHandle {
     }
 
     fn view(&self, range: Range<Bytes>) -> Result<Arc<dyn View>, EngineError> {
-        self.rows.view(range)
+        Ok(Arc::new(Checked((self.rows.view(range.clone())?, range), self.holes.clone())))
     }
 
     fn delete_range(&self, range: Range<Bytes>) -> Result<(), EngineError> {
         let mut batch = Batch::default();
-        for (key, _) in self.rows.rows(range, usize::MAX)? {
+        for (key, _) in self.rows(range, usize::MAX)? {
             batch.delete(key);
         }
         self.apply(batch)
@@ -230,6 +285,19 @@ impl Engine for EngineHandle {
 
     fn is_crash_safe(&self) -> bool {
         true
+    }
+
+    fn damage(&self) -> Vec<Damage> {
+        self.holes.known()
+    }
+
+    fn forget_mended(&self) -> Result<(), EngineError> {
+        self.if_alive(|state| state.holes.forget_mended())
+    }
+
+    fn scrub(&self, _position: u64) -> Option<u64> {
+        self.holes.find_all();
+        None
     }
 
     fn stats(&self) -> EngineStats {

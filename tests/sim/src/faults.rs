@@ -11,10 +11,12 @@ use std::time::Duration;
 use annulus_runtime::OnEnd;
 use annulus_simulated::Cut;
 use annulus_types::{GroupId, NodeId};
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::corruption;
 use crate::invariants::alive;
-use crate::plan::{Fault, Span};
+use crate::plan::{Fault, Part, Span};
 use crate::routes::{client_host, host_of};
 use crate::world::{Exit, World};
 
@@ -26,6 +28,10 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time allowed for the target of a leadership transfer to catch up.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a node keeps running after a compaction has failed its engine.
+const EXIT_DELAY: Duration = Duration::from_millis(20);
+/// How long a corrupt node is down after its forced exit.
+const CORRUPT_DOWN_MS: u64 = 300;
 
 fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -62,18 +68,7 @@ async fn inject(world: Arc<World>, fault: Fault) {
         Fault::CheckpointCut { node, down_ms } => {
             cut_power_mid_checkpoint(&world, node, down_ms).await;
         }
-        Fault::Blackout { down_ms } => {
-            for node in world.node_ids() {
-                // A machine whose process is down can still have unsynced data in its page cache.
-                if !world.end_process(node, None, Exit::PowerCut) {
-                    world.machine(node).crash();
-                }
-            }
-            tokio::time::sleep(ms(down_ms)).await;
-            for node in world.node_ids() {
-                world.boot(node).await;
-            }
-        }
+        Fault::Blackout { down_ms } => black_out(&world, down_ms).await,
         Fault::SyncFailure { node, down_ms } => fail_sync(&world, node, down_ms).await,
         Fault::Cut { from, to, both, how, for_ms } => {
             cut(&world, from, to, both, how);
@@ -116,6 +111,53 @@ async fn inject(world: Arc<World>, fault: Fault) {
             machine.set_stall(by_ms);
             tokio::time::sleep(ms(for_ms)).await;
             machine.set_stall(0);
+        }
+        Fault::Corrupt { node, part, exit_ms } => corrupt(&world, node, part, exit_ms).await,
+        Fault::FullDisk { node, free_bytes, for_ms } => {
+            let nodes = node.map_or_else(|| world.node_ids(), |node| vec![node]);
+            join_all(nodes.iter().map(|it| world.machine(*it).fill_disk(free_bytes, ms(for_ms))))
+                .await;
+        }
+        Fault::WallJump { node, offset_ms } => match world.machine(node).process() {
+            Some(process) => process.set_wall_offset(offset_ms),
+            None => trace_skipped_fault(&world, node),
+        },
+    }
+}
+
+async fn black_out(world: &Arc<World>, down_ms: u64) {
+    for node in world.node_ids() {
+        // A machine whose process is down can still have unsynced data in its page cache.
+        if !world.end_process(node, None, Exit::PowerCut) {
+            world.machine(node).crash();
+        }
+    }
+    tokio::time::sleep(ms(down_ms)).await;
+    for node in world.node_ids() {
+        world.boot(node).await;
+    }
+}
+
+async fn corrupt(world: &Arc<World>, preferred: NodeId, part: Part, exit_ms: Option<u64>) {
+    let Some(node) = corruption::inject(world, preferred, part).await else {
+        return world.trace.line("world", "has no node that may be corrupted");
+    };
+    let Some(exit_ms) = exit_ms else { return };
+    tokio::time::sleep(ms(exit_ms)).await;
+    let machine = world.machine(node);
+    if world.faults_stopped() {
+        return;
+    }
+    if part == Part::Log {
+        return end(world, node, Exit::PowerCut, CORRUPT_DOWN_MS).await;
+    }
+    if !machine.engine.holes().is_empty()
+        && let Some(process) = machine.doom()
+    {
+        machine.engine.fail_compaction();
+        tokio::time::sleep(EXIT_DELAY).await;
+        if world.end_process(node, Some(&process), Exit::Kill) {
+            restart(world, node, CORRUPT_DOWN_MS).await;
         }
     }
 }

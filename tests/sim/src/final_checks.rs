@@ -18,7 +18,7 @@ use annulus_shard_manager::state::id_of;
 use annulus_types::{GroupId, NamespaceId, NodeId, Revision, token_of};
 use tokio::time::Instant;
 
-use crate::clients::{Client, find_cluster, key_name};
+use crate::clients::{Client, TXN_KEYS, find_cluster, key_name};
 use crate::invariants::acknowledged::StoredKey;
 use crate::invariants::convergence::{self, GroupCopy, ShardCopy};
 use crate::invariants::quotas::{self, Load};
@@ -124,7 +124,7 @@ async fn read_every_key(world: &Arc<World>) {
     let id = world.plan.clients + 1;
     let reader = Client::connect(Arc::clone(world), id, Random::seeded(id)).await;
     let Some(mut reader) = reader else { return };
-    for position in 0..world.plan.keys {
+    for position in 0..world.plan.keys + TXN_KEYS {
         let request = Request::Read { strict: true };
         let ended = reader.operate(position, Call::Read, request, READ_TIMEOUT).await;
         if !matches!(ended, OpResult::Answered(_)) {

@@ -13,6 +13,7 @@ use annulus_shard_manager::state::{StateExt as _, id_of, is_up};
 use annulus_shard_manager::{Manager, voters};
 use annulus_types::{GroupId, ReplicaId, ShardId};
 
+use crate::corruption;
 use crate::process::Process;
 use crate::world::World;
 
@@ -99,7 +100,9 @@ pub(crate) fn pending_work(world: &World) -> Option<String> {
     if processes.len() < world.node_ids().len() || !processes.iter().all(|it| it.host().is_some()) {
         return Some("not every node is up".to_owned());
     }
-    if let Some(detail) = membership_problem(world, &processes) {
+    if let Some(detail) =
+        corruption::unhealed(world).or_else(|| membership_problem(world, &processes))
+    {
         return Some(detail);
     }
     let Some((_, manager)) = manager(world) else {

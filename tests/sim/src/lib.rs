@@ -4,7 +4,8 @@
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
 //! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans, backups,
 //! watches, leases, locks and transactions run, processes are killed or paused, power and syncs fail, and links are
-//! partitioned or delayed. Half of the clients route their calls, and the others let any node forward them.
+//! partitioned or delayed. Disks fill up and wall clocks jump. Half of the seeds corrupt engines or logs instead of
+//! wiping a node. Half of the clients route their calls, and the others let any node forward them.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -33,10 +34,12 @@
 //! - Real disk engines do their own file I/O, so `engine` models their crash behaviour instead. Races between threads,
 //!   command line flags and signals are not covered either; `tests/jepsen-style` runs real processes.
 //! - A paused node has no network and no log, but its timers still fire.
-//! - The manager is replaced only while all nodes are up and no move is in progress.
+//! - The manager is replaced only while all nodes are up and intact, and no move is in progress.
 //! - No seed removes a node, changes a weight, keeps a node down long enough to be replaced, or loses a majority
 //!   permanently. Recovery and splits of large groups are tested only without other faults.
-//! - Disks never fill up, and a cluster that splits never loses an engine without its log.
+//! - A full disk fails writes to the log and to other files, but not to the engine.
+//! - Under other faults, no group has corrupt replicas on two nodes. Only holes in data hit several nodes in one run.
+//!   Snapshot files are never corrupted, and a cluster that splits never loses a whole engine without its log.
 //! - Scans read pages far below the size limit. Counts and range deletes are not run.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
@@ -44,7 +47,8 @@
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `split_faults`, `clients`, `requests`, `scans`, `backups` and `coordination`: the workload.
+//! 3. `operator`, `faults`, `split_faults` and `corruption`: the disruptions. `clients`, `requests`, `scans`, `backups`
+//!    and `coordination`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 
@@ -52,6 +56,7 @@ mod backups;
 pub mod cli;
 mod clients;
 mod coordination;
+mod corruption;
 mod engine;
 mod faults;
 mod final_checks;
@@ -136,10 +141,12 @@ pub enum Bug {
     LeaseEndsEarly,
     /// An engine does not delete leased keys.
     LeasedKeyStays,
-    /// Lock holders send their writes without a fence.
+    /// Lock holders and transactions send their writes without a fence.
     FenceIsOmitted,
     /// An engine loses the first key of each log of the append workload.
     AppendLosesKey,
+    /// An engine does not report the holes that it has mended, so a start sets no replica aside (E7).
+    HoleIsIgnored,
 }
 
 impl Options {
@@ -177,6 +184,8 @@ pub struct Counts {
     /// Operations with an unknown outcome.
     pub unknown: u64,
     pub faults: u64,
+    /// Holes and flipped log bytes.
+    pub corruptions: u64,
     /// Moves completed by the manager.
     pub moves: u64,
     pub scans: ScanCounts,
@@ -229,16 +238,25 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Counts { answered, failed, unknown, faults, moves, scans, splits, backups } =
-            self.counts;
+        let Counts {
+            answered,
+            failed,
+            unknown,
+            faults,
+            corruptions,
+            moves,
+            scans,
+            splits,
+            backups,
+        } = self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
         write!(
             f,
             "seed {}: {verdict}, {answered} answered, {failed} failed, {unknown} unknown, \
-             {faults} faults, {moves} moves, {completed} scans ({during_kills} during kills, \
-             {during_moves} during moves, {retried_pages} pages retried), {splits}, {backups}, \
-             {} simulated ms",
+             {faults} faults, {corruptions} corruptions, {moves} moves, {completed} scans \
+             ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
+             {splits}, {backups}, {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )

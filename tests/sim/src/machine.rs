@@ -14,10 +14,18 @@ use annulus_engine::Engine;
 use annulus_runtime::Random;
 use annulus_simulated::SimDisk;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::engine::EngineDisk;
-use crate::plan::MachinePlan;
+use crate::plan::{MachinePlan, SMALL_DISK_BYTES};
 use crate::process::Process;
+
+/// The size and free space of a disk that is not full.
+const LARGE_DISK_BYTES: u64 = 1 << 40;
+/// With less free space than this, a write may fail before the node notices the shortage.
+const EXHAUSTED_BYTES: u64 = 1 << 20;
+/// How long a node may take to stop after a write has failed for lack of space.
+const STOP_DELAY: Duration = Duration::from_millis(100);
 
 pub(crate) struct Machine {
     pub(crate) plan: MachinePlan,
@@ -47,6 +55,8 @@ struct Slot {
     wipes: u64,
     /// An injected fault is about to kill the process, so stopping early is not a violation.
     is_doomed: bool,
+    /// Until then, a lack of space may stop the process or keep it from starting.
+    exhausted_until: Option<Instant>,
 }
 
 impl Machine {
@@ -149,6 +159,21 @@ impl Machine {
 
     pub(crate) fn is_doomed(&self) -> bool {
         self.slot.lock().is_doomed
+    }
+
+    /// Leaves only `free_bytes` of the disk for `span`. The engine is not on that disk, and so never runs out.
+    pub(crate) async fn fill_disk(&self, free_bytes: u64, span: Duration) {
+        if free_bytes < EXHAUSTED_BYTES {
+            let until = &mut self.slot.lock().exhausted_until;
+            *until = (*until).max(Some(Instant::now() + span + STOP_DELAY));
+        }
+        self.disk.set_space(free_bytes, SMALL_DISK_BYTES);
+        tokio::time::sleep(span).await;
+        self.disk.set_space(LARGE_DISK_BYTES, LARGE_DISK_BYTES);
+    }
+
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.slot.lock().exhausted_until.is_some_and(|until| Instant::now() <= until)
     }
 
     pub(crate) fn set_stall(&self, by_ms: u64) {

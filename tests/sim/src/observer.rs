@@ -15,11 +15,11 @@ use annulus_shard_manager::state::StateExt as _;
 use annulus_types::{GroupId, NodeId, ReplicaId, ShardId};
 use annulus_wal::StreamId;
 
-use crate::idle;
 use crate::invariants::single_lease::{Holder, holders};
 use crate::invariants::{Violation, alive, destroyed, fresh_lease};
 use crate::process::Process;
 use crate::world::World;
+use crate::{corruption, idle};
 
 const TICK: Duration = Duration::from_millis(20);
 /// Disk and log statistics are added to the trace once per this many samples.
@@ -92,9 +92,10 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
     let node = process.id;
     let mut violations = Vec::new();
     if !process.env.tasks.is_stopping() && !world.machine(node).is_doomed() {
-        let halted =
-            statuses.iter().filter_map(|it| alive::halted(node, it.group, it.halted.as_deref()));
-        violations.extend(halted);
+        let halted = statuses.iter().filter(|it| it.halted.is_some());
+        let intact = halted.filter(|it| !corruption::affects(world, process, it.group));
+        violations
+            .extend(intact.filter_map(|it| alive::halted(node, it.group, it.halted.as_deref())));
     }
     let Some(shards) = process.node().map(|node| node.shards()) else { return violations };
     for shard in shards.all() {
@@ -104,6 +105,7 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
                 violations.extend(check_shard(world, process, status, shard.id, &head))
             }
             Ok(None) => {}
+            Err(_) if world.machine(node).engine.holes().await_restart() => {}
             Err(error) => {
                 let what = format!("node {node}: {error}");
                 violations.push(Violation::new("R3 stored data is readable", what));

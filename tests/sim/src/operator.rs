@@ -24,12 +24,12 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tonic::{Request, Status};
 
-use crate::idle;
 use crate::invariants::Violation;
 use crate::plan::{Growth, Step};
 use crate::process::Process;
 use crate::routes::client_addr;
 use crate::world::{Exit, World};
+use crate::{corruption, idle};
 
 /// Timeout of one step. Faults can block a step for the whole fault phase.
 const STEP_TIMEOUT: Duration = Duration::from_secs(200);
@@ -166,10 +166,15 @@ pub(crate) async fn request_adoption(
 fn may_be_replaced(world: &World, state: &v1::ManagerState) -> bool {
     let processes = world.processes();
     // A node whose disk is about to fail could not store the new manager's epoch, so adoption would fail halfway.
-    let is_available =
-        |process: &Arc<Process>| process.host().is_some() && !process.is_exiting(world);
+    let is_available = |process: &Arc<Process>| {
+        let is_failing = process.is_exiting(world) || world.machine(process.id).is_out_of_space();
+        process.host().is_some() && !is_failing
+    };
     processes.len() == world.node_ids().len()
         && processes.iter().all(is_available)
         && state.running().next().is_none()
         && idle::membership_problem(world, &processes).is_none()
+        && corruption::unhealed(world).is_none()
+        // The new manager takes the replication factor from the size of the groups.
+        && is_fully_replicated(world)
 }

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use crate::clients::Client;
 use crate::invariants::Violation;
-use crate::plan::{Growth, Plan, cluster_of};
+use crate::plan::{Fault, Growth, Plan, cluster_of};
 use crate::process::Process;
 use crate::routes::client_addr;
 use crate::scans::Scans;
@@ -44,6 +44,11 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
             if options.bug == Some(Bug::LeaseEndsEarly) {
                 machine.clock_per_mille = 2_000;
             }
+        }
+        if options.bug.is_some() {
+            // Corruption could hide a planted bug, by replacing the replica that shows it.
+            plan.corrupts = &[];
+            plan.faults.retain(|(_, fault)| !matches!(fault, Fault::Corrupt { .. }));
         }
         if let Some(via) = options.via {
             plan.forwards = [via == Via::Forwarded; 2];

@@ -79,7 +79,17 @@ impl MachinePlan {
     }
 }
 
-/// An injected fault. Every fault is temporary.
+/// The part of a node's stored data that is corrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// The engine's rows of one shard, or of two neighbours.
+    Data,
+    /// The engine's shard records, group states and node metadata.
+    Records,
+    Log,
+}
+
+/// An injected fault. The cluster must recover from each without an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Kills the process. The machine stays up.
@@ -109,6 +119,13 @@ pub(crate) enum Fault {
     /// Transfers a group's leadership and delays all messages from the target (R1 e). `group_percent` is a position
     /// in the list of the data groups at that time, followed by the manager group.
     StalledTransfer { group_percent: usize, to: NodeId, for_ms: u64 },
+    /// Corrupts a running node, preferably this one. After `exit_ms`, a compaction meets the hole and fails the engine,
+    /// or a power cut makes the node read its log again.
+    Corrupt { node: NodeId, part: Part, exit_ms: Option<u64> },
+    /// Lets another program fill the disk of one node or, without `node`, of all nodes.
+    FullDisk { node: Option<NodeId>, free_bytes: u64, for_ms: u64 },
+    /// Sets a node's wall clock, until its next start, to this distance from the correct time.
+    WallJump { node: NodeId, offset_ms: i64 },
 }
 
 impl fmt::Display for Fault {
@@ -155,6 +172,16 @@ impl fmt::Display for Fault {
                     f,
                     "transfer of the group at {group_percent} % to node {to} stalled for {for_ms} ms"
                 )
+            }
+            Self::Corrupt { node, part, exit_ms } => {
+                write!(f, "corruption of {part:?} at node {node}, exit after {exit_ms:?} ms")
+            }
+            Self::FullDisk { node, free_bytes, for_ms } => {
+                let node = node.map_or("every node".to_owned(), |node| format!("node {node}"));
+                write!(f, "{free_bytes} bytes free at {node} for {for_ms} ms")
+            }
+            Self::WallJump { node, offset_ms } => {
+                write!(f, "wall clock of node {node} off by {offset_ms} ms")
             }
             Self::SlowDisk { node, by_ms, for_ms } => {
                 write!(f, "log of node {node} slower by {by_ms} ms for {for_ms} ms")
@@ -210,6 +237,8 @@ pub(crate) struct Plan {
     pub(crate) steps: Vec<(u64, Step)>,
     /// Faults, sorted by their start time in milliseconds since the clients started.
     pub(crate) faults: Vec<(u64, Fault)>,
+    /// The parts that faults corrupt. If there are any, no node is wiped, which could cost a group a second voter.
+    pub(crate) corrupts: &'static [Part],
     /// Whether the cluster upgrades to the newest state machine version once all nodes are up (W8).
     pub(crate) upgrades_version: bool,
     /// Whether the even and the odd clients of each workload send their calls to an endpoint, which forwards them.
@@ -225,6 +254,10 @@ pub(crate) const LARGE_ODDS: u64 = 30;
 const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
 const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+/// The size of a disk that fills up. A node reserves a quarter of it.
+pub(crate) const SMALL_DISK_BYTES: u64 = 256 << 20;
+/// The free space of such a disk: none, a few log batches, and one amount for each of the node's limits (N4).
+const FREE_BYTES: [u64; 5] = [0, 100 << 10, 8 << 20, 32 << 20, 100 << 20];
 
 impl Plan {
     pub(crate) fn draw(random: &Random, size: Size, growth: Growth, active: Duration) -> Self {
@@ -236,8 +269,14 @@ impl Plan {
         let value_bytes = Span { min: 12, max: 12 + random.below(1000) };
         let think_ms = Span { min: 5, max: 30 + random.below(60) };
         let active_ms = u64::try_from(active.as_millis()).unwrap_or(u64::MAX);
-        let steps = draw_steps(random, size, growth, active_ms);
-        let faults = draw_faults(random, size, active_ms);
+        let corrupts: &[Part] = match random.below(6) {
+            0 | 1 => &[Part::Data],
+            2 => &[Part::Log, Part::Records],
+            _ => &[],
+        };
+        let mut steps = draw_steps(random, size, growth, active_ms);
+        steps.retain(|(_, step)| corrupts.is_empty() || !matches!(step, Step::Wipe { .. }));
+        let faults = draw_faults(random, size, corrupts, active_ms);
         let (clients, keys) = (CLIENTS, KEYS);
         // Only a cluster that starts at the newest version has growth from the start.
         let upgrades_version = random.below(2) == 0 && growth != Growth::FromStart;
@@ -265,6 +304,7 @@ impl Plan {
             think_ms,
             steps,
             faults,
+            corrupts,
             upgrades_version,
             forwards: [even_forwards, !even_forwards],
             captures_traffic: false,
@@ -294,6 +334,7 @@ impl Plan {
             think_ms: one,
             steps: Vec::new(),
             faults: Vec::new(),
+            corrupts: &[],
             upgrades_version: false,
             forwards: [false; 2],
             captures_traffic: false,
@@ -368,7 +409,12 @@ fn draw_steps(random: &Random, size: Size, growth: Growth, active_ms: u64) -> Ve
     steps
 }
 
-fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)> {
+fn draw_faults(
+    random: &Random,
+    size: Size,
+    corrupts: &[Part],
+    active_ms: u64,
+) -> Vec<(u64, Fault)> {
     let mut faults = Vec::new();
     let mut at_ms = 200 + random.below(600);
     // Leave time for the last fault to have an effect.
@@ -376,7 +422,25 @@ fn draw_faults(random: &Random, size: Size, active_ms: u64) -> Vec<(u64, Fault)>
         faults.push((at_ms, draw_fault(random, size)));
         at_ms += 100 + random.below(2400);
     }
+    let any_node = || NodeId(1 + random.below(size.nodes.into()) as u32);
+    for _ in 0..active_ms / 3_000 {
+        // From a fraction of a second to 35 years, in either direction.
+        let distance_ms = random.below(1_024 << random.below(31)) as i64;
+        let offset_ms = if random.below(2) == 0 { distance_ms } else { -distance_ms };
+        faults.push((random.below(active_ms), Fault::WallJump { node: any_node(), offset_ms }));
+    }
+    // Corruption comes early, so that it heals under faults.
+    for _ in 0..if corrupts.is_empty() { 0 } else { 1 + active_ms / 8_000 } {
+        faults
+            .push((random.below(active_ms / 2 + 1), draw_corruption(random, corrupts, any_node())));
+    }
+    faults.sort_by_key(|(at_ms, _)| *at_ms);
     faults
+}
+
+pub(crate) fn draw_corruption(random: &Random, parts: &[Part], node: NodeId) -> Fault {
+    let part = parts[random.below(parts.len() as u64) as usize];
+    Fault::Corrupt { node, part, exit_ms: (random.below(2) == 0).then(|| random.below(3_000)) }
 }
 
 fn draw_fault(random: &Random, size: Size) -> Fault {
@@ -389,7 +453,7 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
     let for_ms = Span { min: 100, max: 2500 }.draw(random);
     // Stall more leadership transfers in larger groups, which can elect a leader without two of their voters.
     let transfers = 2 * u64::from(size.voters.saturating_sub(2));
-    match random.below(21 + transfers) {
+    match random.below(24 + transfers) {
         0..=2 => Fault::Kill { node, down_ms },
         3 | 4 => Fault::PowerCut { node, after_changes: None, down_ms },
         5 | 6 => Fault::PowerCut { node, after_changes: Some(random.below(8)), down_ms },
@@ -413,6 +477,10 @@ fn draw_fault(random: &Random, size: Size) -> Fault {
             Fault::SlowLink { node, peer, out_ms, in_ms, for_ms: long_ms + for_ms }
         }
         19 | 20 => Fault::Pause { node, for_ms },
+        21..=23 => {
+            let free_bytes = FREE_BYTES[random.below(FREE_BYTES.len() as u64) as usize];
+            Fault::FullDisk { node: (random.below(3) > 0).then_some(node), free_bytes, for_ms }
+        }
         _ => {
             let group_percent = usize::try_from(random.below(100)).unwrap_or(0);
             Fault::StalledTransfer { group_percent, to: node, for_ms }
@@ -442,13 +510,15 @@ mod tests {
     #[test]
     fn operator_steps_are_ordered_and_never_wipe_the_drained_node() {
         for seed in 0..100 {
-            let Plan { steps, size, .. } = plan(seed);
+            let Plan { steps, size, corrupts, .. } = plan(seed);
             assert!(steps.windows(2).all(|pair| pair[0].0 < pair[1].0));
-            let [.., (_, Step::Drain { node }), (_, Step::Wipe { node: wiped, .. }), _] = steps[..]
-            else {
-                panic!("{steps:?}");
-            };
-            assert_ne!(node, wiped);
+            match steps[..] {
+                [.., (_, Step::Drain { node }), (_, Step::Wipe { node: wiped, .. }), _] => {
+                    assert!(node != wiped && corrupts.is_empty());
+                }
+                [.., (_, Step::Drain { .. }), _] => assert!(!corrupts.is_empty()),
+                _ => panic!("{steps:?}"),
+            }
             let joins = steps.iter().filter(|(_, step)| matches!(step, Step::Join { .. }));
             assert_eq!(joins.count(), (size.nodes - size.initial_nodes) as usize);
             let short = plan_for(seed, 2).steps;
@@ -461,7 +531,7 @@ mod tests {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..100 {
             let Plan { faults, size, .. } = plan(seed);
-            assert!(faults.windows(2).all(|pair| pair[0].0 < pair[1].0));
+            assert!(faults.is_sorted_by_key(|(at_ms, _)| at_ms));
             for (at_ms, fault) in faults {
                 assert!(at_ms < 24_000);
                 let kind = match fault {
@@ -481,11 +551,14 @@ mod tests {
                     Fault::SlowLink { peer: Some(_), .. } => 11,
                     Fault::SlowLink { peer: None, .. } => 12,
                     Fault::Pause { .. } => 13,
+                    Fault::FullDisk { .. } => 14,
+                    Fault::WallJump { .. } => 15,
+                    Fault::Corrupt { part, .. } => 16 + part as u8,
                     Fault::CheckpointCut { .. } => panic!("only splits attract this fault"),
                 };
                 kinds.insert(kind);
             }
         }
-        assert_eq!(kinds.len(), 14);
+        assert_eq!(kinds.len(), 19);
     }
 }

@@ -80,9 +80,12 @@ impl Process {
                 }
                 Err(error) => error,
             };
-            // Startup errors are expected if the process is being killed.
-            if !process.is_exiting(&world) {
-                world.violation(alive::did_not_start(process.id, &format!("{error:#}")));
+            // Startup errors are expected if the process is being killed, and after a read in a hole.
+            let (machine, error) = (world.machine(process.id), format!("{error:#}"));
+            if machine.is_out_of_space() || machine.engine.holes().await_restart() {
+                process.env.tasks.request_stop(&error);
+            } else if !process.is_exiting(&world) {
+                world.violation(alive::did_not_start(process.id, &error));
             }
         });
     }
@@ -95,8 +98,7 @@ impl Process {
         let others = (1..=last).map(NodeId).filter(|other| *other != self.id);
         Options {
             node_id: self.id,
-            // Each wipe switches to a new path, so the node starts with an empty data directory.
-            data_dir: PathBuf::from(format!("/data-{}", self.boot.wipes)),
+            data_dir: self.data_dir(),
             listen: at(CLIENT_PORT),
             peer_listen: at(PEER_PORT),
             http_listen: at(HTTP_PORT),
@@ -134,6 +136,15 @@ impl Process {
                 DEFAULT_MACHINE_VERSION
             },
         }
+    }
+
+    /// Each wipe switches to a new path, so that the node starts with an empty data directory.
+    pub(crate) fn data_dir(&self) -> PathBuf {
+        PathBuf::from(format!("/data-{}", self.boot.wipes))
+    }
+
+    pub(crate) fn set_wall_offset(&self, offset_ms: i64) {
+        self.env.clock.simulate_wall_jump(WALL_START_MS.saturating_add_signed(offset_ms));
     }
 
     /// The node, once it has started.

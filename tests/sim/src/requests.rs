@@ -8,6 +8,10 @@ use std::time::Duration;
 use annulus_client::{Client as Library, Error, ErrorKind, MayHaveApplied, Revision};
 use bytes::Bytes;
 
+use crate::corruption;
+use crate::invariants::Violation;
+use crate::world::World;
+
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
     /// A linearizable read. `strict` bypasses the leader lease.
@@ -43,8 +47,21 @@ pub(crate) enum OpResult {
     Failed,
     /// The operation may or may not have been applied.
     Unknown,
-    /// The cluster returned an internal error or a malformed value.
-    Bug(String),
+    /// The cluster returned an internal error with this id. The operation may have been applied.
+    Internal(String),
+    /// The cluster returned a value that does not start with a number.
+    Malformed,
+}
+
+impl OpResult {
+    /// Reports a malformed value, or an internal error that no bad block explains.
+    pub(crate) fn violation(&self, world: &World) -> Option<Violation> {
+        let is_bug = match self {
+            Self::Internal(_) => !corruption::explains_internal_error(world),
+            other => *other == Self::Malformed,
+        };
+        is_bug.then(|| Violation::new("R3 stored data is readable", self.to_string()))
+    }
 }
 
 impl fmt::Display for OpResult {
@@ -62,7 +79,8 @@ impl fmt::Display for OpResult {
             Self::Answered(Answer::VersionMismatch) => f.write_str("version mismatch"),
             Self::Failed => f.write_str("failed, not applied"),
             Self::Unknown => f.write_str("outcome unknown"),
-            Self::Bug(what) => write!(f, "bug: {what}"),
+            Self::Internal(id) => write!(f, "internal error {id}"),
+            Self::Malformed => f.write_str("the value does not start with a number"),
         }
     }
 }
@@ -114,7 +132,7 @@ async fn read(library: &Library, key: Bytes, strict: bool, limit: Duration) -> O
     let value = match found.value.as_deref().map(number_of) {
         None => None,
         Some(Some(number)) => Some((number, found.version)),
-        Some(None) => return OpResult::Bug("value does not start with a number".to_owned()),
+        Some(None) => return OpResult::Malformed,
     };
     OpResult::Answered(Answer::Read { value, revision })
 }
@@ -122,7 +140,7 @@ async fn read(library: &Library, key: Bytes, strict: bool, limit: Duration) -> O
 pub(crate) fn classify_error(error: &Error) -> OpResult {
     match (&error.kind, error.may_have_applied) {
         (ErrorKind::PreconditionFailed { .. }, _) => OpResult::Answered(Answer::VersionMismatch),
-        (ErrorKind::Internal { id }, _) => OpResult::Bug(id.clone()),
+        (ErrorKind::Internal { id }, _) => OpResult::Internal(id.clone()),
         (_, MayHaveApplied::No) => OpResult::Failed,
         (_, MayHaveApplied::Yes | MayHaveApplied::Unknown) => OpResult::Unknown,
     }

@@ -224,8 +224,8 @@ impl Scans {
                     world.trace.line(scanner.name, format_args!("failed: {}", error.kind.name()));
                     world.seen.lock().counts.scans.retried_pages += 1;
                     failures += u64::from(world.faults_stopped());
-                    if let OpResult::Bug(detail) = classify_error(&error) {
-                        return Err(Violation::new("R3 stored data is readable", detail));
+                    if let Some(violation) = classify_error(&error).violation(world) {
+                        return Err(violation);
                     } else if failures == MAX_FAILURES_AFTER_FAULTS {
                         return Err(Violation::new("liveness", format!("{query}: {error}")));
                     }

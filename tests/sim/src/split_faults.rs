@@ -1,7 +1,8 @@
 //! Aims faults and backups at splits, which are too short for the planned faults to hit them often.
 //!
 //! Whenever the manager starts a split, a backup is requested. Three of four splits also get a fault, at a random
-//! [`Stage`]. It hits the parent's leader, any of its voters, or the manager's leader.
+//! [`Stage`]. It hits the parent's leader, any of its voters, or the manager's leader. In a run with corruption, that
+//! node may also be corrupted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use annulus_simulated::Cut;
 use annulus_types::{GroupId, NodeId};
 use tokio::time::sleep;
 
-use crate::plan::{Fault, Span};
+use crate::plan::{Fault, Span, draw_corruption};
 use crate::process::Process;
 use crate::world::World;
 use crate::{faults, idle};
@@ -90,6 +91,9 @@ async fn strike(world: &Arc<World>, random: &Random, target: &Target) {
     let node = target.draw_victim(world, random);
     world.trace.line(format_args!("group {}", target.parent), format_args!("split is {stage:?}"));
     world.seen.lock().counts.splits.aimed_faults += 1;
+    if !world.plan.corrupts.is_empty() && random.below(2) == 0 {
+        faults::start(world, draw_corruption(random, world.plan.corrupts, node));
+    }
     faults::start(world, draw_fault(random, stage, node));
 }
 

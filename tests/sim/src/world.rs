@@ -24,6 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::Counts;
+use crate::corruption::Extent;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
 use crate::invariants::owners::Owners;
@@ -40,7 +41,7 @@ use crate::wire::Tap;
 
 /// Time allowed for the tasks of a killed process to finish.
 pub(crate) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before restarting a process that stopped unexpectedly.
+/// Delay before restarting a process that stopped by itself.
 const RESTART_MS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +75,7 @@ pub(crate) struct Observations {
     pub(crate) owners: Owners,
     pub(crate) disruptions: Disruptions,
     pub(crate) voters: Voters,
+    pub(crate) corruptions: Vec<Extent>,
     pub(crate) counts: Counts,
     pub(crate) violations: Vec<Violation>,
 }
@@ -209,14 +211,21 @@ impl World {
         })
     }
 
-    /// Handles a process's stop request, which is a violation unless the process was killed or is about to be.
+    /// Handles a process's stop request. That is a violation unless the process was killed or is about to be, its disk
+    /// is full, or it has found a hole (E7).
     async fn stopped(self: &Arc<Self>, process: &Arc<Process>, reason: &str) {
         let node = process.id;
         let is_expected = self.machine(node).is_doomed();
         if is_expected || !self.end_process(node, Some(process), Exit::Kill) {
             return;
         }
-        self.violation(alive::stopped(node, reason));
+        let machine = self.machine(node);
+        let must_mend = machine.engine.holes().await_restart() && reason.contains("is corrupt");
+        if must_mend || machine.is_out_of_space() {
+            self.trace.line(format_args!("node {node}"), format_args!("has exited: {reason}"));
+        } else {
+            self.violation(alive::stopped(node, reason));
+        }
         tokio::time::sleep(Duration::from_millis(RESTART_MS)).await;
         self.boot(node).await;
     }

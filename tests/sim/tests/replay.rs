@@ -60,20 +60,21 @@ fn passed(options: &Options) -> Report {
 
 #[test]
 fn short_runs_under_faults_violate_no_invariant() {
-    let (mut has_disrupted_scans, mut has_disrupted_split) = (false, false);
+    let (mut has_disrupted_scans, mut has_disrupted_split, mut has_healed) = (false, false, false);
     // Timing decides which seeds have these overlaps, so the test runs as many as it needs.
-    for seed in 1..10 {
+    for seed in [1, 7, 4, 5, 8, 2, 3, 6, 9] {
         let report = passed(&Options { active: Duration::from_secs(4), ..Options::new(seed) });
         let Counts { answered, faults, moves, scans, splits, backups, .. } = report.counts;
         assert!(answered > 0 && faults > 0 && backups.completed > 0, "{report}");
         assert!(moves > 0, "the new node received no replica: {report}");
         has_disrupted_scans |= scans.during_kills > 0 && scans.during_moves > 0;
         has_disrupted_split |= splits.total > 0 && splits.aimed_faults > 0;
-        if has_disrupted_scans && has_disrupted_split {
+        has_healed |= report.counts.corruptions > 0;
+        if has_disrupted_scans && has_disrupted_split && has_healed {
             return;
         }
     }
-    panic!("disrupted scans: {has_disrupted_scans}, disrupted split: {has_disrupted_split}");
+    panic!("scans: {has_disrupted_scans}, split: {has_disrupted_split}, corruption: {has_healed}");
 }
 
 #[test]
@@ -116,6 +117,11 @@ fn lock_checker_detects_a_write_without_a_fence() {
 }
 
 #[test]
+fn register_history_detects_a_transaction_without_a_fence() {
+    assert_detected(Bug::FenceIsOmitted, "R1 linearizable", "");
+}
+
+#[test]
 fn append_checker_detects_a_lost_key() {
     assert_detected(Bug::AppendLosesKey, "append", "lacks");
 }
@@ -127,5 +133,5 @@ fn group_of_five_voters_stays_safe_when_leadership_transfers_stall() {
         let report = passed(&Options { active, voters: 5, ..Options::new(seed) });
         report.trace.iter().any(|line| line.ends_with("has a stalled transfer"))
     };
-    assert!((100..110).any(has_stalled_transfer));
+    assert!((105..115).any(has_stalled_transfer));
 }

@@ -13,8 +13,8 @@ const TTL_MS: Span = Span { min: 100, max: 4000 };
 
 /// A key that its client has written and has not yet seen expire.
 pub(super) struct TtlKey {
-    name: String,
-    ttl: Duration,
+    pub(super) name: String,
+    pub(super) ttl: Duration,
     /// When the put was started.
     started: Instant,
 }
@@ -28,12 +28,17 @@ impl Client {
         }
     }
 
-    async fn put_ttl_key(&mut self) {
+    /// Draws a key that is about to be written, and that must expire by the end of the run.
+    pub(super) fn new_ttl_key(&mut self) -> TtlKey {
         self.written += 1;
         let name = format!("lease-{}-{}", self.id, self.written);
         let ttl = Duration::from_millis(TTL_MS.draw(&self.random));
-        let started = Instant::now();
         self.world.seen.lock().ttl_keys.push(name.clone());
+        TtlKey { name, ttl, started: Instant::now() }
+    }
+
+    async fn put_ttl_key(&mut self) {
+        let TtlKey { name, ttl, started } = self.new_ttl_key();
         let put = self.library.put(name.clone(), "held").ttl(ttl).deadline(OP_TIMEOUT);
         let result = put.await.err().map(|error| classify_error(&error));
         self.count(result.as_ref());

@@ -1,6 +1,7 @@
 //! W8, L5: nodes stop and replicas halt only because of an injected fault.
 //!
-//! No fault corrupts a disk, so corruption is never a valid reason. A failed sync is one, and the node must then stop.
+//! A failed sync is a valid reason, and the node must then stop. A full disk or a corrupt table may stop a node too.
+//! Corruption may halt only the replicas that it affects (E7).
 
 use annulus_types::{GroupId, NodeId};
 
