@@ -1,6 +1,6 @@
 //! The gateway's memory bound, at its smallest setting.
 
-use std::io::Write as _;
+use std::io::{BufRead as _, Write as _};
 use std::thread;
 
 use annulus_harness::cluster::{Layout, READY};
@@ -30,7 +30,8 @@ async fn gateway_memory_is_bounded_across_connections() {
     let mut stalled = hoard(&gateway, 16, |it| it.write(&half_sent)).await;
     let has_error = |it: &mut Connection| {
         it.0.get_ref().shutdown(std::net::Shutdown::Write).ok();
-        it.reply().contains("--memory limit")
+        let mut line = String::new();
+        it.0.read_line(&mut line).is_ok() && line.contains("--memory limit")
     };
     assert!(stalled.iter_mut().any(has_error));
     drop(stalled);

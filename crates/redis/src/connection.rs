@@ -22,7 +22,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::buffers::{Buffer, Output};
+use crate::buffers::{Buffer, KEPT_BYTES, Output};
 use crate::job::Job;
 use crate::limits::{
     REQUEST_BYTES, RUNNING_REPLY_BYTES, SMALL_HOLDING_BYTES, TURN_TIME, UNSENT_BYTES,
@@ -183,7 +183,8 @@ impl Connection {
 
     /// Frees unused buffers, and brings the connection's own charge up to date.
     fn recount(&mut self) {
-        let buffers = self.input.trim() + self.output.trim();
+        // The buffers that an idle connection keeps are free, or idle connections alone could reach the limit.
+        let buffers = (self.input.trim() + self.output.trim()).saturating_sub(2 * KEPT_BYTES);
         let requests = self.parser.held_bytes() + self.running.len() * RUNNING_ENTRY_BYTES;
         self.charge.set(buffers + requests + self.session.held_bytes(), 0);
     }
@@ -211,7 +212,8 @@ impl Connection {
             }
             let is_busy = self.running.len() >= MAX_RUNNING
                 || self.running_bytes >= REQUEST_BYTES
-                || self.reserved_reply_bytes >= RUNNING_REPLY_BYTES;
+                || self.reserved_reply_bytes
+                    >= RUNNING_REPLY_BYTES.min(self.session.gateway.memory.limit_bytes / 4);
             if is_busy
                 || self.is_closing
                 || self.barrier.is_some()
@@ -219,9 +221,11 @@ impl Connection {
             {
                 break;
             }
-            self.is_paused = self.parser.is_idle()
+            let has_new_request = self.parser.is_idle() && !self.input.bytes.is_empty();
+            let owes_replies = !self.running.is_empty() || !self.output.is_empty();
+            self.is_paused = has_new_request
+                && owes_replies
                 && !self.session.is_in_block()
-                && !(self.running.is_empty() && self.output.is_empty())
                 && self.account.must_slow_down();
             if self.is_paused {
                 break;

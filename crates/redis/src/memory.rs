@@ -20,7 +20,7 @@ use crate::limits::SMALL_HOLDING_BYTES;
 
 #[derive(Debug)]
 pub struct Memory {
-    limit_bytes: usize,
+    pub limit_bytes: usize,
     held_bytes: IntGauge,
     load_bytes: AtomicUsize,
     relieved: Notify,
