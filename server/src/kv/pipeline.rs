@@ -42,6 +42,7 @@ use slab::Slab;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
+use self::message::Decoded;
 use self::outbox::WriteOutbox;
 use self::reads::Reads;
 use self::remote::{HeldWrite, RemoteJobs, RemoteResult};
@@ -235,7 +236,7 @@ impl Pipeline {
         &mut self,
         message_bytes: usize,
         header: Option<&v1::RequestHeader>,
-        mut calls: impl Iterator<Item = (v1::PipelineCall, usize)>,
+        mut calls: impl Iterator<Item = Decoded>,
         batch: &mut WriteBatch,
     ) {
         let now = Instant::now();
@@ -245,8 +246,9 @@ impl Pipeline {
         let (mut reads, mut read_deadline) = ((Vec::new(), Vec::new()), now);
         while batch.room > 0
             && self.open_calls < PIPELINE_CALLS
-            && let Some((v1::PipelineCall { id, limit_ms, op, call }, list_bytes)) = calls.next()
+            && let Some(Decoded { call, buffer_bytes, list_bytes }) = calls.next()
         {
+            let v1::PipelineCall { id, limit_ms, op, call } = call;
             batch.room = batch.room.saturating_sub(1 + list_bytes / CALL_OVERHEAD_BYTES);
             let Some(mut call) = call else {
                 self.push_answer(id, refusal(&Error::refused(ErrorKind::Unimplemented)), None);
@@ -257,7 +259,8 @@ impl Pipeline {
             }
             let (spec, bytes) = (call.spec(), call.encoded_len());
             let timer = self.service.observer.start(spec, header, now);
-            let open = OpenCall { id, bytes, charge: bytes + list_bytes, message_bytes, timer };
+            let open =
+                OpenCall { id, bytes, charge: buffer_bytes + list_bytes, message_bytes, timer };
             let is_full = self.open_bytes + bytes > PIPELINE_BYTES;
             self.open_calls += 1;
             self.open_bytes += bytes;
@@ -277,33 +280,9 @@ impl Pipeline {
                 let sample = self.service.observer.sample(&call, now);
                 let admitted = admit::admit(context, serving.cluster(), op.as_ref(), call)?;
                 self.service.observer.record(sample, &context.header);
-                match admitted {
-                    Admitted::Read(key) => {
-                        reads.extend([(open, key)]);
-                        read_deadline = read_deadline.max(context.deadline);
-                    }
-                    Admitted::Scan(scan) => self.reads.start_scan(open, context.clone(), *scan),
-                    Admitted::Lease(query) => {
-                        self.remote.query(Arc::clone(serving), open, context.clone(), query);
-                    }
-                    Admitted::Transaction(write, mutation) => {
-                        self.remote.commit(
-                            Arc::clone(serving),
-                            open,
-                            context.clone(),
-                            write,
-                            mutation,
-                        );
-                    }
-                    Admitted::Write(write)
-                        if write.lease.is_some() || batch.held.contains_key(&write.token) =>
-                    {
-                        let held = batch.held.entry(write.token).or_default();
-                        held.push(HeldWrite { call: open, context: context.clone(), write });
-                    }
-                    Admitted::Write(write) => {
-                        self.add_write(serving, context.deadline - now, open, write, batch)?;
-                    }
+                if let Some(key) = self.dispatch(serving, context, open, admitted, batch)? {
+                    reads.extend([(open, key)]);
+                    read_deadline = read_deadline.max(context.deadline);
                 }
                 Ok(())
             });
@@ -326,6 +305,38 @@ impl Pipeline {
         }
     }
 
+    /// Starts a call, or returns the key of a get, which runs together with the others of its section.
+    #[inline]
+    fn dispatch(
+        &mut self,
+        serving: &Arc<Serving>,
+        context: &Context,
+        open: OpenCall,
+        admitted: Admitted,
+        batch: &mut WriteBatch,
+    ) -> Result<Option<Bytes>, Error> {
+        match admitted {
+            Admitted::Read(key) => return Ok(Some(key)),
+            Admitted::Scan(scan) => self.reads.start_scan(open, context.clone(), *scan),
+            Admitted::Lease(query) => {
+                self.remote.query(Arc::clone(serving), open, context.clone(), query);
+            }
+            Admitted::Transaction(write, mutation) => {
+                self.remote.commit(Arc::clone(serving), open, context.clone(), write, mutation);
+            }
+            Admitted::Write(write)
+                if write.lease.is_some() || batch.held.contains_key(&write.token) =>
+            {
+                let held = batch.held.entry(write.token).or_default();
+                held.push(HeldWrite { call: open, context: context.clone(), write });
+            }
+            Admitted::Write(write) => {
+                self.add_write(serving, context.deadline - open.timer.started, open, write, batch)?;
+            }
+        }
+        Ok(None)
+    }
+
     /// Rejects the rest of a section. Only one call of each kind is decoded, to find its metrics.
     fn shed(
         &mut self,
@@ -341,7 +352,7 @@ impl Pipeline {
             kinds.entry(tag).or_insert((call, 0)).1 += 1;
         }
         for (call, count) in kinds.into_values() {
-            if let Some(call) = message::decode(message, call)?.0.call {
+            if let Some(call) = message::decode(message, call)?.call.call {
                 self.service.observer.shed(&Timer::new(call.spec(), header, Instant::now()), count);
             }
         }

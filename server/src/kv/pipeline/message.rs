@@ -78,8 +78,16 @@ pub(super) fn peek(mut call: &[u8]) -> Result<(u64, u64), Status> {
     Ok((id, tag))
 }
 
-/// Decodes `call`, which is a part of `message`. Also returns the memory that its lists take.
-pub(super) fn decode(message: &Bytes, call: &[u8]) -> Result<(v1::PipelineCall, usize), Status> {
+/// A call, and the memory that it takes.
+pub(super) struct Decoded {
+    pub(super) call: v1::PipelineCall,
+    /// The buffer that its fields point into.
+    pub(super) buffer_bytes: usize,
+    pub(super) list_bytes: usize,
+}
+
+/// Decodes `call`, which is a part of `message`.
+pub(super) fn decode(message: &Bytes, call: &[u8]) -> Result<Decoded, Status> {
     let (mut rest, mut fields) = (call, 0);
     while call.len() > SHORT_CALL_BYTES
         && let Some((head, request)) = next_field(&mut rest)?
@@ -89,7 +97,10 @@ pub(super) fn decode(message: &Bytes, call: &[u8]) -> Result<(v1::PipelineCall, 
         }
     }
     // A call that waits must not keep much more than itself in memory.
-    let is_most = 2 * call.len() > message.len();
-    let call = if is_most { message.slice_ref(call) } else { Bytes::copy_from_slice(call) };
-    Ok((decode_request(call)?, fields * FIELD_BYTES))
+    let (call, buffer_bytes) = if 2 * call.len() > message.len() {
+        (message.slice_ref(call), message.len())
+    } else {
+        (Bytes::copy_from_slice(call), call.len())
+    };
+    Ok(Decoded { call: decode_request(call)?, buffer_bytes, list_bytes: fields * FIELD_BYTES })
 }
