@@ -200,11 +200,11 @@ impl Commands {
                     // The replica was lost with an old data directory or never existed, so no safety check is needed.
                     Box::pin(host.retirement().cancel(id, replica)).await?;
                 }
-                self.replicas.forget_destroyed(host, id);
+                self.replicas.forget_destroyed(host, id).await;
             }
             Command::Cancel(wanted) => {
                 Box::pin(host.retirement().cancel(id, ReplicaId(wanted.replica))).await?;
-                self.replicas.forget_destroyed(host, id);
+                self.replicas.forget_destroyed(host, id).await;
             }
             Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
             Command::Freeze(wanted) => {

@@ -110,12 +110,16 @@ impl Replicas {
 
     /// Like [`Self::forget`], after a replica was destroyed. If it never opened, as with a corrupt log, the host did
     /// not know its state machine. Its shards are then still listed, and keep their data from being swept.
-    pub(crate) fn forget_destroyed(&self, host: &Host, group: GroupId) {
-        let records = || in_place(|| self.store.engine.rows(key::records_range(group), 1));
+    pub(crate) async fn forget_destroyed(&self, host: &Host, group: GroupId) {
+        let _change_guard = self.change_lock.lock().await;
         if let Some((_, machine)) = self.machines.all().into_iter().find(|(id, _)| *id == group)
-            && records().is_ok_and(|rows| rows.is_empty())
             && host.group(group).is_none()
         {
+            // Remaining records belong to another replica of the group, whose turn comes later.
+            let records = in_place(|| self.store.engine.rows(key::records_range(group), 1));
+            if !records.is_ok_and(|rows| rows.is_empty()) {
+                return;
+            }
             machine.destroy(&mut Batch::default());
         }
         self.forget(host, group);
