@@ -1,3 +1,5 @@
+//! Tests of request memory, with bodies that the test feeds by hand.
+
 use std::time::Duration;
 
 use annulus_proto::convert::error_of;

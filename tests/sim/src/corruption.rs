@@ -114,11 +114,15 @@ fn flip_log_byte(world: &World, process: &Process, random: &Random) -> Option<St
     Some(format!("byte {offset} of {}", path.display()))
 }
 
-/// Whether injected corruption may have affected the process's replica of `group`.
-pub(crate) fn affects(world: &World, process: &Process, group: GroupId) -> bool {
+/// Whether injected corruption may explain why the process's replica of `group` has halted for `reason`.
+pub(crate) fn affects(world: &World, process: &Process, group: GroupId, reason: &str) -> bool {
+    let hosted = process.shards_of(group);
     let covers = |shards: &BTreeSet<ShardId>| {
-        group != GroupId::MANAGER && process.shards_of(group).iter().all(|it| shards.contains(it))
+        group != GroupId::MANAGER && hosted.iter().all(|it| shards.contains(it))
     };
+    if !reason.contains("corrupt") {
+        return false;
+    }
     let seen = world.seen.lock();
     seen.corruptions.iter().any(|it| it.node == process.id && it.shards.as_ref().is_none_or(covers))
 }

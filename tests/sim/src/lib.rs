@@ -186,6 +186,8 @@ pub struct Counts {
     pub faults: u64,
     /// Holes and flipped log bytes.
     pub corruptions: u64,
+    /// Transactions that committed under a fence.
+    pub fenced_commits: u64,
     /// Moves completed by the manager.
     pub moves: u64,
     pub scans: ScanCounts,
@@ -244,6 +246,7 @@ impl fmt::Display for Report {
             unknown,
             faults,
             corruptions,
+            fenced_commits,
             moves,
             scans,
             splits,
@@ -254,7 +257,8 @@ impl fmt::Display for Report {
         write!(
             f,
             "seed {}: {verdict}, {answered} answered, {failed} failed, {unknown} unknown, \
-             {faults} faults, {corruptions} corruptions, {moves} moves, {completed} scans \
+             {faults} faults, {corruptions} corruptions, {fenced_commits} fenced commits, \
+             {moves} moves, {completed} scans \
              ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
              {splits}, {backups}, {} simulated ms",
             self.options.seed,

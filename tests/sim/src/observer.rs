@@ -92,10 +92,10 @@ fn check(world: &World, process: &Process, statuses: &[GroupStatus]) -> Vec<Viol
     let node = process.id;
     let mut violations = Vec::new();
     if !process.env.tasks.is_stopping() && !world.machine(node).is_doomed() {
-        let halted = statuses.iter().filter(|it| it.halted.is_some());
-        let intact = halted.filter(|it| !corruption::affects(world, process, it.group));
-        violations
-            .extend(intact.filter_map(|it| alive::halted(node, it.group, it.halted.as_deref())));
+        let halted = statuses.iter().filter_map(|it| Some((it.group, it.halted.as_deref()?)));
+        let intact =
+            halted.filter(|(group, why)| !corruption::affects(world, process, *group, why));
+        violations.extend(intact.filter_map(|(group, why)| alive::halted(node, group, Some(why))));
     }
     let Some(shards) = process.node().map(|node| node.shards()) else { return violations };
     for shard in shards.all() {

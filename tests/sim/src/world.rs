@@ -221,7 +221,7 @@ impl World {
         }
         let machine = self.machine(node);
         let must_mend = machine.engine.holes().await_restart() && reason.contains("is corrupt");
-        if must_mend || machine.is_out_of_space() {
+        if (must_mend || machine.is_out_of_space()) && !reason.contains("panic") {
             self.trace.line(format_args!("node {node}"), format_args!("has exited: {reason}"));
         } else {
             self.violation(alive::stopped(node, reason));

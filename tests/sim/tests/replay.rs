@@ -60,7 +60,9 @@ fn passed(options: &Options) -> Report {
 
 #[test]
 fn short_runs_under_faults_violate_no_invariant() {
-    let (mut has_disrupted_scans, mut has_disrupted_split, mut has_healed) = (false, false, false);
+    let (mut has_disrupted_scans, mut has_disrupted_split, mut was_corrupted) =
+        (false, false, false);
+    let mut has_fenced = false;
     // Timing decides which seeds have these overlaps, so the test runs as many as it needs.
     for seed in [1, 7, 4, 5, 8, 2, 3, 6, 9] {
         let report = passed(&Options { active: Duration::from_secs(4), ..Options::new(seed) });
@@ -69,12 +71,16 @@ fn short_runs_under_faults_violate_no_invariant() {
         assert!(moves > 0, "the new node received no replica: {report}");
         has_disrupted_scans |= scans.during_kills > 0 && scans.during_moves > 0;
         has_disrupted_split |= splits.total > 0 && splits.aimed_faults > 0;
-        has_healed |= report.counts.corruptions > 0;
-        if has_disrupted_scans && has_disrupted_split && has_healed {
+        was_corrupted |= report.counts.corruptions > 0;
+        has_fenced |= report.counts.fenced_commits > 0;
+        if has_disrupted_scans && has_disrupted_split && was_corrupted && has_fenced {
             return;
         }
     }
-    panic!("scans: {has_disrupted_scans}, split: {has_disrupted_split}, corruption: {has_healed}");
+    panic!(
+        "scans: {has_disrupted_scans}, split: {has_disrupted_split}, \
+         corruption: {was_corrupted}, fence: {has_fenced}"
+    );
 }
 
 #[test]

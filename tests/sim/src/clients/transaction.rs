@@ -66,7 +66,8 @@ impl Client {
             ttl_key.name
         ));
         if error.is_none() {
-            self.ttl_key = Some(ttl_key);
+            self.ttl_key.get_or_insert(ttl_key);
+            self.world.seen.lock().counts.fenced_commits += u64::from(held.is_some());
         }
         let failure = error.filter(|error| !matches!(error.kind, ErrorKind::Fenced { .. }));
         let failure = failure.as_ref().map(classify_error);
