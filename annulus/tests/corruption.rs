@@ -274,3 +274,30 @@ async fn corrupt_log_entry_that_was_applied_costs_no_replica() {
     Box::pin(scene.supervise("healthy", &[("corrupt-data", Some(1), "work again")])).await;
     assert_eq!(Box::pin(scene.absent()).await, []);
 }
+
+#[tokio::test]
+async fn single_node_is_recovered_after_losing_a_whole_write_of_its_log() {
+    let mut scene = Box::pin(Scene::new(1)).await;
+    let marks = ["first mark", "second mark", "third mark", "fourth mark"];
+    for mark in marks {
+        scene.client.put(scene.key(0, KEYS), mark).await.unwrap();
+    }
+    scene.cluster.stop(1).await.unwrap();
+    // Such a small write takes one block, with both lists of its replicas. Sector tags can interrupt a mark.
+    let log = scene.cluster.data_dir(1).join("log");
+    for (path, at) in marks[..2].iter().filter_map(|mark| find(&log, mark.as_bytes())) {
+        let file = RealDisk.open(&path, Open::Write).unwrap();
+        file.write_all_at(&[0; 4096], at / 4096 * 4096).unwrap();
+    }
+    scene.cluster.start_node(1).unwrap();
+    Box::pin(scene.supervise("unavailable", &[("no-manager", None, "--adopt")])).await;
+    let adopt =
+        format!("annulus init --adopt --force --yes --endpoints {}", scene.cluster.endpoint(1));
+    assert_eq!(run(shell(&adopt), READY).await.code, 0);
+    let is_recovered = || async {
+        let done = kvctl(&scene.cluster, "recover --yes").await;
+        done.code == 0 && done.json()["recovered"] == true
+    };
+    wait_until("the groups are recovered", READY, is_recovered).await.unwrap();
+    assert_eq!(Box::pin(scene.absent()).await, []);
+}

@@ -6,8 +6,10 @@
 //!
 //! # Invariants
 //!
-//! - A base state is written only if the node has no trace of the group: no rows, log, tombstone or corrupt log, and no
-//!   attempt to open or destroy a replica. One lock covers that check and the write.
+//! - A base state is written only if the node has no trace of the group: no rows, log or tombstone, and no attempt to
+//!   open or destroy a replica. One lock covers that check and the write.
+//! - Corruption that may have hidden unknown replicas is no such trace. It closes every replica that existed then, so
+//!   a parent that still runs is younger, and so are its children. A recovery uses ids that the manager has just issued.
 //! - Apply never waits for a child to open.
 //!
 //! # Failure
@@ -79,6 +81,7 @@ impl Children {
             Self { engine, wal, known: Mutex::default(), added: Notify::new(), weaken };
         for child in ownership::owners(children.engine.as_ref())? {
             if !children.has_log(child)
+                && children.wal.damage(child).is_none()
                 && GroupState::load(children.engine.as_ref(), child.group)?.applied
                     == Some(log_id(BASE))
             {
@@ -88,10 +91,10 @@ impl Children {
         Ok(children)
     }
 
-    /// Whether the log has, or may have had, a replica of the child's group.
+    /// Whether the log has or had a replica of the child's group.
     fn has_log(&self, child: StreamId) -> bool {
         let mut streams = self.wal.streams().into_iter().chain(self.wal.tombstones());
-        streams.any(|stream| stream.group == child.group) || self.wal.damage(child).is_some()
+        streams.any(|stream| stream.group == child.group)
     }
 
     fn is_new(&self, known: &Known, child: StreamId) -> Result<bool, EngineError> {
