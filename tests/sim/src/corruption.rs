@@ -120,7 +120,9 @@ pub(crate) fn affects(world: &World, process: &Process, group: GroupId, reason: 
     let covers = |shards: &BTreeSet<ShardId>| {
         group != GroupId::MANAGER && hosted.iter().all(|it| shards.contains(it))
     };
-    if !reason.contains("corrupt") {
+    // A replica that cannot read its rows for a digest is told that it differs.
+    let is_unreadable = world.machine(process.id).engine.holes().await_restart();
+    if !reason.contains("corrupt") && !is_unreadable {
         return false;
     }
     let seen = world.seen.lock();
