@@ -99,9 +99,9 @@ impl Containment {
         loop {
             sleep(QUERY_INTERVAL).await;
             let is_allowed = self.log.recent().iter().any(|it| it.awaits_restart)
-                && Box::pin(self.monitor.assess()).await.is_some_and(|it| {
-                    annulus_health::next_to_restart(&it.sample) == Some(self.local.info.id.0)
-                });
+                && Box::pin(self.monitor.assess())
+                    .await
+                    .is_some_and(|it| it.next_to_restart == Some(self.local.info.id.0));
             if let Some(host) = self.view.host().filter(|_| is_allowed && was_allowed) {
                 Box::pin(host.transfer_leaderships(self.view.with_latency(TRANSFER_TIMEOUT))).await;
                 let reason = "a table of the engine is corrupt, and the next start will mend it";

@@ -12,8 +12,7 @@ const MAX_PLACES: usize = 3;
 
 /// The node that should exit now to mend a corrupt table: the first one that no group needs.
 #[must_use]
-pub fn next_to_restart(sample: &Sample) -> Option<u32> {
-    let cluster = Cluster::new(&sample.status).ok()?;
+pub fn next_to_restart(sample: &Sample, cluster: &Cluster<'_>) -> Option<u32> {
     let waiting = sample.all_measured().filter(|(_, node)| awaits_restart(node));
     waiting.map(|(id, _)| id).filter(|id| cluster.group_that_needs(*id).is_none()).min()
 }

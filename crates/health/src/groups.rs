@@ -31,15 +31,18 @@ fn manual_repair(sample: &Sample, cluster: &Cluster<'_>) -> Option<String> {
         format!(
             "A group has no intact copy. Restart one of its nodes, which rebuilds the replica if its log is complete. \
                 If that does not help, stop the node, run {}, start the node, and run `kvctl recover --allow-empty` \
-                and `kvctl import --if-absent FILE`.",
+                and `kvctl import --if-absent FILE`. If several nodes have a copy, salvage each before you recover, and \
+                import the files in descending order of `applied_index`.",
             salvage(ids)
         )
     });
     without_copy.or(groups(Repair::Recover).map(|ids| {
         format!(
-            "A group has too few intact replicas to repair itself. If this lasts for over a minute, run \
-                `kvctl recover`, which rebuilds it from an intact copy and erases the corrupt ones. These may have \
-                later writes, which {} saves from a stopped node.",
+            "A group has too few intact replicas to repair itself. If this lasts for over a minute, stop the clients \
+                that write. The corrupt copies may have the latest writes, so first stop each of their nodes in turn, \
+                run {} and start it again. Then run `kvctl recover`, which rebuilds the group from an intact copy and \
+                erases the corrupt ones. If that copy was behind, run `kvctl import FILE` with the file that has the \
+                highest `applied_index`.",
             salvage(ids)
         )
     }))
@@ -142,7 +145,7 @@ fn voters_on(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> impl Iterator<I
         let problem = format!(
             "The replica of group {} on node {id} is out of service: {}.",
             replica.group,
-            replica.halted.escape_debug()
+            replica.halted.escape_debug().to_string().replace("\\'", "'")
         );
         let manual = manual_repair(sample, cluster).unwrap_or_default();
         let action = match repair {

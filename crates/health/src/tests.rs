@@ -292,16 +292,27 @@ fn advice_follows_cpu_and_disk_use() {
 #[test]
 fn node_with_a_corrupt_table_restarts_only_in_turn_and_if_no_group_needs_it() {
     let mut sample = sample(3, 0);
+    let replicas = sample.status.nodes.iter_mut().flat_map(|node| &mut node.replicas);
+    replicas.for_each(|replica| replica.applied_index = 100);
     let corruption = v1::Corruption { awaits_restart: true, ..Default::default() };
     let distrust = |sample: &mut Sample, node: usize| {
         let replica = &mut sample.status.nodes[node].replicas[0];
         (replica.halted, replica.is_distrusted) = ("corrupt".to_owned(), true);
+    };
+    let next_to_restart = |sample: &Sample| {
+        let baseline = crate::cluster::Baseline::of(&sample.status);
+        next_to_restart(sample, &crate::Cluster::since(&sample.status, &baseline).unwrap())
     };
     assert_eq!(next_to_restart(&sample), None);
     for node in [2, 1] {
         sample.diagnostics.nodes[node].corruptions.push(corruption.clone());
         assert_eq!(next_to_restart(&sample), Some(node as u32 + 1));
     }
+    let mut lagging = sample.clone();
+    for node in [1, 2] {
+        lagging.status.nodes[node].replicas[0].applied_index += 1;
+    }
+    assert_eq!(next_to_restart(&lagging), None, "node 1 is catching up");
     distrust(&mut sample, 2);
     assert_eq!(next_to_restart(&sample), Some(3), "the manager may close the replica on node 3");
     distrust(&mut sample, 1);

@@ -42,6 +42,8 @@ pub(crate) struct Assessment {
     pub(crate) sample: Sample,
     pub(crate) nodes: Vec<annulus_health::NodeView>,
     pub(crate) groups: Vec<annulus_health::GroupView>,
+    /// The node whose turn it is to exit and mend a table.
+    pub(crate) next_to_restart: Option<u32>,
     pub(crate) at: BootTime,
 }
 
@@ -126,7 +128,8 @@ impl Monitor {
             let (report, cluster) = (diagnose(&evidence).ok()?, evidence.cluster().ok()?);
             let (sample, at) = (evidence.samples.last()?.clone(), self.local.env.clock.boot());
             let (nodes, groups) = (cluster.nodes(), cluster.groups());
-            Some(Arc::new(Assessment { report, sample, nodes, groups, at }))
+            let next_to_restart = annulus_health::next_to_restart(&sample, &cluster);
+            Some(Arc::new(Assessment { report, sample, nodes, groups, next_to_restart, at }))
         });
         self.latest.send_replace(assessment.clone());
         assessment

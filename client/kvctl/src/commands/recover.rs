@@ -169,7 +169,12 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     if let Some(warning) = warning.as_ref().filter(|_| !has_work) {
         return Err(Error::bad_request("lost", warning.clone()));
     }
-    let err = warning.map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
+    let healing = if has_work { None } else { still_healing(&client).await };
+    if let Some(reason) = healing.clone().filter(|_| !args.consent.dry_run) {
+        return Err(Error::refused(ErrorKind::NotReady { reason }));
+    }
+    let err =
+        warning.or(healing).map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
     if args.consent.dry_run || !has_work {
         return Ok(Answer { err, ..Answer::one(context.format, &view, preview_text) });
     }
@@ -208,6 +213,18 @@ async fn other_losses(client: &Client, lost: &[u32]) -> Option<String> {
     nodes.retain(|node| !lost.contains(node));
     (!nodes.is_empty()).then(|| {
         format!("{} unavailable too; bring them back, or add them to --lost", subject(&nodes))
+    })
+}
+
+/// Describes the groups that have lost half of their copies, but that the manager has not given up on.
+async fn still_healing(client: &Client) -> Option<String> {
+    let status = client.status(false).await.ok()?;
+    let count = Cluster::new(&status).ok()?.mostly_corrupt_groups().len();
+    (count > 0).then(|| {
+        format!(
+            "{count} groups have too few intact replicas, but may still repair themselves; if `kvctl doctor` \
+                reports them after a minute, run this again"
+        )
     })
 }
 

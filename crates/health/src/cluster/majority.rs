@@ -71,16 +71,30 @@ impl Cluster<'_> {
     }
 
     /// A group in which `node` votes, and that has no leader or no intact majority on other nodes. Distrusted voters do
-    /// not count, because the manager may close them at any moment.
+    /// not count, because the manager may close them at any moment. Nor do those that are catching up.
     pub(crate) fn group_that_needs(&self, node: u32) -> Option<u64> {
         let needs = |(group, members): &(u64, &[v1::MemberRoute])| {
             let voters = || members.iter().filter(|member| !member.learner);
-            let others =
-                voters().filter(|it| it.node != node && self.running(*group, it).is_some());
+            let others = voters().filter(|it| {
+                it.node != node
+                    && self.running(*group, it).is_some()
+                    && !self.is_catching_up(*group, it)
+            });
             voters().any(|it| it.node == node && self.votes(*group, it))
                 && (self.leader(*group).is_none() || 2 * others.count() <= voters().count())
         };
         self.memberships().find(needs).map(|(group, _)| group)
+    }
+
+    /// The data groups in which at least half of the voters are out of service, although their nodes run.
+    #[must_use]
+    pub fn mostly_corrupt_groups(&self) -> Vec<u64> {
+        let groups = self.table.groups.iter().filter(|group| {
+            let voters = || group.members.iter().filter(|member| !member.learner);
+            let reports = voters().filter_map(|it| self.reported(group.id, it));
+            2 * reports.filter(|it| !it.halted.is_empty()).count() >= voters().count().max(1)
+        });
+        groups.map(|group| group.id).collect()
     }
 
     /// The groups whose replica on `node` is missing, out of service or still a learner. `None` if any group has no
