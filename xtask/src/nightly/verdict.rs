@@ -9,8 +9,8 @@
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         check: "bench-overload",
-        reason: "compaction lowers the throughput, and the caches fill (docs/performance.md#overload)",
-        errors: &["NOT MET: goodput ", "NOT MET: node memory ", " bounds were violated, see above"],
+        reason: "rejecting calls takes too much of the throughput (docs/performance.md#overload)",
+        errors: &["NOT MET: goodput ", " bounds were violated, see above"],
     },
     KnownFailure {
         check: "refill",
