@@ -135,7 +135,11 @@ impl Children {
     ) -> Result<(), EngineError> {
         let mut known = self.known.lock();
         for child in splits.iter().filter_map(|split| child_of(split, parent)) {
-            if self.is_new(&known, child)? && !self.weaken.is(Weaken::ForgetSkippedChild) {
+            // The parent may be closed and older than corruption that hides the child's votes.
+            if self.is_new(&known, child)?
+                && self.wal.damage(child).is_none()
+                && !self.weaken.is(Weaken::ForgetSkippedChild)
+            {
                 known.pending.insert(child.group, (child.replica, false));
                 self.added.notify_one();
             }
