@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - A connection reads about [`READ_BYTES`] from its socket, and then drains its bodies before it reads more.
+//! - A connection reads about 64 KiB from its socket, and then drains its bodies before it reads more.
 //! - A refused message has had no effect (W4).
 
 mod pool;

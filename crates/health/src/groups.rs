@@ -21,31 +21,28 @@ const ADOPT: &str = "Too many replicas of the manager are corrupt. If this lasts
 
 /// The steps for the data groups that need an operator, if there are any.
 fn manual_repair(sample: &Sample, cluster: &Cluster<'_>) -> Option<String> {
-    let groups = |repair| {
-        let ids = sample.groups().filter(|it| cluster.repair_of(it.id, &it.members) == repair);
-        let ids: Vec<String> = ids.map(|group| group.id.to_string()).collect();
-        (!ids.is_empty()).then(|| ids.join(","))
-    };
-    let salvage = |ids| format!("`annulus debug salvage FILE --group {ids} --data-dir DIR`");
-    let without_copy = groups(Repair::Salvage).map(|ids| {
-        format!(
+    let repair = |group: &v1::GroupRoute| cluster.repair_of(group.id, &group.members);
+    let worst = sample.groups().map(repair).max().filter(|it| *it >= Repair::Recover)?;
+    // One recovery erases the corrupt copies of all these groups.
+    let ids = sample.groups().filter(|it| repair(it) >= Repair::Recover);
+    let ids = ids.map(|group| group.id.to_string()).collect::<Vec<_>>().join(",");
+    let (cause, recover) = match worst {
+        Repair::Salvage => (
             "A group has no intact copy. Restart one of its nodes, which rebuilds the replica if its log is complete. \
-                If that does not help, stop the node, run {}, start the node, and run `kvctl recover --allow-empty` \
-                and `kvctl import --if-absent FILE`. If several nodes have a copy, salvage each before you recover, and \
-                import the files in descending order of `applied_index`.",
-            salvage(ids)
-        )
-    });
-    without_copy.or(groups(Repair::Recover).map(|ids| {
-        format!(
-            "A group has too few intact replicas to repair itself. If this lasts for over a minute, stop the clients \
-                that write. The corrupt copies may have the latest writes, so first stop each of their nodes in turn, \
-                run {} and start it again. Then run `kvctl recover`, which rebuilds the group from an intact copy and \
-                erases the corrupt ones. If that copy was behind, run `kvctl import FILE` with the file that has the \
-                highest `applied_index`.",
-            salvage(ids)
-        )
-    }))
+                If that does not help",
+            "kvctl recover --allow-empty",
+        ),
+        _ => (
+            "A group has too few intact replicas to repair itself. If this lasts for over a minute",
+            "kvctl recover",
+        ),
+    };
+    Some(format!(
+        "{cause}, stop the clients that write and let the other groups finish their repairs. Stop each node with a \
+            corrupt copy in turn, run `annulus debug salvage FILE --group {ids} --data-dir DIR` with a new file, and \
+            start it again. If this finding still names the same groups, run `{recover}`, which erases the corrupt \
+            copies. Then run `kvctl import --if-absent FILE` for each file, the highest `applied_index` first."
+    ))
 }
 
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {

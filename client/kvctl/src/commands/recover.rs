@@ -170,7 +170,8 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         return Err(Error::bad_request("lost", warning.clone()));
     }
     let healing = if has_work { None } else { still_healing(&client).await };
-    if let Some(reason) = healing.clone().filter(|_| !args.consent.dry_run) {
+    if let Some(reason) = healing.clone().filter(|_| !args.consent.dry_run && args.lost.is_empty())
+    {
         return Err(Error::refused(ErrorKind::NotReady { reason }));
     }
     let err =
