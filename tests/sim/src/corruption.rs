@@ -19,20 +19,13 @@ use bytes::Bytes;
 use crate::operator;
 use crate::plan::Part;
 use crate::process::Process;
-use crate::world::World;
+use crate::world::{Extent, World};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a place is drawn on one node before the next is tried.
 const DRAWS_PER_NODE: usize = 4;
 /// The longest time between a failed read and the arrival of its error at a client.
 const ERROR_DELAY: Duration = Duration::from_secs(10);
-
-/// One injected corruption.
-pub(crate) struct Extent {
-    node: NodeId,
-    /// All shards of the affected groups, which stay the same through splits. `None` if any group may be affected.
-    shards: Option<BTreeSet<ShardId>>,
-}
 
 impl Extent {
     fn conflicts_with(&self, other: &Self) -> bool {

@@ -7,6 +7,7 @@
 //!   remaining tasks have no effect and are stopped.
 //! - Every phase has a timeout, so a stuck run reports a violation instead of hanging.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -17,14 +18,13 @@ use annulus_harness::history::Recorder;
 use annulus_proto::v1;
 use annulus_runtime::{Blocking, Clock, Env, Network, OnEnd, Random, Tasks};
 use annulus_simulated::{SimDisk, SimWorld};
-use annulus_types::{NodeId, RoutingTable, ShardRoute, token_of};
+use annulus_types::{NodeId, RoutingTable, ShardId, ShardRoute, token_of};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::Counts;
-use crate::corruption::Extent;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
 use crate::invariants::owners::Owners;
@@ -58,6 +58,13 @@ pub(crate) struct Disruptions {
     pub(crate) kills: u64,
     /// The observer's samples in which a replica was being replaced.
     pub(crate) move_samples: u64,
+}
+
+/// One injected corruption.
+pub(crate) struct Extent {
+    pub(crate) node: NodeId,
+    /// All shards of the affected groups, which stay the same through splits. `None` if any group may be affected.
+    pub(crate) shards: Option<BTreeSet<ShardId>>,
 }
 
 #[derive(Default)]
