@@ -75,7 +75,7 @@ async fn any_node_serves_any_call_even_after_another_node_crashes() {
 async fn requests_with_countless_items_are_refused(kv: &mut KvClient<Channel>) {
     let batch = v1::BatchRequest { keys: vec!["".into(); 600_000], ..Default::default() };
     let refused = kv.batch(batch).await.unwrap_err();
-    assert!(refused.message().contains("more than 500000 fields"), "{refused}");
+    assert!(refused.message().contains("more than 32768 fields"), "{refused}");
     assert!(matches!(detail(&refused).kind, Some(Kind::BadRequest(_))));
 
     let calls = vec![v1::PipelineCall::default(); 70_000];
@@ -88,5 +88,5 @@ async fn requests_with_countless_items_are_refused(kv: &mut KvClient<Channel>) {
             Err(status) => break status,
         }
     };
-    assert!(refused.message().contains("limit of 65536"), "{refused}");
+    assert!(refused.message().contains("more than 65536"), "{refused}");
 }
