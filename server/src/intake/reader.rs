@@ -186,7 +186,7 @@ pub(super) struct Reader {
     has_window: bool,
     queued: Sizes,
     in_use: Sizes,
-    /// What the pools count for this call.
+    /// The bytes that the pools count for this call.
     charged: Sizes,
 }
 
@@ -401,7 +401,7 @@ impl Reader {
         self.settle();
     }
 
-    /// What the call holds until its client sends more.
+    /// Returns the size of the incomplete message, which stays charged until its client sends the rest.
     fn incomplete(&self) -> Sizes {
         let mut sizes = Sizes::default();
         if let Some(Arriving { missing, sink: Sink::Buffer(frame) }) = &self.arriving {
