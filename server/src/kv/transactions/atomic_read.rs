@@ -94,28 +94,35 @@ impl Serving {
         deadline: Instant,
         count: CountValues<'_>,
     ) -> Result<Vec<v1::GetReply>, Error> {
-        let too_large = || {
-            let message =
-                format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
-            Error::bad_request("keys", message)
-        };
         let read = self.forward.multi_get(request.clone(), until(deadline), count);
-        let read = read.await.map_err(aborted_by)?;
-        if read.value_bytes() > TXN_GET_BYTES {
-            return Err(too_large());
-        }
-        let Items { receipts, errors, items } = read;
-        let reply = |item| match item {
-            Item::Found { receipt, version, crc, value, deadline_ms } => {
-                let value = Value { revision: version, deadline_ms, lease: None, crc, value };
-                Ok(get::reply(&receipts[receipt], Some(value)))
-            }
-            Item::Absent { receipt } => Ok(get::reply(&receipts[receipt], None)),
-            Item::Failed { error } => Err(aborted_by(errors[error].clone())),
-            Item::LeftOut => Err(too_large()),
-        };
-        items.into_iter().map(reply).collect()
+        replies_of(read.await.map_err(aborted_by)?)
     }
+}
+
+fn replies_of(read: Items) -> Result<Vec<v1::GetReply>, Error> {
+    let too_large = || {
+        let message =
+            format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
+        Error::bad_request("keys", message)
+    };
+    if read.value_bytes() > TXN_GET_BYTES {
+        return Err(too_large());
+    }
+    let Items { receipts, errors, items } = read;
+    // A read that fails for some keys leaves out those that it had not reached, whatever their size.
+    let failure = items.iter().find_map(|item| match item {
+        Item::Failed { error } => Some(aborted_by(errors[*error].clone())),
+        _ => None,
+    });
+    let reply = |item| match item {
+        Item::Found { receipt, version, crc, value, deadline_ms } => {
+            let value = Value { revision: version, deadline_ms, lease: None, crc, value };
+            Ok(get::reply(&receipts[receipt], Some(value)))
+        }
+        Item::Absent { receipt } => Ok(get::reply(&receipts[receipt], None)),
+        Item::Failed { .. } | Item::LeftOut => Err(failure.clone().unwrap_or_else(too_large)),
+    };
+    items.into_iter().map(reply).collect()
 }
 
 impl Coordinator {
@@ -129,5 +136,22 @@ impl Coordinator {
         let read = self.serving.read_all(request, self.step_deadline(), &|_| Ok(())).await?;
         // After a leader change at the home, the resolver may have freed a key before it was read.
         if self.release().await { Ok(read) } else { Err(locked_key()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::ErrorKind;
+
+    use super::*;
+    use crate::kv::budget::overloaded;
+
+    #[test]
+    fn omitted_key_means_too_large_only_if_no_key_failed() {
+        let mut read = Items::left_out(2);
+        let error = replies_of(read.clone()).unwrap_err();
+        assert!(matches!(error.kind, ErrorKind::BadRequest { .. }), "{error}");
+        read.fail(1, &overloaded());
+        assert_eq!(replies_of(read).unwrap_err(), overloaded());
     }
 }
