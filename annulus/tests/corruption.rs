@@ -201,6 +201,23 @@ async fn group_that_lost_two_replicas_is_recovered_from_the_third() {
 }
 
 #[tokio::test]
+async fn group_whose_only_intact_replica_is_stale_is_unavailable() {
+    let mut scene = Box::pin(Scene::new(3)).await;
+    scene.cluster.stop(1).await.unwrap();
+    for index in KEYS..4 * KEYS {
+        scene.client.put(scene.key(0, index), value(0, index)).await.unwrap();
+    }
+    Box::pin(scene.flip_while_stopped(2)).await;
+    Box::pin(scene.flip_while_stopped(3)).await;
+    let found = [2, 3].map(|node| ("corrupt-data", Some(node), "needs it"));
+    Box::pin(scene.supervise("unavailable", &found)).await;
+    scene.cluster.start_node(1).unwrap();
+    let advice = [("no-leader", None, "annulus debug salvage"), ("replica-lag", Some(1), "")];
+    Box::pin(scene.supervise("unavailable", &advice)).await;
+    kvctl(&scene.cluster, "recover --yes").await.assert(3, "may still repair themselves");
+}
+
+#[tokio::test]
 async fn single_node_gets_back_every_key_outside_the_hole() {
     let mut scene = Box::pin(Scene::new(1)).await;
     scene.flip(1, 0);

@@ -67,10 +67,15 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
     let groups: Vec<u64> = ids.filter(|id| cluster.leader(*id).is_none()).collect();
     let (shards, total) = (status.shards.no_leader, status.shards.total);
     (!groups.is_empty()).then(|| {
+        let manual = manual_repair(sample, cluster);
+        // A corrupt leader renews its lease and commits writes, but it serves no reads.
+        let is_corrupt = manual.is_some();
+        let (what, leader) =
+            if is_corrupt { ("Requests", "intact leader") } else { ("Writes", "leader") };
         let problem = format!(
-            "Writes to {shards} of {total} shards fail, because their groups have no leader."
+            "{what} to {shards} of {total} shards fail, because their groups have no {leader}."
         );
-        let action = manual_repair(sample, cluster).unwrap_or_else(|| {
+        let action = manual.unwrap_or_else(|| {
             "Start the nodes that are down, or repair their links. If they are lost for good, see \
                 `kvctl recover --help`."
                 .to_owned()
@@ -78,7 +83,8 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
         let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
         // Every leadership transfer and split leaves a group without a lease for a moment.
         let can_be_brief = cluster.lost_majority().is_none();
-        let is_new = can_be_brief && groups.iter().all(|id| was_led_recently(sample, *id));
+        let is_new =
+            can_be_brief && !is_corrupt && groups.iter().all(|id| was_led_recently(sample, *id));
         let finding = finding.brief_if(can_be_brief).in_groups(groups);
         Finding { verdict: Verdict::Unavailable, is_new, ..finding }
     })
