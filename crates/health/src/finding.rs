@@ -11,7 +11,7 @@ pub enum Verdict {
     Healthy,
     /// Every group has a leader.
     Degraded,
-    /// Some group has no leader.
+    /// Some group has no leader, or only a corrupt one.
     Unavailable,
 }
 

@@ -67,15 +67,17 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
     let groups: Vec<u64> = ids.filter(|id| cluster.leader(*id).is_none()).collect();
     let (shards, total) = (status.shards.no_leader, status.shards.total);
     (!groups.is_empty()).then(|| {
-        let manual = manual_repair(sample, cluster);
         // A corrupt leader renews its lease and commits writes, but it serves no reads.
-        let is_corrupt = manual.is_some();
+        let is_corrupt = cluster
+            .mostly_corrupt_groups()
+            .into_iter()
+            .any(|id| groups.contains(&id) && !cluster.has_intact_leader(id));
         let (what, leader) =
             if is_corrupt { ("Requests", "intact leader") } else { ("Writes", "leader") };
         let problem = format!(
             "{what} to {shards} of {total} shards fail, because their groups have no {leader}."
         );
-        let action = manual.unwrap_or_else(|| {
+        let action = manual_repair(sample, cluster).unwrap_or_else(|| {
             "Start the nodes that are down, or repair their links. If they are lost for good, see \
                 `kvctl recover --help`."
                 .to_owned()

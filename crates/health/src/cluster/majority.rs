@@ -86,6 +86,11 @@ impl Cluster<'_> {
         self.memberships().find(needs).map(|(group, _)| group)
     }
 
+    /// Whether a replica that is in service leads the group, with or without a lease.
+    pub(crate) fn has_intact_leader(&self, group: u64) -> bool {
+        self.replicas_of(group).any(|(_, it)| it.role() == v1::Role::Leader && it.halted.is_empty())
+    }
+
     /// The data groups in which at least half of the voters are out of service, although their nodes run.
     #[must_use]
     pub fn mostly_corrupt_groups(&self) -> Vec<u64> {
