@@ -47,7 +47,7 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
         let routes = Routes::spread(&addr, CONNECTIONS);
         let echo: Unary<false> = Unary::open(&routes).await?;
         round.measure_all(Subject::Echo, &echo, &space, &meter).await?;
-        let stream: Streams<false> = Streams::open(&round.env.tasks, &routes, 1).await?;
+        let stream = Streams::open(&round.env.tasks, &routes, 1).await?;
         round.measure_all(Subject::Stream, &stream, &space, &meter).await?;
     }
     if args.measures(Subject::Sync, Workload::Put) {

@@ -9,6 +9,7 @@ mod baselines;
 mod bench;
 mod cache;
 mod etcd;
+mod flood;
 mod handover;
 mod host;
 mod leases;

@@ -10,26 +10,23 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use annulus_client::{Client, MayHaveApplied};
+use annulus_client::Client;
 use annulus_harness::cluster::{Cluster as Nodes, Layout};
 use annulus_load::cost::{Count, Reading, spent};
-use annulus_load::drive::MAX_IN_FLIGHT;
-use annulus_load::{
-    Distribution, Failure, Found, Meter, Plan, Report, Space, Target, Workload, drive,
-};
+use annulus_load::report::Latency;
+use annulus_load::{Distribution, Found, Meter, Plan, Report, Space, Workload, drive};
 use annulus_runtime::Env;
 use annulus_types::limits::{MAX_DEADLINE, MULTI_GET_KEYS};
 use anyhow::{Context as _, Result, ensure};
-use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::args::Overload;
 use crate::bench::interrupted;
+use crate::flood::{self, MAX_CALLS_PER_MESSAGE, Replies};
 use crate::host::{Host, memory_kib};
 use crate::round::VALUE_BYTES;
 use crate::routes::Routes;
@@ -42,9 +39,6 @@ const OVERLOAD_FACTOR: f64 = 5.0;
 const PEAK_CONCURRENCY: [usize; 3] = [1_024, 4_096, 16_384];
 const PEAK_DURATION: Duration = Duration::from_secs(5);
 const WARM_UP: Duration = Duration::from_secs(1);
-/// The same limit as in the client library.
-const MAX_CALLS_PER_MESSAGE: usize = 512;
-const COLUMNS: usize = 80;
 const READ_CONCURRENCY: usize = 4;
 const PREFIX: &str = "overload:";
 /// With the default budget, the caches and buffers alone may exceed [`MAX_MEMORY_GROWTH_MIB`].
@@ -125,31 +119,10 @@ fn pin(core: usize) -> Result<()> {
     sched_setaffinity(None, &cores).with_context(|| format!("cannot pin a thread to core {core}"))
 }
 
-/// Counts `Overloaded` errors that do not guarantee that the write was not applied.
-#[derive(Clone)]
-struct CheckedTarget {
-    streams: Streams<true>,
-    ambiguous: Arc<AtomicU64>,
-}
-
-impl Target for CheckedTarget {
-    async fn read(&self, key: Bytes) -> Result<Found, Failure> {
-        self.streams.read(key).await
-    }
-
-    async fn write(&self, key: Bytes, value: Bytes) -> Result<Option<u64>, Failure> {
-        let written = self.streams.write(key, value).await;
-        written.inspect_err(|failure| {
-            if failure.kind == "Overloaded" && failure.may_have_applied != MayHaveApplied::No {
-                self.ambiguous.fetch_add(1, Ordering::Relaxed);
-            }
-        })
-    }
-}
-
 struct Bench {
     env: Env,
-    target: CheckedTarget,
+    routes: Routes,
+    target: Streams,
     meter: Meter,
 }
 
@@ -157,23 +130,21 @@ impl Bench {
     async fn connect(nodes: &Nodes, client: &Client) -> Result<Self> {
         let env = Env::real()?;
         let routes = Routes::to_leaders(nodes, client).await?;
-        let streams = Streams::open(&env.tasks, &routes, MAX_CALLS_PER_MESSAGE).await?;
-        let target = CheckedTarget { streams, ambiguous: Arc::default() };
-        Ok(Self { env, target, meter: annulus::meter(nodes) })
+        let target = Streams::open(&env.tasks, &routes, MAX_CALLS_PER_MESSAGE).await?;
+        Ok(Self { env, routes, target, meter: annulus::meter(nodes) })
     }
 
     async fn drive(
         &self,
         space: &Arc<Space>,
         in_flight: usize,
-        rate: Option<f64>,
         length: Duration,
     ) -> Result<Report> {
         let plan = Plan {
             workload: Workload::Insert,
             distribution: Distribution::Uniform,
             in_flight,
-            rate,
+            rate: None,
             warm_up: WARM_UP,
             length,
             seed: 1,
@@ -193,7 +164,7 @@ impl Bench {
     async fn find_peak(&self) -> Result<(f64, usize)> {
         let (mut best, space) = ((0.0, 0), self.space("best:"));
         for in_flight in PEAK_CONCURRENCY {
-            let report = Box::pin(self.drive(&space, in_flight, None, PEAK_DURATION)).await?;
+            let report = Box::pin(self.drive(&space, in_flight, PEAK_DURATION)).await?;
             println!("{in_flight} in flight: {:.0} puts/s", report.throughput);
             if report.throughput > best.0 {
                 best = (report.throughput, in_flight);
@@ -208,7 +179,7 @@ impl Bench {
 async fn closed_loop(nodes: &Nodes, length: Duration) -> Result<f64> {
     let bench = Bench::connect(nodes, &nodes.client().await?).await?;
     let (_, in_flight) = bench.find_peak().await?;
-    let report = Box::pin(bench.drive(&bench.space(PREFIX), in_flight, None, length)).await?;
+    let report = Box::pin(bench.drive(&bench.space(PREFIX), in_flight, length)).await?;
     println!("{in_flight} in flight for {} s: {:.0} puts/s\n", length.as_secs(), report.throughput);
     ensure!(report.throughput > 0.0, "no write succeeded in the closed loop");
     Ok(report.throughput)
@@ -222,33 +193,32 @@ async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<()>
 
     let before = bench.meter.read(&bench.env).await;
     let space = bench.space(PREFIX);
-    let load = Box::pin(bench.drive(&space, MAX_IN_FLIGHT, Some(peak * OVERLOAD_FACTOR), length));
-    let (report, early_memory) = tokio::try_join!(load, async {
+    let rate = peak * OVERLOAD_FACTOR;
+    let load = Box::pin(flood::run(&bench.routes, &space, rate, WARM_UP, length));
+    let (Replies { ledger, answered, ambiguous }, early_memory) = tokio::try_join!(load, async {
         tokio::time::sleep(WARM_UP + length * 3 / 4).await;
         memory(nodes, "VmHWM")
     })?;
     let after = bench.meter.read(&bench.env).await;
+    let Latency { count, p50_us, p99_us, .. } = (&ledger.all_latencies()).into();
     println!(
-        "\noffered {:.0} puts/s for {} s:\n{report}",
-        peak * OVERLOAD_FACTOR,
-        length.as_secs()
+        "\noffered {rate:.0} puts/s for {} s: {count} applied (p50 {} ms, p99 {} ms), failed: {:?}\n",
+        length.as_secs(),
+        p50_us / 1_000,
+        p99_us / 1_000,
+        ledger.failed
     );
-    if let Some(plot) = report.plot(COLUMNS) {
-        println!("{plot}");
-    }
+    let per_second = |count: u64| count as f64 / length.as_secs_f64();
     // Reading the keys back fills the row cache, which the overload does not.
     let peak_memory = memory(nodes, "VmHWM")?;
     let (checked, wrong) = read_back(&client, &space).await?;
     let verdicts = [
-        sent(peak, &report),
-        goodput(sustained, &report),
+        sent(&answered, &bench.routes.shares(), peak * length.as_secs_f64()),
+        goodput(sustained, per_second(count)),
         growth(&idle, &peak_memory),
         late_growth(&early_memory, &peak_memory),
         elections(&before, &after)?,
-        none(
-            bench.target.ambiguous.load(Ordering::Relaxed),
-            "`Overloaded` errors that may have been applied",
-        ),
+        none(ambiguous, "`Overloaded` errors that may have been applied"),
         none(wrong.len() as u64, &format!("of {checked} keys contradict the reply to their write")),
     ];
     for example in wrong.iter().take(5) {
@@ -269,12 +239,11 @@ struct Verdict {
     text: String,
 }
 
-fn goodput(sustained: f64, report: &Report) -> Verdict {
-    let percent = report.throughput / sustained * 100.0;
+fn goodput(sustained: f64, applied: f64) -> Verdict {
+    let percent = applied / sustained * 100.0;
     let text = format!(
-        "goodput {:.0} puts/s, {percent:.0} % of the closed loop ({sustained:.0}/s); required: at least \
-            {MIN_GOODPUT_PERCENT} %",
-        report.throughput
+        "goodput {applied:.0} puts/s, {percent:.0} % of the closed loop ({sustained:.0}/s); required: at least \
+            {MIN_GOODPUT_PERCENT} %"
     );
     Verdict { holds: percent >= MIN_GOODPUT_PERCENT, text }
 }
@@ -309,12 +278,15 @@ fn late_growth(early: &[u64], peaks: &[u64]) -> Verdict {
     Verdict { holds: percent < LATE_GROWTH_LIMIT_PERCENT, text }
 }
 
-/// Checks that the nodes were really overloaded. Writes that waited in the load generator do not count.
-fn sent(peak: f64, report: &Report) -> Verdict {
-    let answered = report.latency.count + report.failed.values().sum::<u64>();
-    let times = answered as f64 / report.seconds / peak;
+/// Checks that every node was really overloaded, relative to its share of the `peak_puts` that the nodes can apply in
+/// the same time. Writes that waited in the load generator do not count.
+fn sent(answered: &[u64], shares: &[f64], peak_puts: f64) -> Verdict {
+    let factors =
+        answered.iter().zip(shares).map(|(count, share)| *count as f64 / share / peak_puts);
+    let times = factors.fold(f64::INFINITY, f64::min);
     let text = format!(
-        "{times:.1} times the peak rate acknowledged or rejected; required: at least {MIN_SENT_FACTOR}"
+        "each node acknowledged or rejected {times:.1} times its peak rate or more; required: at least \
+            {MIN_SENT_FACTOR}"
     );
     Verdict { holds: times >= MIN_SENT_FACTOR, text }
 }
@@ -363,6 +335,12 @@ mod tests {
         assert!(
             growth(&idle, &[50 * mib, 70 * mib]).text.contains("20 MiB above idle (all nodes: 30")
         );
+    }
+
+    #[test]
+    fn every_node_must_be_overloaded() {
+        assert!(sent(&[300, 100], &[0.75, 0.25], 100.0).holds);
+        assert!(!sent(&[400, 99], &[0.75, 0.25], 100.0).holds);
     }
 
     #[test]

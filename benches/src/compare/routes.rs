@@ -57,6 +57,12 @@ impl Routes {
         Ok(Self { addrs: table.nodes.iter().map(|node| node.addr.clone()).collect(), addr_indexes })
     }
 
+    /// The fraction of the keys that each server gets.
+    pub fn shares(&self) -> Vec<f64> {
+        let slices = |server| self.addr_indexes.iter().filter(|it| **it == server).count();
+        (0..self.addrs.len()).map(|it| slices(it) as f64 / self.addr_indexes.len() as f64).collect()
+    }
+
     /// Returns the index in `addrs` of the server for `key`.
     pub fn index_of(&self, key: &[u8]) -> usize {
         self.addr_indexes[token_of(key).slice(self.addr_indexes.len() as u32) as usize]

@@ -1,7 +1,7 @@
 //! Sends operations directly to the leaders over one `Pipeline` stream per node, without retries.
 //!
-//! With one operation per message, it drives the `stream` baseline. With many, it can overload a cluster, because it
-//! lacks the client library's backpressure.
+//! With one operation per message, it drives the `stream` baseline. With many, it finds a cluster's peak rate,
+//! because it lacks the client library's backpressure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,13 +34,13 @@ struct NodeStream {
 }
 
 #[derive(Clone)]
-pub struct Streams<const KEEPS_VALUES: bool> {
+pub struct Streams {
     routes: Arc<Routes>,
     lines: Arc<Vec<NodeStream>>,
     calls: Arc<AtomicU64>,
 }
 
-impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
+impl Streams {
     /// Opens the streams. Each message carries up to `max_batch` queued operations.
     pub async fn open(tasks: &Tasks, routes: &Routes, max_batch: usize) -> Result<Self> {
         let mut lines = Vec::new();
@@ -91,8 +91,9 @@ impl<const KEEPS_VALUES: bool> Streams<KEEPS_VALUES> {
     }
 }
 
-impl<const VALUES: bool> Target for Streams<VALUES> {
-    const KEEPS_VALUES: bool = VALUES;
+impl Target for Streams {
+    /// Only the baseline is read from.
+    const KEEPS_VALUES: bool = false;
 
     async fn read(&self, key: Bytes) -> Result<Found, Failure> {
         let call = Call::Get(GetRequest { header: None, key: key.clone() });
