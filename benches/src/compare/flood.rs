@@ -151,7 +151,7 @@ impl Flood {
                     *ledger.failed.entry(error.kind.name()).or_default() += 1;
                     if error.may_have_applied == MayHaveApplied::No {
                         self.space.rejected(stamp);
-                    } else if matches!(error.kind, ErrorKind::Overloaded { .. }) {
+                    } else if error.kind == ErrorKind::Overloaded {
                         *ambiguous += 1;
                     }
                 }
