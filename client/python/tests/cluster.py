@@ -92,6 +92,8 @@ class Proxy(grpc.GenericRpcHandler):
         self.watches: list[pb.WatchRequest] = []
         self.streams: list[Any] = []
         self.watched_bytes = 0
+        self.watch_errors: list[pb.ErrorDetail] = []
+        """Each refuses one watch."""
         self.mutes_watches = False
         self.keeps_watches_idle = False
         self._channel = channel
@@ -127,6 +129,11 @@ class Proxy(grpc.GenericRpcHandler):
                 raise
 
         def watch(request: bytes, context: Any) -> Iterator[bytes]:
+            if self.watch_errors:
+                context.set_trailing_metadata(
+                    [("grpc-status-details-bin", self.watch_errors.pop().SerializeToString())]
+                )
+                context.abort(grpc.StatusCode.UNAVAILABLE, "refused by the proxy")
             stub: Any = self._channel.unary_stream(details.method)
             replies = stub(request)
             context.add_callback(replies.cancel)

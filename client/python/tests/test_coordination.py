@@ -11,6 +11,7 @@ from cluster import PATIENCE, Cluster, Forward, Proxy, lose_reply, lose_request,
 
 import annulus
 from annulus import Client, Put
+from annulus import _pb as pb
 
 
 def take(watch: annulus.Watch, count: int) -> list[tuple[str, bytes, bytes]]:
@@ -30,6 +31,18 @@ def test_a_watch_lists_follows_and_resumes(client: Client) -> None:
     assert list(watch) == []
     with client.watch("{w}/", prefix=True, position=f"\ufeff{watch.position}\r\n") as resumed:
         assert take(resumed, 3) == [("put", b"{w}/b", b"2"), ("put", b"{w}/c", b"3"), ("expire", b"{w}/b", b"")]
+
+
+def test_a_watch_waits_for_a_node_that_is_not_ready(proxied: Client, proxy: Proxy) -> None:
+    not_ready = pb.ErrorDetail(may_have_applied=pb.MAY_HAVE_APPLIED_NO)
+    not_ready.not_ready.SetInParent()
+    proxy.watch_errors = [not_ready] * 3
+    with proxied.watch("not ready") as watch:
+        assert not proxy.watch_errors
+        proxy.watch_errors = [not_ready] * 3
+        proxy.streams[-1].cancel()
+        version = proxied.put("not ready", "1")
+        assert (event := watch.next(PATIENCE)) and event.version == version and not proxy.watch_errors
 
 
 def test_a_silent_watch_moves_to_another_node(cluster: Cluster, proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -138,6 +138,49 @@ def test_a_child_connects_right_after_its_parent_has_closed_every_client(cluster
     assert run(cluster, program) == ""
 
 
+def test_a_child_connects_although_its_parent_keeps_what_a_closed_asyncio_client_left(cluster: Cluster) -> None:
+    program = """
+        import socket
+
+        async def caught(call):
+            try:
+                await call
+            except Exception as error:
+                return error
+            raise AssertionError("the call succeeded")
+
+        async def leftovers(forwarding):
+            async with annulus.aio.connect(ENDPOINT, forwarding=forwarding) as client:
+                await client.put("kept", "1")
+                async with client.watch("kept") as ended:
+                    pass
+                observer = client.election("kept/leader").observe()
+                await anext(observer)
+                kept = [ended, observer, await client.watch("kept"), await client.lock("kept/lock")]
+                kept += await asyncio.gather(*[caught(client.cas("kept", "2", version=None)) for _ in range(20)])
+                kept.append(await caught(client.cas("kept", "2", version=None)))
+                kept.append(await caught(client.lock("kept/lock", wait=0.1)))
+                kept.append(await caught(client.watch("kept", position="invalid")))
+            with socket.create_server(("127.0.0.1", 0)) as silent:
+                endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+                kept.append(await caught(annulus.aio.connect(endpoint, timeout=0.1)))
+                kept.append(await caught(asyncio.wait_for(annulus.aio.connect(endpoint), 0.1)))
+            return kept
+
+        async def get():
+            async with annulus.aio.connect(ENDPOINT) as client:
+                await client.get("child")
+
+        def child():
+            asyncio.run(get())
+            os._exit(0)
+
+        kept = [asyncio.run(leftovers(forwarding)) for forwarding in (False, True)]
+        assert in_child(child) == 0
+    """
+    assert run(cluster, program) == ""
+
+
 def test_a_slow_call_stops_a_child_only_with_an_old_grpcio(cluster: Cluster) -> None:
     program = """
         import socket, threading

@@ -1,6 +1,7 @@
 """TLS, client certificates and tokens."""
 
 import asyncio
+import shutil
 import socket
 import threading
 from contextlib import suppress
@@ -8,7 +9,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, start
+from cluster import PATIENCE, Cluster, start, wait_until
 
 import annulus
 
@@ -83,6 +84,57 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
             session = other.session().token
         with annulus.connect(secure.endpoints, ca=ca, cert=cert, key=key) as admin, pytest.raises(annulus.WrongCluster):
             admin.session(session)
+
+
+def test_a_refused_certificate_is_reported_and_its_renewal_is_used(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with start(tmp_path, nodes=1, tls=True) as secure:
+        certs, own = secure.directory / "certs", tmp_path / "own"
+        secure.run("certs", "ca", "--dir", str(own))
+        secure.run("certs", "client", "admin", "--dir", str(own))
+        ca, cert, key = Path(shutil.copy(certs / "ca.pem", tmp_path)), own / "admin.pem", own / "admin.key"
+
+        def is_accepted() -> bool:
+            return (
+                secure.attempt("kvctl", f"--ca={ca}", f"--cert={cert}", f"--key={key}", "put", "a", "1").returncode == 0
+            )
+
+        async def main(blocking: annulus.Client) -> None:
+            # The second endpoint never answers, so this client cannot tell that its certificate is refused everywhere.
+            endpoints = [*secure.endpoints, f"127.0.0.1:{secure.base + 39}"]
+            async with annulus.aio.connect(endpoints, ca=ca, cert=cert, key=key, timeout=2) as client:
+                watch, blocking_watch = await client.watch("k"), blocking.watch("k")
+                shutil.copy(ca, certs / "ca.pem")
+                wait_until(lambda: not is_accepted())
+                with annulus.connect(secure.endpoints, ca=ca, cert=certs / cert.name, key=certs / key.name) as admin:
+                    admin.put("k", "missed")
+
+                waiting = asyncio.create_task(watch.next(PATIENCE))
+                with pytest.raises(annulus.Unauthenticated):
+                    await asyncio.to_thread(blocking_watch.next, PATIENCE)
+                await asyncio.to_thread(wait_until, lambda: "a watch cannot reach the cluster" in caplog.text)
+                assert "refused the client certificate" in caplog.text
+
+                key.unlink()
+                with pytest.raises(annulus.Unavailable, match="handshake failed.*refused the client certificate"):
+                    blocking.get("k")
+                assert "keeping the previous TLS files: key cannot be read" in caplog.text
+                # The certificate does not match the key until both have been replaced.
+                shutil.copy(certs / key.name, key)
+                with pytest.raises(annulus.Unavailable):
+                    blocking.get("k", timeout=0.3)
+                shutil.copy(certs / cert.name, cert)
+
+                assert [it and it.value for it in (await waiting, blocking_watch.next(PATIENCE))] == [b"missed"] * 2
+                assert await asyncio.gather(*[client.incr(f"n/{n}") for n in range(20)]) == [1] * 20
+                assert blocking.incr("n/0") == 2
+                await asyncio.to_thread(wait_until, lambda: not client._cluster._replaced)
+
+        (certs / "ca.pem").write_text(ca.read_text() + (own / "ca.pem").read_text())
+        wait_until(is_accepted)
+        with annulus.connect(secure.endpoints, ca=ca, cert=cert, key=key, timeout=2) as blocking:
+            asyncio.run(main(blocking))
 
 
 def test_a_refused_handshake_names_the_usual_cause(tmp_path: Path, cluster: Cluster) -> None:

@@ -55,6 +55,8 @@ class Acquisition:
             except (Unavailable, OutcomeUnknown, LeaseEnded, Compacted, HistoryLost) as error:
                 if not has_started or now() >= self._deadline:
                     raise Unavailable(f"failed to acquire the lock {self._key!r}: {error}") from None
+                if isinstance(error, Unavailable | OutcomeUnknown):
+                    self._cluster.warn_retrying(f"the waiter for the lock {self._key!r}", error)
             await self._cluster.closed.wait(_RETRY_DELAY_S)
 
     async def _attempt(self, lease: Lease) -> int:

@@ -7,7 +7,8 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from . import aio
-from ._cluster import Cluster, File, Token, credentials, parse_endpoints
+from ._channel import File
+from ._cluster import Cluster, Token, credentials, parse_endpoints
 from ._runtime import Threads, run
 from ._types import Duration, Event, Fence, Leader
 

@@ -3,24 +3,29 @@
 Nodes forward the calls that they cannot serve, so the client stays with one endpoint until an attempt fails there. The
 first attempt of a call for one shard goes through the `Router` instead, if that has a route.
 
+gRPC cannot change the certificate of a channel. A channel that fails is therefore replaced if the TLS files have
+changed, and its last user closes it.
+
 Invariant (W4): once an attempt of a write may have been applied, a later refusal does not hide that.
 """
 
 import asyncio
 import functools
+import logging
 import math
 import os
 import random
 import re
+import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
-from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
 from . import _pb as pb
+from ._channel import BOM, Channel, File, Tls
 from ._errors import (
     Closed,
     Error,
@@ -28,6 +33,7 @@ from ._errors import (
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
+    Unauthenticated,
     Unavailable,
     Unimplemented,
     WriterExpired,
@@ -42,12 +48,11 @@ from ._runtime import Runtime, Work, now
 from ._types import Duration, seconds
 
 Reply = TypeVar("Reply", bound=Message)
-File = str | os.PathLike[str]
 Token = str | Callable[[], str]
 
-_BOM = "\ufeff"
 _MAX_TOKEN_BYTES = 32 << 10
 _PROBE_INTERVAL_S = 4.0
+_WARNING_INTERVAL_S = 60.0
 _WEAK_READS = {pb.CONSISTENCY_SESSION, pb.CONSISTENCY_BOUNDED, pb.CONSISTENCY_ANY}
 _OPTIONS = [
     # Nodes of the first two releases ignore the limit that a multi-get asks for.
@@ -77,45 +82,18 @@ def parse_endpoints(endpoints: str | Iterable[str]) -> list[str]:
     return names
 
 
-def _pem(name: str, file: File | None, label: str) -> bytes | None:
-    if file is None:
-        return None
-    if "-----BEGIN" in str(file):
-        raise invalid(name, "must be the path of a PEM file, not its content")
-    try:
-        content = Path(file).read_bytes().removeprefix(_BOM.encode())
-    except OSError as error:
-        raise invalid(name, f"cannot be read: {error}") from None
-    if f"{label}-----".encode() not in content or b"ENCRYPTED" in content:
-        raise invalid(name, f"must be a PEM file with an unencrypted {label.lower()}, but {file} has none")
-    return b"".join(line.strip() + b"\n" for line in content.splitlines())
-
-
-def credentials(
-    ca: File | None, cert: File | None, key: File | None, token: Token | None
-) -> grpc.ChannelCredentials | None:
+def credentials(ca: File | None, cert: File | None, key: File | None, token: Token | None) -> Tls | None:
     if (cert is None) != (key is None):
         raise invalid("cert", "and key must be given together")
     if ca is None:
         if cert is not None or token is not None:
             raise invalid("ca", "is required with a certificate or token, which need TLS")
         return None
-    return grpc.ssl_channel_credentials(
-        _pem("ca", ca, "CERTIFICATE"), _pem("key", key, "PRIVATE KEY"), _pem("cert", cert, "CERTIFICATE")
-    )
-
-
-def _channel(
-    runtime: Runtime, tls: grpc.ChannelCredentials | None, options: list[tuple[str, int]], address: str
-) -> Any:
-    target = f"dns:///{address}"
-    return runtime.open(
-        lambda it: it.secure_channel(target, tls, options) if tls else it.insecure_channel(target, options)
-    )
+    return Tls(ca, cert, key)
 
 
 def _authorization(token: str) -> Metadata:
-    token = token.removeprefix(_BOM).strip()
+    token = token.removeprefix(BOM).strip()
     if len(token) > _MAX_TOKEN_BYTES:
         remedy = "have its issuer include fewer groups or claims"
         raise invalid("token", f"has {len(token)} bytes, above the limit of {_MAX_TOKEN_BYTES}; {remedy}")
@@ -132,7 +110,7 @@ class Cluster:
         runtime: Runtime,
         endpoints: list[str],
         timeout: Duration,
-        tls: grpc.ChannelCredentials | None,
+        tls: Tls | None,
         token: Token | None,
         forwarding: bool,
     ) -> None:
@@ -155,13 +133,17 @@ class Cluster:
         self._is_closed = False
         self._token = token
         self._authorization = functools.lru_cache(1)(_authorization)
-        self._open_direct = None if forwarding else functools.partial(_channel, runtime, tls, _OPTIONS)
+        self._open_direct = None if forwarding else functools.partial(Channel, runtime, tls, _OPTIONS)
         self._router: Router | None = None
         self._process = os.getpid()
         self._probes: dict[int, tuple[float, bool]] = {}
         self._channels = [
-            _channel(runtime, tls, options, it) for it in endpoints for options in (_OPTIONS, _WATCH_OPTIONS)
+            Channel(runtime, tls, options, it) for it in endpoints for options in (_OPTIONS, _WATCH_OPTIONS)
         ]
+        self._replaced: set[Channel] = set()
+        # A signal handler may make a call.
+        self._mutex = threading.RLock()
+        self._warn_at = -math.inf
 
     @property
     def is_inherited(self) -> bool:
@@ -195,10 +177,10 @@ class Cluster:
     async def close(self) -> None:
         self._is_closed = True
         self.closed.set()
-        # A closed channel of asyncio would still keep a thread of gRPC running.
-        channels, self._channels = self._channels, []
+        with self._mutex:
+            channels, self._channels = [*self._channels, *self._replaced], []
         for channel in channels:
-            await self.runtime.close(channel)
+            await channel.close()
         if self._router:
             await self._router.close()
 
@@ -244,14 +226,39 @@ class Cluster:
         token = self._token
         return () if token is None else self._authorization(token() if callable(token) else token)
 
-    def prepare(self, node: int, kind: str, method: str, request: Any, reply: type[Message]) -> tuple[Any, Any]:
-        """The stub and metadata of one attempt. `kind` is the channel's method for this kind of RPC."""
+    def prepare(self, node: int, request: Any, user: object, *, is_watch: bool = False) -> tuple[Channel, Metadata]:
+        """The channel and metadata of one attempt. The `user` must release the channel."""
         metadata = self._metadata()
         request.header.cluster_id = self.id
-        if not (channels := self._channels):
-            raise Closed("the client is closed")
-        create = getattr(channels[2 * node + (kind == "unary_stream")], kind)
-        return create(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString), metadata
+        with self._mutex:
+            if not self._channels:
+                raise Closed("the client is closed")
+            channel = self._channels[2 * node + is_watch]
+            channel.users.add(user)
+        return channel, metadata
+
+    async def release(self, channel: Channel, user: object) -> None:
+        channel.users.discard(user)
+        if channel in self._replaced and not channel.users and not self.is_inherited:
+            self._replaced.discard(channel)
+            await channel.close()
+
+    def failure(self, error: grpc.RpcError, node: int, channel: Channel) -> Error:
+        """The error of an attempt on `channel`. It is transient if the next attempt has renewed TLS files."""
+        failure = from_rpc(error, self.endpoints[node])
+        if self.is_inherited or not isinstance(failure, OutcomeUnknown | Unauthenticated) or not channel.is_outdated():
+            return failure
+        with self._mutex:
+            if channel in self._channels:
+                self._channels[self._channels.index(channel)] = channel.reopened()
+                self._replaced.add(channel)
+        return (Unavailable if isinstance(failure, Unauthenticated) else OutcomeUnknown)(str(failure))
+
+    def warn_retrying(self, waiter: str, cause: object) -> None:
+        """Reports a wait that has no deadline and makes no progress. All such waits share one warning a minute."""
+        if now() >= self._warn_at:
+            self._warn_at = now() + _WARNING_INTERVAL_S
+            logging.getLogger("annulus").warning("%s cannot reach the cluster, and keeps trying: %s", waiter, cause)
 
     async def route(
         self, token: int, method: str, request: Any, reply: type[Reply], retry: "Retry", *, writes: bool = False
@@ -330,11 +337,13 @@ class Cluster:
 
     async def _attempt(self, node: int, method: str, request: Any, reply: type[Message], retry: "Retry") -> Any:
         self.check_open()
+        user = object()
+        channel, metadata = self.prepare(node, request, user)
         try:
-            stub, metadata = self.prepare(node, "unary_unary", method, request, reply)
+            stub = channel.stub("unary_unary", method, request, reply)
             return await self.runtime.call(stub, request, timeout=retry.limit(), metadata=metadata)
         except grpc.RpcError as error:
-            failure = from_rpc(error, self.endpoints[node])
+            failure = self.failure(error, node, channel)
             # A node that lacks the method gives no advice.
             if isinstance(failure, Unimplemented) and method.startswith(("Kv/Txn", "Kv/Expire")):
                 failure = needs_upgrade(f"{method} at {self.endpoints[node]}")
@@ -344,6 +353,8 @@ class Cluster:
             if self._is_closed:
                 raise OutcomeUnknown("the client was closed during the call") from None
             raise
+        finally:
+            await self.release(channel, user)
 
 
 def _count_attempt(method: str, request: Any) -> None:

@@ -1,5 +1,6 @@
 """The exceptions, and their decoding from gRPC errors."""
 
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -126,6 +127,13 @@ class Closed(Error):
     """The client or watch has been closed, or the run of a transaction has ended."""
 
 
+class CertificateRefused(OutcomeUnknown):
+    """A node ended the handshake because of the client's certificate. Programs get one of the other errors instead."""
+
+
+# gRPC describes a failed handshake only in text. Under TLS 1.3, the node's alert arrives after the client's part of the
+# handshake, and gRPC reports only that it cannot decrypt ("unwrap") it.
+_CERTIFICATE_REFUSED = re.compile(r"failed to connect.*(Unwrap failed|ALERT_(UNKNOWN_CA|\w*CERTIFICATE))")
 _KINDS: dict[str, type[Error]] = {
     **dict.fromkeys(["not_leader", "stale_route", "no_quorum", "not_ready", "deadline_exceeded"], Unavailable),
     **dict.fromkeys(["cancelled", "outcome_unknown"], Unavailable),
@@ -184,6 +192,13 @@ def from_rpc(error: Any, endpoint: str) -> Error:
     text = f"{error.details()} (at {endpoint})"
     if "ALERT_HANDSHAKE_FAILURE" in text or "NO_COMMON_SIGNATURE_ALGORITHMS" in text:
         text += "; grpcio cannot use Ed25519 keys, so check that the node and the client have ECDSA or RSA keys"
+    elif "CERTIFICATE_VERIFY_FAILED" in text:
+        text += "; check that `ca` has the nodes' CA, and that the node's certificate has not expired"
+    elif _CERTIFICATE_REFUSED.search(text):
+        return CertificateRefused(
+            "the TLS handshake failed, probably because the node refused the client certificate; check that `cert` has "
+            f"not expired, and that the nodes' `tls-ca` has its CA: {text}"
+        )
     for name, value in error.trailing_metadata() or ():
         if name == "grpc-status-details-bin":
             with suppress(message.DecodeError):

@@ -116,7 +116,7 @@ class Router:
             if not link.is_up or channel is None:
                 return None
             request.header.cluster_id = self._cluster
-            stub = channel.unary_unary(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
+            stub = channel.stub("unary_unary", method, request, reply)
             return await self._runtime.call(stub, request, timeout=limit, metadata=metadata)
         except grpc.RpcError as error:
             return from_rpc(error, f"node {link.node}")
@@ -223,7 +223,7 @@ class Router:
                 stream.cancel()
 
         self._check_open()
-        stub = channel.unary_stream(f"/annulus.v1.{method}", type(request).SerializeToString, reply.FromString)
+        stub = channel.stub("unary_stream", method, request, reply)
         try:
             stream = self._runtime.stream(stub, request, cancel, timeout=limit, metadata=metadata)
             while (message := await self._runtime.read(stream)) is not None:
@@ -283,7 +283,7 @@ class Router:
             channel, link.channel = link.channel, None
             self._connected.discard(link)
         if channel is not None and os.getpid() == self._process:
-            await self._runtime.close(channel)
+            await channel.close()
 
     async def close(self) -> None:
         self._is_closed = True

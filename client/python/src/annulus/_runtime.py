@@ -219,7 +219,7 @@ class Threads:
             if not self._is_green:
                 return stub(request, **options)
             # A greenlet can be killed at any time, so it must not be the one that polls gRPC.
-            future = stub.future(request, **options)
+            future = stub(request, future=True, **options)
             try:
                 return future.result()
             finally:
@@ -331,7 +331,12 @@ class Asyncio:
         return _current_task() or self
 
     async def call(self, stub: Any, request: Any, **options: Any) -> Any:
-        return await stub(request, **options)
+        try:
+            return await stub(request, **options)
+        except BaseException as error:
+            # gRPC's frames refer to the call. In an error that the program keeps, they would prevent a fork.
+            error.__traceback__ = None
+            raise error
 
     def stream(self, stub: Any, request: Any, interrupt: Callable[[], None], **options: Any) -> Any:
         return stub(request, **options)

@@ -1,5 +1,7 @@
 """Watches. After a broken or silent stream, a watch resumes from its last position at the next endpoint.
 
+An outage that outlasts the client's timeout is logged. It is raised if every endpoint refuses the client certificate.
+
 Only the program refers to a `Watch`, so dropping it ends its stream.
 """
 
@@ -14,7 +16,7 @@ import grpc
 
 from . import _pb as pb
 from ._cluster import Cluster, is_transient
-from ._errors import Closed, Error, Unavailable, from_rpc
+from ._errors import CertificateRefused, Closed, Error, Unauthenticated, Unavailable
 from ._runtime import now
 from ._types import Duration, Event, deadline_in, verified
 
@@ -48,12 +50,13 @@ class _Stream:
         self._arrived, self._taken = cluster.runtime.signal(), cluster.runtime.signal()
         self._silent_at = now() + cluster.timeout / 3
         self._error: Error | None = None
-        self._call = None
+        self._call: Any = None
+        self._channel, metadata = cluster.prepare(self.node, request, id(self), is_watch=True)
         # A single request followed by the end of the stream is the same on the wire as a unary request.
-        stub, metadata = cluster.prepare(self.node, "unary_stream", "Watch/Watch", request, pb.WatchReply)
-        self._call = cluster.runtime.stream(stub, request, self.cancel, metadata=metadata)
+        stub = self._channel.stub("unary_stream", "Watch/Watch", request, pb.WatchReply)
+        self._call = call = cluster.runtime.stream(stub, request, self.cancel, metadata=metadata)
         cluster.resources.add(self.close)
-        cluster.runtime.spawn(self._fetch(request.key or b"\0"))
+        cluster.runtime.spawn(self._fetch(call, request.key or b"\0"))
 
     async def read(self, deadline: float) -> pb.WatchReply | None:
         while not self._replies:
@@ -75,11 +78,11 @@ class _Stream:
         self._taken.set()
         return reply
 
-    async def _fetch(self, key: bytes) -> None:
+    async def _fetch(self, call: Any, key: bytes) -> None:
         cluster, endpoint = self._cluster, self._cluster.endpoints[self.node]
         error: Error = Unavailable("the watch's stream has ended")
         try:
-            while not self._error and (reply := await cluster.runtime.read(self._call)):
+            while not self._error and (reply := await cluster.runtime.read(call)):
                 is_idle = self._bytes_in and not reply.events and not reply.synced
                 size = reply.ByteSize() + _MESSAGE_OVERHEAD_BYTES
                 self._silent_at = math.inf
@@ -96,21 +99,24 @@ class _Stream:
                         await taken.wait(math.inf)
                 self._silent_at = now() + _MAX_SILENCE_S
         except grpc.RpcError as failure:
-            error = from_rpc(failure, endpoint)
+            error = cluster.failure(failure, self.node, self._channel)
         finally:
             self._error = self._error or error
             cluster.resources.discard(self.close)
             self.cancel()
+            await cluster.release(self._channel, id(self))
 
     def _is_full(self) -> bool:
         return self._bytes_in - self._bytes_out >= _MAX_BUFFER_BYTES and not self._error
 
     def cancel(self) -> None:
-        if self._call is not None and not self._cluster.is_inherited:
+        if (call := self._call) is not None and not self._cluster.is_inherited:
             self._error = self._error or _Interrupted("the watch was interrupted")
-            self._call.cancel()
+            call.cancel()
             self._arrived.set()
             self._taken.set()
+            # An ended call of asyncio would still keep a thread of gRPC running, and so prevent a fork.
+            self._call = None
 
     async def close(self) -> None:
         self.cancel()
@@ -129,6 +135,9 @@ class Watch:
         self._retry = cluster.retry(None)
         self._reopen_at = 0.0
         self._failure = "the watch did not start in time"
+        self._outage: dict[int, tuple[bool, str]] = {}
+        """Whether each endpoint's last failure since the last message was a refused certificate, and its text."""
+        self._report_at = math.inf
         self._is_closed = False
 
     @classmethod
@@ -203,9 +212,21 @@ class Watch:
             if not self._is_closed and not isinstance(error, _Interrupted):
                 self._retry.node = stream.node
                 self._failure, self._reopen_at = str(error), now() + self._retry.backoff(error)
+                self._report(stream.node, error)
             return None
 
+    def _report(self, node: int, error: Error) -> None:
+        if not self._outage:
+            self._report_at = now() + self._cluster.timeout
+        self._outage[node] = isinstance(error, CertificateRefused), str(error)
+        if now() < self._report_at:
+            return
+        if sum(is_refused for is_refused, _ in self._outage.values()) == len(self._cluster.endpoints):
+            raise Unauthenticated(str(error)) from None
+        self._cluster.warn_retrying("a watch", "; ".join(text for _, text in self._outage.values()))
+
     def _accept(self, reply: pb.WatchReply) -> None:
+        self._outage.clear()
         try:
             events = [_event(it) for it in reply.events] + [Event("synced")] * reply.synced
         except Error:

@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from . import _pb as pb
-from ._cluster import Cluster, File, Token, credentials, parse_endpoints
+from ._channel import File
+from ._cluster import Cluster, Token, credentials, parse_endpoints
 from ._election import Election, Observer
 from ._errors import Forbidden
 from ._keys import Keys
