@@ -172,6 +172,15 @@ def test_a_lock_that_is_already_lost_is_not_entered(client: Client) -> None:
         lock.__enter__()
 
 
+def test_a_holder_may_update_its_value_under_its_own_lease(proxied: Client, proxy: Proxy) -> None:
+    with proxied.lock("updated", ttl=3) as lock:
+        proxied.put("updated", "ready", lease=lock.lease_id, fence=lock.fence)
+        wait_until(lambda: proxy.calls.count("GetKeyLease") >= 2 or lock.lost)
+        assert not lock.lost
+    with pytest.raises(annulus.LeaseEnded), proxied.lease(30) as other, proxied.lock("updated"):
+        proxied.put("updated", "taken", lease=other.id)
+
+
 def test_an_abandoned_block_releases_its_lock(cluster: Cluster, client: Client) -> None:
     def blocking() -> Iterator[None]:
         with lock:

@@ -13,7 +13,7 @@ from typing import Any
 
 from . import _pb as pb
 from ._cluster import Cluster, Retry
-from ._errors import Error, LeaseEnded
+from ._errors import Error, LeaseEnded, Unimplemented
 from ._runtime import now
 from ._types import Duration, Fence, deadline_in, seconds, to_bytes, ttl_ms
 
@@ -26,9 +26,18 @@ async def lease_call(cluster: Cluster, method: str, request: Any, timeout: Durat
     return await cluster.call(f"Kv/{method}", request, pb.LeaseReply, cluster.retry(timeout))
 
 
-async def is_held(cluster: Cluster, fence: Fence, retry: Retry) -> bool:
-    key = await cluster.call("Kv/Get", pb.GetRequest(key=to_bytes("key", fence.key)), pb.GetReply, retry)
-    return key.found and key.version == fence.token
+async def is_held(cluster: Cluster, fence: Fence, lease: str, retry: Retry) -> bool:
+    """Whether the lock's key is unchanged, or its holder has updated it under the lock's `lease`."""
+    key = to_bytes("key", fence.key)
+    entry = await cluster.call("Kv/Get", pb.GetRequest(key=key), pb.GetReply, retry)
+    if not entry.found or entry.version == fence.token:
+        return entry.found
+    try:
+        owner = await cluster.call("Kv/GetKeyLease", pb.GetKeyLeaseRequest(key=key), pb.GetKeyLeaseReply, retry)
+    except Unimplemented:
+        # A node of 0.1.3 cannot say whose write it was.
+        return False
+    return owner.lease == lease
 
 
 class Renewer:
@@ -121,7 +130,7 @@ class Renewer:
         cluster = self._cluster
         retry = cluster.retry(min(self._valid_until - now(), cluster.timeout))
         reply = await cluster.call("Kv/KeepAlive", pb.KeepAliveRequest(lease=self.id), pb.LeaseReply, retry)
-        return reply.alive and (not self.fence or await is_held(cluster, self.fence, retry))
+        return reply.alive and (not self.fence or await is_held(cluster, self.fence, self.id, retry))
 
 
 class Lease:

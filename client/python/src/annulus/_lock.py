@@ -119,7 +119,8 @@ class Lock:
             with suppress(Exception):
                 if not hold.lease.lost:
                     retry = self._cluster.retry(self._cluster.timeout / 3, attempts=1)
-                    hold.was_lost = not await is_held(self._cluster, hold.fence, retry) and not hold.is_revoked
+                    is_ours = await is_held(self._cluster, hold.fence, hold.lease.id, retry)
+                    hold.was_lost = not is_ours and not hold.is_revoked
         finally:
             await (hold.lease._close() if hold.was_lost else end())
 
