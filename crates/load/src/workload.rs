@@ -106,7 +106,7 @@ impl Workload {
     /// Whether the keys must be preloaded.
     #[must_use]
     pub fn needs_keys(self) -> bool {
-        !matches!(self, Self::Put | Self::Insert)
+        self != Self::Insert
     }
 }
 

@@ -5,7 +5,8 @@ use clap::{Args, ValueEnum};
 
 pub const HELP: &str = "\
 The benchmark writes keys named kvctl-bench:RUN:NUMBER, where RUN is a random id of eight hexadecimal digits.
-It deletes them at the end unless you pass --keep. Ctrl-C stops early and prints the results so far.
+Every workload writes all --keys before it measures. The keys are deleted at the end unless you pass --keep.
+Ctrl-C stops early and prints the results so far.
 
 All operations go through one client, and --timeout applies to each operation. Resource costs come from the
 nodes' HTTP metrics, so they include the load of other clients.

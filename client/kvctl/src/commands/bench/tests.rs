@@ -45,6 +45,13 @@ fn run_without_a_measurement_succeeds_only_if_it_removed_all_keys_as_asked() {
 }
 
 #[test]
+fn every_workload_writes_its_keys_first_so_that_no_update_is_an_insert() {
+    for name in <args::WorkloadName as clap::ValueEnum>::value_variants() {
+        assert!(Workload::from(*name).needs_keys(), "{name:?}");
+    }
+}
+
+#[test]
 fn loopback_metrics_address_of_a_remote_node_is_not_used() {
     let node = |addr: &str, http: &str| NodeInfo {
         id: NodeId(1),
