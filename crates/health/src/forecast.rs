@@ -7,6 +7,8 @@
 //! Invariants:
 //! - Growth is the median change between samples that are a day apart. A daily cycle thus cancels out, and a single
 //!   import or deletion, which affects the pairs of one day, is outvoted.
+//! - The median of the recent pairs counts if it is higher than the week's. A faster rate thus shows within three days,
+//!   and a quiet weekend does not hide the growth of the working days.
 //! - With too few such pairs there are no figures, only the time that is still needed.
 
 use annulus_proto::v1;
@@ -20,6 +22,8 @@ const DAY_HOURS: u64 = 24;
 const MAX_AGE_HOURS: u64 = 7 * DAY_HOURS;
 /// The pairs of one day must be a minority. Three days of samples provide this many.
 const MIN_PAIRS: u64 = 2 * DAY_HOURS + 1;
+/// The pairs of the last three days are a majority of this many.
+const RECENT_PAIRS: usize = 2 * MIN_PAIRS as usize - 1;
 /// With less data, the engine's size mostly shows its journal, and not the cost of a byte.
 const MIN_MEASURABLE_BYTES: u64 = 256 << 20;
 /// A week of history says nothing about a later date.
@@ -107,7 +111,8 @@ pub fn forecast_disk(history: &v1::SizeHistory, disk: &DiskUse, now_ms: u64) -> 
             let days = (later.at_ms - earlier.at_ms) as f64 / (DAY_HOURS * HOUR_MS) as f64;
             (size(later) - size(earlier)) / days
         });
-        median(rates).unwrap_or_default()
+        let recent = median(rates.clone().rev().take(RECENT_PAIRS)).unwrap_or_default();
+        median(rates).unwrap_or_default().max(recent)
     };
     // The typical cost of a live byte, whatever garbage the engine holds at the moment.
     let measurable = samples.iter().filter(|it| it.live_bytes >= MIN_MEASURABLE_BYTES);

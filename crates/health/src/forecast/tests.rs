@@ -72,6 +72,27 @@ fn daily_cycles_and_single_imports_or_deletions_are_not_growth() {
     }
 }
 
+/// The daily growth that a week of history shows.
+fn growth_of_week(size: impl Fn(u64) -> u64) -> i64 {
+    forecast_disk(&history(0..=168, size), &disk(GIB), at(168)).disk_bytes_per_day
+}
+
+#[test]
+fn faster_growth_is_forecast_within_three_days_and_slower_growth_within_four() {
+    assert_eq!(growth_of_week(|hour| steady(hour.saturating_sub(96))), 3 << 30);
+    assert_eq!(growth_of_week(|hour| steady(hour.min(72))), 0);
+}
+
+#[test]
+fn quiet_weekend_or_two_imports_do_not_change_the_growth_of_a_week() {
+    for start in (0..=120).step_by(12) {
+        let working_hours = |hour: u64| hour - hour.saturating_sub(start).min(48);
+        assert_eq!(growth_of_week(|hour| steady(working_hours(hour))), 3 << 30);
+        let imports = |hour| u64::from(hour > start) + u64::from(hour > start + 24);
+        assert_eq!(growth_of_week(|hour| GIB + imports(hour) * 20 * GIB), 0);
+    }
+}
+
 #[test]
 fn garbage_in_the_engine_changes_nothing() {
     let mut history = history(0..=72, steady);
