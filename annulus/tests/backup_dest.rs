@@ -13,6 +13,7 @@ use std::process::Command;
 
 use annulus_client::KeyRange;
 use annulus_harness::cluster::{Layout, READY};
+use serde_json::Value;
 
 use self::bucket::{Bucket, Reply};
 use crate::support::{Finished, KVCTL, connect, kvctl_command, run, start_with_shards};
@@ -40,7 +41,7 @@ fn upload_golden(bucket: &Bucket, path: &str, rename: fn(&str) -> &str) {
 }
 
 #[tokio::test]
-async fn argument_that_is_not_meant_as_a_directory_creates_none() {
+async fn doubtful_new_directory_is_refused_or_gets_a_warning() {
     let dir = tempfile::tempdir().unwrap();
     // No cluster is needed, because the destination is opened first.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -56,18 +57,25 @@ async fn argument_that_is_not_meant_as_a_directory_creates_none() {
         ("~/backups", "not expanded"),
         ("s3:/bucket", "s3://BUCKET/PATH"),
         ("ada@host:backups", "another machine"),
-        ("verfy", "kvctl backup verify DEST"),
-        ("lsit", "kvctl backup list DEST"),
-        ("restore", "kvctl restore DEST"),
-        ("full", "./full"),
         ("all.tar.gz", "all.tar.gz/"),
         ("all.jsonl", "kvctl export"),
     ] {
         backup(dest).await.assert(2, remedy);
     }
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
-    for dest in ["./-", "./full", "all.tar.gz/", "test", "dest", "store"] {
-        backup(dest).await;
+    for dest in ["./-", "./now", "now", "now/new", "all.tar.gz/", "test", "dest", "store"] {
+        assert!(!backup(dest).await.stderr.contains("warning"), "{dest}");
+        assert!(dir.path().join(dest).is_dir(), "{dest}");
+    }
+    for (dest, warning) in [
+        ("verfy", "kvctl backup verify DEST"),
+        ("last", "kvctl backup list DEST"),
+        ("restore", "kvctl restore DEST"),
+        ("full", "./full"),
+        ("test/volume/a/b", "although test/volume did not exist"),
+    ] {
+        // The code is that of the silent endpoint.
+        backup(dest).await.assert(3, warning);
         assert!(dir.path().join(dest).is_dir(), "{dest}");
     }
 }
@@ -157,7 +165,82 @@ async fn backup_and_restore_outlast_outages_and_adapt_to_the_checksums_that_a_se
 
     let archived = Reply::Error(403, "InvalidObjectState");
     bucket.fail(move |it| it.key.starts_with("p/000001-").then_some(archived));
-    assert_eq!(on_cluster("restore s3://b/p --force --yes").await.json()["id"], taken.json()["id"]);
+    let restored = on_cluster("restore s3://b/p --force --yes").await;
+    assert_eq!(restored.json()["id"], taken.json()["id"]);
+    restored.assert(0, "not compared with 1 unreadable backup");
+}
+
+#[tokio::test]
+async fn archived_or_forbidden_backup_stops_no_work_on_the_others() {
+    let layout = Layout { nodes: 1, lanes: 1, ..Layout::default() };
+    let cluster = start_with_shards("backup-foreign", &layout, 1).await;
+    connect(&cluster).await.put("key", "value").await.unwrap();
+    let bucket = Bucket::start();
+    let run = async |line: &str| {
+        let endpoint = cluster.endpoint(1);
+        let done = kvctl(&bucket, &format!("--timeout 30s --endpoints {endpoint} {line}")).await;
+        assert!(!done.stderr.contains("AWS_ACCESS_KEY_ID"), "{}", done.stderr);
+        done
+    };
+    let rows = |done: &Finished| {
+        let row = |row: &Value| {
+            format!("{} {}", &row["id"].as_str().unwrap()[5..6], row["state"].as_str().unwrap())
+        };
+        done.printed().as_array().unwrap().iter().map(row).collect::<Vec<_>>().join(", ")
+    };
+    let refuse = |method: &'static str, dir: &'static str, suffix: &'static str, code| {
+        bucket.fail(move |it| {
+            let is_refused =
+                it.method == method && it.key.starts_with(dir) && it.key.ends_with(suffix);
+            is_refused.then_some(Reply::Error(403, code))
+        });
+    };
+
+    run("backup s3://b/p").await.json();
+    refuse("GET", "p/000001-", "", "InvalidObjectState");
+    run("backup s3://b/p --incremental").await.assert(0, "took a full backup");
+    for (code, cause, exit) in
+        [("AccessDenied", "policy", 5), ("InvalidObjectState", "is archived", 1)]
+    {
+        refuse("GET", "p/000001-", "", code);
+        for (line, exit) in [("backup list s3://b/p", 0), ("backup verify s3://b/p --all", 1)] {
+            let done = run(line).await;
+            done.assert(exit, cause);
+            assert_eq!(rows(&done), "1 unreadable, 2 complete");
+        }
+        run("backup verify s3://b/p --id 1").await.assert(exit, cause);
+    }
+    let pruned = run("backup s3://b/p --keep 1").await;
+    pruned.assert(0, "deleted 1 of 3 backups");
+    pruned.assert(0, "warning: backup 000001-");
+    refuse("GET", "p/000003-", "", "AccessDenied");
+    run("restore s3://b/p --missing").await.assert(5, "pass --id");
+
+    // Lifecycle rules skip small objects, so the manifest may stay readable. The backup before it takes its place.
+    run("backup s3://b/p").await.json();
+    run("backup s3://b/p").await.json();
+    refuse("GET", "p/000005-", ".data", "InvalidObjectState");
+    let planned = run("backup prune s3://b/p --keep 1 --dry-run").await.json();
+    assert!(planned["deleted_bytes"].as_u64() > Some(0), "{planned}");
+    bucket.enable_versions();
+    let pruned = run("backup prune s3://b/p --keep 1 --yes").await;
+    pruned.assert(0, "does not count");
+    pruned.assert(0, "the bucket keeps versions");
+    assert_eq!(pruned.printed()["deleted_bytes"], 0);
+    assert_eq!(rows(&run("backup list s3://b/p").await), "4 complete, 5 complete");
+
+    refuse("DELETE", "p/000006-", "", "AccessDenied");
+    run("backup s3://b/p --incremental").await.json();
+    run("backup s3://b/p --keep 1").await.assert(5, "deleted only 1 of 3 old backups");
+    assert_eq!(rows(&run("backup list s3://b/p").await), "5 complete, 6 complete, 7 complete");
+
+    // Credentials that expire during a command are no problem of a backup.
+    let mut requests = 0;
+    bucket.fail(move |_| {
+        requests += 1;
+        (requests > 2).then_some(Reply::Error(400, "ExpiredToken"))
+    });
+    kvctl(&bucket, "--timeout 30s backup list s3://b/p").await.assert(5, "AWS_ACCESS_KEY_ID");
 }
 
 #[tokio::test]

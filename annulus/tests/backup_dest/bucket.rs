@@ -28,6 +28,7 @@ type Fault = Box<dyn FnMut(&Request) -> Option<Reply> + Send>;
 struct State {
     objects: BTreeMap<String, Vec<u8>>,
     fault: Option<Fault>,
+    has_versions: bool,
 }
 
 pub struct Bucket {
@@ -53,6 +54,11 @@ impl Bucket {
 
     pub fn insert(&self, key: &str, content: Vec<u8>) {
         self.state.lock().unwrap().objects.insert(key.to_owned(), content);
+    }
+
+    /// From now on, replies carry a version id.
+    pub fn enable_versions(&self) {
+        self.state.lock().unwrap().has_versions = true;
     }
 
     /// From now on, `fault` may replace the reply to each request.
@@ -99,6 +105,9 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
     };
     let length = body.len();
     write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: {length}\r\nConnection: close\r\n")?;
+    if state.has_versions {
+        write!(stream, "x-amz-version-id: 1\r\n")?;
+    }
     write!(stream, "ETag: \"1\"\r\nLast-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n")?;
     let sent = if matches!(fault, Some(Reply::HalfBody)) { length / 2 } else { length };
     stream.write_all(&body[..sent])

@@ -20,7 +20,7 @@ mod verify;
 mod writer;
 
 pub use self::catalog::Chain;
-pub use self::dest::{Dest, Location, damage};
+pub use self::dest::{Dest, Location, damage, is_archived};
 pub use self::manifest::{BackupId, Summary};
 pub use self::packing::{Identities, Packing};
 pub use self::prune::{PrunePlan, Retention};

@@ -5,7 +5,7 @@
 
 use annulus_client::Error;
 
-use super::dest::Dest;
+use super::dest::{Dest, with_remark};
 use super::manifest::{
     BackupId, DAMAGE_MARK, DATA_SUFFIX, MANIFEST, MARKER, MAX_MANIFEST_BYTES, Manifest, Summary,
 };
@@ -45,7 +45,13 @@ impl Chain {
                 return Err(Error::bad_request("id", message));
             }
         }
-        match (Self::latest(dest, &ids).await?, ids.last()) {
+        let latest = Self::latest(dest, &ids).await.map_err(|error| {
+            if ids.len() > 1 && dest.obstacle(&error).is_some() {
+                return with_remark(error, "to use an earlier backup, pass --id");
+            }
+            error
+        });
+        match (latest?, ids.last()) {
             (Some(chain), _) => Ok(Self { is_named: wanted.is_some(), ..chain }),
             (None, Some(id)) => {
                 Err(dest.damaged(id, MANIFEST, "is missing: the backup is interrupted or running"))

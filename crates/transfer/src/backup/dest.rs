@@ -6,7 +6,8 @@
 //! - A successful write is atomic and durable.
 //! - Only files with the names of a backup's files are listed or deleted.
 //! - [`damage`] means that the store has answered, and that a backup's file is missing or damaged. Every other error is
-//!   a `StorageFailure` or a `BadRequest` for the field `dest`. All of them name the path.
+//!   a `StorageFailure`, a `BadRequest` for the field `dest`, or one for which [`is_archived`] holds. All of them name
+//!   the path.
 //!
 //! An outage is reported only after [`retry`] has given up.
 
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use self::local::{Claim, Writer};
 use self::place::{Address, Content, Entry, Place};
 use super::manifest::{BackupId, MANIFEST, MARKER, is_backup_file, is_number};
+use crate::errors::{StorageFailure, is_denied};
 use crate::observer::{Meter, Observer, Stage};
 
 /// An unfinished backup counts as abandoned once none of its files has changed for this long.
@@ -78,6 +80,25 @@ impl Dest {
     /// From now on, retries an outage for an hour, and tells the observer.
     pub(crate) fn be_patient(&self) {
         self.root.retries.be_patient();
+    }
+
+    /// Whether a deleted file still takes space. A bucket reveals this only once a file has been read.
+    pub(crate) fn keeps_versions(&self) -> bool {
+        matches!(&self.root.address, Address::S3(bucket, _) if bucket.keeps_versions())
+    }
+
+    /// Returns the message of `error` if it may concern only one backup, which may well be intact: a missing
+    /// permission, an archived object, or an I/O error in a directory. [`Self::check_access`] rules out a wider cause.
+    pub(crate) fn obstacle<'a>(&self, error: &'a Error) -> Option<&'a str> {
+        let ErrorKind::BadRequest { field, message } = &error.kind else { return None };
+        let is_local = matches!(self.root.address, Address::Local { .. });
+        let is_io = is_local && (field == "dest" || StorageFailure::of(error).is_some());
+        (is_io || is_denied(error) || is_archived(error)).then_some(message.as_str())
+    }
+
+    /// Fails if the destination as a whole can no longer be read, as after its credentials have expired.
+    pub(crate) async fn check_access(&self) -> Result<(), Error> {
+        self.root.list().await.map(drop)
     }
 
     /// Lists the backups, complete or not, oldest first. Other files and directories are ignored.
@@ -241,6 +262,19 @@ pub fn damage(error: &Error) -> Option<&str> {
         ErrorKind::BadRequest { field, message } if field == "file" => Some(message),
         _ => None,
     }
+}
+
+/// Whether `error` reports an object in an archive's storage class, which S3 must restore before it can be read.
+pub fn is_archived(error: &Error) -> bool {
+    matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == bucket::ARCHIVED_FIELD)
+}
+
+/// Continues the message of an error of the destination.
+pub(crate) fn with_remark(mut error: Error, remark: &str) -> Error {
+    if let ErrorKind::BadRequest { message, .. } = &mut error.kind {
+        *message = format!("{message}; {remark}");
+    }
+    error
 }
 
 #[cfg(test)]

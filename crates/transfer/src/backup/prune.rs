@@ -2,7 +2,9 @@
 //!
 //! Invariants:
 //! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
-//! - A cluster keeps its newest complete backup and its newest one with keys. Both are read before anything is deleted.
+//! - A cluster keeps its newest complete backup, and the newest from before each sharp drop in keys. These are read
+//!   before anything is deleted.
+//! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
 //! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,16 +12,20 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use annulus_runtime::Clock;
+use annulus_text::units::{counted, human_bytes};
 use futures_util::{StreamExt, stream};
 
 use super::catalog::{self, Chain};
-use super::dest::{Dest, damage};
+use super::dest::{Dest, damage, with_remark};
 use super::manifest::{BackupId, Manifest, NEWER_FORMAT};
 use super::reader;
 use super::survey::{CONCURRENT_LOOKUPS, Entry, list};
 
 /// A new backup looks for abandoned ones among this many of the latest.
 const MAX_LOOK_BACK: usize = 64;
+/// An incremental backup builds on the latest backup before it, or on the one before that if the latest was still
+/// running at the time.
+const POSSIBLE_BASES: u32 = 2;
 
 /// The backups to keep. A backup stays if either field keeps it, and so does each cluster's newest one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,11 +44,15 @@ pub struct PrunePlan {
     /// Newest first.
     pub deleted: Vec<BackupId>,
     pub kept: Vec<BackupId>,
+    /// The space that the prune frees, which is none in a bucket that keeps versions.
     pub deleted_bytes: u64,
-    /// Messages for the user. [`Self::run`] adds more.
+    /// Messages for the user, which [`Self::run`] adds.
     pub notes: Vec<String>,
+    /// Says which backups or bytes stay against the retention, and why. [`Self::run`] may add more.
+    pub warnings: Vec<String>,
     /// The backups that take the place of the deleted ones.
     replacements: Vec<Manifest>,
+    inventory: Inventory,
 }
 
 impl PrunePlan {
@@ -51,51 +61,146 @@ impl PrunePlan {
         if retention.keep.is_none() && retention.keep_within.is_none() {
             return Err(Error::bad_request("retention", "set keep, keep_within or both"));
         }
-        let entries = list(dest).await?;
+        let mut entries = list(dest).await?;
         if entries.is_empty() {
             return Err(dest.no_backup().await);
         }
         let mut running = BTreeSet::new();
-        for entry in entries.iter().filter(|entry| entry.manifest.is_none()) {
-            match &entry.problem {
-                // Its bases are unknown.
-                Some(problem) if problem.ends_with(NEWER_FORMAT) => {
-                    return Err(Error::bad_request("dest", problem.clone()));
-                }
-                None if !dest.is_abandoned(&entry.id).await? => drop(running.insert(&entry.id)),
-                _ => {}
+        for entry in entries.iter_mut().filter(|it| it.manifest.is_none() && it.problem.is_none()) {
+            let is_abandoned = dest.is_abandoned(&entry.id).await;
+            if entry.note(dest, is_abandoned)? == Some(false) {
+                running.insert(entry.id.clone());
             }
         }
-        Ok(Self::choose(&entries, &running, retention, Clock::real().wall_ms()))
+        let (retention, now_ms) = (*retention, Clock::real().wall_ms());
+        Ok(Self::of(
+            dest,
+            Inventory { entries, running, retention, now_ms, spared: BTreeSet::new() },
+        ))
     }
 
-    pub(super) fn choose(
-        entries: &[Entry],
-        running: &BTreeSet<&BackupId>,
-        retention: &Retention,
-        now_ms: u64,
-    ) -> Self {
-        let mut plan = Self::default();
-        // For each cluster: the number of newer complete backups, and whether one of them has keys.
-        let mut newer: BTreeMap<&str, (u32, bool)> = BTreeMap::new();
+    fn of(dest: &Dest, inventory: Inventory) -> Self {
+        let mut plan = inventory.choose();
+        if dest.keeps_versions() && !plan.deleted.is_empty() {
+            let size = human_bytes(std::mem::take(&mut plan.deleted_bytes));
+            plan.warnings.push(format!(
+                "the bucket keeps versions, so the {size} of the deleted backups stay until a lifecycle rule \
+                 expires noncurrent versions"
+            ));
+        }
+        Self { inventory, ..plan }
+    }
+
+    /// Checks the newest backups, and then deletes the chosen ones. If one of the newest cannot be read, it deletes
+    /// fewer.
+    pub async fn run(&mut self, dest: &Dest) -> Result<(), Error> {
+        let mut intact = BTreeSet::new();
+        while let Some(manifest) = self.replacements.pop() {
+            let id = manifest.id.clone();
+            if intact.contains(&id) {
+                continue;
+            }
+            let checked =
+                async { reader::verify_checksums(dest, &Chain::of(dest, manifest).await?).await };
+            match checked.await {
+                Ok(()) => drop(intact.insert(id)),
+                Err(error) => self.do_without(dest, &id, error).await?,
+            }
+        }
+        self.delete(dest).await
+    }
+
+    /// Chooses again, without counting the backup `id`, whose check has failed with `error`.
+    async fn do_without(&mut self, dest: &Dest, id: &BackupId, error: Error) -> Result<(), Error> {
+        if let Some(problem) = damage(&error) {
+            let message = format!("{problem}, so no backup was deleted; take a new backup first");
+            return Err(Error::bad_request("file", message));
+        }
+        if let Some(entry) = self.inventory.entries.iter_mut().find(|entry| entry.id == *id) {
+            entry.note::<()>(dest, Err(error))?;
+        }
+        dest.check_access().await?;
+        self.inventory.spared.extend(self.kept.iter().cloned());
+        *self = Self::of(dest, std::mem::take(&mut self.inventory));
+        Ok(())
+    }
+
+    /// A backup that cannot be deleted keeps its bases, and fails the prune after the others are gone.
+    async fn delete(&mut self, dest: &Dest) -> Result<(), Error> {
+        let (mut needed, mut first_error, mut removed) = (BTreeSet::new(), None, 0);
+        for entry in self.inventory.entries.iter().rev().filter(|it| self.deleted.contains(&it.id))
+        {
+            let id = &entry.id;
+            if !needed.contains(id) {
+                // With the marker, what an interruption leaves is an abandoned backup. A full disk must not stop this.
+                let _claim = dest.begin(id).await;
+                match dest.remove_rest(id).await {
+                    Ok(foreign) => {
+                        let note = |file| format!("left the unknown file {id}/{file}");
+                        self.notes.extend(foreign.iter().map(note));
+                        removed += 1;
+                        continue;
+                    }
+                    Err(error) if dest.obstacle(&error).is_some() => {
+                        first_error = first_error.or(Some(error))
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            needed.extend(entry.manifest.iter().flat_map(|manifest| &manifest.base));
+        }
+        let remark = format!("deleted only {removed} of {} old backups", self.deleted.len());
+        first_error.map_or(Ok(()), |error| Err(with_remark(error, &remark)))
+    }
+}
+
+/// Everything that the choice of backups depends on.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    /// Oldest first.
+    pub entries: Vec<Entry>,
+    pub running: BTreeSet<BackupId>,
+    pub retention: Retention,
+    pub now_ms: u64,
+    /// The backups that an earlier plan kept. The user may have confirmed that plan.
+    pub spared: BTreeSet<BackupId>,
+}
+
+impl Inventory {
+    pub fn choose(&self) -> PrunePlan {
+        let mut plan = PrunePlan::default();
+        let mut clusters: BTreeMap<&str, Newer> = BTreeMap::new();
         let mut needed = BTreeSet::new();
         let mut possible_bases = 0_u32;
-        for entry in entries.iter().rev() {
+        for entry in self.entries.iter().rev() {
             let id = &entry.id;
             let is_kept = if let Some(manifest) = &entry.manifest {
-                let (count, has_keys) = newer.entry(&manifest.cluster).or_default();
-                let age = Duration::from_millis(now_ms.saturating_sub(manifest.created_ms));
-                let is_newest = *count == 0 || (!*has_keys && manifest.contents.keys > 0);
+                let (newer, keys) =
+                    (clusters.entry(&manifest.cluster).or_default(), manifest.contents.keys);
+                let age = Duration::from_millis(self.now_ms.saturating_sub(manifest.created_ms));
                 // A damaged backup does not count, but stays as long as a complete one would. It may be repaired.
-                let is_kept = is_newest
-                    || retention.keep.is_some_and(|keep| *count < keep)
-                    || retention.keep_within.is_some_and(|limit| age < limit)
+                let is_retained = newer.count == 0
+                    || self.retention.keep.is_some_and(|keep| newer.count < keep)
+                    || self.retention.keep_within.is_some_and(|limit| age < limit)
                     || possible_bases > 0
                     || needed.contains(id);
+                let precedes_drop = newer.dropped_from(keys);
+                let is_kept = is_retained || precedes_drop || self.spared.contains(id);
                 possible_bases = possible_bases.saturating_sub(1);
-                if entry.problem.is_none() {
-                    plan.replacements.extend(is_newest.then(|| manifest.clone()));
-                    (*count, *has_keys) = (*count + 1, *has_keys || manifest.contents.keys > 0);
+                match &entry.problem {
+                    None => {
+                        if precedes_drop && !is_retained {
+                            plan.warnings.push(drop_warning(id, keys, newer.keys));
+                        }
+                        plan.replacements
+                            .extend((newer.count == 0 || precedes_drop).then(|| manifest.clone()));
+                        newer.add(keys);
+                    }
+                    Some(problem) if is_kept && entry.is_inaccessible => {
+                        plan.warnings
+                            .push(format!("backup {id} stays, but does not count: {problem}"));
+                    }
+                    Some(_) => {}
                 }
                 if is_kept {
                     needed.extend(&manifest.base);
@@ -104,48 +209,76 @@ impl PrunePlan {
                 }
                 is_kept
             } else if let Some(problem) = &entry.problem {
-                plan.notes
-                    .push(format!("{problem}; remove its directory unless you can repair it"));
+                let (bases, warning) = unreadable(entry, problem);
+                possible_bases = possible_bases.max(bases);
+                plan.warnings.push(warning);
                 true
             } else {
-                // A running incremental backup builds on the latest backup before it, or on the one before that if the
-                // latest was still running at the time.
-                if running.contains(id) {
-                    possible_bases = 2;
+                if self.running.contains(id) {
+                    possible_bases = possible_bases.max(POSSIBLE_BASES);
                 }
-                running.contains(id) || needed.contains(id)
+                self.running.contains(id) || needed.contains(id)
             };
             if is_kept { &mut plan.kept } else { &mut plan.deleted }.push(id.clone());
         }
         let loses_backups = |cluster: &String| {
-            let manifests = entries.iter().filter_map(|entry| entry.manifest.as_ref());
+            let manifests = self.entries.iter().filter_map(|entry| entry.manifest.as_ref());
             manifests.filter(|m| m.cluster == *cluster).any(|m| plan.deleted.contains(&m.id))
         };
         plan.replacements.retain(|manifest| loses_backups(&manifest.cluster));
         plan
     }
+}
 
-    /// Checks the newest backups, and then deletes the chosen ones.
-    pub async fn run(&mut self, dest: &Dest) -> Result<(), Error> {
-        for manifest in std::mem::take(&mut self.replacements) {
-            let checked =
-                async { reader::verify_checksums(dest, &Chain::of(dest, manifest).await?).await };
-            checked.await.map_err(|error| match damage(&error) {
-                Some(problem) => Error::bad_request(
-                    "file",
-                    format!("{problem}, so no backup was deleted; take a new backup first"),
-                ),
-                None => error,
-            })?;
+/// The complete backups of a cluster that are newer than the one being judged.
+#[derive(Default)]
+struct Newer {
+    count: u32,
+    /// The keys of the last one that precedes a drop, or else of the newest.
+    keys: u64,
+    /// Whether the last one precedes a drop.
+    is_in_drop: bool,
+}
+
+impl Newer {
+    /// Whether a backup with `keys` precedes a drop to half or less. A deletion can span several backups, so the drop
+    /// extends back for as long as each backup has over a tenth more keys than the next.
+    fn dropped_from(&self, keys: u64) -> bool {
+        let lost = keys.saturating_sub(self.keys);
+        self.count > 0
+            && lost > 0
+            && (lost >= self.keys || (self.is_in_drop && lost > self.keys / 10))
+    }
+
+    fn add(&mut self, keys: u64) {
+        self.is_in_drop = self.dropped_from(keys);
+        if self.count == 0 || self.is_in_drop {
+            self.keys = keys;
         }
-        for id in &self.deleted {
-            // With the marker, what an interruption leaves is an abandoned backup. A full disk must not stop a prune.
-            let _claim = dest.begin(id).await;
-            let foreign = dest.remove_rest(id).await?;
-            self.notes
-                .extend(foreign.iter().map(|file| format!("left the unknown file {id}/{file}")));
-        }
-        Ok(())
+        self.count += 1;
+    }
+}
+
+fn drop_warning(id: &BackupId, before: u64, after: u64) -> String {
+    format!(
+        "backup {id} stays, because it has {} and a later one has only {after}; it may be the only copy of the \
+         others, so remove its directory only if they were deleted on purpose",
+        counted(before, "key")
+    )
+}
+
+/// For a backup without a readable manifest, returns the number of earlier backups that stay with it, and a warning.
+fn unreadable(entry: &Entry, problem: &str) -> (u32, String) {
+    let stays = |others| {
+        format!("backup {} stays, and so do {others}, which it may need: {problem}", entry.id)
+    };
+    if entry.is_inaccessible {
+        (POSSIBLE_BASES, stays("up to two before it"))
+    } else if problem.ends_with(NEWER_FORMAT) {
+        // A later release may choose its base differently.
+        (u32::MAX, stays("all before it"))
+    } else {
+        (0, format!("{problem}; remove its directory unless you can repair it"))
     }
 }
 

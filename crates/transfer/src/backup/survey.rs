@@ -1,4 +1,7 @@
 //! The state of every backup in a destination, as far as it is known without reading data.
+//!
+//! A backup that is damaged or cannot be read is an entry with a problem. Only a failure of the whole destination is an
+//! error.
 
 use annulus_client::Error;
 use futures_util::{StreamExt, TryStreamExt, future, stream};
@@ -18,6 +21,8 @@ pub struct Entry {
     pub(crate) manifest: Option<Manifest>,
     /// Why the backup cannot be restored, unless it is just incomplete.
     pub problem: Option<String>,
+    /// Whether the problem is only that the backup or a base cannot be read now, so that it may be intact.
+    pub(crate) is_inaccessible: bool,
 }
 
 impl Entry {
@@ -28,6 +33,7 @@ impl Entry {
 
     pub fn state(&self) -> &'static str {
         match (&self.manifest, &self.problem) {
+            _ if self.is_inaccessible => "unreadable",
             (Some(_), None) => "complete",
             (Some(_), Some(_)) => "damaged",
             (None, None) => "incomplete",
@@ -40,12 +46,16 @@ impl Entry {
         self.manifest.as_ref().filter(|_| self.problem.is_none())
     }
 
-    /// Records the damage that `checked` reports. Other errors are returned.
-    pub(crate) fn note<T>(&mut self, checked: Result<T, Error>) -> Result<Option<T>, Error> {
-        match checked.as_ref().err().and_then(damage) {
-            Some(problem) => self.problem = Some(problem.to_owned()),
-            None => return checked.map(Some),
-        }
+    /// Records the damage or the obstacle that `checked` reports. Other errors are returned.
+    pub(crate) fn note<T>(
+        &mut self,
+        dest: &Dest,
+        checked: Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        let Err(error) = &checked else { return checked.map(Some) };
+        let obstacle = dest.obstacle(error);
+        let Some(problem) = obstacle.or_else(|| damage(error)) else { return checked.map(Some) };
+        (self.problem, self.is_inaccessible) = (Some(problem.to_owned()), obstacle.is_some());
         Ok(None)
     }
 }
@@ -61,14 +71,25 @@ pub async fn list(dest: &Dest) -> Result<Vec<Entry>, Error> {
         match entries.binary_search_by_key(&base, |entry| &entry.id).map(|at| &entries[at]) {
             Ok(found) if found.complete().is_some() => {}
             Ok(found) => {
-                entries[index].problem = Some(format!("its base {base} is {}", found.state()))
+                let problem = Some(format!("its base {base} is {}", found.state()));
+                let is_inaccessible = found.is_inaccessible;
+                entries[index].problem = problem;
+                entries[index].is_inaccessible = is_inaccessible;
             }
             // The base of a single backup can be outside the destination.
             Err(_) => {
                 let chain = catalog::Chain::of(dest, manifest.clone()).await;
-                entries[index].note(chain)?;
+                entries[index].note(dest, chain)?;
             }
         }
+    }
+    confirm_access(dest, entries).await
+}
+
+/// Returns `entries`, unless the cause of an inaccessible one affects the whole destination.
+pub async fn confirm_access(dest: &Dest, entries: Vec<Entry>) -> Result<Vec<Entry>, Error> {
+    if entries.iter().any(|entry| entry.is_inaccessible) {
+        dest.check_access().await?;
     }
     Ok(entries)
 }
@@ -78,9 +99,9 @@ async fn inspect(dest: &Dest, id: BackupId) -> Result<Option<Entry>, Error> {
     if matches!(loaded, Ok(None)) && dest.is_unrelated(&id).await? {
         return Ok(None);
     }
-    let mut entry = Entry { id, manifest: None, problem: None };
-    let Some(manifest) = entry.note(loaded)?.flatten() else { return Ok(Some(entry)) };
-    if entry.note(catalog::check_sizes(dest, &manifest).await)? == Some(true) {
+    let mut entry = Entry { id, manifest: None, problem: None, is_inaccessible: false };
+    let Some(manifest) = entry.note(dest, loaded)?.flatten() else { return Ok(Some(entry)) };
+    if entry.note(dest, catalog::check_sizes(dest, &manifest).await)? == Some(true) {
         entry.problem = Some("it failed its last verification".to_owned());
     }
     Ok(Some(Entry { manifest: Some(manifest), ..entry }))

@@ -9,7 +9,9 @@ use std::time::Duration;
 use annulus_client::Error;
 use prost::Message;
 
-use super::manifest::{DAMAGE_MARK, DataFile, MANIFEST, Manifest, REVISION_JUMP, Shard};
+use super::manifest::{
+    DAMAGE_MARK, DataFile, MANIFEST, Manifest, NEWER_FORMAT, REVISION_JUMP, Shard,
+};
 use super::record::{RESTORE_MARKER, Record};
 use super::*;
 use crate::observer::{Silent, Stage};
@@ -153,6 +155,25 @@ async fn damage_mark_of_an_encrypted_backup_names_no_key() {
     assert!(mark.contains("omits the value") && !mark.contains("secret"), "{mark}");
 }
 
+#[tokio::test]
+async fn unreadable_backup_in_a_directory_stops_no_work_on_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let records = [record("a", 1, "one")];
+    let (dest, _) = store_chain(dir.path(), &[&records[..]; 3], |it| it.base = None).await.unwrap();
+    // Unlike a missing permission, a loop of links also stops root.
+    let first = dir.path().join(id(0).to_string());
+    std::os::unix::fs::symlink(&first, &first).unwrap();
+    for entries in [list(&dest).await, verify_all(&dest, &Check::Checksums).await] {
+        let states: Vec<_> = entries.unwrap().iter().map(Entry::state).collect();
+        assert_eq!(states, ["unreadable", "complete", "complete", "complete"]);
+    }
+    let mut plan =
+        PrunePlan::new(&dest, &Retention { keep: Some(1), keep_within: None }).await.unwrap();
+    plan.run(&dest).await.unwrap();
+    assert_eq!(dest.ids().await.unwrap(), [id(0), id(3)]);
+    assert!(plan.warnings[0].contains(&id(0).to_string()), "{:?}", plan.warnings);
+}
+
 #[test]
 fn manifest_with_an_unsafe_field_is_refused() {
     let edits: [fn(&mut Manifest); 9] = [
@@ -218,28 +239,64 @@ fn packed_file_unpacks_only_within_the_size_limit() {
     assert!(unpack((16 << 20) + 1).unwrap_err().to_string().contains("more than"));
 }
 
-/// Returns the numbers of the backups that a prune keeps. `history` has a word per backup, one day apart and oldest
-/// first: its cluster, then any of `i` (incremental), `e` (empty) and `d` (damaged). `r` is running, and `x` abandoned.
-fn kept(history: &str, keep: Option<u32>, days: Option<u64>) -> Vec<u64> {
+/// Plans a prune. `history` has a word per backup, one day apart and oldest first: its cluster, any of `i`
+/// (incremental), `e` (empty) and `d` (damaged), and its keys if not 1. `r` is running, `x` abandoned, `u`
+/// inaccessible, and `n` from a newer release.
+fn plan(history: &str, keep: Option<u32>, days: Option<u64>) -> PrunePlan {
     const DAY_MS: u64 = 86_400_000;
     let entry = |(number, word): (u64, &str)| {
+        let keys = word.trim_start_matches(char::is_alphabetic).parse();
+        let keys = keys.unwrap_or(u64::from(!word.contains('e')));
         let manifest = Manifest {
             base: word.contains('i').then(|| id(number - 1)),
             cluster: word[..1].to_owned(),
             created_ms: number * DAY_MS,
-            contents: Contents { keys: u64::from(!word.contains('e')), ..Contents::default() },
+            contents: Contents { keys, ..Contents::default() },
             ..manifest(number)
         };
-        let manifest = (!matches!(word, "r" | "x")).then_some(manifest);
-        survey::Entry { id: id(number), manifest, problem: word.contains('d').then(String::new) }
+        let manifest = (!matches!(word, "r" | "x" | "u" | "n")).then_some(manifest);
+        let problem = if word == "n" { NEWER_FORMAT } else { "" };
+        let problem = word.contains(['d', 'u', 'n']).then(|| problem.to_owned());
+        survey::Entry { id: id(number), manifest, problem, is_inaccessible: word == "u" }
     };
     let entries: Vec<_> = (1..).zip(history.split(' ')).map(entry).collect();
     let running = entries.iter().zip(history.split(' ')).filter(|(_, word)| *word == "r");
-    let running = running.map(|(entry, _)| &entry.id).collect();
+    let running = running.map(|(entry, _)| entry.id.clone()).collect();
     let keep_within = days.map(|days| Duration::from_millis(days * DAY_MS));
     let now_ms = (entries.len() as u64 + 1) * DAY_MS - 1;
-    let plan = PrunePlan::choose(&entries, &running, &Retention { keep, keep_within }, now_ms);
-    plan.kept.iter().rev().map(|id| id.number).collect()
+    let retention = Retention { keep, keep_within };
+    prune::Inventory { entries, running, retention, now_ms, ..Default::default() }.choose()
+}
+
+/// Returns the numbers of the backups that [`plan`] keeps.
+fn kept(history: &str, keep: Option<u32>, days: Option<u64>) -> Vec<u64> {
+    plan(history, keep, days).kept.iter().rev().map(|id| id.number).collect()
+}
+
+#[test]
+fn prune_keeps_the_newest_backup_from_before_a_drop_in_keys_and_says_so() {
+    for (history, keep, expected) in [
+        ("a100 a100 a3 a4 a5 a6", 3, &[2, 4, 5, 6][..]),
+        ("a100 a50", 1, &[1, 2]),
+        ("a100 a51", 1, &[2]),
+        // The second deletion does not hide the first.
+        ("a100 a10 a10 a1 a1", 1, &[1, 3, 5]),
+        // One backup was taken in the middle of the deletion.
+        ("a101 a100 a60 a3 a3", 1, &[2, 3, 5]),
+        ("a100 a70 a45 a45", 1, &[1, 4]),
+        ("a100 a100 ai100 a3 a3", 1, &[2, 3, 5]),
+        ("a100 a100 ad100 a3 a3", 1, &[2, 3, 5]),
+        ("a100 a3 a100", 1, &[3]),
+        ("a100 a100 b3 b3", 1, &[2, 4]),
+    ] {
+        assert_eq!(kept(history, Some(keep), None), expected, "{history}");
+    }
+    let warnings = plan("a100 a3 a3 a3", Some(3), None).warnings;
+    let expected =
+        format!("backup {} stays, because it has 100 keys and a later one has only 3", id(1));
+    assert!(warnings.len() == 1 && warnings[0].starts_with(&expected), "{warnings:?}");
+    // The warning suggests a removal, which would break the chain.
+    assert_eq!(plan("a100 ai3", Some(1), None).warnings, [""; 0]);
 }
 
 #[test]
@@ -258,6 +315,8 @@ fn prune_keeps_chains_and_the_last_data_of_every_cluster() {
         ("a x a x", Some(2), None, &[1, 3]),
         ("a a ai r a", Some(1), None, &[2, 3, 4, 5]),
         ("a a a r", Some(1), None, &[2, 3, 4]),
+        ("a a a u a a", Some(1), None, &[2, 3, 4, 6]),
+        ("a a a u n a a", Some(1), None, &[1, 2, 3, 4, 5, 7]),
     ] {
         assert_eq!(kept(history, keep, days), expected, "{history}, {keep:?}, {days:?}");
     }

@@ -9,7 +9,7 @@ use super::dest::Dest;
 use super::manifest::BackupId;
 use super::packing::Identities;
 use super::reader;
-use super::survey::{Entry, list};
+use super::survey::{Entry, confirm_access, list};
 
 /// How thoroughly a backup is verified.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub async fn verify(dest: &Dest, chain: Chain, check: &Check) -> Result<Vec<Back
     Ok(chain.manifests().map(|manifest| manifest.id.clone()).collect())
 }
 
-/// Like [`list`], but verifies every finished backup. Damage is the `problem` of an entry, and not an error.
+/// Like [`list`], but verifies every finished backup. A backup that fails gets a `problem`, and is not an error.
 pub async fn verify_all(dest: &Dest, check: &Check) -> Result<Vec<Entry>, Error> {
     let mut entries = list(dest).await?;
     if entries.is_empty() {
@@ -46,11 +46,11 @@ pub async fn verify_all(dest: &Dest, check: &Check) -> Result<Vec<Entry>, Error>
     // Newest first, because a chain that passes includes its bases.
     for entry in entries.iter_mut().rev() {
         let Some(manifest) = entry.manifest.clone() else { continue };
-        entry.problem = None;
+        (entry.problem, entry.is_inaccessible) = (None, false);
         if !intact.contains(&entry.id) {
             let checked = async { verify(dest, Chain::of(dest, manifest).await?, check).await };
-            intact.extend(entry.note(checked.await)?.unwrap_or_default());
+            intact.extend(entry.note(dest, checked.await)?.unwrap_or_default());
         }
     }
-    Ok(entries)
+    confirm_access(dest, entries).await
 }

@@ -24,7 +24,7 @@ use super::packing::Packing;
 use super::record::Contents;
 use super::{prune, reader};
 use crate::connection::Connection;
-use crate::errors::{StorageFailure, is_denied};
+use crate::errors::StorageFailure;
 
 /// The limit on cuts that bring the backup no further than an earlier one.
 const MAX_FRUITLESS_CUTS: u32 = 5;
@@ -165,10 +165,8 @@ impl Writer<'_> {
                 None => self.base = Some(chain.backup),
             },
             Ok(None) => self.drop_base("the destination has no complete backup"),
-            Err(error) => match damage(&error) {
+            Err(error) => match damage(&error).or_else(|| self.dest.obstacle(&error)) {
                 Some(message) => self.drop_base(message),
-                // Another user may have taken that backup.
-                None if is_denied(&error) => self.drop_base(&error.kind.to_string()),
                 None => return Err(error),
             },
         }
@@ -196,7 +194,8 @@ impl Writer<'_> {
             self.files.copy(cut, base, &mut self.parts, &mut manifest).await?;
             match self.check(manifest).await {
                 Err(error) if self.base.is_some() => {
-                    self.drop_base(damage(&error).unwrap_or(&error.kind.to_string()));
+                    let problem = damage(&error).or_else(|| self.dest.obstacle(&error));
+                    self.drop_base(problem.unwrap_or(&error.kind.to_string()));
                 }
                 checked => return checked,
             }

@@ -15,7 +15,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::backup::catalog;
 use crate::backup::dest::{Dest, damage};
 use crate::backup::manifest::{BackupId, Manifest, REVISION_JUMP};
-use crate::errors::is_denied;
 
 const CONCURRENT_READS: usize = 8;
 const MAX_LISTED: usize = 5;
@@ -64,7 +63,7 @@ pub fn keys_text(keys: u64) -> String {
 pub struct Earlier {
     /// Those with keys, newest first.
     backups: Vec<Candidate>,
-    has_unreadable: bool,
+    unreadable: u64,
 }
 
 pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> {
@@ -74,7 +73,7 @@ pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> 
             Ok(manifest) => Ok((manifest.as_ref().map(Candidate::of), false)),
             Err(error) if damage(&error).is_some() => Ok((None, true)),
             // An older backup may belong to another user, or be in an archive's storage class.
-            Err(error) if is_denied(&error) => Ok((None, true)),
+            Err(error) if dest.obstacle(&error).is_some() => Ok((None, true)),
             Err(error) => Err(error),
         }
     };
@@ -82,7 +81,7 @@ pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> 
     let mut earlier = Earlier::default();
     while let Some((backup, is_unreadable)) = loaded.try_next().await? {
         earlier.backups.extend(backup.filter(|backup| backup.keys > 0));
-        earlier.has_unreadable |= is_unreadable;
+        earlier.unreadable += u64::from(is_unreadable);
     }
     Ok(earlier)
 }
@@ -103,7 +102,7 @@ pub fn check(
     // A restore was complete if any later backup had the keys, even if they have been deleted since.
     let peak = backups.iter().take_while(is_own).map(|it| it.keys).fold(latest.keys, u64::max);
     let doubt = match predecessor {
-        _ if latest.keys == 0 && (!backups.is_empty() || earlier.has_unreadable) => "is empty",
+        _ if latest.keys == 0 && (!backups.is_empty() || earlier.unreadable > 0) => "is empty",
         Some(_) if !latest.was_restored => {
             "is from a cluster that was never restored into, and earlier ones are from another"
         }
@@ -118,14 +117,15 @@ pub fn check(
         }
         _ => {
             let larger = backups.iter().find(|it| latest.keys < it.keys.div_ceil(2));
-            return Ok(larger.map(|other| {
+            let warning = larger.map(|other| {
                 format!(
                     "warning: the latest backup has only {}; if it was taken after a loss or during a \
                      restore, use an earlier one, such as {}",
                     keys_text(latest.keys),
                     show(other)
                 )
-            }));
+            });
+            return Ok(warning.or_else(|| unreadable_warning(earlier.unreadable)));
         }
     };
     let mut clusters = BTreeSet::new();
@@ -138,6 +138,15 @@ pub fn check(
         listed.join(" or ")
     );
     Err(Error::bad_request("id", message))
+}
+
+fn unreadable_warning(count: u64) -> Option<String> {
+    let backups = counted(count, "unreadable backup");
+    (count > 0).then(|| {
+        format!(
+            "warning: the latest backup was not compared with {backups}; see `kvctl backup list`"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -159,7 +168,7 @@ mod tests {
         let mut backups: Vec<_> = history.split(' ').zip(1..).map(candidate).collect();
         let latest = backups.pop().unwrap();
         let backups = backups.into_iter().rev().filter(|backup| backup.keys > 0).collect();
-        let earlier = Earlier { backups, has_unreadable: false };
+        let earlier = Earlier { backups, unreadable: 0 };
         match check(&latest, &earlier, cluster, no_keys, 36_000_000) {
             Ok(warning) => warning.unwrap_or_else(|| "fine".to_owned()),
             Err(error) => error.to_string(),

@@ -13,7 +13,8 @@ use crate::transfer::{Location, lines};
 
 pub const HELP: &str = "\
 A backup stays if either option keeps it, or if one that stays depends on it. Each cluster's backups are counted
-separately, and its newest one always stays. That one is checked before anything is deleted. Needs no cluster.
+separately. Its newest one always stays, and so does the newest from before a drop to half the keys or fewer.
+These are checked before anything is deleted. Needs no cluster.
 
 Examples:
   kvctl backup prune backups --keep 7 --dry-run
@@ -77,7 +78,7 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
         let ids = plan.deleted.iter().rev().map(|id| format!("{verb} {id}\n"));
         format!("{}{verb} {}\n", ids.collect::<String>(), summary(&plan))
     });
-    Ok(Answer { err: lines("note", plan.notes), ..answer })
+    Ok(Answer { err: lines("note", plan.notes) + &lines("warning", plan.warnings), ..answer })
 }
 
 pub fn summary(plan: &PrunePlan) -> String {

@@ -1,7 +1,7 @@
 //! `backup verify`.
 
 use annulus_client::Error;
-use annulus_transfer::backup::{self, Chain, Check, Dest, Identities, damage};
+use annulus_transfer::backup::{self, Chain, Check, Dest, Identities, damage, is_archived};
 use clap::Args;
 
 use super::list;
@@ -22,7 +22,7 @@ Examples:
 
 Exit codes:
   0  the backup can be restored
-  1  it cannot, for example because a file is missing, truncated or corrupt
+  1  it cannot, for example because a file is missing, truncated, corrupt or archived
 See `kvctl --help` for the other codes.";
 
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         backup::verify(&dest, chain, &check).await.map(|_| answer)
     };
     match Box::pin(verified).await {
-        Err(error) if damage(&error).is_some() => {
+        Err(error) if damage(&error).is_some() || is_archived(&error) => {
             Ok(Answer { code: exit::NO, ..errors::answer(&error, context.format, &[], "") })
         }
         verified => verified,

@@ -6,6 +6,7 @@
 //! `object_store` exposes the status and body of a failed response only as text, so [`Refusal`] reads them from there.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use annulus_client::Error;
 use bytes::Bytes;
@@ -33,6 +34,8 @@ const TRANSIENT: [&str; 7] = [
     "XAmzContentSHA256Mismatch",
 ];
 const BAD_CREDENTIALS: [&str; 3] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"];
+/// The field of the error for an archived object. No other error of a destination has it.
+pub const ARCHIVED_FIELD: &str = "path";
 
 pub struct Bucket {
     /// The server, for messages.
@@ -41,6 +44,7 @@ pub struct Bucket {
     store: AmazonS3,
     /// Set once the server has rejected an upload with a checksum, and accepted it without.
     without_checksums: OnceLock<AmazonS3>,
+    keeps_versions: AtomicBool,
 }
 
 /// Omits the settings, which include the credentials.
@@ -53,7 +57,13 @@ impl std::fmt::Debug for Bucket {
 impl Bucket {
     pub fn new(settings: AmazonS3Builder, endpoint: String) -> Result<Self> {
         let store = settings.clone().with_checksum_algorithm(Checksum::SHA256).build()?;
-        Ok(Self { endpoint, settings, store, without_checksums: OnceLock::new() })
+        let (without_checksums, keeps_versions) = Default::default();
+        Ok(Self { endpoint, settings, store, without_checksums, keeps_versions })
+    }
+
+    /// Whether an object that was read had a version id.
+    pub fn keeps_versions(&self) -> bool {
+        self.keeps_versions.load(Relaxed)
     }
 
     pub async fn list(&self, dir: &Key) -> Result<Vec<Entry>> {
@@ -101,7 +111,11 @@ impl Bucket {
     }
 
     pub async fn read(&self, key: &Key, max_bytes: u64) -> Result<Content> {
-        match self.store.get(key).await {
+        let found = self.store.get(key).await;
+        if found.as_ref().is_ok_and(|it| it.meta.version.as_ref().is_some_and(|id| id != "null")) {
+            self.keeps_versions.store(true, Relaxed);
+        }
+        match found {
             Ok(found) if found.meta.size > max_bytes => {
                 Ok(Content::TooLarge { bytes: found.meta.size })
             }
@@ -193,7 +207,14 @@ fn is_missing(error: &object_store::Error) -> bool {
 /// response that makes no sense counts as an outage.
 pub fn explain(what: &str, error: &object_store::Error, has_answered: bool) -> Error {
     let outage = Some(StorageFailure::Unavailable);
-    let (failure, cause) = match Refusal::of(error) {
+    let refusal = Refusal::of(error);
+    // The credentials are valid if the store has answered an earlier request.
+    let is_policy = has_answered && refusal.as_ref().is_some_and(|it| it.code == "AccessDenied");
+    let (failure, cause) = match refusal {
+        Some(it) if it.code == "InvalidObjectState" => {
+            let cause = "the object is archived (InvalidObjectState); restore it from its storage class first";
+            return Error::bad_request(ARCHIVED_FIELD, format!("{what}: {cause}"));
+        }
         Some(it) if it.is_from_proxy() && has_answered => (outage, it.description),
         Some(it) => (it.failure(), it.description),
         None if innermost(error).contains("invalid peer certificate") => {
@@ -211,6 +232,7 @@ pub fn explain(what: &str, error: &object_store::Error, has_answered: bool) -> E
     let cause: String = cause.chars().take(MAX_CAUSE_CHARS).collect();
     let hint = match failure {
         None => "; check the bucket name, AWS_ENDPOINT_URL and AWS_REGION",
+        Some(StorageFailure::Denied) if is_policy => "; check the policy for that object",
         Some(StorageFailure::Denied) => "; check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         Some(StorageFailure::Unavailable) if !has_answered => "; check AWS_ENDPOINT_URL",
         Some(_) => "",

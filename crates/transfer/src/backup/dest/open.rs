@@ -1,7 +1,8 @@
 //! Works out what the user meant by `DEST`.
 //!
 //! A directory that has no backups below it, but a backup's manifest or data files in it, is a single backup. A new
-//! destination is refused if its name suggests that the user meant a subcommand or a file.
+//! destination is refused if its name suggests a file. It gets a warning if its name resembles a subcommand, or if its
+//! parent is missing too.
 
 use std::io::ErrorKind::NotFound;
 use std::path::Path;
@@ -66,7 +67,7 @@ impl Dest {
         let name = printable(if text == "/" { &text } else { text.trim_end_matches('/') });
         let address = match text.strip_prefix("s3://") {
             Some(rest) => open_bucket(rest, location.s3_role, retries.timeout).await?,
-            None => open_dir(&location.dest, &name, create)?,
+            None => open_dir(&location.dest, &name, create, &*retries.observer)?,
         };
         let root = Place { name: name.clone(), address, retries: Arc::new(retries) };
         let entries = root.list().await?;
@@ -118,7 +119,12 @@ async fn open_bucket(url: &str, use_role: bool, timeout: Duration) -> Result<Add
     Ok(Address::S3(Arc::new(bucket), key))
 }
 
-fn open_dir(path: &Path, name: &str, create: bool) -> Result<Address, Error> {
+fn open_dir(
+    path: &Path,
+    name: &str,
+    create: bool,
+    observer: &dyn Observer,
+) -> Result<Address, Error> {
     let text = path.to_string_lossy();
     if text.contains("://") || text.to_ascii_lowercase().starts_with("s3:") {
         let name = without_secrets(name);
@@ -141,16 +147,31 @@ fn open_dir(path: &Path, name: &str, create: bool) -> Result<Address, Error> {
             return Err(invalid(format!("{name} is not a directory; {remedy}")));
         }
         Err(error) if create && error.kind() == NotFound => {
-            check_not_a_command(&text)?;
             check_not_a_file_name(&text)?;
+            let warning = missing_parent(path, name).or_else(|| resembled_command(&text));
             create_private_dir(path).map_err(|error| disk_error("create", name, &error))?;
+            if let Some(warning) = warning {
+                observer.notice(&format!("warning: {warning}"));
+            }
         }
         Err(error) => return Err(disk_error("open", name, &error)),
     }
     Ok(Address::Local { root: path.to_owned(), path: path.to_owned() })
 }
 
-fn check_not_a_command(text: &str) -> Result<(), Error> {
+/// The warning for a new directory whose parent is missing too.
+fn missing_parent(path: &Path, name: &str) -> Option<String> {
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+    let top = path.ancestors().skip(1).take_while(is_missing).last()?;
+    Some(format!(
+        "created {name}, although {} did not exist either; check that the path is right and that its volume \
+         is mounted",
+        printable(&top.to_string_lossy())
+    ))
+}
+
+/// The warning for a new directory whose name may have been meant as a subcommand.
+fn resembled_command(text: &str) -> Option<String> {
     let word = text.to_ascii_lowercase();
     let is_near = |known: &&str| {
         let mistakes = if MISTYPED.contains(known) { 1 + usize::from(known.len() > 5) } else { 0 };
@@ -158,13 +179,8 @@ fn check_not_a_command(text: &str) -> Result<(), Error> {
             && word.starts_with(&known[..1])
             && strsim::osa_distance(&word, known) <= mistakes
     };
-    match COMMANDS.iter().find(|(words, _)| words.iter().any(is_near)) {
-        Some((_, command)) => Err(invalid(format!(
-            "{text} is neither a subcommand nor an existing directory; run `{command}`, or write \
-             ./{text} to create that directory"
-        ))),
-        None => Ok(()),
-    }
+    let (_, command) = COMMANDS.iter().find(|(words, _)| words.iter().any(is_near))?;
+    Some(format!("created the directory ./{text}; if you meant a command, run `{command}`"))
 }
 
 fn check_not_a_file_name(text: &str) -> Result<(), Error> {
