@@ -1,6 +1,7 @@
 //! `backup` and its subcommands.
 
 mod list;
+mod no_room;
 mod prune;
 mod verify;
 
@@ -104,7 +105,10 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
     options.packing = library::Packing::new(packing.compressed, &packing.recipients)?;
     let dest = location.create(context).await?;
     let connection = connect(context).await?;
-    let taken = Box::pin(library::take(&connection, &dest, &options)).await?;
+    let taken = match Box::pin(library::take(&connection, &dest, &options)).await {
+        Ok(taken) => taken,
+        Err(error) => return no_room::answer(&error, context.format).ok_or(error),
+    };
     let mut notes = taken.notes;
     let pause_ms = taken.write_pause.as_micros() as f64 / 1_000.0;
     let mut answer = report(context, "created", &taken.summary, Some(pause_ms));
@@ -122,6 +126,7 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
             Ok(plan) => {
                 notes.push(format!("deleted {}", prune::summary(&plan)));
                 notes.extend(plan.notes);
+                answer.err += &lines("warning", plan.warnings);
             }
             Err(error) => {
                 notes.push("the backup is complete, but deleting old ones failed".to_owned());
