@@ -341,21 +341,40 @@ groups:
             or rate(annulus_request_errors_total{operation!="txn_step"}[2m])
           ))
 
-      # Redirects are left out, because a storm of them would dilute the failures.
+      # rate() extrapolates less for a counter near zero than for the errors that it mirrors, and delta() does not.
+      - record: annulus:rate_refusals:rate2m
+        expr: |
+          sum by (cluster, namespace, job) (max without (service, endpoint) (
+            delta(annulus_auth_refusals_total{reason="rate_limited"}[2m]) / 120
+            > rate(annulus_auth_refusals_total{reason="rate_limited"}[2m])
+            or rate(annulus_auth_refusals_total{reason="rate_limited"}[2m])
+          ))
+
+      # The Overloaded errors that users' own rate limits have caused. Refused watches and admin calls are no errors.
+      - record: annulus:rate_limited:rate2m
+        expr: |
+          min by (cluster, namespace, job) (
+            annulus:request_errors:rate2m{kind="Overloaded"} and ignoring (kind) annulus:rate_refusals:rate2m
+            or annulus:rate_refusals:rate2m and ignoring (kind) annulus:request_errors:rate2m{kind="Overloaded"}
+          )
+
+      # Redirects and rate-limited calls are left out, because a storm of them would dilute the failures.
       - record: annulus:objective_events
         expr: |
           clamp_min(sum by (cluster, namespace, job) (
             max without (service, endpoint) (rate(annulus_requests_total{operation!="txn_step"}[2m]))
             or -annulus:request_errors:rate2m{kind=~"NotLeader|StaleRoute|NotReady|TooStale"}
+            or -annulus:rate_limited:rate2m
           ), 0)
         labels: { objective: availability }
 
       - record: annulus:objective_misses
         expr: |
-          sum by (cluster, namespace, job) (
+          clamp_min(sum by (cluster, namespace, job) (
             annulus:request_errors:rate2m{kind=~"NoQuorum|OutcomeUnknown|DeadlineExceeded|DiskFull|Internal|Overloaded"}
+            or -annulus:rate_limited:rate2m
             or 0 * annulus:objective_events{objective="availability"}
-          )
+          ), 0)
         labels: { objective: availability }
 
       # Range operations take time in proportion to their size.

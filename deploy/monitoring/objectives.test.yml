@@ -80,6 +80,63 @@ tests:
         eval_time: 1h
         exp_samples: []
 
+  - name: a user at its own rate limit costs no budget, with or without earlier overload
+    interval: 15s
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x120
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 0+30000x120
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded", operation="put"}
+        values: 9000x21 24000+15000x98
+      - series: annulus_auth_refusals_total{job="annulus", instance="a", reason="rate_limited"}
+        values: 0x21 15000+15000x98
+      - series: up{job="annulus-b", instance="b"}
+        values: 1x120
+      - series: annulus_requests_total{job="annulus-b", instance="b"}
+        values: 0+30000x120
+      - series: annulus_request_errors_total{job="annulus-b", instance="b", kind="Overloaded", operation="put"}
+        values: _x22 15000+15000x98
+      - series: annulus_auth_refusals_total{job="annulus-b", instance="b", reason="rate_limited"}
+        values: 0x21 15000+15000x98
+    alert_rule_test:
+      - { alertname: AnnulusBudgetBurningFast, eval_time: 30m, exp_alerts: [] }
+    promql_expr_test:
+      - expr: absent(round(100 * min(annulus:budget_left{objective="availability"})) == 100)
+        eval_time: 30m
+        exp_samples: []
+
+  - name: rate limits neither hide nor dilute other failures
+    interval: 1m
+    input_series:
+      - series: up{job="annulus", instance="a"}
+        values: 1x20
+      - series: annulus_requests_total{job="annulus", instance="a"}
+        values: 240000+120000x20
+      - series: annulus_request_errors_total{job="annulus", instance="a", kind="Overloaded"}
+        values: 120000+60120x20
+      - series: annulus_auth_refusals_total{job="annulus", instance="a", reason="rate_limited"}
+        values: 120000+60000x20
+      # In this cluster, only watches are refused.
+      - series: up{job="annulus-b", instance="b"}
+        values: 1x20
+      - series: annulus_requests_total{job="annulus-b", instance="b"}
+        values: 0+60000x20
+      - series: annulus_request_errors_total{job="annulus-b", instance="b", kind="NoQuorum"}
+        values: 0+120x20
+      - series: annulus_auth_refusals_total{job="annulus-b", instance="b", reason="rate_limited"}
+        values: 0+6000x20
+    alert_rule_test:
+      - alertname: AnnulusBudgetBurningFast
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: annulus, objective: availability }
+            exp_annotations: &twenty
+              summary: The availability budget is being spent 20 times too fast.
+              runbook: docs/operations/alerts.md#annulusbudgetburningfast
+          - exp_labels: { severity: critical, job: annulus-b, objective: availability }
+            exp_annotations: *twenty
+
   - name: errors among very few requests are quiet
     interval: 1m
     input_series:
