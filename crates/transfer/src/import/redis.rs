@@ -189,6 +189,11 @@ impl Reader {
         }
         // A replica may have lost its primary meanwhile.
         self.server.check().await?;
+        if self.server.is_full {
+            let note = "Redis is at maxmemory and refused transactions, so values and TTLs were read \
+                separately; keys that it evicted during the import may be missing";
+            self.tally.summary.notes.add(note);
+        }
         Ok(self.tally)
     }
 

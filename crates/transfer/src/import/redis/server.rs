@@ -24,6 +24,9 @@ use crate::record::quoted;
 /// The highest database of the gateway.
 pub const LAST_DATABASE: u32 = 15;
 
+/// How often a key is read outside a transaction before its changing TTL is an error.
+const MAX_READS: usize = 10;
+
 const URL_FORM: &str = "expected redis://[USER:PASSWORD@]HOST[:PORT][/DB] with no options, or rediss:// for TLS; \
     percent-encode special characters in the password, or pass it in REDISCLI_AUTH";
 const CLUSTER: &str = "is a node of a Redis Cluster, and has only some of the keys; for each primary, save a \
@@ -62,6 +65,8 @@ pub struct Server {
     only: Option<u32>,
     selected: u32,
     has_getrange: bool,
+    /// The server has refused a transaction, as Redis up to 7.2 does at `maxmemory` even if it only reads.
+    pub(super) is_full: bool,
 }
 
 impl fmt::Debug for Server {
@@ -84,7 +89,8 @@ impl Server {
         let client = redis::Client::open(info.clone()).map_err(failed)?;
         let connecting = Box::pin(client.get_multiplexed_async_connection_with_config(&config));
         let connection = connecting.await.map_err(failed)?;
-        let mut server = Self { name, connection, only, selected: 0, has_getrange: false };
+        let mut server =
+            Self { name, connection, only, selected: 0, has_getrange: false, is_full: false };
         server.check().await?;
         let probe = server.replies(redis::pipe().getrange("kvctl", 0, 0)).await?;
         server.has_getrange = matches!(probe[..], [Value::BulkString(_)]);
@@ -193,8 +199,12 @@ impl Server {
         keys.iter().map(entry).collect()
     }
 
-    /// Reads the values and TTLs atomically. A value above the limit may be cut off one byte after it.
+    /// Reads the values and TTLs, atomically unless the server is full. A value above the limit may be cut off one
+    /// byte after it.
     pub(super) async fn values(&mut self, keys: &[&[u8]]) -> Result<Vec<Entry<Content>>, Error> {
+        if keys.is_empty() || self.is_full {
+            return self.values_without_transaction(keys).await;
+        }
         let mut pipeline = redis::pipe();
         for key in keys {
             pipeline.cmd("TYPE").arg(*key).cmd("PTTL").arg(*key);
@@ -204,8 +214,59 @@ impl Server {
                 pipeline.cmd("GET").arg(*key);
             }
         }
-        let mut replies = self.replies(pipeline.atomic()).await?.into_iter();
-        let entry = |_| match [replies.next(), replies.next(), replies.next()] {
+        let reply = pipeline.atomic().ignore_errors().query_async(&mut self.connection).await;
+        if reply.as_ref().is_err_and(|error| cause(error.clone()).code() == Some("OOM")) {
+            self.is_full = true;
+            return self.values_without_transaction(keys).await;
+        }
+        let mut replies = self.as_list(reply)?.into_iter();
+        keys.iter()
+            .map(|_| self.content([replies.next(), replies.next(), replies.next()]))
+            .collect()
+    }
+
+    /// Reads each TTL before and after its value, and repeats the keys that were rewritten in between.
+    async fn values_without_transaction(
+        &mut self,
+        keys: &[&[u8]],
+    ) -> Result<Vec<Entry<Content>>, Error> {
+        let mut entries: Vec<_> = keys.iter().map(|_| None).collect();
+        for _ in 0..MAX_READS {
+            let mut pipeline = redis::pipe();
+            for (key, _) in keys.iter().zip(&entries).filter(|it| it.1.is_none()) {
+                // `GETRANGE` would return an empty value for a key that has just been evicted.
+                for name in ["TYPE", "PTTL", "GET", "PTTL"] {
+                    pipeline.cmd(name).arg(*key);
+                }
+            }
+            let mut replies = self.replies(&mut pipeline).await?.into_iter();
+            for entry in entries.iter_mut().filter(|it| it.is_none()) {
+                let [kind, before, value, after] = std::array::from_fn(|_| replies.next());
+                let is_string = matches!(&kind, Some(Value::SimpleString(it)) if it == "string");
+                let has_changed = match (&before, &value, &after) {
+                    (_, Some(Value::ServerError(error)), _) => error.code() == "WRONGTYPE",
+                    (Some(Value::Int(before)), _, Some(Value::Int(after))) => {
+                        after != before && !(0..*before).contains(after)
+                    }
+                    _ => false,
+                };
+                if !(is_string && has_changed) {
+                    *entry = Some(self.content([kind, after, value])?);
+                }
+            }
+        }
+        entries.into_iter().collect::<Option<_>>().ok_or_else(|| {
+            StorageFailure::RedisUnavailable.error(format!(
+                "{} is at maxmemory, and a key changed during {MAX_READS} reads in a row; \
+                 stop its writers, or raise maxmemory",
+                self.name
+            ))
+        })
+    }
+
+    /// The entry for the replies to `TYPE`, `PTTL` and the read of the value.
+    fn content(&self, replies: [Option<Value>; 3]) -> Result<Entry<Content>, Error> {
+        match replies {
             [Some(Value::SimpleString(kind)), ..] if kind != "string" => Ok(Entry::other(kind)),
             // Before Redis 7, a key can expire within a transaction.
             [_, Some(Value::Int(-2 | 0)), _] | [_, _, Some(Value::Nil)] => Ok(Entry::Absent),
@@ -215,8 +276,7 @@ impl Server {
                 Some(Value::BulkString(value)),
             ] => Ok(Entry::String((value, u64::try_from(ttl).ok()))),
             others => Err(self.unexpected(others)),
-        };
-        keys.iter().map(entry).collect()
+        }
     }
 
     async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
@@ -229,7 +289,12 @@ impl Server {
         if pipeline.is_empty() {
             return Ok(Vec::new());
         }
-        match pipeline.ignore_errors().query_async(&mut self.connection).await {
+        let reply = pipeline.ignore_errors().query_async(&mut self.connection).await;
+        self.as_list(reply)
+    }
+
+    fn as_list(&self, reply: Result<Value, RedisError>) -> Result<Vec<Value>, Error> {
+        match reply {
             Ok(Value::Array(replies)) => Ok(replies),
             Ok(other) => Err(self.unexpected([Some(other)])),
             Err(error) => Err(failure(&self.name, error, None)),
@@ -269,10 +334,15 @@ fn parse(url: &str, password: Option<&str>) -> Result<(ConnectionInfo, Option<u3
     Ok((info.set_redis_settings(settings), has_database.then_some(database)))
 }
 
+/// The first error within a pipeline or transaction, or else `error` itself.
+fn cause(error: RedisError) -> RedisError {
+    let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
+    first.map_or(error, RedisError::from)
+}
+
 /// Describes an error of the server called `name`. The `password` is needed if the request contained it.
 fn failure(name: &str, error: RedisError, password: Option<&str>) -> Error {
-    let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
-    let error = first.map_or(error, RedisError::from);
+    let error = cause(error);
     let text = match (error.code(), error.detail()) {
         (Some(code), Some(detail)) => format!("{code} {detail}"),
         _ => error.to_string(),
@@ -296,3 +366,6 @@ fn failure(name: &str, error: RedisError, password: Option<&str>) -> Error {
         if is_denied { StorageFailure::RedisDenied } else { StorageFailure::RedisUnavailable };
     class.error(format!("cannot read {name}: {why}"))
 }
+
+#[cfg(test)]
+mod tests;
