@@ -25,6 +25,7 @@ mod json_file;
 mod load;
 mod neighbours;
 pub mod redis;
+mod repeats;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub use self::columns::{Column, CsvOptions, Delimiter, parse_column, parse_delim
 use self::content::display_name;
 use self::failure::Failure;
 use self::load::{Loader, Progress};
+use self::repeats::Repeats;
 use self::source::Summary;
 pub use self::source::{InputFormat, Source};
 pub use self::text::parse_encoding;
@@ -190,16 +192,20 @@ async fn validate(
     let (caller, _waiting) = tokio::sync::oneshot::channel::<()>();
     reading(&input.source.path, move || {
         let (mut resume, mut is_forbidden) = (checkpoint.load(), false);
+        let mut repeats = Repeats::default();
         let summary = source.read(|number, record| {
             meter.advance(1);
             resume.observe(number, &record);
+            repeats.observe(&record.key);
             is_forbidden = grants.as_ref().is_some_and(|it| !may_write(it, &record.key, if_absent));
             if is_forbidden || caller.is_closed() { Err(String::new()) } else { Ok(()) }
         });
         if is_forbidden {
             return Err(Error::refused(ErrorKind::Forbidden).into());
         }
-        Ok((summary?, resume))
+        let mut summary = summary?;
+        repeats.report(if_absent, &mut summary.notes);
+        Ok((summary, resume))
     })
     .await
 }
