@@ -70,7 +70,7 @@ pub async fn run(args: Vec<OsString>) -> u8 {
 
 /// Like [`run`], for a binary that was built from `commit`.
 pub async fn run_with_commit(args: Vec<OsString>, commit: &'static str) -> u8 {
-    answer(&args, std::io::stdout().is_terminal(), commit).await.deliver()
+    answer(&args, std::io::stdout().is_terminal(), commit).await.deliver_unless_stopped().await
 }
 
 async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answer {

@@ -1,9 +1,12 @@
 //! Command output: the [`Answer`] type, which is built in full before it is written, JSON helpers and tables.
 //!
 //! Data goes to standard output and messages to standard error. Output is never coloured, so `NO_COLOR` has no effect.
-//! A reader that closes the pipe early is not an error.
+//! A reader that closes the pipe early is not an error. A command that handles signals, or has work to do meanwhile,
+//! writes with `print`, so that a full pipe stops nothing else.
 
-use std::io::{ErrorKind, Write};
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
 
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -12,7 +15,7 @@ use serde::Serialize;
 pub use annulus_text::json::json_line;
 pub use annulus_text::table::{Column, ColumnSpec, Table, commas, numbers, or_dash, pairs, words};
 
-use crate::exit;
+use crate::{exit, signals};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
@@ -80,6 +83,25 @@ impl Answer {
             }
         }
     }
+
+    /// Like [`Self::deliver`], but a stop signal ends the wait for a full pipe even if the command has handled signals.
+    pub(crate) async fn deliver_unless_stopped(self) -> u8 {
+        if !signals::has_handlers() {
+            return self.deliver();
+        }
+        let undelivered = if self.out.is_empty() { self.code } else { exit::UNKNOWN };
+        tokio::select! {
+            code = tokio::task::spawn_blocking(|| self.deliver()) => code.unwrap_or(undelivered),
+            () = signals::output_deadline() => undelivered,
+        }
+    }
+}
+
+/// Writes to `stream` on another thread, so that a full pipe delays only this future. The write goes on if the future
+/// is dropped. It does not take the lock of a standard stream, which the command's last output needs.
+pub(crate) async fn print(stream: impl AsFd, bytes: Vec<u8>) -> io::Result<()> {
+    let mut file = File::from(stream.as_fd().try_clone_to_owned()?);
+    tokio::task::spawn_blocking(move || file.write_all(&bytes)).await?
 }
 
 /// Creates a progress line from an `indicatif` template. The line is drawn on stderr if that is a
@@ -96,6 +118,15 @@ pub fn progress_line(template: &str) -> ProgressBar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn full_pipe_delays_only_the_write() {
+        let (mut reader, writer) = io::pipe().unwrap();
+        let mut write = Box::pin(print(writer, vec![0; 1 << 20]));
+        assert!(futures_util::FutureExt::now_or_never(&mut write).is_none());
+        io::Read::read_exact(&mut reader, &mut vec![0; 1 << 20]).unwrap();
+        write.await.unwrap();
+    }
 
     #[test]
     fn list_prints_as_one_json_document_or_as_one_line_per_item() {

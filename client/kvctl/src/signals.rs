@@ -4,7 +4,9 @@
 
 use std::future::poll_fn;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::Poll;
+use std::time::Duration;
 
 use annulus_client::Error;
 use annulus_transfer::files::read_file;
@@ -15,6 +17,33 @@ use tokio::signal::unix::{self, SignalKind};
 /// The signals that end a wait, and are passed on to a command.
 const PASSED_ON: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+
+/// How long output may take once the process has been told to stop.
+const OUTPUT_GRACE: Duration = Duration::from_secs(1);
+
+/// A handler stays installed until the process ends, so these describe the process.
+static HAS_HANDLERS: AtomicBool = AtomicBool::new(false);
+static HAS_RECEIVED: AtomicBool = AtomicBool::new(false);
+
+/// Whether a signal no longer ends the process by itself.
+pub fn has_handlers() -> bool {
+    HAS_HANDLERS.load(Relaxed)
+}
+
+/// Resolves a moment after a stop signal, which may have arrived earlier. A waiting write is then given up.
+pub async fn output_deadline() {
+    if !HAS_RECEIVED.load(Relaxed) {
+        stop_signal().await;
+    }
+    tokio::time::sleep(OUTPUT_GRACE).await;
+}
+
+async fn stop_signal() {
+    match Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP]).await {
+        Ok(mut signals) => _ = signals.next().await,
+        Err(_) => std::future::pending().await,
+    }
+}
 
 /// The exit code with which shells report a signal.
 pub fn code_of_signal(number: i32) -> u8 {
@@ -36,14 +65,23 @@ impl Signals {
     }
 
     pub async fn listen_to(signals: &[Signal]) -> Result<Self, Error> {
-        let mut streams = Vec::new();
+        let mut wanted = Vec::new();
         for &signal in signals {
             if !is_ignored(signal).await {
-                let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
-                streams.push((signal, stream.map_err(setup_failed)?));
+                wanted.push(signal);
             }
         }
-        Ok(Self(streams))
+        Self::listen_even_if_ignored(&wanted)
+    }
+
+    /// Only for a command that starts no other.
+    pub fn listen_even_if_ignored(signals: &[Signal]) -> Result<Self, Error> {
+        HAS_HANDLERS.store(true, Relaxed);
+        let listen = |&signal: &Signal| {
+            let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
+            Ok((signal, stream.map_err(setup_failed)?))
+        };
+        signals.iter().map(listen).collect::<Result<_, Error>>().map(Self)
     }
 
     pub fn handles(&self, number: i32) -> bool {
@@ -55,6 +93,7 @@ impl Signals {
         poll_fn(|context| {
             let mut streams = self.0.iter_mut();
             let ready = streams.find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0));
+            HAS_RECEIVED.fetch_or(ready.is_some(), Relaxed);
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await

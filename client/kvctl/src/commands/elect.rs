@@ -12,7 +12,7 @@ use crate::commands::lease::{failure, parse_ttl};
 use crate::commands::lock::explain;
 use crate::context::Context;
 use crate::exit;
-use crate::output::{Answer, Format};
+use crate::output::{Answer, Format, print};
 use crate::signals::{Signals, code_of_signal};
 
 pub const HELP: &str = "With V, the command waits until it is the leader, prints one line, and leads until it is stopped.
@@ -78,8 +78,17 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
         return Ok(Answer { code, ..Answer::default() });
     };
     // The leadership does not depend on anybody reading the output.
-    let _ = leader_answer(context, Some((&value, leadership.token()))).deliver();
+    let announce = async {
+        let _ = print(
+            std::io::stdout(),
+            leader_answer(context, Some((&value, leadership.token()))).out,
+        )
+        .await;
+        std::future::pending::<()>().await;
+    };
     tokio::select! {
+        biased;
+        () = announce => {}
         loss = leadership.lost() => {
             if loss == LeaseLoss::Ended {
                 // Exiting could cancel the revocation, and the ticket would then block others until it expires.

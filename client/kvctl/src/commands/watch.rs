@@ -3,7 +3,8 @@
 //! A position is saved only after its events were written, so a command that is killed may repeat some events when it
 //! resumes, but never skips one.
 
-use std::io::{self, Write as _};
+use std::io;
+use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -11,12 +12,13 @@ use std::time::Duration;
 use annulus_client::{Change, ChangeKind, Error, Position, WatchEvent, Watcher};
 use annulus_text::json::{BytesField, json_line};
 use clap::Args;
+use rustix::process::Signal;
 use serde::Serialize;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::context::Context;
 use crate::input::{read_file_if_any, replace_file};
-use crate::output::{Answer, Format};
+use crate::output::{Answer, Format, print};
+use crate::signals::{Signals, output_deadline};
 
 pub const HELP: &str = "\
 Runs until Ctrl-C, and follows leader changes and restarts without losing or repeating a change. Changes
@@ -31,6 +33,8 @@ Examples:
 
 const FILE_FIELD: &str = "position-file";
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
+/// Lines are written once no event is ready, or once they have this size.
+const MAX_PENDING_BYTES: usize = 32 * 1024;
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
@@ -79,27 +83,48 @@ struct LineView {
 
 pub async fn watch(context: &Context, args: &Watch) -> Result<Answer, Error> {
     let mut watcher = Box::pin(start(context, args)).await?;
-    let mut output = Output { context, args, saved: None };
-    let mut stop = pin!(interrupted(args.position_file.is_some()));
+    // SIGTERM needs a handler only if there is a position to save.
+    let stops = if args.position_file.is_some() {
+        &[Signal::INT, Signal::TERM][..]
+    } else {
+        &[Signal::INT]
+    };
+    let signals = Signals::listen_even_if_ignored(stops)?;
+    let mut output = Output {
+        context,
+        args,
+        signals,
+        pending: Vec::new(),
+        is_open: true,
+        is_stopped: false,
+        saved: None,
+    };
     output.save(&watcher).await?;
-    let mut is_open = output.notice("ready", "watching; press Ctrl-C to stop", &watcher)?;
+    output.notice("ready", "watching; press Ctrl-C to stop", &watcher).await?;
     let mut saves = tokio::time::interval(SAVE_INTERVAL);
     let mut left = args.limit.unwrap_or(u64::MAX);
-    while is_open && left > 0 {
+    while output.is_open && !output.is_stopped && left > 0 {
         let event = tokio::select! {
             biased;
-            () = &mut stop => break,
+            _ = output.signals.next() => {
+                output.is_stopped = true;
+                break;
+            }
             _ = saves.tick(), if args.position_file.is_some() => None,
-            event = watcher.next() => Some(event),
+            event = watcher.next(), if output.pending.len() < MAX_PENDING_BYTES => Some(event),
+            () = std::future::ready(()), if !output.pending.is_empty() => {
+                output.flush().await?;
+                continue;
+            }
         };
         match event {
             None => output.save(&watcher).await?,
             Some(Ok(WatchEvent::Change(change))) => {
-                is_open = output.change(&change, &watcher)?;
+                output.change(&change, &watcher);
                 left -= 1;
             }
             Some(Ok(WatchEvent::Synced)) => {
-                is_open = output.notice("synced", "all existing keys were listed", &watcher)?;
+                output.notice("synced", "all existing keys were listed", &watcher).await?;
             }
             Some(Ok(_)) => {}
             Some(Err(error)) => {
@@ -108,11 +133,10 @@ pub async fn watch(context: &Context, args: &Watch) -> Result<Answer, Error> {
             }
         }
     }
-    // The position is past a line that nobody read if the output is closed.
-    if !is_open {
+    output.save(&watcher).await?;
+    if !output.is_open {
         return Ok(Answer::default());
     }
-    output.save(&watcher).await?;
     let position = watcher.position().to_string();
     let err = match context.format {
         _ if args.position_file.is_some() => String::new(),
@@ -152,34 +176,26 @@ async fn start(context: &Context, args: &Watch) -> Result<Watcher, Error> {
     }
 }
 
-/// Listens for Ctrl-C from now on, and for SIGTERM too if there is a position to save.
-fn interrupted(has_file: bool) -> impl Future<Output = ()> {
-    let interrupt = signal(SignalKind::interrupt()).ok();
-    let terminate = has_file.then(|| signal(SignalKind::terminate()).ok()).flatten();
-    let received = |listener: Option<tokio::signal::unix::Signal>| async move {
-        match listener {
-            Some(mut listener) => listener.recv().await,
-            None => std::future::pending().await,
-        }
-    };
-    async move {
-        tokio::select! {
-            _ = received(interrupt) => {}
-            _ = received(terminate) => {}
-        }
-    }
-}
-
-/// Writes lines and saves positions. Writing returns whether the output is still open.
+/// Writes lines and saves positions.
 struct Output<'a> {
     context: &'a Context,
     args: &'a Watch,
+    signals: Signals,
+    /// The lines that have not been written yet.
+    pending: Vec<u8>,
+    /// False once a line could not be written. The position is then past a line that nobody has read.
+    is_open: bool,
+    is_stopped: bool,
     saved: Option<Position>,
 }
 
 impl Output<'_> {
+    /// Writes the pending lines, and then saves the position.
     async fn save(&mut self, watcher: &Watcher) -> Result<(), Error> {
-        let Some(path) = &self.args.position_file else { return Ok(()) };
+        self.flush().await?;
+        let Some(path) = self.args.position_file.as_ref().filter(|_| self.is_open) else {
+            return Ok(());
+        };
         let position = watcher.position();
         if self.saved.as_ref() != Some(&position) {
             replace_file(FILE_FIELD, path, format!("{position}\n").into()).await?;
@@ -188,21 +204,57 @@ impl Output<'_> {
         Ok(())
     }
 
-    fn notice(&self, kind: &'static str, text: &str, watcher: &Watcher) -> Result<bool, Error> {
+    async fn flush(&mut self) -> Result<(), Error> {
+        let lines = std::mem::take(&mut self.pending);
+        if lines.is_empty() || !self.is_open {
+            return Ok(());
+        }
+        match self.write(io::stdout(), lines).await {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.is_open = false,
+            Err(error) => {
+                return Err(Error::bad_request("output", format!("cannot write: {error}")));
+            }
+        }
+        Ok(())
+    }
+
+    /// A pipe that stays full after a stop signal counts as closed.
+    async fn write(&mut self, stream: impl AsFd, bytes: Vec<u8>) -> io::Result<()> {
+        let mut write = pin!(print(stream, bytes));
+        if !self.is_stopped {
+            tokio::select! {
+                written = &mut write => return written,
+                _ = self.signals.next() => self.is_stopped = true,
+            }
+        }
+        tokio::select! {
+            written = write => written,
+            () = output_deadline() => Err(io::ErrorKind::BrokenPipe.into()),
+        }
+    }
+
+    async fn notice(
+        &mut self,
+        kind: &'static str,
+        text: &str,
+        watcher: &Watcher,
+    ) -> Result<(), Error> {
         match self.context.format {
             Format::Json | Format::Jsonl => {
                 self.json(LineView { kind, ..LineView::default() }, watcher)
             }
             Format::Table => {
+                self.flush().await?;
                 // A failure to write to standard error cannot be reported anywhere.
-                let _ = writeln!(io::stderr(), "{text}");
-                Ok(true)
+                let _ = self.write(io::stderr(), format!("{text}\n").into()).await;
             }
-            Format::Value => Ok(true),
+            Format::Value => {}
         }
+        Ok(())
     }
 
-    fn change(&self, change: &Change, watcher: &Watcher) -> Result<bool, Error> {
+    fn change(&mut self, change: &Change, watcher: &Watcher) {
         let is_put = change.kind == ChangeKind::Put;
         match self.context.format {
             Format::Json | Format::Jsonl => {
@@ -217,35 +269,26 @@ impl Output<'_> {
                     initial: change.is_initial,
                     position: None,
                 };
-                self.json(view, watcher)
+                self.json(view, watcher);
             }
             Format::Table => {
                 let (kind, key) = (change.kind.as_str(), self.cell(&change.key));
                 let value =
                     if is_put { format!("  {}", self.cell(&change.value)) } else { String::new() };
-                print(format!("{kind:<6}  {key}{value}\n").as_bytes())
+                self.pending.extend(format!("{kind:<6}  {key}{value}\n").as_bytes());
             }
             // A deleted key has an empty line.
-            Format::Value => print(&[&change.value[..], b"\n"].concat()),
+            Format::Value => self.pending.extend([&change.value[..], b"\n"].concat()),
         }
     }
 
-    fn json(&self, view: LineView, watcher: &Watcher) -> Result<bool, Error> {
+    fn json(&mut self, view: LineView, watcher: &Watcher) {
         let position = self.args.show_position.then(|| watcher.position().to_string());
-        print(json_line(&LineView { position, ..view }).as_bytes())
+        self.pending.extend(json_line(&LineView { position, ..view }).as_bytes());
     }
 
     /// Keeps a key or value on one line, so that it cannot pass for another change.
     fn cell(&self, bytes: &[u8]) -> String {
         self.context.encoding.cell(bytes).0
-    }
-}
-
-fn print(line: &[u8]) -> Result<bool, Error> {
-    let mut out = io::stdout().lock();
-    match out.write_all(line).and_then(|()| out.flush()) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Error::bad_request("output", format!("cannot write: {error}"))),
     }
 }
