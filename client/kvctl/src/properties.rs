@@ -81,7 +81,9 @@ impl Action {
             Self::Import(_) => {
                 Properties { mutates: true, ..bulk("run the command again to resume") }
             }
-            Self::Mirror(_) => Properties { mutates: true, ..bulk("run the command again") },
+            Self::Mirror(args) => {
+                Properties { mutates: !args.dry_run, ..bulk("run the command again") }
+            }
             Self::Restore(args) => Properties { mutates: true, ..bulk(args.check_hint()) },
             Self::Export(_) | Self::Backup(_) | Self::Doctor => bulk("check `kvctl status`"),
             Self::Upgrade(args) => Properties {

@@ -6,11 +6,15 @@
 //! Invariants:
 //! - Every write is guarded by the marker's version. A delayed request or a paused mirror therefore changes nothing.
 //! - [`Status::as_of`] is a time before which every write that the source acknowledged has reached the target.
+//!   It is known only while the target is whole.
+//! - After a recovery of either cluster, the mirror copies nothing until it is reset.
 //!
 //! After a failure, the mirror rewrites the marker and resumes from it, so an unknown outcome needs no inquiry.
 
 mod follow;
+mod inbound;
 mod marker;
+mod recoveries;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -25,11 +29,17 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
+pub use self::inbound::{Inbound, inbound};
+pub(crate) use self::marker::is_local;
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-const LOOP_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Ends every error that mentions `--reset`, because the target may have the only copy.
+pub const RESET_ADVICE: &str = "If the target may be the better copy, fail over to it, and leave this mirror stopped. \
+    Otherwise --reset lets the mirror replace the target's keys; compare the key counts first with --reset --dry-run";
 
 /// The cluster that an error comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +75,8 @@ impl Failure {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Status {
-    /// Whether the first copy or a resynchronisation is unfinished. `None` until the marker has been read.
+    /// Whether the first copy or a resynchronisation is unfinished, here or earlier in a chain. `None` until the
+    /// marker has been read.
     pub is_copying: Option<bool>,
     /// The target is at least as recent as the source was at this time.
     pub as_of: Option<BootTime>,
@@ -83,6 +94,23 @@ impl Status {
     }
 }
 
+/// The number of keys under the prefix in each cluster.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct KeyCounts {
+    pub source: u64,
+    pub target: u64,
+}
+
+/// The mirrors that write these keys to the source.
+#[derive(Debug, Default)]
+struct Upstream {
+    /// The clusters from which the source gets the keys, and the source itself.
+    clusters: Vec<String>,
+    /// Whether the source is an unfinished copy.
+    is_copying: bool,
+}
+
 #[derive(Debug)]
 pub struct Mirror {
     source: Client,
@@ -92,8 +120,7 @@ pub struct Mirror {
     id: u64,
     clock: Clock,
     status: watch::Sender<Status>,
-    /// The clusters from which the source gets these keys, and the source itself.
-    upstream: watch::Sender<Vec<String>>,
+    upstream: watch::Sender<Upstream>,
 }
 
 impl Mirror {
@@ -107,6 +134,14 @@ impl Mirror {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.subscribe()
+    }
+
+    /// Makes the checks of [`Self::reset`], and counts the keys. It changes nothing.
+    pub async fn preview_reset(&self) -> Result<KeyCounts, Failure> {
+        self.inspect().await?;
+        self.check_source_version().await?;
+        let source = self.count_keys(&self.source).await.map_err(at_source)?;
+        Ok(KeyCounts { source, target: self.target_keys().await? })
     }
 
     /// Lets the next run replace the target's keys, and stops a running mirror. Returns the number of those keys.
@@ -149,35 +184,59 @@ impl Mirror {
                 return Err(refusal("another `kvctl mirror` has taken over, or has reset it"));
             }
             Some((stored, version)) if stored.connects_like(&fresh) => {
-                (Marker { owner: self.id, ..stored }, version)
+                (self.resume(stored, version, &fresh).await?, version)
             }
             Some((Marker { source, target, .. }, _)) => {
                 return Err(refusal(format!(
-                    "its key {key} is that of a mirror from cluster {source} to {target}; to replace the keys, run \
-                     this once with --reset"
+                    "its key {key} is that of a mirror from cluster {source} to {target}. {RESET_ADVICE}"
                 )));
             }
             None => match self.target_keys().await? {
                 0 => (fresh, Revision(0)),
                 keys => {
                     return Err(refusal(format!(
-                        "it has {} with this prefix, which the copy would replace; to allow that, run this once with \
-                         --reset",
+                        "it has {} with this prefix, which the copy would replace. {RESET_ADVICE}",
                         counted(keys, "key")
                     )));
                 }
             },
         };
-        if marker.is_source_behind {
-            return Err(at_source(Error::refused(ErrorKind::HistoryLost)));
-        }
-        let loops = self.check_for_loops(marker.source.clone(), marker.target.clone());
+        let claimed = marker.clone();
         let writer = Writer::claim(self, marker, version).await?;
         *has_claimed = true;
         tokio::select! {
             ended = follow::run(self, writer) => ended,
-            ended = loops => ended,
+            ended = self.keep_checking(&claimed) => ended,
         }
+    }
+
+    /// Returns the marker to go on with. If either cluster has lost writes, it notes that in the marker, and fails.
+    async fn resume(
+        &self,
+        stored: Marker,
+        version: Revision,
+        fresh: &Marker,
+    ) -> Result<Marker, Failure> {
+        let mut marker = Marker { owner: self.id, ..stored };
+        if recoveries::has_risen(marker.target_recoveries, fresh.target_recoveries) {
+            if marker.is_listed {
+                Writer::claim(self, Marker { is_listed: false, ..marker }, version).await?;
+            }
+            return Err(refusal(format!(
+                "it has been recovered, so it may lack keys. {RESET_ADVICE}"
+            )));
+        }
+        let lost = || at_source(Error::refused(ErrorKind::HistoryLost));
+        if marker.is_source_behind {
+            return Err(lost());
+        }
+        if recoveries::has_risen(marker.source_recoveries, fresh.source_recoveries) {
+            Writer::claim(self, Marker { is_source_behind: true, ..marker }, version).await?;
+            return Err(lost());
+        }
+        marker.source_recoveries = fresh.source_recoveries;
+        marker.target_recoveries = fresh.target_recoveries;
+        Ok(marker)
     }
 
     /// Checks both clusters. Returns the marker of a new mirror, and the stored one with its version.
@@ -200,8 +259,20 @@ impl Mirror {
             }
             stored = Some((marker, version));
         }
-        let upstream = self.upstream.borrow().clone();
-        Ok((Marker { source, target, upstream, owner: self.id, ..Marker::default() }, stored))
+        let of_source =
+            recoveries::of_source(&self.source, &self.prefix).await.map_err(at_source)?;
+        let of_target =
+            recoveries::of_target(&self.target, &self.prefix).await.map_err(at_target)?;
+        let fresh = Marker {
+            source,
+            target,
+            upstream: self.upstream.borrow().clusters.clone(),
+            owner: self.id,
+            source_recoveries: Some(of_source),
+            target_recoveries: Some(of_target),
+            ..Marker::default()
+        };
+        Ok((fresh, stored))
     }
 
     /// Watches report leases from the same state machine version that has atomic reads, and groups reach it one by one.
@@ -217,7 +288,7 @@ impl Mirror {
     }
 
     async fn trace_upstream(&self, source: String, target: &str) -> Result<(), Failure> {
-        let mut all = vec![source.clone()];
+        let (mut all, mut is_copying) = (vec![source.clone()], false);
         for (prefix, marker, _) in
             marker::overlapping(&self.source, &self.prefix).await.map_err(at_source)?
         {
@@ -231,35 +302,57 @@ impl Mirror {
                 );
                 return Err(at_source(Error::bad_request("source", why)));
             }
+            is_copying |= !marker.is_whole();
             all.extend(marker.upstream);
         }
         all.sort_unstable();
         all.dedup();
-        self.upstream.send_replace(all);
+        self.upstream.send_replace(Upstream { clusters: all, is_copying });
         Ok(())
     }
 
-    /// Another mirror can close a loop at any time.
-    async fn check_for_loops(&self, source: String, target: String) -> Result<Infallible, Failure> {
+    /// At any time, another mirror can close a loop or start a copy into the source, or the target can be recovered.
+    async fn keep_checking(&self, marker: &Marker) -> Result<Infallible, Failure> {
+        let mut had_problem = false;
         loop {
-            tokio::time::sleep(LOOP_CHECK_INTERVAL).await;
-            match self.trace_upstream(source.clone(), &target).await {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let problem = match self.trace_upstream(marker.source.clone(), &marker.target).await {
                 Err(failure) if failure.is_final() => return Err(failure),
                 // The watch waits for the source in silence.
-                result => self.status.send_modify(|status| {
-                    status.problem =
-                        result.err().map(|it| format!("the source failed: {}", it.cause.kind));
-                }),
+                Err(failure) => Some(format!("the source failed: {}", failure.cause.kind)),
+                Ok(()) => self
+                    .upstream
+                    .borrow()
+                    .is_copying
+                    .then(|| "the source is itself an unfinished copy".to_owned()),
+            };
+            if std::mem::replace(&mut had_problem, problem.is_some()) || had_problem {
+                self.status.send_modify(|status| status.problem = problem);
             }
+            // A target that does not answer cannot be shown to be whole.
+            let failure: Error = match recoveries::of_target(&self.target, &self.prefix).await {
+                Ok(now) if !recoveries::has_risen(marker.target_recoveries, Some(now)) => continue,
+                Ok(_) => {
+                    self.status.send_modify(|it| (it.is_copying, it.as_of) = (Some(true), None));
+                    annulus_types::Error::not_ready("it has been recovered").into()
+                }
+                Err(error) if error.kind == ErrorKind::Overloaded => continue,
+                Err(error) => error,
+            };
+            // The next attempt examines both clusters.
+            return Err(at_target(failure));
         }
     }
 
     /// The number of keys that a copy would replace.
     async fn target_keys(&self) -> Result<u64, Failure> {
-        let mut keys = self.target.count(self.range()).await.map_err(at_target)?.count;
+        self.count_keys(&self.target).await.map_err(at_target)
+    }
+
+    async fn count_keys(&self, client: &Client) -> Result<u64, Error> {
+        let mut keys = client.count(self.range()).await?.count;
         for local in LOCAL_PREFIXES.into_iter().filter(|it| it.starts_with(&self.prefix)) {
-            let counted = self.target.count(KeyRange::prefix(local)).await.map_err(at_target)?;
-            keys = keys.saturating_sub(counted.count);
+            keys = keys.saturating_sub(client.count(KeyRange::prefix(local)).await?.count);
         }
         Ok(keys)
     }

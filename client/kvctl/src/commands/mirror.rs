@@ -1,6 +1,6 @@
 //! `mirror`: keeps a copy of some keys in another cluster, and reports its lag.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_runtime::{Clock, Env, Listener};
 use annulus_text::json::json_line;
-use annulus_transfer::mirror::{Failure, Mirror, Side, Status};
+use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, Status};
 use futures_util::{StreamExt as _, stream};
 use hyper::service::service_fn;
 use hyper::{Response, StatusCode};
@@ -18,10 +18,11 @@ use serde_json::json;
 use tokio::sync::watch::Receiver;
 use tokio::time::{sleep, timeout};
 
+use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::credentials::Credentials;
 use crate::errors;
-use crate::output::{Answer, Format};
+use crate::output::{Answer, Format, print};
 use crate::signals::{Signals, setup_failed};
 use crate::transfer::keys_text;
 
@@ -50,9 +51,15 @@ pub struct Args {
     /// Mirror only the keys with this prefix
     #[arg(long, value_name = "P")]
     prefix: Option<String>,
-    /// Let the next run replace the keys that the target has, and exit
+    /// Let the next run replace the keys that the target has, and exit. It asks first on a terminal
     #[arg(long, conflicts_with = "http_listen")]
     reset: bool,
+    /// With --reset, show the key counts of both clusters without changing anything
+    #[arg(long, requires = "reset")]
+    pub dry_run: bool,
+    /// With --reset, do not ask for confirmation
+    #[arg(short, long, requires = "reset")]
+    yes: bool,
     /// Serve /metrics at this IP address and port, without TLS
     #[arg(long, value_name = "ADDR")]
     http_listen: Option<SocketAddr>,
@@ -85,15 +92,10 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         Err(error) => return Ok(failed(context, args, Side::Target, error)),
     };
     let mirror = Mirror::new(source, target.clone(), prefix, env.random.u64())?;
-    let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
     let ended = if args.reset {
-        mirror.reset().await.map(|keys| {
-            Answer::one(context.format, &json!({ "keys": keys }), |_| {
-                let keys = keys_text(keys);
-                format!("run the command without --reset to replace the {keys} in the target\n")
-            })
-        })
+        Box::pin(reset(context, args, &mirror)).await
     } else {
+        let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
         tokio::select! {
             failure = mirror.run() => Err(failure),
             () = report(mirror.status(), context.format, &env.clock) => Ok(Answer::default()),
@@ -104,6 +106,37 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     // Writers that are not closed in time expire.
     let _ = timeout(Duration::from_secs(1), target.close()).await;
     Ok(ended.unwrap_or_else(|Failure { side, cause, .. }| failed(context, args, side, *cause)))
+}
+
+async fn reset(context: &Context, args: &Args, mirror: &Mirror) -> Result<Answer, Failure> {
+    let KeyCounts { source, target, .. } = mirror.preview_reset().await?;
+    let change = format!(
+        "replace the {} in the target with the {} in the source",
+        keys_text(target),
+        keys_text(source)
+    );
+    let loss = (source < target).then(|| {
+        format!(
+            "warning: the next run deletes at least {} that only the target has; to keep them, fail over instead\n",
+            keys_text(target - source)
+        )
+    });
+    let mut err = loss.unwrap_or_default();
+    // Unlike other commands, this one needs no --yes without a terminal.
+    if !args.dry_run && !args.yes && stdin().is_terminal() && stderr().is_terminal() {
+        let question = format!("{}let the next run {change}", std::mem::take(&mut err));
+        let flags = Consent { dry_run: false, yes: false };
+        if !consent::ask(&flags, true, &question).await.unwrap_or(false) {
+            return Ok(consent::declined());
+        }
+    }
+    let (keys, text) = if args.dry_run {
+        (target, format!("dry run: after --reset, the next run would {change}\n"))
+    } else {
+        (mirror.reset().await?, format!("run the command without --reset to {change}\n"))
+    };
+    let view = json!({ "keys": keys, "source_keys": source, "dry_run": args.dry_run });
+    Ok(Answer { err, ..Answer::one(context.format, &view, |_| text) })
 }
 
 async fn connect_to_target(context: &Context, args: &Args) -> Result<Client, Error> {
@@ -130,16 +163,20 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
             }
             if field == "tls" { ", whose options are --to-ca and the like" } else { "" }
         }
-        ErrorKind::HistoryLost => {
-            "; it has lost writes that the target may have. Fail over, or discard them with --reset"
-        }
-        ErrorKind::WrongCluster { .. } => "; the cluster was replaced. Run this once with --reset",
         ErrorKind::Forbidden => {
             "; the mirror needs grants for its prefix and for annulus/{mirror}/"
         }
         _ => "",
     };
-    let message = format!("{} ({place}{note})", cause.kind);
+    let message = match &cause.kind {
+        ErrorKind::HistoryLost => {
+            format!("the cluster has lost writes, as in a recovery ({place}). {RESET_ADVICE}")
+        }
+        kind @ ErrorKind::WrongCluster { .. } => {
+            format!("{kind} ({place}; the cluster was replaced). {RESET_ADVICE}")
+        }
+        kind => format!("{kind} ({place}{note})"),
+    };
     let answer = errors::refusal(&cause, context.format, message.clone(), json!({ "side": name }));
     // The usual "nothing was applied" would hold only for the last call.
     if context.format == Format::Table {
@@ -173,7 +210,7 @@ async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
                 "state": state, "lag_ms": lag_ms, "changes": changes, "resyncs": resyncs, "problem": problem,
             }))
         };
-        let _ = std::io::stdout().write_all(line.as_bytes());
+        let _ = print(stdout(), line.into()).await;
         shown = summary(&now);
     }
 }
@@ -183,7 +220,7 @@ fn metrics(status: &Status, clock: &Clock) -> String {
     let copying = u8::from(status.is_copying != Some(false)).to_string();
     let all = [
         ("lag_seconds", "gauge", "An upper bound on the age of the copy", lag),
-        ("copying", "gauge", "1 during the first copy or a resynchronisation", copying),
+        ("copying", "gauge", "1 while the target is not a whole copy", copying),
         ("changes_total", "counter", "Puts and deletes applied", status.changes.to_string()),
         (
             "resyncs_total",

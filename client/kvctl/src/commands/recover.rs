@@ -92,7 +92,8 @@ impl RecoverView {
             survivors: it.survivors,
             last_write_ms: Some(it.last_write_ms).filter(|ms| *ms != 0),
         };
-        let warnings = Vec::from_iter((!reply.groups.is_empty()).then_some(HALF_APPLIED));
+        let warnings =
+            if reply.groups.is_empty() { Vec::new() } else { vec![HALF_APPLIED, MIRRORED] };
         Self {
             lost: args.lost.clone(),
             groups: reply.groups.into_iter().map(group).collect(),
@@ -231,6 +232,9 @@ async fn still_healing(client: &Client) -> Option<String> {
 
 const HALF_APPLIED: &str = "Transactions across shards can be left half applied, also in shards that kept their \
     majority. Check the data that they wrote, or restore a backup.";
+/// A mirror only reads its source, so the cluster cannot tell whether it has one.
+const MIRRORED: &str = "If a mirror reads this cluster, its target may have the lost writes, so consider a failover \
+    instead. A recovery stops every mirror that reads or writes these shards.";
 const REFILL: &str = "To get lost keys back from a backup, run `kvctl restore DEST --missing`.\n";
 const NO_COPY: &str =
     "some shards have no surviving copy: pass --allow-empty to recreate them without their keys";
@@ -376,7 +380,7 @@ mod tests {
         for part in ["2/1", "2023-11-14T22:13:20Z", "acknowledged", "--allow-empty", "downgrade"] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(text.contains("half applied"), "{text}");
+        assert!(text.contains("half applied") && text.contains("If a mirror reads"), "{text}");
         assert!(text.contains("1 shards may survive only in a copy from before"), "{text}");
         let text = preview_text(&RecoverView::new(&args, v1::RecoverReply::default()));
         assert!(text.starts_with("Every group has a majority"), "{text}");

@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{
-    Change, ChangeKind, ErrorKind, Position, RoutingTable, ShardId, WatchEvent, Watcher,
+    Change, ChangeKind, Error, ErrorKind, Position, RoutingTable, ShardId, WatchEvent, Watcher,
 };
+use annulus_health::RESTORE_MARKER;
 use annulus_runtime::BootTime;
 use annulus_types::limits::BATCH_ITEMS;
 use annulus_types::token_of;
@@ -20,9 +21,9 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::marker::is_local;
+use super::marker::{Marker, is_local};
 use super::writer::{Write, Writer};
-use super::{Failure, Mirror, Side, at_source, at_target};
+use super::{Failure, Mirror, Side, at_source, at_target, recoveries};
 
 /// How long changes are collected for one transaction, unless they have piled up during the last one.
 const ROUND: Duration = Duration::from_millis(50);
@@ -31,6 +32,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The time that the leaders get to finish an interrupted transaction, whose keys would look newer than the copy.
 const RESOLVE_TIME: Duration = Duration::from_secs(2);
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PROGRESS_REQUESTS: usize = 32;
 
 struct Follower<'a, 'w> {
@@ -48,20 +50,48 @@ struct Follower<'a, 'w> {
 
 /// Runs until a failure, and prepares the marker for the next attempt.
 pub async fn run<'a>(mirror: &'a Mirror, mut writer: Writer<'a>) -> Result<Infallible, Failure> {
-    let Err(failure) = follow(mirror, &mut writer).await;
-    match failure.cause.kind {
-        ErrorKind::Compacted { .. } => {
-            (writer.marker.position, writer.marker.is_listed) = (None, false);
-            writer.commit(None).await?;
-            mirror.status.send_modify(|status| status.resyncs += 1);
+    let Err(mut failure) = follow(mirror, &mut writer).await;
+    if matches!(failure.cause.kind, ErrorKind::Compacted { .. }) {
+        // A restore and a recovery discard the history too. The target stays whole until the copy may start.
+        wait_for_restore(mirror).await?;
+        match check_source(mirror, &writer.marker).await {
+            Ok(()) => {
+                (writer.marker.position, writer.marker.is_listed) = (None, false);
+                writer.commit(None).await?;
+                mirror.status.send_modify(|status| status.resyncs += 1);
+            }
+            Err(other) => failure = other,
         }
-        ErrorKind::HistoryLost if failure.side == Side::Source => {
-            writer.marker.is_source_behind = true;
-            writer.commit(None).await?;
-        }
-        _ => {}
+    }
+    if failure.cause.kind == ErrorKind::HistoryLost && failure.side == Side::Source {
+        writer.marker.is_source_behind = true;
+        writer.commit(None).await?;
     }
     Err(failure)
+}
+
+/// Fails with `HistoryLost` if the source has been recovered.
+async fn check_source(mirror: &Mirror, marker: &Marker) -> Result<(), Failure> {
+    let now = recoveries::of_source(&mirror.source, &mirror.prefix).await.map_err(at_source)?;
+    if recoveries::has_risen(marker.source_recoveries, Some(now)) {
+        return Err(at_source(Error::refused(ErrorKind::HistoryLost)));
+    }
+    Ok(())
+}
+
+/// A source that is being restored lacks keys, and an interrupted restore may never bring them back.
+async fn wait_for_restore(mirror: &Mirror) -> Result<(), Failure> {
+    loop {
+        match mirror.source.get(RESTORE_MARKER).await {
+            Ok(found) if found.value.is_some() => {}
+            // The grants of a mirror need not cover this key.
+            Err(error) if error.kind != ErrorKind::Forbidden => return Err(at_source(error)),
+            _ => return Ok(()),
+        }
+        let problem = Some("a restore of the source is unfinished".to_owned());
+        mirror.status.send_modify(|status| status.problem = problem);
+        tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
+    }
 }
 
 async fn follow<'a>(mirror: &'a Mirror, writer: &mut Writer<'a>) -> Result<Infallible, Failure> {
@@ -70,6 +100,7 @@ async fn follow<'a>(mirror: &'a Mirror, writer: &mut Writer<'a>) -> Result<Infal
     let watch = match &writer.marker.position {
         Some(text) => watch.resume(text.parse().map_err(at_target)?),
         None => {
+            wait_for_restore(mirror).await?;
             let mut before = mirror.target.count(mirror.range()).await.map_err(at_target)?;
             if before.count > 0 {
                 tokio::time::sleep(RESOLVE_TIME).await;
@@ -82,6 +113,10 @@ async fn follow<'a>(mirror: &'a Mirror, writer: &mut Writer<'a>) -> Result<Infal
         }
     };
     let watcher = watch.await.map_err(at_source)?;
+    if writer.marker.position.is_none() {
+        // A new watch notices only the recoveries that follow its start.
+        check_source(mirror, &writer.marker).await?;
+    }
     mirror.status.send_modify(|status| status.problem = None);
     let (partial, requests, page_token) = Default::default();
     Follower { mirror, writer, watcher, source_routes, partial, requests, page_token }.run().await
@@ -96,12 +131,13 @@ impl Follower<'_, '_> {
             let is_busy = is_sweeping || took >= ROUND;
             let as_of = self.collect(if is_busy { ROUND / 10 } else { ROUND }).await?;
             let collected_at = Instant::now();
-            if !self.writer.is_empty() || saved_at.elapsed() >= SAVE_INTERVAL {
+            let has_changed = self.update_marker(as_of);
+            if has_changed || !self.writer.is_empty() || saved_at.elapsed() >= SAVE_INTERVAL {
                 self.writer.commit(Some(&self.watcher.position())).await?;
                 saved_at = Instant::now();
             }
             took = collected_at.elapsed();
-            if as_of.is_some() {
+            if as_of.is_some() && self.writer.marker.is_whole() {
                 self.mirror.status.send_modify(|status| status.as_of = as_of);
             }
             if is_sweeping {
@@ -110,12 +146,29 @@ impl Follower<'_, '_> {
         }
     }
 
+    /// Records that the collected changes are complete up to `as_of`. Returns whether the marker must be saved now.
+    fn update_marker(&mut self, as_of: Option<BootTime>) -> bool {
+        let (marker, clock) = (&mut self.writer.marker, &self.mirror.clock);
+        let before = (marker.is_source_copying, marker.as_of_ms.is_some());
+        if self.mirror.upstream.borrow().is_copying {
+            // Only a request from after the end of the source's own copy proves that all of it has arrived.
+            self.requests.clear();
+            marker.is_source_copying = true;
+        } else if let Some(time) = as_of {
+            let lag_ms = clock.boot().since(time).as_millis() as u64 + 1;
+            marker.as_of_ms = Some(clock.wall_ms().saturating_sub(lag_ms));
+            marker.is_source_copying = false;
+        }
+        before != (marker.is_source_copying, marker.as_of_ms.is_some())
+    }
+
     fn request_progress(&mut self) {
         let now = self.mirror.clock.boot();
         let is_due = self.requests.back().is_none_or(|(_, at)| now.since(*at) >= PROGRESS_INTERVAL);
         // During a copy, the target lacks deletes that the watch does not report.
-        if is_due && self.requests.len() < MAX_PROGRESS_REQUESTS && !self.writer.marker.is_copying()
-        {
+        let is_copying =
+            self.writer.marker.is_copying() || self.mirror.upstream.borrow().is_copying;
+        if is_due && self.requests.len() < MAX_PROGRESS_REQUESTS && !is_copying {
             self.requests.push_back((self.watcher.request_progress(), now));
         }
     }

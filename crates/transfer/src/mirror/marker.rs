@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Failure, at_target};
 
 /// The tag makes their scan a single call.
-const MARKERS: &[u8] = b"annulus/{mirror}/";
+pub const MARKERS: &[u8] = b"annulus/{mirror}/";
 /// Keys that belong to one cluster.
 pub const LOCAL_PREFIXES: [&[u8]; 2] = [MARKERS, b"annulus/{autoscale}/"];
 const MAX_PREFIX_BYTES: usize = 1_024;
@@ -33,6 +33,14 @@ pub struct Marker {
     /// The revision of each target shard, by its id, before the copy. A key that is no newer after the copy is stale.
     /// Empty once none is left.
     pub stale_up_to: BTreeMap<u64, u64>,
+    /// Whether the source is itself an unfinished copy, or was one and its last changes have not arrived yet.
+    #[serde(default)]
+    pub is_source_copying: bool,
+    /// A number that rises with every recovery of the source's shards. An older mirror does not store it.
+    pub source_recoveries: Option<u64>,
+    pub target_recoveries: Option<u64>,
+    /// The Unix time, by the mirror's clock, before which all writes of the source have arrived. Only for display.
+    pub as_of_ms: Option<u64>,
 }
 
 impl Marker {
@@ -46,6 +54,11 @@ impl Marker {
 
     pub fn is_copying(&self) -> bool {
         !self.is_listed || !self.stale_up_to.is_empty()
+    }
+
+    /// Whether the target has all keys of some moment.
+    pub fn is_whole(&self) -> bool {
+        !self.is_copying() && !self.is_source_copying
     }
 }
 
@@ -103,6 +116,14 @@ pub async fn overlapping(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn marker_of_an_older_mirror_is_read() {
+        let json = r#"{"source":"a","target":"b","upstream":["a"],"owner":1,"position":"w1","is_listed":true,
+            "is_source_behind":false,"stale_up_to":{}}"#;
+        let marker: Marker = serde_json::from_str(json).unwrap();
+        assert!(marker.is_whole() && marker.source_recoveries.is_none());
+    }
 
     #[test]
     fn name_can_be_pasted_into_a_shell() {

@@ -96,7 +96,10 @@ impl<'a> Writer<'a> {
             let text = position.clone().before_partial_revisions().to_string();
             self.marker.position = Some(text).filter(|text| text.len() <= MAX_POSITION_BYTES);
         }
-        self.marker.upstream = upstream.borrow().clone();
+        self.marker.upstream = upstream.borrow().clusters.clone();
+        self.marker.is_source_copying |= upstream.borrow().is_copying;
+        let is_whole = self.marker.is_whole();
+        self.marker.as_of_ms = self.marker.as_of_ms.filter(|_| is_whole);
         let key = marker::key(prefix);
         let txn =
             target.txn().put(key.clone(), self.marker.encode()).expect_version(key, self.version);
@@ -109,7 +112,8 @@ impl<'a> Writer<'a> {
         self.version = txn.deadline(DEADLINE).await.map_err(at_target)?.receipt.revision;
         status.send_modify(|status| {
             status.changes += self.changes;
-            status.is_copying = Some(self.marker.is_copying());
+            status.is_copying = Some(!is_whole);
+            status.as_of = status.as_of.filter(|_| is_whole);
         });
         (self.changes, self.bytes) = (0, 0);
         Ok(())
