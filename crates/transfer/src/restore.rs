@@ -7,6 +7,7 @@
 //! - The cluster is not changed until the backup has been verified, and the cluster is known to accept the restore.
 //! - Keys are deleted or overwritten only with [`Options::force`].
 //! - The access policy is restored before the keys that it protects.
+//! - The keys of a mirror and of the autoscaler are never restored.
 //!
 //! A failure or a cancellation after the first change has an unknown outcome. The restore can then be run again.
 
@@ -33,6 +34,10 @@ use crate::backup::manifest::Summary;
 use crate::backup::reader;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
+
+/// A mirror only reads its source, so the cluster cannot tell whether it has one.
+const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replaces its copy with the restored keys; \
+    stop it first if that copy may be newer than the backup";
 
 /// A restore that the cluster is known to accept.
 #[non_exhaustive]
@@ -64,6 +69,8 @@ pub struct Report {
     pub steps: Vec<String>,
     /// Present with [`Keys::Missing`] and [`Keys::Prefix`].
     pub counts: Option<Counts>,
+    /// The backup's keys that belong to a mirror or the autoscaler. A dry run with [`Keys::All`] does not count them.
+    pub left_out: u64,
 }
 
 impl<'a> Plan<'a> {
@@ -106,6 +113,9 @@ impl<'a> Plan<'a> {
         }
         let setup = Setup::plan(&job, &mut notes).await?;
         let keys = target.keys();
+        if keys > 0 {
+            notes.push(MIRROR_WARNING.to_owned());
+        }
         let delete = (keys > 0).then(|| format!("delete all {} and ", keys_text(keys)));
         let change =
             format!("{}restore {}{}", delete.unwrap_or_default(), job.description, setup.text());
@@ -115,12 +125,15 @@ impl<'a> Plan<'a> {
 
     async fn prefix(
         job: Job<'a>,
-        notes: Vec<String>,
+        mut notes: Vec<String>,
         range: KeyRange,
         text: &str,
     ) -> Result<Self, Error> {
         let comparison = Comparison::read(&job, range, text).await?;
         let Counts { restored, overwritten, .. } = comparison.counts;
+        if overwritten > 0 {
+            notes.push(MIRROR_WARNING.to_owned());
+        }
         let change = format!(
             "create {} and overwrite {overwritten} with prefix {text:?} from {}",
             keys_text(restored),
@@ -133,27 +146,37 @@ impl<'a> Plan<'a> {
     /// Restores the backup. A dry run only completes its verification.
     pub async fn run(self) -> Result<Report, Error> {
         let job = self.job;
-        let (steps, counts) = match self.work {
+        let (steps, counts, left_out) = match self.work {
             Work::Full(target, setup) => {
-                Box::pin(replace_all(&job, target, &setup)).await?;
-                (setup.steps, None)
+                let left_out = Box::pin(replace_all(&job, target, &setup)).await?;
+                (setup.steps, None, left_out)
             }
-            Work::Prefix(comparison) => (Vec::new(), Some(Box::pin(comparison.apply(&job)).await?)),
+            Work::Prefix(comparison) => {
+                let left_out = comparison.left_out;
+                (Vec::new(), Some(Box::pin(comparison.apply(&job)).await?), left_out)
+            }
             Work::Setup(setup) => {
                 if !job.options.dry_run {
                     job.change("run it again", Box::pin(setup.apply(&job))).await?;
                 }
-                (setup.steps, None)
+                (setup.steps, None, 0)
             }
         };
-        Ok(Report { backup: job.chain.summary(), description: job.description, steps, counts })
+        Ok(Report {
+            backup: job.chain.summary(),
+            description: job.description,
+            steps,
+            counts,
+            left_out,
+        })
     }
 }
 
-async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<(), Error> {
+/// Returns the number of keys left out.
+async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<u64, Error> {
     reader::verify_records(job.dest, &job.chain).await?;
     if job.options.dry_run {
-        return Ok(());
+        return Ok(0);
     }
     let may_delete = job.options.force && (job.options.preapproved || before.keys() > 0);
     let target = before.refresh(job, may_delete).await?;

@@ -117,7 +117,12 @@ async fn run(context: &Context, args: &Restore) -> Result<Answer, Error> {
     let answer = if plan.needs_consent && !consent::confirm(&args.consent, &change).await? {
         consent::declined()
     } else {
-        answer(context, args, &change, &plan.run().await?)
+        let done = plan.run().await?;
+        if done.left_out > 0 {
+            let keys = keys_text(done.left_out);
+            notes.extend([format!("note: left out {keys} of a mirror or the autoscaler\n")]);
+        }
+        answer(context, args, &change, &done)
     };
     Ok(Answer { err: notes + &answer.err, ..answer })
 }

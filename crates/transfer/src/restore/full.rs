@@ -5,7 +5,8 @@
 //!   cluster is incomplete.
 //! - The marker is written and removed by version. A restore that another one has taken over stops, and fails.
 //! - Revisions are advanced before the first put, so a version from before the restore never matches a restored key.
-//! - The restore succeeds only if a scan of the cluster has the backup's digest.
+//! - The restore succeeds only if a scan of the cluster has the backup's digest, apart from the keys that it leaves
+//!   out.
 
 use std::time::Duration;
 
@@ -103,8 +104,8 @@ impl Target {
         Ok(retry(job.connection.timeout, write).await.map_err(explain_conflict)?.version)
     }
 
-    /// Replaces the keys, and removes the marker with the version `marker`.
-    pub async fn replace(&self, job: &Job<'_>, marker: Revision) -> Result<(), Error> {
+    /// Replaces the keys, and removes the marker with the version `marker`. Returns the number of keys left out.
+    pub async fn replace(&self, job: &Job<'_>, marker: Revision) -> Result<u64, Error> {
         let (client, limit) = (&job.connection.client, job.connection.timeout);
         let replace = async {
             advance(job, self.first_revision(job)?).await?;
@@ -116,8 +117,8 @@ impl Target {
                 };
                 retry(limit, delete).await?;
             }
-            load(job).await?;
-            retry(limit, |deadline| check(job, deadline)).await
+            let left_out = load(job).await?;
+            retry(limit, |deadline| check(job, left_out, deadline)).await.map(|()| left_out.keys)
         };
         let taken_over = async {
             // An error here means nothing: the removal below decides.
@@ -129,12 +130,12 @@ impl Target {
                 tokio::time::sleep(MARKER_CHECK_INTERVAL).await;
             }
         };
-        tokio::select! {
+        let left_out = tokio::select! {
             replaced = Box::pin(replace) => replaced?,
             () = Box::pin(taken_over) => return Err(conflict()),
-        }
+        };
         let remove = |_| client.delete(RESTORE_MARKER).if_version(marker);
-        retry(limit, remove).await.map(drop).map_err(explain_conflict)
+        retry(limit, remove).await.map(|_| left_out).map_err(explain_conflict)
     }
 }
 
@@ -170,7 +171,8 @@ async fn advance(job: &Job<'_>, min: Revision) -> Result<(), Error> {
     retry(job.connection.timeout, advance).await
 }
 
-async fn load(job: &Job<'_>) -> Result<(), Error> {
+/// Returns the keys that it has left out.
+async fn load(job: &Job<'_>) -> Result<Contents, Error> {
     let (reader, limit) =
         (Reader::open(job.dest, &job.chain, Stage::Restoring).await?, job.connection.timeout);
     pace::for_each(reader, b"", limit, |record| async move {
@@ -185,10 +187,10 @@ async fn load(job: &Job<'_>) -> Result<(), Error> {
 }
 
 /// Scans the cluster and compares it with the backup. Keys with a TTL may already have expired.
-async fn check(job: &Job<'_>, deadline: Duration) -> Result<(), Error> {
+async fn check(job: &Job<'_>, left_out: Contents, deadline: Duration) -> Result<(), Error> {
     let expected = job.chain.backup.contents;
     let progress = job.dest.meter(Stage::CheckingKeys, expected.keys);
-    let mut found = Contents::default();
+    let mut found = left_out;
     let scan = job.connection.client.scan(KeyRange::all()).unordered().keys_only();
     let mut pages = scan.deadline(deadline).pages();
     while let Some(page) = pages.try_next().await? {

@@ -12,8 +12,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::reader::Reader;
-use crate::backup::record::{RESTORE_MARKER, Record};
+use crate::backup::record::{Contents, RESTORE_MARKER, Record};
 use crate::errors::is_unavailable;
+use crate::mirror::is_local;
 
 const MIN_CALLS_IN_FLIGHT: usize = 16;
 const MAX_CALLS_IN_FLIGHT: usize = 2_048;
@@ -47,32 +48,43 @@ where
     }
 }
 
-/// Calls `work` for each record with `prefix`, except the restore marker. Fewer calls run at once while they are slow
-/// compared with `limit`, so that they do not time out in a queue of their own making.
+/// Calls `work` for each record with `prefix`. Fewer calls run at once while they are slow compared with `limit`, so
+/// that they do not time out in a queue of their own making.
+///
+/// It leaves out the cluster's own keys, and returns their contents. A restored marker would let a mirror overwrite a
+/// cluster that has taken over, and a restored step would make the autoscaler repeat it.
 pub async fn for_each<F>(
     reader: Reader<'_>,
     prefix: &[u8],
     limit: Duration,
     work: impl Fn(Record) -> F,
-) -> Result<(), Error>
+) -> Result<Contents, Error>
 where
     F: Future<Output = Result<(), Error>>,
 {
     let bytes = &Semaphore::new(MAX_BYTES_IN_FLIGHT);
     let calls = &Semaphore::new(MIN_CALLS_IN_FLIGHT);
     let (window, work) = (&AtomicUsize::new(MIN_CALLS_IN_FLIGHT), &work);
-    let records = stream::try_unfold(reader, |mut reader| async move {
-        while let Some(record) = reader.next().await? {
-            if record.key.starts_with(prefix) && record.key != RESTORE_MARKER {
-                let size = record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
-                // The semaphores are never closed.
-                let permits =
-                    (bytes.acquire_many(size as u32).await.ok(), calls.acquire().await.ok());
-                return Ok(Some(((record, permits), reader)));
+    let mut left_out = Contents::default();
+    let records =
+        stream::try_unfold((reader, &mut left_out), |(mut reader, left_out)| async move {
+            while let Some(record) = reader.next().await? {
+                if !record.key.starts_with(prefix) {
+                    continue;
+                }
+                if is_local(&record.key) {
+                    left_out.add(&record.key, record.value_crc32, record.ttl_ms > 0);
+                } else if record.key != RESTORE_MARKER {
+                    let size =
+                        record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
+                    // The semaphores are never closed.
+                    let permits =
+                        (bytes.acquire_many(size as u32).await.ok(), calls.acquire().await.ok());
+                    return Ok(Some(((record, permits), (reader, left_out))));
+                }
             }
-        }
-        Ok(None)
-    });
+            Ok(None)
+        });
     let done = records.try_for_each_concurrent(None, |(record, (memory, call))| async move {
         let started = Instant::now();
         work(record).await?;
@@ -89,7 +101,8 @@ where
         drop(memory);
         Ok(())
     });
-    done.await
+    let done: Result<(), Error> = done.await;
+    done.map(|()| left_out)
 }
 
 #[cfg(test)]

@@ -45,6 +45,8 @@ pub struct Comparison {
     range: KeyRange,
     replaceable: Replaceable,
     pub counts: Counts,
+    /// The number of the cluster's own keys in the range.
+    pub left_out: u64,
 }
 
 impl Comparison {
@@ -56,7 +58,15 @@ impl Comparison {
             let read = |deadline| Replaceable::read(job, &range, deadline);
             replaceable = retry(job.connection.timeout, read).await.map_err(nothing_applied)?;
         }
-        let counts = pass(job, &range, &replaceable, false).await.map_err(nothing_applied)?;
+        let (counts, left_out) =
+            pass(job, &range, &replaceable, false).await.map_err(nothing_applied)?;
+        if counts == Counts::default() && left_out > 0 {
+            let message = format!(
+                "the keys with prefix {text:?} in {} belong to a mirror or the autoscaler, and are never restored",
+                job.description
+            );
+            return Err(Error::bad_request("prefix", message));
+        }
         if counts == Counts::default() {
             let pattern = if text.ends_with('*') { " (a prefix is not a pattern)" } else { "" };
             let message = format!(
@@ -66,17 +76,17 @@ impl Comparison {
             );
             return Err(Error::bad_request("prefix", message));
         }
-        Ok(Self { range, replaceable, counts })
+        Ok(Self { range, replaceable, counts, left_out })
     }
 
     /// Runs the second pass, if there is anything to write.
     pub async fn apply(self, job: &Job<'_>) -> Result<Counts, Error> {
-        let Self { range, replaceable, counts } = self;
+        let Self { range, replaceable, counts, .. } = self;
         if job.options.dry_run || counts.restored + counts.overwritten == 0 {
             return Ok(counts);
         }
         let write = async { pass(job, &range, &replaceable, true).await.map_err(partly_applied) };
-        job.change("run it again", Box::pin(write)).await
+        job.change("run it again", Box::pin(write)).await.map(|(counts, _)| counts)
     }
 }
 
@@ -119,12 +129,13 @@ impl Replaceable {
 }
 
 /// Reads the whole backup, and counts the outcome of each key in `range`. Changes the cluster only if `writes` is set.
+/// Also returns the number of keys left out.
 async fn pass(
     job: &Job<'_>,
     range: &KeyRange,
     replaceable: &Replaceable,
     writes: bool,
-) -> Result<Counts, Error> {
+) -> Result<(Counts, u64), Error> {
     let limit = job.connection.timeout;
     let (counts, clock) = (<[AtomicU64; 5]>::default(), Clock::real());
     let [restored, overwritten, equal, kept, expired] = &counts;
@@ -167,7 +178,7 @@ async fn pass(
             Ok(())
         }
     };
-    pace::for_each(reader, range.key_prefix(), limit, visit).await?;
+    let left_out = pace::for_each(reader, range.key_prefix(), limit, visit).await?;
     let [restored, overwritten, equal, kept, expired] = counts.map(AtomicU64::into_inner);
-    Ok(Counts { restored, overwritten, equal, kept, expired })
+    Ok((Counts { restored, overwritten, equal, kept, expired }, left_out.keys))
 }
