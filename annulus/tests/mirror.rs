@@ -23,7 +23,11 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, timeout};
 
-use crate::support::{Finished, channel, connect, kvctl, kvctl_command, signal, start_with_shards};
+use crate::recover::adopt;
+use crate::support::{
+    Finished, KVCTL, channel, connect, kvctl, kvctl_command, program, run, signal,
+    start_with_shards,
+};
 
 const MIB: usize = 1024 * 1024;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -54,6 +58,13 @@ impl Site {
         self.entries(prefix).await.into_iter().map(|it| (it.key, it.version)).collect()
     }
 
+    /// The only mirror that `kvctl status` shows.
+    async fn inbound(&self) -> serde_json::Value {
+        let status = kvctl(&self.cluster, "status").await.json();
+        assert_eq!(status["mirrors"].as_array().map(Vec::len), Some(1), "{status}");
+        status["mirrors"][0].clone()
+    }
+
     /// Runs a `kvctl mirror` that must exit by itself.
     async fn run_mirror(&self, target: &Self, options: &str) -> Finished {
         kvctl(&self.cluster, &format!("mirror --to {} {options}", target.cluster.endpoint(1))).await
@@ -71,15 +82,24 @@ struct Mirror<'a> {
 impl<'a> Mirror<'a> {
     /// Starts a mirror, and checks its copy.
     async fn start(source: &'a Site, target: &'a Site, prefix: &'a str) -> Self {
+        let mut mirror = Self::spawn(source, target, prefix, Stdio::piped());
+        mirror.assert_equal().await;
+        mirror
+    }
+
+    fn spawn(source: &'a Site, target: &'a Site, prefix: &'a str, stdout: Stdio) -> Self {
         let (to, ports) = (target.cluster.endpoint(1), PortBlock::reserve(1).unwrap());
         let port = ports.http(1);
         let line = format!("mirror --to {to} --prefix={prefix} --http-listen 127.0.0.1:{port}");
         let mut command =
             Command::from(kvctl_command(&source.cluster.endpoints(), line.split(' ')));
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut mirror = Self { source, target, prefix, child: command.spawn().unwrap(), ports };
-        mirror.assert_equal().await;
-        mirror
+        command.stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
+        Self { source, target, prefix, child: command.spawn().unwrap(), ports }
+    }
+
+    async fn wait_for_metric(&self, name: &str, is_wanted: impl Fn(f64) -> bool) {
+        let is_reached = || async { self.metric(name).await.is_some_and(&is_wanted) };
+        wait_until(name, READY, is_reached).await.unwrap();
     }
 
     async fn metric(&self, name: &str) -> Option<f64> {
@@ -127,6 +147,21 @@ impl<'a> Mirror<'a> {
         signal(&self.child, with);
         self.exit().await
     }
+}
+
+#[track_caller]
+fn assert_advises_failover_first(ended: &Finished) {
+    let (first, _) = ended.stderr.split_once("--reset").unwrap();
+    assert!(first.contains("fail over"), "{ended:?}");
+}
+
+/// Returns a pipe that has no room, and its reading end.
+fn full_pipe() -> (std::io::PipeReader, std::io::PipeWriter) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&writer, true).unwrap();
+    while std::io::Write::write(&mut writer, &[b'\n'; 512]).is_ok() {}
+    rustix::io::ioctl_fionbio(&writer, false).unwrap();
+    (reader, writer)
 }
 
 #[tokio::test]
@@ -186,7 +221,22 @@ async fn replaces_keys_after_a_reset_resumes_and_yields_to_its_successor() {
     target.fill("p", 3).await;
     target.client.put("p/k0", "outdated").ttl(HOUR).await.unwrap();
     let before = target.versions("p").await;
-    source.run_mirror(&target, "--prefix p/").await.assert(2, "1100 keys");
+    let preview = source.run_mirror(&target, "--prefix p/ --reset --dry-run").await;
+    preview.assert(0, "deletes at least 1069 keys");
+    assert!(preview.json()["keys"] == 1_100 && preview.json()["source_keys"] == 31, "{preview:?}");
+    let (from, to) = (source.cluster.endpoint(1), target.cluster.endpoint(1));
+    let reset = format!("{KVCTL} mirror --endpoints {from} --to {to} --prefix p/ --reset");
+    let mut terminal = std::process::Command::new("sh");
+    terminal.args(["-c", &format!("echo n | script -qc '{reset}' /dev/null")]);
+    let asked = run(terminal, READY).await.stdout;
+    assert!(
+        asked.contains("1100 keys in the target with the 31 keys in the source? [y/N]"),
+        "{asked}"
+    );
+    // Neither has written a marker.
+    let refused = source.run_mirror(&target, "--prefix p/").await;
+    refused.assert(2, "1100 keys");
+    assert_advises_failover_first(&refused);
     assert_eq!(source.run_mirror(&target, "--prefix p/ --reset").await.json()["keys"], 1_100);
     assert_eq!(target.versions("p").await, before);
     let killed = Mirror::start(&source, &target, "p/").await;
@@ -245,7 +295,9 @@ async fn refuses_itself_loops_and_overlaps() {
     for options in ["--prefix p/new", "--prefix p --reset"] {
         a.run_mirror(&b, options).await.assert(2, "delete the key 'annulus/{mirror}/p/'");
     }
-    a.run_mirror(&c, "--prefix p/").await.assert(2, "that of a mirror from cluster");
+    let refused = a.run_mirror(&c, "--prefix p/").await;
+    refused.assert(2, "that of a mirror from cluster");
+    assert_advises_failover_first(&refused);
 
     // A separate prefix may flow the other way, and the refusals have not disturbed the chain.
     Mirror::start(&b, &a, "q/").await;
@@ -253,4 +305,88 @@ async fn refuses_itself_loops_and_overlaps() {
     first.assert_equal().await;
     second.assert_equal().await;
     assert_eq!(c.entries("p/").await.len(), 10);
+
+    // The end of the chain is not whole while its middle waits for a copy.
+    first.stop(Signal::TERM).await.assert(0, "");
+    a.run_mirror(&b, "--prefix p/ --reset").await.assert(0, "");
+    second.wait_for_metric("copying", |it| it > 0.0).await;
+    assert!(second.metric("lag_seconds").await.unwrap().is_infinite());
+    assert_eq!(c.inbound().await["is_whole"], false);
+    let _first = Mirror::start(&a, &b, "p/").await;
+    second.assert_equal().await;
+    let shown = c.inbound().await;
+    assert!(shown["is_whole"] == true && shown["age_ms"].is_u64(), "{shown}");
+}
+
+#[tokio::test]
+async fn restore_does_not_revive_the_marker_and_a_full_pipe_stops_nothing() {
+    let (source, target) = tokio::join!(Site::start(2), Site::start(2));
+    source.fill("p/", 5).await;
+    let (_unread, full) = full_pipe();
+    let mut mirror = Mirror::spawn(&source, &target, "p/", full.try_clone().unwrap().into());
+    mirror.assert_equal().await;
+    let dir = tempfile::tempdir().unwrap();
+    let position = dir.path().join("position");
+    let line = format!("watch --prefix p/ --initial --position-file {}", position.display());
+    let mut watch = Command::from(kvctl_command(&source.cluster.endpoints(), line.split(' ')));
+    watch.stdout(full.try_clone().unwrap()).stderr(full).kill_on_drop(true);
+    let mut watch = watch.spawn().unwrap();
+    wait_until("the watch runs", READY, || std::future::ready(position.exists())).await.unwrap();
+    [&mirror.child, &watch].into_iter().for_each(|child| signal(child, Signal::TERM));
+    for child in [&mut mirror.child, &mut watch] {
+        assert!(timeout(READY, child.wait()).await.unwrap().unwrap().success());
+    }
+    // The position has not moved past the lines that nobody read.
+    let resumed = kvctl(&source.cluster, &format!("{line} --limit 5")).await;
+    assert_eq!(resumed.stdout.matches("p/").count(), 5, "{resumed:?}");
+
+    let backups = dir.path().join("backups").display().to_string();
+    target.client.put("annulus/{autoscale}/step", "{}").await.unwrap();
+    kvctl(&target.cluster, &format!("backup {backups}")).await.json();
+    target.client.delete("annulus/{autoscale}/step").await.unwrap();
+    target.client.delete("annulus/{mirror}/p/").await.unwrap();
+    target.client.delete("p/0").await.unwrap();
+    for (flags, warning) in [("--missing", ""), ("--force --yes", "if a mirror reads")] {
+        let restored = kvctl(&target.cluster, &format!("restore {backups} {flags}")).await;
+        restored.assert(0, "left out 2 keys");
+        restored.assert(0, warning);
+        assert_eq!(target.entries("").await.len(), 5);
+    }
+}
+
+#[tokio::test]
+async fn stops_after_a_recovery_of_either_cluster() {
+    let (cluster, a, c) = tokio::join!(
+        Box::pin(Cluster::start(program(), 3, "mirror")),
+        Site::start(2),
+        Site::start(2)
+    );
+    let cluster = cluster.unwrap();
+    let mut b = Site { client: connect(&cluster).await, cluster };
+    a.fill("p/", 20).await;
+    // The mirrors keep running while `b` changes.
+    let Mirror { child: into, ports: _into_ports, .. } = Mirror::start(&a, &b, "p/").await;
+    let Mirror { child: out, ports: _out_ports, .. } = Mirror::start(&b, &c, "p/").await;
+    let copy = c.versions("p/").await;
+    (2..=3).for_each(|node| b.cluster.kill(node).unwrap());
+    let has_no_manager = || async {
+        kvctl(&b.cluster, "status").await.printed()["lost_majority"]["has_manager"] == false
+    };
+    wait_until("the manager has no leader", READY, has_no_manager).await.unwrap();
+    adopt(&b.cluster);
+    let recovers = || async { kvctl(&b.cluster, "recover --lost 2,3 --yes").await.code == 0 };
+    wait_until("the recovery succeeds", READY, recovers).await.unwrap();
+
+    let cases = [(into, &a, &b, 2, "has been recovered"), (out, &b, &c, 3, "has lost writes")];
+    for (child, source, target, code, why) in cases {
+        let ports = PortBlock::reserve(1).unwrap();
+        let ended = Mirror { source, target, prefix: "p/", child, ports }.exit().await;
+        for ended in [ended, source.run_mirror(target, "--prefix p/").await] {
+            ended.assert(code, why);
+            assert_advises_failover_first(&ended);
+        }
+        let shown = target.inbound().await;
+        assert!(shown["needs_reset"] == true && shown["is_whole"] == (code == 3), "{shown}");
+    }
+    assert_eq!(c.versions("p/").await, copy);
 }

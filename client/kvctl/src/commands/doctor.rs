@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use annulus_health::{Advice, Evidence, Finding, Report, Verdict, diagnose};
+use serde::Serialize;
 
-use crate::commands::observe::{Depth, Observer};
+use crate::commands::observe::{Depth, MirrorView, Observer, mirrors};
 use crate::context::Context;
 use crate::exit;
 use crate::output::Answer;
@@ -33,6 +34,14 @@ See `kvctl --help` for the other codes.";
 const SAMPLES: usize = 4;
 /// An idle node probes its disk at most once a second.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1_050);
+
+#[derive(Serialize)]
+struct View {
+    #[serde(flatten)]
+    report: Report,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mirrors: Vec<MirrorView>,
+}
 
 pub async fn run(context: &Context) -> Result<Answer, Error> {
     let client = context.connect_for_bulk().await?;
@@ -61,7 +70,14 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
             .push("shard count (the manager did not report its growth settings)".to_owned());
     }
     let code = if report.findings.is_empty() { exit::DONE } else { exit::NO };
-    Ok(Answer { code, ..Answer::one(context.format, &report, text) })
+    let mirrors =
+        mirrors(context, &client, context.limit, report.verdict, &mut report.skipped).await;
+    let answer = Answer::one(context.format, &View { report, mirrors }, |view| {
+        let lines = view.mirrors.iter().flat_map(|it| ["  ", &it.text, "\n"]);
+        let title = if view.mirrors.is_empty() { "" } else { "\nMirrors to this cluster:\n" };
+        format!("{}{title}{}", text(&view.report), String::from_iter(lines))
+    });
+    Ok(Answer { code, ..answer })
 }
 
 fn text(report: &Report) -> String {

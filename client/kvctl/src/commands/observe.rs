@@ -1,14 +1,18 @@
-//! Collects the evidence for the health model ([`annulus_health`]).
+//! Collects the evidence for the health model ([`annulus_health`]), and the mirrors that write to the cluster.
 
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::{Cluster, Evidence, PAUSES, Sample};
+use annulus_health::{Cluster, Evidence, PAUSES, Sample, Verdict};
 use annulus_proto::v1;
 use annulus_runtime::Clock;
-use tokio::time::{Instant, sleep, timeout_at};
+use annulus_text::json::BytesField;
+use annulus_transfer::{Connection, mirror};
+use serde::Serialize;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::commands::growth;
+use crate::context::Context;
 
 /// How long a quick check waits for the nodes' measurements, and for the manager's plan. It skips their checks then.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -127,5 +131,75 @@ impl<'a> Observer<'a> {
             }
             Depth::Thorough => Some(request.await),
         }
+    }
+}
+
+/// A mirror that writes to the cluster.
+#[derive(Debug, Serialize)]
+pub struct MirrorView {
+    #[serde(flatten)]
+    prefix: BytesField,
+    source: String,
+    is_whole: bool,
+    needs_reset: bool,
+    age_ms: Option<u64>,
+    #[serde(skip)]
+    pub text: String,
+}
+
+/// Lists the mirrors within `limit`, or adds to `skipped` why it cannot.
+pub async fn mirrors(
+    context: &Context,
+    client: &Client,
+    limit: Duration,
+    verdict: Verdict,
+    skipped: &mut Vec<String>,
+) -> Vec<MirrorView> {
+    let mut connection = Connection::new(client.clone(), context.limit);
+    connection.uses_tls = context.uses_tls();
+    // The read is likely to wait in vain if a group has no leader.
+    let patience =
+        if verdict == Verdict::Unavailable { PLAN_TIMEOUT / 4 } else { MEASUREMENT_TIMEOUT };
+    let why = match timeout(limit.min(patience), Box::pin(mirror::inbound(&connection))).await {
+        Ok(Ok(all)) => return all.into_iter().map(|it| mirror_view(context, it)).collect(),
+        Ok(Err(error)) => match error.kind {
+            // A release without scans cannot be a target.
+            ErrorKind::Unimplemented => return Vec::new(),
+            ErrorKind::Forbidden => {
+                "this needs read access to annulus/{mirror}/ and the mirrored keys".to_owned()
+            }
+            kind => kind.to_string(),
+        },
+        Err(_) => "their keys could not be read in time".to_owned(),
+    };
+    skipped.push(format!("mirrors ({why})"));
+    Vec::new()
+}
+
+fn mirror_view(context: &Context, mirror: mirror::Inbound) -> MirrorView {
+    let mirror::Inbound { prefix, source, is_whole, needs_reset, age_ms, .. } = mirror;
+    let keys = match prefix.is_empty() {
+        true => "all keys".to_owned(),
+        false => format!("prefix {}", context.encoding.cell(&prefix).0),
+    };
+    let age = |ms: u64| humantime::format_duration(Duration::from_secs(ms.div_ceil(1_000).max(1)));
+    let copy = match age_ms {
+        Some(ms) => format!("the copy is whole and at most {} old", age(ms)),
+        None if is_whole => "the copy is whole, but its age is unknown".to_owned(),
+        None => "the copy is not whole".to_owned(),
+    };
+    let stop = if needs_reset {
+        "; the mirror has stopped, because a cluster has lost writes"
+    } else {
+        ""
+    };
+    let text = format!("{keys} from cluster {source}: {copy}{stop}");
+    MirrorView {
+        prefix: BytesField::new("prefix", &prefix),
+        source,
+        is_whole,
+        needs_reset,
+        age_ms,
+        text,
     }
 }

@@ -11,7 +11,7 @@ use annulus_text::units::human_bytes;
 use clap::Args;
 use serde::Serialize;
 
-use crate::commands::observe::{Depth, Observer};
+use crate::commands::observe::{Depth, MirrorView, Observer, mirrors};
 use crate::commands::recover;
 use crate::context::Context;
 use crate::output::Answer;
@@ -48,6 +48,8 @@ struct Diagnosis {
     lost_majority: Option<LostMajority>,
     #[serde(skip_serializing_if = "Option::is_none")]
     advice: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mirrors: Vec<MirrorView>,
 }
 
 impl Diagnosis {
@@ -62,13 +64,17 @@ impl Diagnosis {
             let endpoint = status.nodes.iter().find(is_live).map_or("HOST:PORT", |node| &node.addr);
             recover::advice(&lost.nodes, lost.has_manager, endpoint)
         });
-        Ok(Self { verdict, headline, status, findings, skipped, lost_majority, advice })
+        Ok(Self {
+            verdict,
+            headline,
+            status,
+            findings,
+            skipped,
+            lost_majority,
+            advice,
+            mirrors: Vec::new(),
+        })
     }
-}
-
-async fn observe(context: &Context, depth: Depth) -> Result<Evidence, Error> {
-    let client = context.connect().await?;
-    Observer::new(&client, depth, context.budget()).until_conclusive().await
 }
 
 async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
@@ -76,12 +82,20 @@ async fn fetch_status(context: &Context) -> Result<StatusReply, Error> {
 }
 
 pub async fn status(context: &Context) -> Result<Answer, Error> {
-    let diagnosis = Diagnosis::of(&observe(context, Depth::Quick).await?)?;
+    let client = context.connect().await?;
+    let evidence =
+        Observer::new(&client, Depth::Quick, context.budget()).until_conclusive().await?;
+    let mut diagnosis = Diagnosis::of(&evidence)?;
+    diagnosis.mirrors =
+        mirrors(context, &client, context.budget(), diagnosis.verdict, &mut diagnosis.skipped)
+            .await;
     Ok(Answer::one(context.format, &diagnosis, status_table))
 }
 
 pub async fn nodes(context: &Context) -> Result<Answer, Error> {
-    let nodes = observe(context, Depth::Replicas).await?.cluster()?.nodes();
+    let client = context.connect().await?;
+    let observer = Observer::new(&client, Depth::Replicas, context.budget());
+    let nodes = observer.until_conclusive().await?.cluster()?.nodes();
     Ok(Answer::list(context.format, &nodes, nodes_table))
 }
 
@@ -111,7 +125,7 @@ fn status_table(diagnosis: &Diagnosis) -> String {
     let shards = &status.shards;
     let moving =
         if shards.moving > 0 { format!("; {} moving", shards.moving) } else { String::new() };
-    let head = pairs(&[
+    let mut head = vec![
         ("cluster", status.cluster_id.clone()),
         ("table version", status.table_version.to_string()),
         ("manager", format!("{manager}, members {}", commas(&status.manager.members))),
@@ -121,7 +135,9 @@ fn status_table(diagnosis: &Diagnosis) -> String {
             "shards",
             tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up) + &moving,
         ),
-    ]);
+    ];
+    head.extend(diagnosis.mirrors.iter().map(|it| ("mirror", it.text.clone())));
+    let head = pairs(&head);
     let nodes = Table::of(
         &status.nodes,
         [
