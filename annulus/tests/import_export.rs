@@ -272,7 +272,9 @@ async fn standard_input_is_validated_first_and_if_absent_resumes_without_overwri
 
     let error = fixture.run("import - --no-header < cut", 2);
     assert!(error["message"].as_str().unwrap().starts_with("standard input: line 1402"), "{error}");
-    assert_eq!(fixture.run("import /dev/stdin --no-header --dry-run < rows", 0)["imported"], 1401);
+    let checked = fixture.run("import /dev/stdin --no-header --skip-lines 1 --dry-run < rows", 0);
+    assert_eq!(checked["imported"], 1400);
+    assert!(checked["notes"].to_string().contains(": 699; the last record wins"), "{checked}");
     assert_eq!(fixture.value("kept").await.unwrap(), "old");
     assert!(fixture.value("k0").await.is_none() && !fixture.path("state").exists());
 

@@ -66,6 +66,16 @@ impl Fields {
         }
     }
 
+    /// Counts the fields that [`Self::into_record`] will decode.
+    pub fn note_base64(&self, notes: &mut Notes) {
+        if self.key_base64.is_some() {
+            notes.count("keys decoded from key_base64");
+        }
+        if self.value_base64.is_some() {
+            notes.count("values decoded from value_base64");
+        }
+    }
+
     pub fn into_record(self) -> Result<Record, String> {
         let key = decode("key", self.key, self.key_base64)?;
         let value = decode("value", self.value, self.value_base64)?;
@@ -166,7 +176,8 @@ impl Notes {
         lines.extend(self.counts.iter().map(|(label, count)| format!("{label}: {count}")));
         if !self.ignored_fields.is_empty() {
             let names: Vec<&str> = self.ignored_fields.iter().map(String::as_str).collect();
-            lines.push(format!("ignored fields: {}", names.join(", ")));
+            let more = if names.len() < MAX_IGNORED_FIELDS { "" } else { ", and possibly more" };
+            lines.push(format!("ignored fields: {}{more}", names.join(", ")));
         }
         lines
     }

@@ -105,6 +105,9 @@ struct CsvOptions {
     /// Character between cells, or `tab`. Add a space to ignore the spaces after it [default: detected]
     #[arg(long, value_name = "CHAR", value_parser = parse_delimiter)]
     delimiter: Option<Delimiter>,
+    /// Leave out the first N lines, such as a title that looks like a row
+    #[arg(long, value_name = "N")]
+    skip_lines: Option<u64>,
 }
 
 impl Import {
@@ -127,6 +130,7 @@ impl Import {
         source.csv.ttl_column = self.csv.ttl_column.clone();
         source.csv.no_header = self.csv.no_header;
         source.csv.delimiter = self.csv.delimiter;
+        source.csv.skip_lines = self.csv.skip_lines.unwrap_or(0);
         Ok(source)
     }
 
@@ -142,6 +146,7 @@ impl Import {
             ("ttl-column", self.csv.ttl_column.is_some()),
             ("no-header", self.csv.no_header),
             ("delimiter", self.csv.delimiter.is_some()),
+            ("skip-lines", self.csv.skip_lines.is_some()),
             ("skip-large", self.skip_large),
             ("restart", self.restart),
         ];

@@ -15,6 +15,8 @@ pub struct CsvOptions {
     pub no_header: bool,
     /// Detected by default.
     pub delimiter: Option<Delimiter>,
+    /// The number of lines at the start that are neither the header nor data.
+    pub skip_lines: u64,
 }
 
 /// A column of a CSV file, from [`parse_column`].
@@ -78,7 +80,7 @@ impl CsvOptions {
     }
 
     pub(crate) fn is_used(&self) -> bool {
-        self.has_columns() || self.no_header || self.delimiter.is_some()
+        self.has_columns() || self.no_header || self.delimiter.is_some() || self.skip_lines > 0
     }
 
     /// Whether no name identifies the header, so that it can only be the first row.

@@ -4,9 +4,11 @@
 //! The `csv` crate accepts any quoting, so one stray quote could silently swallow the rows after it, and it holds a
 //! whole row in memory. It therefore only splits candidates for the header, and [`read_row`] reads the rows.
 //!
+//! A line above the header is never dropped in silence. It is an error if it looks like a row, and a note otherwise.
+//!
 //! Cells are data: they are neither trimmed nor converted.
 
-use csv::ReaderBuilder;
+use csv::{ReaderBuilder, StringRecord};
 
 use super::columns::{CsvOptions, Delimiter, Mapping, column_name};
 use super::failure::Failure;
@@ -16,6 +18,8 @@ use crate::record::{Emit, FIELD_NAMES, Fields, Notes, TEXT_MARK, oversized, quot
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// The header must be within this many lines of the start.
 const MAX_TITLE_LINES: u64 = 100;
+/// Enough of a line above the header to see whether it has a key and a value.
+const MAX_TITLE_BYTES: usize = 64 * 1024;
 const MAX_HEADER_BYTES: usize = 1024 * 1024;
 /// Enough for the largest value as base64.
 const MAX_CELL_BYTES: usize = 2 * 1024 * 1024;
@@ -26,6 +30,10 @@ pub fn read(
     notes: &mut Notes,
     emit: Emit<'_>,
 ) -> Result<(), Failure> {
+    skip_lines(&mut text, options)?;
+    if options.skip_lines > 0 {
+        notes.add(format!("lines left out by --skip-lines: {}", options.skip_lines));
+    }
     let layout = if options.is_positional() {
         let Some(layout) = from_first_row(&mut text, options, notes)? else { return Ok(()) };
         layout
@@ -36,13 +44,14 @@ pub fn read(
     while text.peek()?.is_some() {
         let line = text.line();
         let at_line = |why| format!("line {line}: {why}");
-        let Some(fields) = layout.read_fields(&mut text)? else { continue };
-        let is_name = |cell: &Option<String>, name| {
-            cell.as_ref().is_some_and(|cell| cell.trim().eq_ignore_ascii_case(name))
-        };
-        if is_name(&fields.key, "key") && is_name(&fields.value, "value") {
+        let Some(fields) = layout.read_fields(&mut text, notes)? else { continue };
+        if layout.is_name(fields.key.as_deref()) && layout.is_name(fields.value.as_deref()) {
             notes.count("rows that look like a header, imported as keys");
         }
+        if fields.key.as_deref().is_some_and(|key| key.trim() != key) {
+            notes.count("keys imported with the whitespace around them");
+        }
+        fields.note_base64(notes);
         let is_empty = fields.value.as_deref() == Some("") && fields.value_base64.is_none();
         if std::mem::take(&mut may_be_title) && is_empty {
             notes.add(format!("line {line} has no value and may be a title, but counts as a key"));
@@ -60,7 +69,25 @@ struct Layout {
     mapping: Mapping,
     /// Cells after this many must be blank.
     columns: usize,
-    has_header: bool,
+    /// The names in the header, if there is one.
+    header: Option<Vec<String>>,
+}
+
+fn skip_lines(text: &mut Text, options: &CsvOptions) -> Result<(), Failure> {
+    let (count, mut previous) = (options.skip_lines, 0);
+    while let Some(byte) = text.peek()?
+        && (text.line() <= count || [previous, byte] == *b"\r\n")
+    {
+        previous = byte;
+        text.advance();
+    }
+    Ok(())
+}
+
+/// The cells of a single line, with any quoting.
+fn split(line: &[u8], delimiter: u8) -> Option<StringRecord> {
+    let mut builder = ReaderBuilder::new();
+    builder.delimiter(delimiter).has_headers(false).from_reader(line).into_records().next()?.ok()
 }
 
 /// Consumes the text up to the end of the header.
@@ -70,24 +97,25 @@ fn find_header(
     notes: &mut Notes,
 ) -> Result<Layout, Failure> {
     let delimiters = options.delimiter.map_or(DELIMITERS.to_vec(), |chosen| vec![chosen.byte]);
-    let mut first = None;
-    while let Some(start) = text.peek()?.filter(|_| text.line() <= MAX_TITLE_LINES) {
+    let (mut above, last) = (Vec::new(), options.skip_lines.saturating_add(MAX_TITLE_LINES));
+    while let Some(start) = text.peek()?.filter(|_| text.line() <= last) {
         if matches!(start, b'\r' | b'\n') {
             text.advance();
             continue;
         }
-        let (number, line) = (text.line(), read_line(text)?);
+        let (number, mut line) = (text.line(), read_line(text)?);
         for &delimiter in &delimiters {
             let layout = Layout::from_header(&line, delimiter, options, notes);
             if let Some(layout) = layout.map_err(|why| format!("line {number}: {why}"))? {
-                if first.is_some() {
-                    notes.add(format!("skipped the text above the header in line {number}"));
-                }
+                layout.skip_title(&above, number, notes)?;
                 return Ok(layout);
             }
         }
-        first.get_or_insert_with(|| (number, quoted(&String::from_utf8_lossy(&line))));
+        line.truncate(MAX_TITLE_BYTES);
+        line.shrink_to_fit();
+        above.push((number, String::from_utf8_lossy(&line).into_owned()));
     }
+    let first = above.first().map(|(number, line)| (*number, quoted(line)));
     Err(no_header(options, first.unwrap_or((1, "no text".to_owned()))))
 }
 
@@ -115,13 +143,17 @@ fn from_first_row(
     options: &CsvOptions,
     notes: &mut Notes,
 ) -> Result<Option<Layout>, Failure> {
-    let (mut chosen, mut ahead) = (options.delimiter, text.reopen());
+    let reopen = |text: &Text| {
+        let mut text = text.reopen();
+        skip_lines(&mut text, options).map(|()| text)
+    };
+    let (mut chosen, mut ahead) = (options.delimiter, reopen(text)?);
     match read_line(&mut ahead)?[..] {
         // Excel's way to name the delimiter.
         [b's', b'e', b'p', b'=', byte] if DELIMITERS.contains(&byte) => {
             chosen = chosen.or(Some(Delimiter { byte, is_spaced: false }));
         }
-        _ => ahead = text.reopen(),
+        _ => ahead = reopen(text)?,
     }
     let Some(row) = FirstRow::read(&mut ahead, chosen)? else { return Ok(None) };
     let at_line = |why: String| format!("line {}: {why}", row.line);
@@ -147,7 +179,7 @@ fn from_first_row(
     for index in (0..columns.min(100)).filter(|index| mapping.iter().all(|it| it.1 != *index)) {
         notes.ignore_field(&format!("column {}", index + 1));
     }
-    Ok(Some(Layout { delimiter, mapping, columns, has_header: false }))
+    Ok(Some(Layout { delimiter, mapping, columns, header: None }))
 }
 
 /// The possible delimiters in the first row that is not blank.
@@ -211,7 +243,7 @@ impl FirstRow {
             }
             (None, None) if self.found.is_empty() => {
                 Err("the first row has no comma, semicolon, tab or vertical bar; \
-                 remove it if it is a title, or pass --delimiter"
+                 pass --skip-lines if it is a title, or else --delimiter"
                     .to_owned())
             }
             (None, None) => {
@@ -230,9 +262,7 @@ impl Layout {
         options: &CsvOptions,
         notes: &mut Notes,
     ) -> Result<Option<Self>, String> {
-        let mut builder = ReaderBuilder::new();
-        let reader = builder.delimiter(byte).has_headers(false).from_reader(line);
-        let Some(Ok(cells)) = reader.into_records().next() else { return Ok(None) };
+        let Some(cells) = split(line, byte) else { return Ok(None) };
         let mut names: Vec<String> = cells.iter().map(column_name).collect();
         let columns = names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
         names.truncate(columns);
@@ -242,17 +272,76 @@ impl Layout {
                 notes.ignore_field(name);
             }
         }
-        let is_spaced = options.delimiter.is_some_and(|chosen| chosen.is_spaced)
-            || (columns > 1 && cells.iter().take(columns).skip(1).all(|it| it.starts_with(' ')));
+        let mut is_spaced = options.delimiter.is_some_and(|chosen| chosen.is_spaced);
+        if !is_spaced
+            && columns > 1
+            && cells.iter().take(columns).skip(1).all(|it| it.starts_with(' '))
+        {
+            notes.add("ignored spaces after the delimiter, as in the header; quotes keep them");
+            is_spaced = true;
+        }
         let delimiter = Delimiter { byte, is_spaced };
-        Ok(Some(Self { delimiter, mapping, columns, has_header: true }))
+        Ok(Some(Self { delimiter, mapping, columns, header: Some(names) }))
+    }
+
+    /// Reports the numbered `lines` above the header in line `header`. Fails if one of them has a key and a value.
+    fn skip_title(
+        &self,
+        lines: &[(u64, String)],
+        header: u64,
+        notes: &mut Notes,
+    ) -> Result<(), String> {
+        for (index, (number, line)) in lines.iter().enumerate() {
+            let cells = split(line.as_bytes(), self.delimiter.byte).unwrap_or_default();
+            let is_filled = |cell: &str| !cell.trim().is_empty();
+            if !cells.iter().any(is_filled)
+                || line.as_bytes().strip_prefix(b"sep=") == Some(&[self.delimiter.byte])
+            {
+                continue;
+            }
+            let has = |field: &str| {
+                let mut columns = self.mapping.iter().filter(|it| it.0.starts_with(field));
+                columns.any(|it| cells.get(it.1).is_some_and(is_filled))
+            };
+            // As in "Prices, March".
+            let is_prose = index == 0
+                && !self.delimiter.is_spaced
+                && cells.iter().skip(1).all(|it| it.is_empty() || it.starts_with(' '));
+            if has("key") && has("value") && !is_prose && !line.starts_with("# ") {
+                return Err(format!(
+                    "line {number}: {} looks like a row, but is above the header in line {header}; \
+                     move the header to the top, or pass --skip-lines {} if it is a title",
+                    quoted(line),
+                    header - 1
+                ));
+            }
+            if cells.len() > 1 {
+                notes.skip("skipped lines above the header", line.as_bytes());
+            } else {
+                notes.add(format!("took line {number} as a title: {}", quoted(line)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `cell` could be part of a repeated header, as in files that were concatenated.
+    fn is_name(&self, cell: Option<&str>) -> bool {
+        let Some(cell) = cell.map(|it| it.trim_start_matches('\u{feff}').trim()) else {
+            return false;
+        };
+        let names = self.header.iter().flatten().map(String::as_str);
+        names.chain(["key", "value"]).any(|name| cell.eq_ignore_ascii_case(name))
     }
 
     /// Reads a row. Returns `None` if it is blank.
-    fn read_fields(&self, text: &mut Text) -> Result<Option<Fields>, Failure> {
+    fn read_fields(&self, text: &mut Text, notes: &mut Notes) -> Result<Option<Fields>, Failure> {
         let mut fields = Fields { value: Some(String::new()), ..Fields::default() };
         let (line, mut cells, mut filled) = (text.line(), 0, 0);
-        let has_line_end = read_row(text, self.delimiter, |cell| {
+        let has_line_end = read_row(text, self.delimiter, |cell, is_quoted| {
+            // Spreadsheets quote the cells of such files, but databases do not.
+            if is_quoted && self.delimiter.byte == b'\t' {
+                notes.count("tab-separated cells whose enclosing quotes were removed, as in CSV");
+            }
             for (name, _) in self.mapping.iter().filter(|it| it.1 == cells && !cell.is_empty()) {
                 let unmarked = cell.strip_prefix(TEXT_MARK).filter(|_| name.ends_with("_base64"));
                 if let Some(field) = fields.field(name) {
@@ -268,7 +357,12 @@ impl Layout {
         let has_value = self.mapping.iter().any(|it| it.0.starts_with("value") && it.1 < cells);
         let quote_it = || format!("put double quotes around a cell that contains {delimiter:?}");
         let why = match filled {
-            0 => return Ok(None),
+            0 => {
+                if has_value && let Some(key) = &fields.key {
+                    notes.skip("skipped rows that hold only whitespace", key.as_bytes());
+                }
+                return Ok(None);
+            }
             _ if !has_value => {
                 format!("the row has no value; separate the cells with {delimiter:?}")
             }
@@ -277,7 +371,7 @@ impl Layout {
                 format!("the file is truncated: its last row has {cells} of {columns} cells")
             }
             _ if filled <= columns => return Ok(Some(fields)),
-            _ if self.has_header => {
+            _ if self.header.is_some() => {
                 format!("the row has {cells} cells, but the header has {columns}; {}", quote_it())
             }
             _ => format!(
@@ -298,12 +392,12 @@ enum State {
     AfterQuote,
 }
 
-/// Consumes a row and the first byte of its line end. Passes each cell to `each`, a huge one as [`oversized`].
-/// Returns whether the row has a line end.
+/// Consumes a row and the first byte of its line end. Passes each cell to `each`, a huge one as [`oversized`],
+/// and whether it was quoted. Returns whether the row has a line end.
 fn read_row(
     text: &mut Text,
     delimiter: Delimiter,
-    mut each: impl FnMut(&str),
+    mut each: impl FnMut(&str, bool),
 ) -> Result<bool, Failure> {
     let (line, mut state, mut cell) = (text.line(), State::CellStart, Vec::new());
     let invalid =
@@ -330,10 +424,11 @@ fn read_row(
                 State::Unquoted
             }
             _ => {
+                let is_quoted = state == State::AfterQuote;
                 match str::from_utf8(&cell) {
-                    Ok(cell) if cell.len() <= MAX_CELL_BYTES => each(cell),
+                    Ok(cell) if cell.len() <= MAX_CELL_BYTES => each(cell, is_quoted),
                     // The text is UTF-8, so only a cell that was cut off can be invalid.
-                    _ => each(&oversized()),
+                    _ => each(&oversized(), is_quoted),
                 }
                 if next != Some(delimiter.byte) {
                     return Ok(next.is_some());

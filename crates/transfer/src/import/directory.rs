@@ -46,6 +46,12 @@ pub fn read(
         return Err("the directory holds an unfinished export; run the export again".into());
     }
     let meta = Some(root.join(WORK_DIR).join(META_DIR)).filter(|meta| meta.is_dir());
+    if is_inside_export(root) {
+        notes.add(
+            "the directory is part of an export, whose TTLs and true keys were not used; \
+             import the whole export to get them",
+        );
+    }
     let mut reader = Reader { root, meta, notes, emit };
     match list {
         Some(list) => reader.read_list(list),
@@ -54,6 +60,15 @@ pub fn read(
             .into()),
         None => reader.read_tree(root),
     }
+}
+
+/// Whether an export above `root` has metadata for files in it.
+fn is_inside_export(root: &Path) -> bool {
+    let Ok(root) = root.canonicalize() else { return false };
+    root.ancestors().skip(1).any(|export| {
+        let meta = export.join(WORK_DIR).join(META_DIR);
+        root.strip_prefix(export).is_ok_and(|relative| meta.join(relative).is_dir())
+    })
 }
 
 /// Whether `root` is a backup, or a destination of backups.
@@ -146,6 +161,11 @@ impl Reader<'_, '_> {
     fn visit(&mut self, relative: &Path, kind: fs::FileType) -> Result<bool, Failure> {
         let target = kind.is_symlink().then(|| projected(&self.root.join(relative)));
         let kind = target.flatten().unwrap_or(kind);
+        if kind.is_dir() && relative.ends_with(Path::new(WORK_DIR).join(META_DIR)) {
+            self.notes.count(
+                "exports in subdirectories, whose metadata became keys (import each on its own)",
+            );
+        }
         if kind.is_file() {
             let record = read_record(self.root, self.meta.as_deref(), relative)
                 .map_err(|error| Failure::read(quoted_path(&self.root.join(relative)), &error))?;

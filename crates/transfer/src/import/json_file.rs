@@ -3,6 +3,9 @@
 //! A dump is one document of any size, and the fields that identify its dialect can come in any order. This module
 //! therefore walks the outer arrays and objects itself, and gives each field's text to serde_json. A key or value that
 //! is not a JSON string is stored as written, so `1.10` stays `1.10`.
+//!
+//! Many texts are valid base64 by chance, so decoding proves nothing. Without `--format`, a record is decoded only if
+//! it has exactly the fields and types of a dump, and so do the records around it. A partial match is an error.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
@@ -16,6 +19,10 @@ const MAX_FIELD_BYTES: usize = 9 * 1024 * 1024;
 const UNKNOWN_LEASES: &str = "the output of get and watch does not show leases, so a held lock in it \
     becomes permanent; copy keys with `kvctl export -`";
 
+/// Fields that Consul writes for namespaces, or in the replies of its HTTP API.
+const CONSUL_FIELDS: [&str; 6] =
+    ["namespace", "partition", "createindex", "modifyindex", "lockindex", "session"];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     Plain,
@@ -23,6 +30,14 @@ pub enum Dialect {
     Etcd,
     /// The value is base64.
     Consul,
+}
+
+impl Dialect {
+    /// How the user can settle whether the records are in this dialect.
+    fn remedy(self) -> String {
+        let name = if self == Self::Etcd { "etcd" } else { "consul" };
+        format!("pass --format {name} if the values are base64, or else --format jsonl")
+    }
 }
 
 /// Where an object appears in the file.
@@ -39,14 +54,42 @@ enum Place {
 #[expect(clippy::struct_excessive_bools, reason = "each one records an independent field")]
 struct Object {
     fields: Fields,
-    /// The object is the outer one of an etcd dump.
-    is_envelope: bool,
+    /// The fields of the outer object of an etcd dump. An empty dump has no `kvs`.
+    has_kvs: bool,
+    has_header: bool,
     has_mod_revision: bool,
     has_lease: bool,
     /// The field `lease` is `true`, as `kvctl scan` prints it.
     is_leased: bool,
-    /// Consul's `flags` field, if present, and whether it is not zero.
+    /// Consul's `flags` field, if present as a number, and whether it is not zero.
     flags: Option<bool>,
+    /// That number is written as Consul never does, such as `"0"` or `0.0`.
+    has_odd_flags: bool,
+    /// The key or the value is neither a string nor null, so it cannot be base64.
+    has_literal: bool,
+    /// The first field that no dump has.
+    foreign_field: Option<String>,
+}
+
+impl Object {
+    /// The dialect that the fields indicate.
+    fn dialect(&self, place: Place) -> Result<Dialect, String> {
+        let (dialect, sign) = match self.flags {
+            _ if self.has_literal => return Ok(Dialect::Plain),
+            _ if self.has_mod_revision => (Dialect::Etcd, "\"mod_revision\" suggests an etcd dump"),
+            Some(_) => (Dialect::Consul, "\"flags\" suggests a Consul dump"),
+            None => return Ok(Dialect::Plain),
+        };
+        let doubt = match &self.foreign_field {
+            Some(name) => format!("{} does not", quoted(name)),
+            None if dialect == Dialect::Consul && place != Place::Array => {
+                "the record is not in an array".to_owned()
+            }
+            None if self.has_odd_flags => "it is not an unsigned integer".to_owned(),
+            None => return Ok(dialect),
+        };
+        Err(format!("{sign}, but {doubt}; {}", dialect.remedy()))
+    }
 }
 
 /// Without `dialect`, each record's fields and place determine it.
@@ -56,7 +99,8 @@ pub fn read(
     notes: &mut Notes,
     emit: Emit<'_>,
 ) -> Result<(), Failure> {
-    let mut parser = Parser { text, dialect, notes, emit, records: 0, token: Vec::new() };
+    let mut parser =
+        Parser { text, dialect, detected: None, notes, emit, records: 0, token: Vec::new() };
     while let Some(next) = parser.text.skip_whitespace()? {
         if next == b'[' { parser.array(Place::Array)? } else { parser.object(Place::TopLevel)? }
     }
@@ -66,6 +110,8 @@ pub fn read(
 struct Parser<'a, 'e> {
     text: Text,
     dialect: Option<Dialect>,
+    /// The dialect of the earlier records in this array, or in this run of records outside arrays.
+    detected: Option<Dialect>,
     notes: &'a mut Notes,
     emit: Emit<'e>,
     records: u64,
@@ -110,10 +156,12 @@ impl Parser<'_, '_> {
         if self.accept(b']')? {
             return Ok(());
         }
+        self.detected = None;
         self.object(place)?;
         while self.accept(b',')? {
             self.object(place)?;
         }
+        self.detected = None;
         self.expect(b']', "`,` or `]`")
     }
 
@@ -130,7 +178,8 @@ impl Parser<'_, '_> {
             }
         }
         let Fields { key, key_base64, value, .. } = &object.fields;
-        if object.is_envelope && key.is_none() && key_base64.is_none() && value.is_none() {
+        let is_envelope = object.has_kvs || (object.has_header && object.foreign_field.is_none());
+        if is_envelope && key.is_none() && key_base64.is_none() && value.is_none() {
             return Ok(());
         }
         self.records += 1;
@@ -152,7 +201,7 @@ impl Parser<'_, '_> {
         self.expect(b':', "`:`")?;
         let may_be_dump = place == Place::TopLevel && self.dialect != Some(Dialect::Plain);
         if may_be_dump && name == "kvs" {
-            object.is_envelope = true;
+            object.has_kvs = true;
             return self.array(Place::Kvs);
         }
         self.read_token()?;
@@ -164,23 +213,45 @@ impl Parser<'_, '_> {
             self.parse_token::<IgnoredAny>(&name)?;
             (self.token != b"null").then(|| String::from_utf8_lossy(&self.token).into_owned())
         };
-        if let Some(field) = object.fields.field(&name) {
-            if field.is_some() {
-                return Err(format!("line {}: {name:?} occurs twice", self.text.line()).into());
-            }
-            *field = text;
-            return Ok(());
-        }
-        let is_set = !matches!(text.as_deref(), None | Some("0" | "false"));
-        match name.as_str() {
+        let (name, text) = match (name.as_str(), text.as_deref()) {
             // The TTL in the output of `kvctl scan`.
-            "expires_in_ms" if is_set => object.fields.ttl = text.map(|millis| millis + "ms"),
-            "expires_in_ms" if self.token == b"0" => object.fields.ttl = Some("1ms".to_owned()),
+            ("expires_in_ms", Some("0")) => ("ttl", Some("1ms".to_owned())),
+            ("expires_in_ms", Some(millis)) if millis != "false" => {
+                ("ttl", Some(format!("{millis}ms")))
+            }
+            (name, _) => (name, text),
+        };
+        let Some(field) = object.fields.field(name) else {
+            self.other_field(object, name, text.as_deref(), may_be_dump);
+            return Ok(());
+        };
+        if field.is_some() {
+            return Err(format!("line {}: {name:?} occurs twice", self.text.line()).into());
+        }
+        *field = text;
+        if matches!(name, "key" | "value") {
+            object.has_literal |= field.is_some() && !self.token.starts_with(b"\"");
+        } else {
+            object.foreign_field.get_or_insert_with(|| name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Handles a field that is not part of the record. Its JSON is in `token`.
+    fn other_field(
+        &mut self,
+        object: &mut Object,
+        name: &str,
+        text: Option<&str>,
+        may_be_dump: bool,
+    ) {
+        let is_set = !matches!(text, None | Some("0" | "false"));
+        match name {
             "lease" if self.token == b"true" => object.is_leased = true,
             "receipt" if self.token.starts_with(b"{") => self.notes.add(UNKNOWN_LEASES),
             "type" if self.token == b"\"put\"" => self.notes.add(UNKNOWN_LEASES),
-            _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(&name),
-            "header" if may_be_dump => object.is_envelope = true,
+            _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(name),
+            "header" if may_be_dump && self.token.starts_with(b"{") => object.has_header = true,
             "more" if may_be_dump && is_set => {
                 self.notes.add("the etcd dump is incomplete because it was taken with --limit");
             }
@@ -188,43 +259,70 @@ impl Parser<'_, '_> {
             "mod_revision" => object.has_mod_revision = true,
             "create_revision" | "version" => {}
             "lease" => object.has_lease = is_set,
-            "flags" => object.flags = Some(is_set),
-            _ => self.notes.ignore_field(&name),
+            "flags" if text.is_some_and(|it| it.parse::<f64>().is_ok_and(f64::is_finite)) => {
+                object.flags = Some(is_set);
+                object.has_odd_flags = !self.token.iter().all(u8::is_ascii_digit);
+            }
+            _ if CONSUL_FIELDS.contains(&name) => self.notes.ignore_field(name),
+            _ => {
+                self.notes.ignore_field(name);
+                object.foreign_field.get_or_insert_with(|| name.to_owned());
+            }
         }
-        Ok(())
+    }
+
+    fn dialect_of(&mut self, object: &Object, place: Place) -> Result<Dialect, String> {
+        let chosen = if place == Place::Kvs { Some(Dialect::Etcd) } else { self.dialect };
+        if let Some(dialect) = chosen {
+            return Ok(dialect);
+        }
+        let dialect = object.dialect(place)?;
+        match self.detected.replace(dialect) {
+            Some(earlier) if earlier != dialect => {
+                let dump = if earlier == Dialect::Plain { dialect } else { earlier };
+                Err(format!("only some records have the fields of a dump; {}", dump.remedy()))
+            }
+            _ => Ok(dialect),
+        }
     }
 
     fn record(&mut self, object: Object, place: Place) -> Result<(), String> {
-        let dialect = match (self.dialect, place, object.flags) {
-            (_, Place::Kvs, _) => Dialect::Etcd,
-            (Some(dialect), ..) => dialect,
-            _ if object.has_mod_revision => Dialect::Etcd,
-            (None, Place::Array, Some(_)) => Dialect::Consul,
-            (None, _, Some(_)) => {
-                return Err("\"flags\" suggests a Consul dump; \
-                    pass --format consul if the values are base64, or else --format jsonl"
-                    .to_owned());
-            }
-            (None, _, None) => Dialect::Plain,
-        };
+        let dialect = self.dialect_of(&object, place)?;
         let mut fields = object.fields;
-        if dialect == Dialect::Etcd {
-            fields.key_base64 = fields.key.take();
-            if fields.value.is_none() {
-                self.notes.count("etcd keys without a value, imported as empty");
-            }
-        }
-        if dialect != Dialect::Plain {
-            fields.value_base64 =
-                fields.value.take().or(fields.value_base64).or(Some(String::new()));
-        }
+        fields.note_base64(self.notes);
         if object.has_lease {
             self.notes.count("keys imported without their lease, which has no TTL in the dump");
         }
-        if object.flags == Some(true) {
-            self.notes.count("keys imported without their Consul flags");
+        if object.has_mod_revision && dialect != Dialect::Etcd {
+            self.notes.ignore_field("mod_revision");
         }
-        let record = fields.into_record()?;
+        match object.flags {
+            Some(_) if dialect != Dialect::Consul => self.notes.ignore_field("flags"),
+            Some(true) => self.notes.count("keys imported without their Consul flags"),
+            _ => {}
+        }
+        let remedy = match (dialect, place) {
+            (Dialect::Plain, _) => "",
+            (_, Place::Kvs) => "; if this is not an etcd dump, import only the array \"kvs\"",
+            _ => "; if this is not a dump, pass --format jsonl",
+        };
+        if dialect != Dialect::Plain {
+            if object.has_literal {
+                return Err(format!("the key and the value must be strings{remedy}"));
+            }
+            if fields.value.is_none() && fields.value_base64.is_none() {
+                self.notes.count("keys without a value in the dump, imported as empty");
+            }
+            if dialect == Dialect::Etcd {
+                fields.key_base64 = fields.key.take();
+                self.notes.count("keys and values decoded from base64, as in an etcd dump");
+            } else {
+                self.notes.count("values decoded from base64, as in a Consul dump (see --format)");
+            }
+            fields.value_base64 =
+                fields.value.take().or(fields.value_base64).or(Some(String::new()));
+        }
+        let record = fields.into_record().map_err(|why| why + remedy)?;
         if object.is_leased {
             // Without its lease, a lock would be held forever.
             self.notes.skip("skipped keys with a lease, such as locks", &record.key);

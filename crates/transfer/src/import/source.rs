@@ -14,11 +14,14 @@ use super::failure::Failure;
 use super::json_file::Dialect;
 use super::text::Text;
 use super::{csv_file, directory, json_file};
+use crate::mirror::is_local;
 use crate::observer::Observer;
 use crate::record::{Emit, Notes, Record};
 
-const CSV_ONLY: &str = "the column options, --no-header and --delimiter apply only to CSV; \
+const CSV_ONLY: &str = "the column options, --no-header, --skip-lines and --delimiter apply only to CSV; \
     pass --format csv if the input is CSV";
+/// A mirror's marker, for example, would let an old mirror overwrite the cluster after a failover.
+const OWN_KEYS: &str = "skipped keys that hold a cluster's own state, such as a mirror's marker";
 
 /// The format of an input file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +113,10 @@ impl Source {
             if record.key == RESTORE_MARKER {
                 skipped.add("the input was copied during a restore, so it may lack keys");
                 skipped.skip("skipped restore markers", &record.key);
+                return Ok(());
+            }
+            if is_local(&record.key) {
+                skipped.skip(OWN_KEYS, &record.key);
                 return Ok(());
             }
             if self.skip_large && record.key.len() > KEY_BYTES {

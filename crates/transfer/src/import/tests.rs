@@ -1,6 +1,7 @@
 //! Tests of the readers, on real files.
 
 mod fuzz;
+mod guesses;
 mod inputs;
 
 use std::fs;
@@ -133,7 +134,7 @@ fn dumps_are_decoded_and_lost_attributes_are_reported() {
     let consul = r#"[{"key": "a/", "flags": 0, "value": ""}, {"value": "dGVzdA==", "key": "a/b", "flags": 7}]"#;
     let (records, notes) = parse("consul.json", consul).unwrap();
     assert_eq!(records, [record("a/", ""), record("a/b", "test")]);
-    assert_eq!(notes, "keys imported without their Consul flags: 1");
+    assert!(notes.contains("keys imported without their Consul flags: 1"), "{notes}");
     let plain = Source { format: Some(InputFormat::Jsonl), ..Source::default() };
     assert_eq!(parse_with("consul.json", consul, plain).unwrap().0[1], record("a/b", "dGVzdA=="));
 }

@@ -44,8 +44,17 @@ impl Text {
         notes: &mut Notes,
     ) -> Result<Self, Failure> {
         let detected = detect(&content, encoding)?;
-        if encoding.is_none() && detected == WINDOWS_1252 {
-            notes.add("the file is not UTF-8 and was read as Windows-1252 (see --encoding)");
+        let (name, has_mark) = (detected.name(), Encoding::for_bom(&content.start()?).is_some());
+        match encoding {
+            Some(chosen) if chosen != detected => {
+                notes.add(format!("ignored --encoding, because the byte order mark says {name}"));
+            }
+            None if detected == WINDOWS_1252 => {
+                notes.add("the file is not UTF-8 and was read as Windows-1252 (see --encoding)");
+            }
+            None if detected != UTF_8 && !has_mark => notes
+                .add(format!("the file has zero bytes and was read as {name} (see --encoding)")),
+            _ => {}
         }
         Ok(Self::new(Rc::new(content), detected))
     }

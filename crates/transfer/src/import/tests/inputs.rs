@@ -16,7 +16,7 @@ fn gzip(content: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-fn parse_csv(flags: &str, content: impl AsRef<[u8]>) -> Parsed {
+pub(super) fn parse_csv(flags: &str, content: impl AsRef<[u8]>) -> Parsed {
     let after = |flag: &str| flags.split_whitespace().skip_while(|word| *word != flag).nth(1);
     let column = |flag| after(flag).map(|text| parse_column(text).unwrap());
     let csv = CsvOptions {
@@ -25,6 +25,7 @@ fn parse_csv(flags: &str, content: impl AsRef<[u8]>) -> Parsed {
         ttl_column: column("--ttl-column"),
         no_header: flags.contains("--no-header"),
         delimiter: after("--delimiter").map(|text| parse_delimiter(text).unwrap()),
+        skip_lines: after("--skip-lines").map_or(0, |text| text.parse().unwrap()),
     };
     parse_with("input", content, Source { csv, ..Source::default() })
 }
