@@ -10,7 +10,8 @@ use annulus_harness::process::{PortBlock, WorkDir, wait_until};
 use annulus_proto::v1;
 use rustix::process::Signal;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout};
 
 use crate::support::{Finished, Supervisor, kvctl_command, program, read_until, run, signal};
@@ -68,11 +69,11 @@ impl Dev {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a real process reads the file")]
-    fn autoscaler(&self, policy: &str, hook: Option<&str>) -> Autoscaler {
+    fn autoscaler(&self, policy: &str, options: &[&str]) -> Autoscaler {
         let file = self.dir.path().join("policy.toml");
         std::fs::write(&file, format!("{POLICY}{policy}")).unwrap();
         let args = ["autoscale", "--policy", file.to_str().unwrap()].into_iter();
-        let args = args.chain(hook.into_iter().flat_map(|hook| ["--exec", hook]));
+        let args = args.chain(options.iter().copied());
         let command = kvctl_command(&[format!("127.0.0.1:{}", self.ports.base())], args);
         let mut command = tokio::process::Command::from(command);
         command.env("ANNULUS", program()).env("DIR", self.dir.path());
@@ -121,6 +122,15 @@ impl Autoscaler {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "a real process serves the page")]
+async fn gauge(addr: &str, name: &str) -> u64 {
+    let mut stream = TcpStream::connect(addr).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let (mut page, series) = (String::new(), format!("annulus_autoscale_{name} "));
+    stream.read_to_string(&mut page).await.unwrap();
+    page.lines().find_map(|line| line.strip_prefix(&series)).expect(name).parse().unwrap()
+}
+
 /// Writes a new key every `pause` until it is dropped. Panics if a write fails.
 async fn write(client: &Client, pause: &Cell<Duration>, written: &Cell<u32>) {
     loop {
@@ -137,7 +147,7 @@ async fn load_takes_a_cluster_to_five_nodes_and_back_although_the_autoscaler_is_
     let (pause, written) = (Cell::new(LOW), Cell::new(0));
     let policy = "max-nodes = 5\nrequests-per-second = 10";
     let story = async {
-        let mut first = dev.autoscaler(policy, Some(HOOK));
+        let mut first = dev.autoscaler(policy, &["--exec", HOOK]);
         first.until("hold", "no change").await;
         pause.set(Duration::ZERO);
         let reads = async {
@@ -159,7 +169,7 @@ async fn load_takes_a_cluster_to_five_nodes_and_back_although_the_autoscaler_is_
         let zones: String = table.nodes.iter().map(|node| node.zone.as_str()).collect();
         assert_eq!(zones, "abcab");
 
-        let mut second = dev.autoscaler(policy, Some(HOOK));
+        let mut second = dev.autoscaler(policy, &["--exec", HOOK]);
         pause.set(LOW);
         first.until("drain", "").await;
         first.child.kill().await.unwrap();
@@ -194,7 +204,7 @@ async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     let policy = "max-nodes = 4\nhook-timeout = \"2s\"";
     dev.control("scale 3").await.assert(2, "drain the surplus");
     dev.control("scale 3 --remove 4").await.assert(3, "has replicas");
-    let mut advisor = dev.autoscaler(policy, None);
+    let mut advisor = dev.autoscaler(policy, &[]);
     for _ in 0..2 {
         advisor.until("scale-in", "nodes to drain: 4").await;
     }
@@ -203,9 +213,11 @@ async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     // Each call does the next of these: fail, hang, nothing, and stop the wrong node.
     let hook = r#"echo >> "$DIR/calls"; case $(grep -c '' "$DIR/calls") in
         1) exit 7 ;; 2) sleep 600 ;; 3) ;; *) "$ANNULUS" dev stop-node 2 --kill --dir "$DIR" ;; esac"#;
-    let mut autoscaler = dev.autoscaler(policy, Some(hook));
+    let http = format!("127.0.0.1:{}", dev.ports.http(5));
+    let mut autoscaler = dev.autoscaler(policy, &["--exec", hook, "--http-listen", &http]);
     for problem in ["exit status: 7", "killed after 2s", "had no effect"] {
         autoscaler.until("error", problem).await;
+        assert_eq!(gauge(&http, "hook_failed").await, 1);
     }
     autoscaler.until("halt", "node 2, which should stay, is down").await;
     advisor.until("hold", "node 2 is down").await;
@@ -214,6 +226,7 @@ async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     dev.client.delete("annulus/{autoscale}/lock").await.unwrap();
     autoscaler.until("error", "lost the lock").await;
     autoscaler.until("wait", "the step is halted").await;
+    assert_eq!(gauge(&http, "step_halted").await, 1);
     let is_whole = || async {
         let nodes = dev.nodes().await;
         nodes.len() == 4 && nodes.iter().all(|node| node.state() == v1::NodeState::Up)
@@ -222,12 +235,17 @@ async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     dev.control("stop-node 4").await.assert(0, "has stopped");
     assert!(!autoscaler.until("done", "").await.contains(&"hook".to_owned()));
     assert_eq!(dev.nodes().await.iter().map(|node| node.node).collect::<Vec<_>>(), [1, 2, 3]);
+    autoscaler.until("hold", "").await;
+    for name in ["step_halted", "step_stalled_seconds", "hook_failed"] {
+        assert_eq!(gauge(&http, name).await, 0, "{name}");
+    }
+    assert!(gauge(&http, "needed_nodes").await >= 3 && gauge(&http, "max_nodes").await == 4);
 
     signal(&autoscaler.child, Signal::TERM);
     assert!(autoscaler.child.wait().await.unwrap().success());
     assert_eq!(dev.client.get("annulus/{autoscale}/lock").await.unwrap().value, None);
 
-    let mut advisor = dev.autoscaler("min-nodes = 1\nmax-nodes = 4", None);
+    let mut advisor = dev.autoscaler("min-nodes = 1\nmax-nodes = 4", &[]);
     advisor.until("hold", "a scale-in is impossible: each group needs 3 nodes").await;
     dev.stop().await;
 }

@@ -14,7 +14,7 @@ groups:
       - record: annulus:up
         expr: |
           (
-            up{job=~"annulus.*|.*-annulus-peers", job!~".*-(redis|mirror)"}
+            up{job=~"annulus.*|.*-annulus-peers", job!~".*-(redis|mirror|autoscale)"}
             or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
           ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
 
@@ -506,3 +506,45 @@ groups:
             The mirror {{ $labels.instance }} {{ if lt $value 1e300 }}lags by up to {{ $value | humanizeDuration }}
             {{- else }}cannot prove any bound on its lag{{ end }}.
           runbook: docs/operations/alerts.md#annulusmirrorlagging
+
+  - name: annulus-autoscale
+    rules:
+      - alert: AnnulusAutoscalerDown
+        expr: |
+          up{job=~".*annulus.*-autoscale"} == 0
+          or up == 0 and on (cluster, namespace, job, instance) last_over_time(annulus_autoscale_max_nodes[7d])
+          or group by (cluster, namespace, job) (last_over_time(annulus_autoscale_max_nodes[1h]))
+          unless on (cluster, namespace, job) up
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape the autoscaler {{ or $labels.instance $labels.job }}."
+          runbook: docs/operations/alerts.md#annulusautoscalerdown
+
+      # Stays quiet if a failed hook explains the delay.
+      - alert: AnnulusAutoscaleStuck
+        expr: |
+          annulus_autoscale_step_stalled_seconds and annulus_autoscale_step_halted == 1
+          or annulus_autoscale_step_stalled_seconds > 1800 unless annulus_autoscale_hook_failed == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A step of the autoscaler has made no progress for {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#annulusautoscalestuck
+
+      # With the default hook-timeout, this leaves time for one more call.
+      - alert: AnnulusAutoscaleHookFailing
+        expr: annulus_autoscale_hook_failed == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The hook of the autoscaler fails or has no effect."
+          runbook: docs/operations/alerts.md#annulusautoscalehookfailing
+
+      - alert: AnnulusAutoscaleAtLimit
+        expr: annulus_autoscale_needed_nodes > annulus_autoscale_max_nodes
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The load needs {{ $value }} nodes, which is more than max-nodes."
+          runbook: docs/operations/alerts.md#annulusautoscaleatlimit

@@ -42,8 +42,11 @@ JOB = "prod-annulus-peers"
 MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
 # These alerts have the label `instance`, but not the other labels of their target.
 AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded", "AnnulusTransactionStuck"}
-# `kvctl mirror` exports these, and nodes do not.
-MIRROR_METRICS = {"annulus_mirror_lag_seconds", "annulus_mirror_copying"}
+# `kvctl mirror` and `kvctl autoscale` export these, and nodes do not.
+KVCTL_METRICS = {"annulus_mirror_lag_seconds", "annulus_mirror_copying"} | {
+    f"annulus_autoscale_{name}"
+    for name in ("needed_nodes", "max_nodes", "step_stalled_seconds", "step_halted", "hook_failed")
+}
 # Grafana's variables, with all nodes selected.
 VARIABLES = {"$job": JOB, "$instance": ".*", "$__rate_interval": "1m"}
 
@@ -231,7 +234,7 @@ def check_queries(cluster: Cluster) -> None:
     # A rule returns nothing on a healthy cluster, so its selectors are checked instead, except for the kinds of errors.
     text = "\n".join([rule["expr"] for rule in rules()] + [target["expr"] for target in targets])
     selectors = re.findall(r"annulus_\w+(?:{[^}]*})?", re.sub(r'kind=~?"[^"]*"', 'kind!=""', text))
-    queries += [(selector, []) for selector in set(selectors) - MIRROR_METRICS if "pod" not in selector]
+    queries += [(selector, []) for selector in set(selectors) - KVCTL_METRICS if "pod" not in selector]
     # A healthy cluster has no findings, so `check_kill` covers them.
     queries = [(query, labels) for query, labels in queries if "annulus_health_findings" not in query]
     documented = set(re.findall(r"(?m)^\| `(\w+)", (ROOT / "docs/protocol.md").read_text()))

@@ -101,6 +101,8 @@ autoscale:
   policy: ""
   # A client certificate with the operator role and access to annulus/{autoscale}/. Defaults to tls.adminSecret.
   tlsSecret: ""
+  # Serves the metrics for the autoscaler's alerts, without TLS, at an address such as "0.0.0.0:7402" or "[::]:7402".
+  httpListen: ""
 
 # The resources of the init, scale-down and backup jobs, and of the autoscaler.
 jobResources:

@@ -1,7 +1,8 @@
 //! `kvctl autoscale`: turns the load into a node count, and sets that count through a hook.
 //!
 //! Each round observes the cluster (`view`). The `scaler` applies the `policy` to it, and a change of the count becomes
-//! a `step`, whose actions the `driver` performs. Only `view`, `driver` and `hook` do I/O.
+//! a `step`, whose actions the `driver` performs. Only `view`, `driver`, `hook`, `log` and `metrics`
+//! do I/O.
 //!
 //! Invariants:
 //! - Without `--exec`, no lock is taken and nothing is changed.
@@ -9,22 +10,29 @@
 //!
 //! A round that fails is reported and repeated. Only a lack of permission ends the command.
 
+mod disks;
 mod driver;
 mod hook;
+mod log;
+mod metrics;
 mod policy;
 mod scaler;
 mod step;
 mod view;
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use annulus_client::Error;
+use annulus_runtime::Env;
 use annulus_transfer::files::read_file;
 use clap::Args;
 
 use self::driver::{Control, Driver};
+use self::log::{Log, write_lines};
+use self::metrics::{Gauges, Metrics};
 use self::policy::Policy;
 use crate::commands::lock::explain;
 use crate::context::Context;
@@ -32,6 +40,7 @@ use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
 use crate::output::Answer;
 use crate::progress::stop_signal;
+use crate::signals::setup_failed;
 
 pub const HELP: &str = r#"Prints a node count with its reasons at every interval, until it is stopped. It only
 advises, unless --exec is given. It drains nodes before it has them stopped, waits for moves, and holds still while
@@ -80,14 +89,40 @@ pub struct Autoscale {
     /// Remove only the nodes with the highest N in host names of the form NAME-N, as a StatefulSet does
     #[arg(long)]
     by_ordinal: bool,
+    /// Serve /metrics at this IP address and port, without TLS
+    #[arg(long, value_name = "ADDR")]
+    http_listen: Option<SocketAddr>,
 }
 
 pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
     let file = read_file("policy", &args.policy, MAX_POLICY_BYTES).await?;
     let policy = Policy::parse(&file)
         .map_err(|why| Error::bad_request("policy", format!("{}: {why}", args.policy.display())))?;
+    let env = Env::real().map_err(setup_failed)?;
+    let listener = match args.http_listen {
+        Some(addr) => Some(env.network.listen(addr).await.map_err(|error| {
+            Error::bad_request("http-listen", format!("cannot listen on {addr}: {error}"))
+        })?),
+        None => None,
+    };
+    let ((log, lines), metrics) = (Log::new(context.format), Metrics::default());
+    tokio::select! {
+        ended = Box::pin(scale(context, args, &policy, &log, &metrics)) => ended,
+        () = write_lines(lines) => Ok(Answer::default()),
+        () = metrics.serve(listener.as_deref(), policy.max_nodes) => Ok(Answer::default()),
+    }
+}
+
+/// Advises or, while it holds the lock, acts, until a signal arrives.
+async fn scale(
+    context: &Context,
+    args: &Autoscale,
+    policy: &Policy,
+    log: &Log,
+    metrics: &Metrics,
+) -> Result<Answer, Error> {
     let client = context.connect_for_bulk().await?;
-    let new_driver = || Driver::new(context, &client, &policy, args.by_ordinal);
+    let new_driver = || Driver::new(context, &client, policy, log, metrics, args.by_ordinal);
     let mut stop = pin!(stop_signal());
     let Some(command) = &args.exec else {
         return tokio::select! {
@@ -96,8 +131,7 @@ pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
         };
     };
     loop {
-        let driver = new_driver();
-        driver.print("wait", None, &format!("acquiring the lock {LOCK_KEY}"));
+        log.print("wait", None, &format!("acquiring the lock {LOCK_KEY}"));
         let request = client.lock(LOCK_KEY).ttl(LOCK_TTL);
         let lock = match Box::pin(request.acquire_until(&mut stop)).await.map_err(nothing_applied) {
             Ok(Some(lock)) => lock,
@@ -106,7 +140,7 @@ pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
                 return Err(error);
             }
             Err(error) => {
-                driver.print("error", None, &format!("cannot acquire the lock: {error}"));
+                log.print("error", None, &format!("cannot acquire the lock: {error}"));
                 tokio::select! {
                     () = &mut stop => return Ok(Answer::default()),
                     () = tokio::time::sleep(policy.interval) => continue,
@@ -117,11 +151,13 @@ pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
             biased;
             () = &mut stop => Ok(None),
             loss = lock.lost() => Ok(Some(loss)),
-            ended = Box::pin(driver.run(Some(Control { lock: &lock, command }))) => ended.map(|()| None),
+            ended = Box::pin(new_driver().run(Some(Control { lock: &lock, command }))) => ended.map(|()| None),
         };
+        // The next holder reports the step.
+        *metrics.gauges() = Gauges::default();
         // If this fails, the lock expires.
         let _ = lock.release().await;
         let Some(loss) = ended? else { return Ok(Answer::default()) };
-        new_driver().print("error", None, &format!("lost the lock: {}", explain(loss)));
+        log.print("error", None, &format!("lost the lock: {}", explain(loss)));
     }
 }

@@ -7,6 +7,7 @@
 {{- $labels := include "annulus.labels" (list . "autoscale") }}
 {{- $hook := printf "/annulus statefulset scale --name=%s --namespace=%s --credentials=/kubernetes" $nodes .Release.Namespace }}
 {{- $args := list "kvctl" "autoscale" "--policy=/config/policy.toml" "--by-ordinal" (printf "--exec=%s" $hook) }}
+{{- with $autoscale.httpListen }}{{ $args = append $args (printf "--http-listen=%s" .) }}{{ end }}
 {{- $token := dict "serviceAccountToken" (dict "path" "token") }}
 {{- $ca := dict "configMap" (dict "name" "kube-root-ca.crt") }}
 {{- $volumes := list (dict "name" "config" "configMap" (dict "name" $name)) (dict "name" "kubernetes" "projected" (dict "sources" (list $token $ca))) }}
@@ -16,6 +17,10 @@
 {{- $_ := set $pod "volumes" $volumes }}
 {{- $_ := set $pod "mounts" $mounts }}
 {{- $template := include "annulus.jobPod" $pod | fromYaml }}
+{{- with $autoscale.httpListen }}
+{{- $port := dict "name" "http" "containerPort" (regexFind "[0-9]+$" . | atoi) }}
+{{- $_ := set (first $template.spec.containers) "ports" (list $port) }}
+{{- end }}
 {{- /* The policy is read only at the start. */}}
 {{- $_ := set $template.metadata "annotations" (dict "checksum/policy" (sha256sum $policy)) -}}
 apiVersion: apps/v1

@@ -5,17 +5,17 @@
 //!   instance can therefore resume the step.
 //! - These writes are fenced by the lock, and one directly precedes each drain, hook, undrain and removal.
 
-use std::io::Write as _;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, Lock};
 use annulus_health::Sample;
 use annulus_proto::v1;
 use annulus_runtime::Clock;
 use annulus_text::table::commas;
-use serde::Serialize;
 
 use super::hook;
+use super::log::Log;
+use super::metrics::Metrics;
 use super::policy::Policy;
 use super::scaler::{Decision, Now, Scaler};
 use super::step::{Action, Phase, STEP_KEY, Step, zones_to_add};
@@ -23,7 +23,7 @@ use super::view::View;
 use crate::context::Context;
 use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
-use crate::output::{Format, json_line};
+use crate::output::json_line;
 
 /// The time between the first two samples, so that the first advice comes soon.
 const FIRST_INTERVAL: Duration = Duration::from_secs(3);
@@ -37,20 +37,12 @@ pub struct Control<'a> {
     pub command: &'a str,
 }
 
-/// JSON output of `autoscale`.
-#[derive(Serialize)]
-struct Line<'a> {
-    time: String,
-    action: &'a str,
-    nodes: Option<u32>,
-    target: Option<u32>,
-    reason: &'a str,
-}
-
 pub struct Driver<'a> {
     context: &'a Context,
     client: &'a Client,
     policy: &'a Policy,
+    log: &'a Log,
+    metrics: &'a Metrics,
     by_ordinal: bool,
     clock: Clock,
     scaler: Scaler,
@@ -70,6 +62,8 @@ impl<'a> Driver<'a> {
         context: &'a Context,
         client: &'a Client,
         policy: &'a Policy,
+        log: &'a Log,
+        metrics: &'a Metrics,
         by_ordinal: bool,
     ) -> Self {
         let clock = Clock::real();
@@ -77,6 +71,8 @@ impl<'a> Driver<'a> {
             context,
             client,
             policy,
+            log,
+            metrics,
             by_ordinal,
             hook_ended: Duration::from_micros(clock.boot().0),
             clock,
@@ -101,7 +97,7 @@ impl<'a> Driver<'a> {
                 }
                 Err(error) => {
                     self.previous = None;
-                    if !self.print("error", None, &error.to_string()) && control.is_none() {
+                    if !self.log.print("error", None, &error.to_string()) && control.is_none() {
                         return Ok(());
                     }
                     self.policy.interval
@@ -118,6 +114,7 @@ impl<'a> Driver<'a> {
         let view = Box::pin(View::observe(self.client, self.context.limit, leaving)).await?;
         if let (Some(control), Some(step)) = (control, step) {
             (self.previous, self.scaler) = (None, Scaler::default());
+            self.metrics.gauges().track(&step, &view, self.elapsed());
             return Box::pin(self.advance(control, step, &view)).await.map(Some);
         }
         let Some(previous) = self.previous.replace(view.sample.clone()) else {
@@ -130,17 +127,19 @@ impl<'a> Driver<'a> {
         }
         let minute = (self.clock.wall_ms() / 60_000 % 1_440) as u32;
         let (now, load) = (Now { elapsed: self.elapsed(), minute }, view.load_since(&previous));
-        let Decision { target, mut reason } = self.scaler.decide(self.policy, now, nodes, &load);
+        let Decision { target, needed, mut reason } =
+            self.scaler.decide(self.policy, now, nodes, &load);
+        self.metrics.gauges().needed_nodes = needed;
         let planned = match &view.obstacle {
             Some(obstacle) => Err(obstacle.clone()),
             None if view.is_moving => Err("moves are running".to_owned()),
-            None => Step::plan(&view, target, self.by_ordinal),
+            None => Step::plan(self.policy, &view, target, self.by_ordinal),
         };
         let step = planned.inspect_err(|why| reason = format!("{why} ({reason})")).ok();
         // This would otherwise show only at the end of the window.
         if target == nodes
             && nodes > self.policy.min_nodes
-            && let Err(why) = Step::plan(&view, nodes - 1, self.by_ordinal)
+            && let Err(why) = Step::plan(self.policy, &view, nodes - 1, self.by_ordinal)
         {
             reason += &format!("; a scale-in is impossible: {why}");
         }
@@ -153,7 +152,7 @@ impl<'a> Driver<'a> {
             }
             None => ("hold", nodes),
         };
-        let is_read = self.print(action, Some((nodes, next)), &reason);
+        let is_read = self.log.print(action, Some((nodes, next)), &reason);
         let Some(control) = control else { return Ok(is_read.then_some(self.policy.interval)) };
         if let Some(step) = step {
             self.store(control, &step).await?;
@@ -183,7 +182,7 @@ impl<'a> Driver<'a> {
         };
         match action {
             Action::Wait(why) => {
-                self.print("wait", counts, &why);
+                self.log.print("wait", counts, &why);
                 return Ok(self.policy.interval);
             }
             Action::Drain => {
@@ -192,19 +191,23 @@ impl<'a> Driver<'a> {
                     admin.set_surplus(*node, true).await?;
                 }
                 self.store(control, &Step { phase: Phase::Draining, ..step.clone() }).await?;
-                self.print("drain", counts, &format!("draining: {}", commas(&step.leaving)));
+                self.log.print("drain", counts, &format!("draining: {}", commas(&step.leaving)));
             }
             Action::CallHook => Box::pin(self.call_hook(control, step, view)).await?,
             Action::Remove(nodes) => {
                 self.store(control, &step).await?;
                 for node in nodes {
                     admin.change_node(removal(node), false).await?;
-                    self.print("remove", counts, &format!("node {node} is empty and has stopped"));
+                    self.log.print(
+                        "remove",
+                        counts,
+                        &format!("node {node} is empty and has stopped"),
+                    );
                 }
             }
             Action::Halt(why) => {
                 self.store(control, &Step { phase: Phase::Halted, ..step }).await?;
-                self.print("halt", counts, &why);
+                self.log.print("halt", counts, &why);
                 self.note(&format!("halted the step to {target} nodes"), &why).await?;
             }
             Action::Cancel { undrain, why } => {
@@ -213,13 +216,13 @@ impl<'a> Driver<'a> {
                     admin.set_surplus(node, false).await?;
                 }
                 self.client.delete(STEP_KEY).fence(control.lock.fence()).await?;
-                self.print("cancel", counts, &why);
+                self.log.print("cancel", counts, &why);
                 self.note(&format!("cancelled the step to {target} nodes"), &why).await?;
             }
             Action::Finish => {
                 self.client.delete(STEP_KEY).fence(control.lock.fence()).await?;
                 self.note(&format!("reached {} nodes", view.count()), "").await?;
-                self.print("done", counts, "the step has finished");
+                self.log.print("done", counts, "the step has finished");
             }
         }
         Ok(Duration::ZERO)
@@ -233,8 +236,9 @@ impl<'a> Driver<'a> {
     ) -> Result<(), Error> {
         let (target, counts) = (step.target, Some((view.count(), step.target)));
         if step.phase == Phase::Confirmed {
+            self.metrics.gauges().has_hook_failed = true;
             let why = "it reported success, but the nodes have not followed; it is repeated";
-            self.print("error", counts, &format!("the hook had no effect: {why}"));
+            self.log.print("error", counts, &format!("the hook had no effect: {why}"));
             self.note(&format!("the hook for {target} nodes had no effect"), why).await?;
         }
         let leaving = || view.nodes.iter().filter(|node| step.leaving.contains(&node.id));
@@ -249,7 +253,7 @@ impl<'a> Driver<'a> {
             ("AUTOSCALE_REMOVE", list(leaving().map(|node| node.id.to_string()).collect())),
             ("AUTOSCALE_REMOVE_ADDRS", list(leaving().map(|node| node.addr.clone()).collect())),
         ];
-        self.print("hook", counts, "running the hook");
+        self.log.print("hook", counts, "running the hook");
         self.store(control, &Step { phase: Phase::Called, ..step.clone() }).await?;
         // This process may have been paused since the write.
         if control.lock.is_lost() {
@@ -260,7 +264,8 @@ impl<'a> Driver<'a> {
         match result {
             Ok(()) => self.store(control, &Step { phase: Phase::Confirmed, ..step }).await,
             Err(why) => {
-                self.print("error", counts, &format!("the hook failed: {why}"));
+                self.metrics.gauges().has_hook_failed = true;
+                self.log.print("error", counts, &format!("the hook failed: {why}"));
                 self.note(&format!("the hook for {target} nodes failed"), &why).await
             }
         }
@@ -268,6 +273,7 @@ impl<'a> Driver<'a> {
 
     async fn load(&self) -> Result<Option<Step>, Error> {
         let value = self.client.get(STEP_KEY).await?.value;
+        self.metrics.gauges().set_has_step(value.is_some(), self.elapsed());
         value.map(|json| serde_json::from_slice(&json)).transpose().map_err(|error| {
             Error::bad_request(STEP_KEY, format!("is not a step ({error}); delete this key"))
         })
@@ -286,26 +292,12 @@ impl<'a> Driver<'a> {
         match self.client.admin().add_note(&format!("autoscaler: {what}"), why).await {
             Ok(()) => what.clone_into(&mut self.last_note),
             Err(error) if exit_code(&error) == exit::DENIED => return Err(error),
-            Err(error) => _ = self.print("error", None, &format!("no timeline entry: {error}")),
+            Err(error) => _ = self.log.print("error", None, &format!("no timeline entry: {error}")),
         }
         Ok(())
     }
 
     fn elapsed(&self) -> Duration {
         Duration::from_micros(self.clock.boot().0)
-    }
-
-    /// Prints one line, with the current and the wanted count if they are known. Returns whether that succeeded.
-    pub fn print(&self, action: &str, counts: Option<(u32, u32)>, reason: &str) -> bool {
-        let now = UNIX_EPOCH + Duration::from_millis(self.clock.wall_ms());
-        let time = humantime::format_rfc3339_seconds(now).to_string();
-        let line = if self.context.format == Format::Table {
-            let counts = counts.map(|(nodes, target)| format!("{nodes} -> {target}  "));
-            format!("{time}  {action:<9}  {}{reason}\n", counts.unwrap_or_default())
-        } else {
-            let (nodes, target) = counts.unzip();
-            json_line(&Line { time, action, nodes, target, reason })
-        };
-        std::io::stdout().write_all(line.as_bytes()).is_ok()
     }
 }

@@ -16,7 +16,8 @@ use annulus_text::units::counted;
 
 use super::policy::Policy;
 
-const SCALE_IN_SHARE: f64 = 0.8;
+/// The share of its target that a signal may reach after a scale-in.
+pub const SCALE_IN_SHARE: f64 = 0.8;
 /// Readings that are further apart than the interval plus this do not cover the time between them.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
@@ -42,6 +43,8 @@ pub struct Now {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Decision {
     pub target: u32,
+    /// The count that this load needs, which may exceed `max-nodes`.
+    pub needed: u32,
     pub reason: String,
 }
 
@@ -73,8 +76,9 @@ impl Scaler {
         }
         self.nodes = nodes;
         let (reading, facts) = read(policy, now, nodes, load);
-        let Reading { needed, kept, .. } = reading;
-        self.readings.push_back(reading);
+        let (unlimited, kept) = (reading.needed, reading.kept);
+        let needed = unlimited.min(policy.max_nodes);
+        self.readings.push_back(Reading { needed, ..reading });
         let longest = policy.scale_out_window.max(policy.scale_in_window);
         while self.readings.get(1).is_some_and(|next| next.at + longest <= now.elapsed) {
             self.readings.pop_front();
@@ -102,7 +106,7 @@ impl Scaler {
             _ if kept < nodes => (nodes, format!("{} if this lasts for {in_span}", count(kept))),
             _ => (nodes, "no change".to_owned()),
         };
-        Decision { target, reason: format!("{verdict}; {facts}") }
+        Decision { target, needed: unlimited, reason: format!("{verdict}; {facts}") }
     }
 }
 
@@ -140,7 +144,7 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
         let source = if scheduled.is_some() { "the scheduled minimum" } else { "min-nodes" };
         facts.push(format!("{source} is {floor}"));
     }
-    (Reading { at: now.elapsed, needed: needed.min(policy.max_nodes), kept }, facts.join(", "))
+    (Reading { at: now.elapsed, needed, kept }, facts.join(", "))
 }
 
 #[cfg(test)]

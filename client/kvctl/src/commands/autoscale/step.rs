@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - The hook of a scale-in runs only while its nodes are drained and empty, and all others are healthy.
+//! - A scale-in starts only if each remaining disk has room, and is cancelled before the hook if one runs short.
 //! - Once the hook may have run, no drain is cancelled, because the hook could take effect at any later time.
 //! - Only the step's own nodes are removed.
 //!
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use annulus_text::table::commas;
 use serde::{Deserialize, Serialize};
 
+use super::disks::check_room;
 use super::policy::Policy;
 use super::view::{Member, View};
 
@@ -61,11 +63,21 @@ pub enum Action {
 
 impl Step {
     /// Plans a step towards `target`. A scale-in stops early at a node that cannot leave, and fails if none can.
-    pub fn plan(view: &View, target: u32, by_ordinal: bool) -> Result<Self, String> {
+    pub fn plan(
+        policy: &Policy,
+        view: &View,
+        target: u32,
+        by_ordinal: bool,
+    ) -> Result<Self, String> {
         let mut staying: Vec<&Member> = view.nodes.iter().collect();
         let (mut leaving, mut spare_managers) = (Vec::new(), view.spare_managers);
         while staying.len() > target as usize {
-            let node = match next_to_leave(&staying, view.replication, spare_managers, by_ordinal) {
+            let next = next_to_leave(&staying, view.replication, spare_managers, by_ordinal);
+            let next = next.and_then(|node| {
+                let others = Vec::from_iter(staying.iter().copied().filter(|it| it.id != node.id));
+                check_room(view, &others, policy.disk_percent).map(|()| node)
+            });
+            let node = match next {
                 Ok(node) => node,
                 Err(why) if leaving.is_empty() => return Err(why),
                 Err(_) => break,
@@ -80,6 +92,9 @@ impl Step {
 
     /// The next action. `may_repeat` says that an earlier call of the hook has had its time to take effect.
     pub fn next(&self, policy: &Policy, view: &View, may_repeat: bool) -> Action {
+        if let Some(obstacle) = view.obstacle.as_ref().filter(|_| view.is_partial) {
+            return Action::Wait(obstacle.clone());
+        }
         let settled = if self.leaving.is_empty() {
             self.before_scale_out(policy, view)
         } else {
@@ -134,8 +149,14 @@ impl Step {
             Some(format!("node {id}, which should stay, is down"))
         } else if staying.len() != self.target as usize {
             Some(format!("{} nodes would stay instead of {}", staying.len(), self.target))
+        } else if self.target < policy.min_nodes {
+            Some("the step is below min-nodes".to_owned())
+        } else if self.phase == Phase::Planned {
+            // A resumed step may have been planned long ago.
+            check_room(view, &staying, policy.disk_percent).err()
         } else {
-            (self.target < policy.min_nodes).then(|| "the step is below min-nodes".to_owned())
+            let short = staying.iter().find(|node| !is_called && node.is_short_of_space());
+            short.map(|node| format!("node {}, which should stay, is short of disk space", node.id))
         };
         let left: u32 = leaving.iter().map(|node| node.replicas).sum();
         match conflict {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::{Evidence, Sample, Verdict, diagnose};
+use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose};
 use annulus_proto::v1;
 
 use super::scaler::Load;
@@ -15,6 +15,17 @@ use crate::commands::observe::{Depth, Observer};
 const MIN_MACHINE_VERSION: u32 = 4;
 /// A scale-in leaves the manager this many voters, or as many as it has.
 const MANAGER_VOTERS: usize = 3;
+/// The findings that prevent a scale-in. The first two are about space.
+const DISK_CHECKS: [&str; 3] = ["disk-full", "low-disk-space", "slow-disk"];
+
+/// The space on a node's data disk, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk {
+    /// The node's own data and log.
+    pub used: u64,
+    pub free: u64,
+    pub total: u64,
+}
 
 /// A storage node that has not been removed.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +38,18 @@ pub struct Member {
     pub is_draining: bool,
     /// The number of groups that have a member on the node, including the manager's.
     pub replicas: u32,
+    pub weight: u32,
+    /// The number of shards that have a replica on the node.
+    pub shards: u32,
+    pub disk: Option<Disk>,
+    /// The name of the most serious finding about the disk.
+    pub disk_finding: Option<&'static str>,
+}
+
+impl Member {
+    pub fn is_short_of_space(&self) -> bool {
+        self.disk_finding.is_some_and(|check| DISK_CHECKS[..2].contains(&check))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -39,6 +62,8 @@ pub struct View {
     pub spare_managers: usize,
     /// Whether a move or a split is running or due.
     pub is_moving: bool,
+    /// Whether the manager knows a node that `nodes` lacks. This is also an obstacle.
+    pub is_partial: bool,
     /// Why the count must not change now, apart from moves.
     pub obstacle: Option<String>,
     pub sample: Sample,
@@ -49,8 +74,7 @@ impl View {
     pub async fn observe(client: &Client, limit: Duration, leaving: &[u32]) -> Result<Self, Error> {
         let observer = Observer::new(client, Depth::Quick, limit);
         let mut evidence = Box::pin(observer.until_conclusive()).await?;
-        let sample = evidence.samples.last().cloned().unwrap_or_default();
-        let Some(mut view) = Self::of(sample) else {
+        let Some(mut view) = evidence.samples.iter().rev().cloned().find_map(Self::of) else {
             let reason = format!("the manager did not respond. {}", diagnose(&evidence)?.headline);
             return Err(Error::refused(ErrorKind::NotReady { reason }));
         };
@@ -61,8 +85,9 @@ impl View {
             forget(&mut evidence, node.id);
         }
         let report = diagnose(&evidence)?;
+        view.add_disk_findings(&report.findings);
         let is_foreign = |node: &&Member| node.is_draining && !leaving.contains(&node.id);
-        view.obstacle = if report.verdict != Verdict::Healthy {
+        let obstacle = if report.verdict != Verdict::Healthy {
             Some(format!("the cluster is {}. {}", report.verdict.name(), report.headline))
         } else if let Some(Member { id, .. }) = view.nodes.iter().find(is_foreign) {
             Some(format!("node {id} is drained by someone else; remove or undrain it"))
@@ -75,15 +100,34 @@ impl View {
         } else {
             None
         };
+        view.obstacle = view.obstacle.take().or(obstacle);
         Ok(view)
     }
 
-    /// `None` without the manager's reply, or if it names a node that the routing table lacks.
+    fn add_disk_findings(&mut self, findings: &[Finding]) {
+        for node in &mut self.nodes {
+            let id = Some(node.id);
+            let has = |check: &&str| findings.iter().any(|it| it.check == *check && it.node == id);
+            node.disk_finding = DISK_CHECKS.into_iter().find(has);
+        }
+    }
+
+    /// `None` without the manager's reply.
     fn of(sample: Sample) -> Option<Self> {
         let (table, overview) = (sample.status.table.as_ref()?, sample.status.overview.as_ref()?);
-        let (mut nodes, mut managers) = (Vec::new(), 0_usize);
+        let (mut nodes, mut managers, mut obstacle) = (Vec::new(), 0_usize, None);
+        let shards_on = |id: u32| {
+            let groups = table.groups.iter().filter(|it| it.members.iter().any(|it| it.node == id));
+            let groups = BTreeSet::from_iter(groups.map(|group| group.id));
+            table.shards.iter().filter(|shard| groups.contains(&shard.group)).count() as u32
+        };
         for node in overview.nodes.iter().filter(|it| it.state() != v1::NodeState::Removed) {
-            let info = table.nodes.iter().find(|info| info.id == node.node)?;
+            // The routing table comes from another node than the overview, and may be older or newer.
+            let Some(info) = table.nodes.iter().find(|info| info.id == node.node) else {
+                obstacle = Some(format!("node {} is joining or being removed", node.node));
+                continue;
+            };
+            let space = sample.space(info.id);
             managers += usize::from(info.manager);
             let is_voter = overview.manager.iter().any(|member| member.node == info.id);
             nodes.extend(info.storage.then(|| Member {
@@ -94,6 +138,10 @@ impl View {
                 is_up: node.state() == v1::NodeState::Up,
                 is_draining: node.draining,
                 replicas: node.seats + u32::from(is_voter),
+                weight: info.weight,
+                shards: shards_on(info.id),
+                disk: space.map(|it| Disk { used: it.used, free: it.free, total: it.total }),
+                disk_finding: None,
             }));
         }
         Some(Self {
@@ -102,7 +150,8 @@ impl View {
             replication: table.groups.iter().map(|group| group.members.len()).max()?,
             spare_managers: managers.saturating_sub(overview.manager.len().min(MANAGER_VOTERS)),
             is_moving: !overview.moves.is_empty(),
-            obstacle: None,
+            is_partial: obstacle.is_some(),
+            obstacle,
             sample,
         })
     }
@@ -188,6 +237,26 @@ mod tests {
         let view = view_after(1);
         assert_eq!(view.nodes.iter().map(|node| node.replicas).collect::<Vec<_>>(), [3, 3, 2]);
         assert_eq!((view.replication, view.spare_managers), (3, 0));
+    }
+
+    #[test]
+    fn node_that_the_routing_table_lacks_is_joining() {
+        let mut sample = view_after(1).sample;
+        let joining = v1::NodeOverview { node: 4, ..Default::default() };
+        sample.status.overview.as_mut().unwrap().nodes.push(joining);
+        let view = View::of(sample).unwrap();
+        assert_eq!((view.count(), view.is_partial), (3, true));
+        assert_eq!(view.obstacle.unwrap(), "node 4 is joining or being removed");
+    }
+
+    #[test]
+    fn disk_finding_belongs_to_its_node() {
+        let (mut view, mut evidence) = (view_after(1), Evidence::default());
+        view.sample.status.nodes[1].disk_free_bytes = 1;
+        evidence.push(view.sample.clone());
+        view.add_disk_findings(&diagnose(&evidence).unwrap().findings);
+        let short = view.nodes.iter().map(|node| (node.shards, node.is_short_of_space()));
+        assert_eq!(Vec::from_iter(short), [(2, false), (2, true), (2, false)]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ fn replay(
     for second in (0..hours * HOUR_S).step_by(policy.interval.as_secs() as usize) {
         let now =
             Now { elapsed: Duration::from_secs(second), minute: (second / 60 % 1_440) as u32 };
-        let Decision { target, reason } = scaler.decide(policy, now, nodes, &trace(second));
+        let Decision { target, reason, .. } = scaler.decide(policy, now, nodes, &trace(second));
         if target == nodes {
             continue;
         }
@@ -158,5 +158,12 @@ fn gap_in_the_readings_restarts_the_windows() {
     decide(0);
     let reason = "3 nodes if this lasts for 30m; CPU 0% (target 70%), disk 0% (target 70%), \
         requests 100/s (target 1000/s), min-nodes is 3";
-    assert_eq!(decide(HOUR_S), Decision { target: 5, reason: reason.to_owned() });
+    assert_eq!(decide(HOUR_S), Decision { target: 5, needed: 3, reason: reason.to_owned() });
+}
+
+#[test]
+fn need_above_the_maximum_is_reported() {
+    let now = Now { elapsed: Duration::ZERO, minute: 0 };
+    let decision = Scaler::default().decide(&policy(""), now, 10, &requests(12_500.0));
+    assert_eq!((decision.target, decision.needed), (10, 13));
 }

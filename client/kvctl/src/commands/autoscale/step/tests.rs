@@ -1,5 +1,6 @@
 //! Tests of the choice of nodes and zones, and of the actions of a step.
 
+use super::super::view::Disk;
 use super::*;
 
 /// A healthy cluster with one node for each letter, which is its zone.
@@ -12,6 +13,10 @@ fn view(zones: &str) -> View {
         is_up: true,
         is_draining: false,
         replicas: 4,
+        weight: 100,
+        shards: 12,
+        disk: Some(Disk { used: 10, free: 990, total: 1_000 }),
+        disk_finding: None,
     };
     let nodes = (1..).zip(zones.chars()).map(member).collect();
     View { nodes, replication: 3, spare_managers: zones.len() - 3, ..View::default() }
@@ -22,13 +27,13 @@ fn policy() -> Policy {
 }
 
 fn leaving(view: &View, target: u32, by_ordinal: bool) -> Result<Vec<u32>, String> {
-    Step::plan(view, target, by_ordinal).map(|step| step.leaving)
+    Step::plan(&policy(), view, target, by_ordinal).map(|step| step.leaving)
 }
 
 /// The next action of a scale-in from 5 to 3 nodes, after `change` was made to its emptied nodes 4 and 5.
 fn scale_in(phase: Phase, change: impl FnOnce(&mut View)) -> Action {
     let mut view = view("abcab");
-    let step = Step { phase, ..Step::plan(&view, 3, false).unwrap() };
+    let step = Step { phase, ..Step::plan(&policy(), &view, 3, false).unwrap() };
     view.nodes[3..].iter_mut().for_each(|node| (node.is_draining, node.replicas) = (true, 0));
     change(&mut view);
     step.next(&policy(), &view, true)
@@ -44,7 +49,7 @@ fn nodes_leave_the_largest_zones_and_join_the_smallest() {
 
 #[test]
 fn scale_in_keeps_the_replicas_the_zones_and_the_voters_of_the_manager() {
-    let partial = Step::plan(&view("aaaa"), 1, false).unwrap();
+    let partial = Step::plan(&policy(), &view("aaaa"), 1, false).unwrap();
     assert_eq!((partial.target, partial.leaving), (3, vec![4]));
     assert!(leaving(&view("aaa"), 2, false).unwrap_err().contains("needs 3 nodes"));
     assert!(leaving(&view("abcd"), 3, false).unwrap_err().contains("each zone"));
@@ -52,6 +57,35 @@ fn scale_in_keeps_the_replicas_the_zones_and_the_voters_of_the_manager() {
     assert!(leaving(&few_managers, 3, false).unwrap_err().contains("voter"));
     few_managers.nodes[0].has_manager_role = false;
     assert_eq!(leaving(&few_managers, 3, false).unwrap(), [1]);
+}
+
+#[test]
+fn scale_in_stops_at_the_last_node_whose_data_fits() {
+    let mut small = view("aaaaa");
+    small.nodes[0].disk = Some(Disk { used: 10, free: 16, total: 26 });
+    assert_eq!(leaving(&small, 3, false).unwrap(), [5]);
+    small.nodes[0].disk_finding = Some("low-disk-space");
+    assert_eq!(leaving(&small, 3, false).unwrap_err(), "node 1 has the finding low-disk-space");
+    assert_eq!(Step::plan(&policy(), &small, 6, false).unwrap().target, 6);
+}
+
+#[test]
+fn disk_that_runs_short_cancels_the_drains_until_the_hook_has_run() {
+    let short = |view: &mut View| view.nodes[0].disk_finding = Some("low-disk-space");
+    for phase in [Phase::Planned, Phase::Draining] {
+        let action = scale_in(phase, short);
+        assert!(matches!(action, Action::Cancel { undrain, .. } if undrain == [4, 5]), "{phase:?}");
+    }
+    assert_eq!(scale_in(Phase::Called, short), Action::CallHook);
+}
+
+#[test]
+fn step_does_not_end_on_a_partial_view() {
+    let action = scale_in(Phase::Draining, |view| {
+        view.nodes.truncate(3);
+        (view.is_partial, view.obstacle) = (true, Some("joining".to_owned()));
+    });
+    assert_eq!(action, Action::Wait("joining".to_owned()));
 }
 
 #[test]
@@ -113,7 +147,7 @@ fn operator_cancels_a_scale_in_by_undraining_a_node() {
 
 #[test]
 fn scale_out_repeats_its_hook_until_the_nodes_have_joined() {
-    let planned = Step::plan(&view("abc"), 5, false).unwrap();
+    let planned = Step::plan(&policy(), &view("abc"), 5, false).unwrap();
     assert_eq!(planned.next(&policy(), &view("abc"), false), Action::CallHook);
     let called = Step { phase: Phase::Confirmed, ..planned };
     assert!(matches!(called.next(&policy(), &view("abca"), false), Action::Wait(_)));
