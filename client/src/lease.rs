@@ -262,7 +262,7 @@ impl Holder {
     async fn confirm(&self, deadline: Duration) -> Result<bool, Error> {
         // The key is read first, so that a holder that cannot read it does not keep its place in the queue.
         if let Some((key, token)) = self.lock.get()
-            && self.client.get(key.clone()).deadline(deadline).await?.version != *token
+            && !self.client.holds_lock(key, *token, self.id, deadline).await?
         {
             // The holder must know before the next waiter does.
             let _ = self.advance(Some(Validity::Lost(LeaseLoss::Ended)));

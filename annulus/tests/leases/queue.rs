@@ -73,6 +73,8 @@ async fn changed_key_ends_the_lock_and_frees_its_ticket(client: &Client) {
     let first = client.lock(key).ttl(4 * SECOND).await.unwrap();
     let mut second = client.lock(key).ttl(4 * SECOND).into_future();
     queue_up(client, key, 1, &mut second).await;
+    client.put(key, "updated").lease(first.lease()).await.unwrap();
+    assert!(client.holds_lock(first.key(), first.token(), first.lease(), READY).await.unwrap());
     client.put(key, "overwritten").await.unwrap();
     assert_eq!(timeout(READY, first.lost()).await, Ok(LeaseLoss::Ended));
     client.delete(key).await.unwrap();

@@ -48,6 +48,29 @@ impl Client {
         pages.try_flatten().boxed()
     }
 
+    /// Whether a lock's key still has the version `token`, or was updated under the lock's own `lease`. Not part of the
+    /// stable API.
+    #[doc(hidden)]
+    pub async fn holds_lock(
+        &self,
+        key: &Bytes,
+        token: Revision,
+        lease: LeaseId,
+        deadline: Duration,
+    ) -> Result<bool, Error> {
+        let found = self.get(key.clone()).deadline(deadline).await?;
+        if found.version == token || found.value.is_none() {
+            return Ok(found.version == token);
+        }
+        let request = v1::GetKeyLeaseRequest { header: None, key: key.clone() };
+        match self.run(&request, Some(deadline)).await {
+            Ok((found, ..)) => Ok(found.is_some_and(|it| it.lease == Some(lease))),
+            // A node of release 0.1.3 cannot say whose write it was.
+            Err(error) if error.kind == annulus_types::ErrorKind::Unimplemented => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Reads a key together with its lease.
     pub(crate) async fn key_lease(&self, key: Bytes) -> Result<Option<KeyLease>, Error> {
         Ok(self.run(&v1::GetKeyLeaseRequest { header: None, key }, None).await?.0)

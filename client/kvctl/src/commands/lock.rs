@@ -224,8 +224,8 @@ async fn attend(
 /// Returns the command's exit code, unless the lock was taken away since its last renewal. If the key cannot be read,
 /// that renewal still counts.
 async fn conclude(args: &Lock, client: &Client, lock: &annulus_client::Lock, code: u8) -> Answer {
-    let found = client.get(lock.key().clone()).deadline(LAST_CHECK_DEADLINE).await;
-    if found.is_ok_and(|found| found.version != lock.token()) {
+    let held = client.holds_lock(lock.key(), lock.token(), lock.lease(), LAST_CHECK_DEADLINE).await;
+    if matches!(held, Ok(false)) {
         let (key, reason) = (&args.key, explain(LeaseLoss::Ended));
         let message =
             format!("lost the lock {key:?} before the command exited with {code}: {reason}");
@@ -245,8 +245,9 @@ async fn inherited(context: &Context, key: &Bytes) -> Result<Option<(Revision, L
     let held = std::env::var(HELD_VARIABLE).unwrap_or_default();
     let Some((token, lease)) = find_held(&held, key) else { return Ok(None) };
     // The variable can outlive the lock, for example in a saved environment.
-    let found = context.connect_for_bulk().await?.get(key.clone()).await?;
-    Ok((found.version == token).then_some((token, lease)))
+    let client = context.connect_for_bulk().await?;
+    let is_held = client.holds_lock(key, token, lease, context.limit).await?;
+    Ok(is_held.then_some((token, lease)))
 }
 
 fn find_held(held: &str, key: &[u8]) -> Option<(Revision, LeaseId)> {
