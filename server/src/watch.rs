@@ -62,8 +62,8 @@ use crate::serving::{Serving, ServingCell};
 
 /// A node has room for one shard cursor per this much of its budget for events. A cursor takes a few hundred bytes.
 const BUDGET_BYTES_PER_CURSOR: usize = 32;
-/// Enough for the thousand waiters of a lock, all forwarded by the node that leads its shard.
-const MIN_CURSORS: usize = 192 * 1024;
+/// Enough for 2,500 watches of one key, all forwarded by the node that leads its shard.
+const MIN_CURSORS: usize = 416 * 1024;
 /// The memory of a part besides its cursors, in cursors.
 const PART_CURSORS: u32 = 16;
 /// The memory of a whole watch that this node runs for its caller, in cursors.
