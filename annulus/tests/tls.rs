@@ -198,7 +198,23 @@ async fn node_refuses_wrong_certificates_and_reloads_its_own() {
     let renamed = fixture.anonymous().server_name("db.test").unwrap();
     connect(fixture.endpoint(1), Some(renamed)).await.unwrap();
     open.put("k", "v").deadline(TIMEOUT).await.unwrap();
+    Box::pin(assert_watch_ends_with_its_certificate(&fixture)).await;
     node.stop().await;
+}
+
+async fn assert_watch_ends_with_its_certificate(fixture: &Fixture) {
+    let (day, certs) = (Validity::days(1), fixture.certs());
+    let (old, trusted) = (Authority::new("old", day).unwrap(), read(&certs.join("ca.pem")));
+    let both = trusted.clone() + &old.issued().cert_pem;
+    replace_file(&RealDisk, &certs, "ca.pem", both.as_bytes()).unwrap();
+    let tls = fixture.identity(old.client("admin", day).unwrap());
+    let is_trusted = || async { connect(fixture.endpoint(1), Some(tls.clone())).await.is_ok() };
+    wait_until("the node trusts both CAs", TIMEOUT, is_trusted).await.unwrap();
+    let client = connect(fixture.endpoint(1), Some(tls)).await.unwrap();
+    let mut watcher = client.watch("k").deadline(TIMEOUT).await.unwrap();
+    replace_file(&RealDisk, &certs, "ca.pem", trusted.as_bytes()).unwrap();
+    let error = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Unauthenticated);
 }
 
 #[tokio::test]

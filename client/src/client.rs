@@ -277,10 +277,7 @@ impl Client {
         deadline: Option<Duration>,
     ) -> Result<Arc<RoutingTable>, Error> {
         let inner = &*self.inner;
-        inner
-            .ensure_routes(deadline.unwrap_or(inner.deadline))
-            .await
-            .map_err(Failure::into_error)?;
+        inner.await_routes(deadline.unwrap_or(inner.deadline)).await?;
         Ok(inner.cache.lock().table().cloned().unwrap_or_default())
     }
 

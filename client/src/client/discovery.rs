@@ -50,6 +50,20 @@ impl Inner {
         Err(failure.unwrap_or_else(|| Failure::combine(Vec::new())).into_error())
     }
 
+    /// Like [`Self::ensure_routes`], but waits for nodes that are not ready yet.
+    pub(super) async fn await_routes(&self, limit: Duration) -> Result<(), Error> {
+        let (deadline, mut backoff) = (Deadline::after(&self.env.clock, limit), Backoff::new());
+        let mut result = self.ensure_routes(limit).await;
+        while let Err(Failure::Reported(Error { kind: ErrorKind::NotReady { .. }, .. })) = result {
+            let pause = backoff.pause(self.env.random.u64());
+            // The last attempt needs time too, or its timeout would hide the reason.
+            let Some(left) = deadline.left().filter(|left| *left > 2 * pause) else { break };
+            tokio::time::sleep(pause).await;
+            result = self.ensure_routes(left.saturating_sub(pause)).await;
+        }
+        result.map_err(Failure::into_error)
+    }
+
     /// Fetches a routing table if none is cached, or refreshes it if it is known to be stale.
     pub(super) async fn ensure_routes(&self, left: Duration) -> Result<(), Failure> {
         let (held, due) = {

@@ -214,6 +214,19 @@ async fn connect_succeeds_before_the_cluster_is_initialized() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watches_and_scans_wait_for_a_node_that_is_not_ready_to_send_routes() {
+    let cluster = Cluster::start(None);
+    let client = cluster.client().await;
+    let error = client.shard_count(Some(Duration::from_millis(500))).await.unwrap_err();
+    assert!(matches!(error.kind, ErrorKind::NotReady { .. }), "{error:?}");
+    let (shards, ()) = tokio::join!(client.shard_count(None), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.node(2).state.lock().table = Some(table(1, Some(3)));
+    });
+    assert_eq!(shards.unwrap() as usize, table(1, None).shards.len());
+}
+
+#[tokio::test(start_paused = true)]
 async fn connect_fails_when_no_node_is_reachable() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     for id in 1..=3 {

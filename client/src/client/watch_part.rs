@@ -1,6 +1,7 @@
 //! Routes one part of a watch to the leader of its shards. [`crate::watch`] decides when to retry.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
@@ -41,6 +42,19 @@ impl Client {
         let header = Header { on_behalf_of, ..inner.header_for(target) };
         let request = v1::WatchPart { header: Some((&header).into()), ..request };
         Ok(link.open(request, progress, reserve.map(Meter::new)))
+    }
+
+    /// The error for a watch that has had no stream for `outage`, if TLS has failed at every node. Certificates get the
+    /// default deadline to be renewed.
+    pub(crate) fn check_credentials(&self, outage: Duration) -> Result<(), Error> {
+        let inner = &*self.inner;
+        if outage >= inner.deadline
+            && let Some(error) = inner.channels.tls_failure(&inner.sources())
+        {
+            tracing::warn!(%error, "ending a watch");
+            return Err(Error::refused(ErrorKind::Unauthenticated));
+        }
+        Ok(())
     }
 
     /// Updates the routes after a part has failed. Also returns whether the failure pointed to a better target.

@@ -175,7 +175,9 @@ impl Subscription {
             return Err(error);
         }
         self.channels = self.channels.separate();
+        let since = tokio::time::Instant::now();
         loop {
+            self.client.check_credentials(since.elapsed())?;
             tokio::time::sleep(Backoff::new().pause(self.client.env().random.u64())).await;
             match self.open(Some(MAX_DEADLINE)).await {
                 Ok((first, reopened)) => {

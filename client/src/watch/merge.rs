@@ -255,6 +255,11 @@ impl Merge {
         if failure.is_unimplemented() {
             return Err(annulus_types::Error::refused(ErrorKind::Unimplemented));
         }
+        // A node's own certificate says nothing about the caller for whom it runs a watch.
+        if let Some(since) = self.unserved.get(&route.shards[0]).filter(|_| self.reserve.is_none())
+        {
+            self.client.check_credentials(since.elapsed())?;
+        }
         let (failure, is_repaired) = self.client.part_failed(route.target.as_ref(), failure);
         let pause = match route.retry.after(failure, is_repaired, self.client.env().random.u64()) {
             Step::Fail(error) => {
