@@ -313,6 +313,17 @@ impl Channels {
         Some(Error::bad_request("tls", format!("{first}: {}", failures.get(first)?)))
     }
 
+    /// Why one of `addrs` refused this client's certificate, if no connection works. A fault of a node's own
+    /// certificate does not count, because the client can do nothing but wait for its renewal.
+    pub(crate) fn certificate_refusal(&self, addrs: &[String]) -> Option<String> {
+        if !self.working().is_empty() {
+            return None;
+        }
+        let failures = self.dialer.tls_failures.lock();
+        let mut causes = addrs.iter().filter_map(|addr| failures.get(addr));
+        causes.find(|cause| cause.contains("refused the client certificate")).cloned()
+    }
+
     pub(crate) fn has_fast_connection(&self) -> bool {
         self.working().iter().any(|it| it.identified().is_some() && !it.is_slow())
     }

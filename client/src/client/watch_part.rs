@@ -44,12 +44,12 @@ impl Client {
         Ok(link.open(request, progress, reserve.map(Meter::new)))
     }
 
-    /// The error for a watch that has had no stream for `outage`, if TLS has failed at every node. Certificates get the
-    /// default deadline to be renewed.
+    /// The error for a watch that has had no stream for `outage`, if the nodes refuse the client's certificate. That
+    /// gets the default deadline to be renewed.
     pub(crate) fn check_credentials(&self, outage: Duration) -> Result<(), Error> {
         let inner = &*self.inner;
         if outage >= inner.deadline
-            && let Some(error) = inner.channels.tls_failure(&inner.sources())
+            && let Some(error) = inner.channels.certificate_refusal(&inner.sources())
         {
             tracing::warn!(%error, "ending a watch");
             return Err(Error::refused(ErrorKind::Unauthenticated));
