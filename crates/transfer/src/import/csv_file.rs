@@ -291,7 +291,8 @@ impl Layout {
         header: u64,
         notes: &mut Notes,
     ) -> Result<(), String> {
-        for (index, (number, line)) in lines.iter().enumerate() {
+        let mut may_be_prose = !self.delimiter.is_spaced;
+        for (number, line) in lines {
             let cells = split(line.as_bytes(), self.delimiter.byte).unwrap_or_default();
             let is_filled = |cell: &str| !cell.trim().is_empty();
             if !cells.iter().any(is_filled)
@@ -303,11 +304,10 @@ impl Layout {
                 let mut columns = self.mapping.iter().filter(|it| it.0.starts_with(field));
                 columns.any(|it| cells.get(it.1).is_some_and(is_filled))
             };
-            // As in "Prices, March".
-            let is_prose = index == 0
-                && !self.delimiter.is_spaced
-                && cells.iter().skip(1).all(|it| it.is_empty() || it.starts_with(' '));
-            if has("key") && has("value") && !is_prose && !line.starts_with("# ") {
+            let is_row = has("key") && has("value") && !line.starts_with("# ");
+            // One line may read like "Prices, March". Several are more likely to be rows.
+            let is_prose = cells.iter().skip(1).all(|it| it.is_empty() || it.starts_with(' '));
+            if is_row && !(is_prose && std::mem::take(&mut may_be_prose)) {
                 return Err(format!(
                     "line {number}: {} looks like a row, but is above the header in line {header}; \
                      move the header to the top, or pass --skip-lines {} if it is a title",

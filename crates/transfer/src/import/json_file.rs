@@ -66,7 +66,8 @@ struct Object {
     /// That number is written as Consul never does, such as `"0"` or `0.0`.
     has_odd_flags: bool,
     /// The key or the value is neither a string nor null, so it cannot be base64.
-    has_literal: bool,
+    has_literal_key: bool,
+    has_literal_value: bool,
     /// The first field that no dump has.
     foreign_field: Option<String>,
 }
@@ -74,9 +75,12 @@ struct Object {
 impl Object {
     /// The dialect that the fields indicate.
     fn dialect(&self, place: Place) -> Result<Dialect, String> {
+        let Fields { value, value_base64, .. } = &self.fields;
         let (dialect, sign) = match self.flags {
-            _ if self.has_literal => return Ok(Dialect::Plain),
+            _ if self.has_literal_key || self.has_literal_value => return Ok(Dialect::Plain),
             _ if self.has_mod_revision => (Dialect::Etcd, "\"mod_revision\" suggests an etcd dump"),
+            // The field's name states the encoding.
+            Some(_) if value.is_none() && value_base64.is_some() => return Ok(Dialect::Plain),
             Some(_) => (Dialect::Consul, "\"flags\" suggests a Consul dump"),
             None => return Ok(Dialect::Plain),
         };
@@ -177,9 +181,12 @@ impl Parser<'_, '_> {
                 return self.unexpected(&format!("`,` or `}}` in the object from line {line}"));
             }
         }
-        let Fields { key, key_base64, value, .. } = &object.fields;
-        let is_envelope = object.has_kvs || (object.has_header && object.foreign_field.is_none());
-        if is_envelope && key.is_none() && key_base64.is_none() && value.is_none() {
+        let Fields { key, key_base64, value, value_base64, .. } = &object.fields;
+        // A header with unknown fields may introduce records. If none follow, those fields probably hold the data.
+        let is_header = object.has_header
+            && (object.foreign_field.is_none() || self.text.skip_whitespace()?.is_some());
+        let is_empty = [key, key_base64, value, value_base64].iter().all(|it| it.is_none());
+        if is_empty && (object.has_kvs || is_header) {
             return Ok(());
         }
         self.records += 1;
@@ -213,14 +220,7 @@ impl Parser<'_, '_> {
             self.parse_token::<IgnoredAny>(&name)?;
             (self.token != b"null").then(|| String::from_utf8_lossy(&self.token).into_owned())
         };
-        let (name, text) = match (name.as_str(), text.as_deref()) {
-            // The TTL in the output of `kvctl scan`.
-            ("expires_in_ms", Some("0")) => ("ttl", Some("1ms".to_owned())),
-            ("expires_in_ms", Some(millis)) if millis != "false" => {
-                ("ttl", Some(format!("{millis}ms")))
-            }
-            (name, _) => (name, text),
-        };
+        let name = name.as_str();
         let Some(field) = object.fields.field(name) else {
             self.other_field(object, name, text.as_deref(), may_be_dump);
             return Ok(());
@@ -229,10 +229,13 @@ impl Parser<'_, '_> {
             return Err(format!("line {}: {name:?} occurs twice", self.text.line()).into());
         }
         *field = text;
-        if matches!(name, "key" | "value") {
-            object.has_literal |= field.is_some() && !self.token.starts_with(b"\"");
-        } else {
-            object.foreign_field.get_or_insert_with(|| name.to_owned());
+        let is_literal = field.is_some() && !self.token.starts_with(b"\"");
+        match name {
+            "key" => object.has_literal_key = is_literal,
+            "value" => object.has_literal_value = is_literal,
+            _ => {
+                object.foreign_field.get_or_insert_with(|| name.to_owned());
+            }
         }
         Ok(())
     }
@@ -246,12 +249,21 @@ impl Parser<'_, '_> {
         may_be_dump: bool,
     ) {
         let is_set = !matches!(text, None | Some("0" | "false"));
+        object.has_header |= may_be_dump && name == "header";
         match name {
+            // The TTL in the output of `kvctl scan`.
+            "expires_in_ms" if is_set || self.token == b"0" => {
+                let millis = text.filter(|_| is_set).unwrap_or("1");
+                if object.fields.ttl.replace(format!("{millis}ms")).is_some() {
+                    self.notes.ignore_field("ttl");
+                }
+                object.foreign_field.get_or_insert_with(|| name.to_owned());
+            }
             "lease" if self.token == b"true" => object.is_leased = true,
             "receipt" if self.token.starts_with(b"{") => self.notes.add(UNKNOWN_LEASES),
             "type" if self.token == b"\"put\"" => self.notes.add(UNKNOWN_LEASES),
             _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(name),
-            "header" if may_be_dump && self.token.starts_with(b"{") => object.has_header = true,
+            "header" if may_be_dump && self.token.starts_with(b"{") => {}
             "more" if may_be_dump && is_set => {
                 self.notes.add("the etcd dump is incomplete because it was taken with --limit");
             }
@@ -307,8 +319,8 @@ impl Parser<'_, '_> {
             _ => "; if this is not a dump, pass --format jsonl",
         };
         if dialect != Dialect::Plain {
-            if object.has_literal {
-                return Err(format!("the key and the value must be strings{remedy}"));
+            if object.has_literal_value || (object.has_literal_key && dialect == Dialect::Etcd) {
+                return Err(format!("base64 fields must be strings{remedy}"));
             }
             if fields.value.is_none() && fields.value_base64.is_none() {
                 self.notes.count("keys without a value in the dump, imported as empty");

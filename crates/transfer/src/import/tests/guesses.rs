@@ -25,13 +25,32 @@ fn only_records_shaped_like_a_dump_are_decoded() {
         (r#"[{"key": "a", "value": "a b", "flags": 0}]"#.into(), "pass --format jsonl"),
         (r#"{"kvs": [{"key": "name", "value": 8080}]}"#.into(), "import only the array"),
         (r#"{"header": {}, "rows": [{"key": "a", "value": 1}]}"#.into(), "\"key\" is missing"),
-        (r#"{"key": "a", "value": 1, "ttl": "1h", "expires_in_ms": 5}"#.into(), "occurs twice"),
+        (r#"{"header": "top", "footer": "bottom"}"#.into(), "\"key\" is missing"),
     ] {
         let error = parse("in.json", &json).unwrap_err();
         assert!(error.contains(remedy), "{json}: {error}");
     }
     let consul = Source { format: Some(InputFormat::Consul), ..Source::default() };
     assert!(parse_with("in.json", plain, consul).unwrap_err().contains("must be strings"));
+}
+
+#[test]
+fn unambiguous_records_with_extra_fields_are_imported() {
+    for (json, ttl_ms, ignored) in [
+        (r#"{"key": "1", "value": "b", "ttl": "1h", "expires_in_ms": 5}"#, Some(5), "ttl"),
+        (r#"{"key": "1", "value": "b", "expires_in_ms": "0"}"#, None, "expires_in_ms"),
+        (r#"[{"key": "1", "value_base64": "Yg==", "flags": 0}]"#, None, "flags"),
+        (r#"{"header": "May"} {"key": "1", "value": "b"}"#, None, "header"),
+        (r#"{"header": {}, "date": "May"} {"key": "1", "value": "b"}"#, None, "date"),
+    ] {
+        let (records, notes) = parse("in.json", json).unwrap();
+        let ttl = ttl_ms.map(std::time::Duration::from_millis);
+        assert_eq!(records, [Record { ttl, ..record("1", "b") }], "{json}");
+        assert!(notes.contains(&format!("ignored fields: {ignored:?}")), "{json}: {notes}");
+    }
+    let consul = Source { format: Some(InputFormat::Consul), ..Source::default() };
+    let numbered = parse_with("in.json", r#"[{"key": 1, "value": "Yg=="}]"#, consul);
+    assert_eq!(numbered.unwrap().0, [record("1", "b")]);
 }
 
 #[test]
@@ -74,6 +93,8 @@ fn lines_above_the_header_are_refused_or_reported() {
         assert!(notes.contains(title), "{notes}");
         assert_eq!(notes.matches("skipped lines above the header: 1").count(), skipped);
     }
+    let (_, notes) = parse_csv("", "Prices\nMay 5, 2024\nkey,value\nz,9\n").unwrap();
+    assert!(notes.contains("skipped \"May 5, 2024\""), "{notes}");
     let rows = parse_csv("--no-header --skip-lines 1", "Prices,May\r\nsep=;\r\nz;9,5\r\n");
     assert_eq!(rows.unwrap().0, [record("z", "9,5")]);
 }
