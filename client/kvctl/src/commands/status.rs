@@ -1,11 +1,13 @@
 //! `status`, `nodes`, `groups` and `shards`: views of the same status reply. [`Cluster`] explains the numbers.
 
+use std::time::Duration;
+
 use annulus_client::Error;
 use annulus_health::{
     Cluster, Evidence, Finding, GroupView, LostMajority, MemberView, NodeView, Report, ShardView,
     StatusView, Verdict, diagnose,
 };
-use annulus_proto::v1::StatusReply;
+use annulus_proto::v1::{DiagnosticsReply, StatusReply};
 use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
 use annulus_text::units::human_bytes;
 use clap::Args;
@@ -50,6 +52,38 @@ struct Diagnosis {
     advice: Option<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     mirrors: Vec<MirrorView>,
+    last_backup: LastBackup,
+}
+
+/// The latest backup that a node has recorded.
+#[derive(Debug, Default, Serialize)]
+struct LastBackup {
+    /// False if a node did not answer. It may have recorded a later backup.
+    is_known: bool,
+    age_ms: Option<u64>,
+}
+
+impl LastBackup {
+    fn of(reply: &DiagnosticsReply) -> Self {
+        // Both times come from the node's own clock.
+        let ages = reply
+            .nodes
+            .iter()
+            .filter_map(|it| Some(it.wall_ms.saturating_sub(it.last_backup_at_ms?)));
+        let is_known =
+            !reply.nodes.is_empty() && reply.silent.is_empty() && reply.outdated.is_empty();
+        Self { is_known, age_ms: ages.min() }
+    }
+
+    fn text(&self) -> String {
+        let age = |ms: u64| humantime::format_duration(Duration::from_secs(ms.div_ceil(1_000)));
+        match (self.is_known, self.age_ms.map(age)) {
+            (true, Some(age)) => format!("{age} ago"),
+            (true, None) => "none".to_owned(),
+            (false, Some(age)) => format!("unknown, a node did not answer; at most {age} ago"),
+            (false, None) => "unknown, a node did not answer".to_owned(),
+        }
+    }
 }
 
 impl Diagnosis {
@@ -64,6 +98,7 @@ impl Diagnosis {
             let endpoint = status.nodes.iter().find(is_live).map_or("HOST:PORT", |node| &node.addr);
             recover::advice(&lost.nodes, lost.has_manager, endpoint)
         });
+        let last_backup = evidence.samples.last().map(|it| LastBackup::of(&it.diagnostics));
         Ok(Self {
             verdict,
             headline,
@@ -73,6 +108,7 @@ impl Diagnosis {
             lost_majority,
             advice,
             mirrors: Vec::new(),
+            last_backup: last_backup.unwrap_or_default(),
         })
     }
 }
@@ -135,6 +171,7 @@ fn status_table(diagnosis: &Diagnosis) -> String {
             "shards",
             tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up) + &moving,
         ),
+        ("last backup", diagnosis.last_backup.text()),
     ];
     head.extend(diagnosis.mirrors.iter().map(|it| ("mirror", it.text.clone())));
     let head = pairs(&head);
@@ -293,6 +330,7 @@ manager        node 1 leads, members 1, 2
 moves          unknown, the manager did not answer
 groups         2, 1 without leader; 2 lack a replica or the leader
 shards         2, 1 without leader; 2 lack a replica or the leader
+last backup    unknown, a node did not answer
 
 node  state  address  zone  shards  homes  leaders    bytes  disk free
    1  up     n1:7400  z1         2      1        1   1000 B    4.9 KiB
@@ -300,6 +338,26 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
    3  up     n3:7400  -          2      0        0  2.9 KiB    4.9 KiB
 ";
         assert_eq!(status_table(&status), expected);
+    }
+
+    #[test]
+    fn last_backup_is_the_latest_of_all_nodes() {
+        let text = |times: [Option<u64>; 2], silent: &[u32]| {
+            let node = |last_backup_at_ms| annulus_proto::v1::NodeDiagnostics {
+                wall_ms: 100_000,
+                last_backup_at_ms,
+                ..Default::default()
+            };
+            let (nodes, silent) = (times.map(node).into(), silent.into());
+            LastBackup::of(&DiagnosticsReply { nodes, silent, outdated: Vec::new() }).text()
+        };
+        assert_eq!(text([Some(1_000), Some(10_000)], &[]), "1m 30s ago");
+        assert_eq!(text([None, None], &[]), "none");
+        assert_eq!(text([None, None], &[3]), "unknown, a node did not answer");
+        assert_eq!(
+            text([None, Some(40_000)], &[3]),
+            "unknown, a node did not answer; at most 1m ago"
+        );
     }
 
     #[test]
