@@ -2,11 +2,13 @@
 //!
 //! Data goes to standard output and messages to standard error. Output is never coloured, so `NO_COLOR` has no effect.
 //! A reader that closes the pipe early is not an error. A command that handles signals, or has work to do meanwhile,
-//! writes with `print`, so that a full pipe stops nothing else.
+//! writes with `print` or `notice`, so that a full pipe stops nothing else.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd;
+use std::sync::{Mutex, PoisonError, mpsc};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -16,6 +18,12 @@ pub use annulus_text::json::json_line;
 pub use annulus_text::table::{Column, ColumnSpec, Table, commas, numbers, or_dash, pairs, words};
 
 use crate::{exit, signals};
+
+/// How long a command waits for a notice to be written, which keeps it ahead of other output.
+const NOTICE_PATIENCE: Duration = Duration::from_millis(250);
+const MAX_NOTICE_BYTES: usize = 64 * 1024;
+
+static NOTICES: Notices = Notices(Mutex::new(String::new()));
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
@@ -71,6 +79,7 @@ impl Answer {
         let mut out = std::io::stdout().lock();
         let written = out.write_all(&self.out).and_then(|()| out.flush());
         let mut err = std::io::stderr().lock();
+        NOTICES.drain(&mut err);
         // A failure to write to standard error cannot be reported anywhere.
         let _ = err.write_all(self.err.as_bytes());
         match written {
@@ -104,6 +113,43 @@ pub(crate) async fn print(stream: impl AsFd, bytes: Vec<u8>) -> io::Result<()> {
     tokio::task::spawn_blocking(move || file.write_all(&bytes)).await?
 }
 
+/// Writes a line to standard error. If that pipe is full, the line is queued, and precedes the command's last message.
+pub(crate) fn notice(line: &str) {
+    NOTICES.push(line, || io::stderr().lock());
+}
+
+/// The lines that wait for a stream. Only the holder of the stream's lock takes them, which keeps their order.
+struct Notices(Mutex<String>);
+
+impl Notices {
+    fn push<W: Write>(&'static self, line: &str, lock: impl FnOnce() -> W + Send + 'static) {
+        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_writer = !lines.is_empty();
+        if lines.len() < MAX_NOTICE_BYTES {
+            lines.extend([line, "\n"]);
+            if lines.len() >= MAX_NOTICE_BYTES {
+                lines
+                    .push_str("warning: further messages are left out until this output is read\n");
+            }
+        }
+        drop(lines);
+        if !has_writer {
+            let (done, is_done) = mpsc::sync_channel(1);
+            let _ = std::thread::Builder::new().spawn(move || {
+                self.drain(&mut lock());
+                let _ = done.send(());
+            });
+            let _ = is_done.recv_timeout(NOTICE_PATIENCE);
+        }
+    }
+
+    fn drain(&self, stream: &mut impl Write) {
+        let lines = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        // A closed stream is no reason to fail.
+        let _ = stream.write_all(lines.as_bytes());
+    }
+}
+
 /// Creates a progress line from an `indicatif` template. The line is drawn on stderr if that is a
 /// terminal, and is cleared on drop.
 ///
@@ -126,6 +172,23 @@ mod tests {
         assert!(futures_util::FutureExt::now_or_never(&mut write).is_none());
         io::Read::read_exact(&mut reader, &mut vec![0; 1 << 20]).unwrap();
         write.await.unwrap();
+    }
+
+    #[test]
+    fn notices_for_a_blocked_stream_are_queued_in_order() {
+        static QUEUE: Notices = Notices(Mutex::new(String::new()));
+        let (_unblock, blocked) = mpsc::sync_channel::<()>(1);
+        QUEUE.push("first", move || {
+            let _ = blocked.recv();
+            io::sink()
+        });
+        for _ in 0..MAX_NOTICE_BYTES {
+            QUEUE.push("next", io::sink);
+        }
+        let mut written = Vec::new();
+        QUEUE.drain(&mut written);
+        assert!(written.starts_with(b"first\nnext\n") && written.ends_with(b"output is read\n"));
+        assert!(written.len() < 2 * MAX_NOTICE_BYTES);
     }
 
     #[test]

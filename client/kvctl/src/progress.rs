@@ -1,15 +1,13 @@
 //! Shows the progress of a backup, restore, import or export on standard error, and cancels it on a signal.
 
-use std::io::Write as _;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use annulus_transfer::{Meter, Observer, Stage};
 use indicatif::ProgressBar;
-use rustix::process::Signal;
 
-use crate::output::progress_line;
-use crate::signals::Signals;
+use crate::output::{notice, progress_line};
+pub use crate::signals::stop_signal;
 
 /// An observer that draws the progress bars of `kvctl`, for a program that handles signals itself.
 #[must_use]
@@ -20,15 +18,6 @@ pub fn progress_bars() -> Arc<dyn Observer> {
 /// The observer of a command.
 pub fn observer() -> Arc<dyn Observer> {
     Arc::new(Terminal { handles_signals: true })
-}
-
-/// Resolves on SIGINT, SIGTERM or SIGHUP, unless the signal is ignored, as under `nohup`. Once this has been polled,
-/// these signals no longer end the process.
-pub async fn stop_signal() {
-    match Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP]).await {
-        Ok(mut signals) => _ = signals.next().await,
-        Err(_) => std::future::pending().await,
-    }
 }
 
 #[derive(Debug)]
@@ -52,8 +41,7 @@ impl Observer for Terminal {
     }
 
     fn notice(&self, line: &str) {
-        // A closed stderr is no reason to fail.
-        let _ = writeln!(std::io::stderr(), "{line}");
+        notice(line);
     }
 
     fn cancelled(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

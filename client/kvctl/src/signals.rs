@@ -38,7 +38,9 @@ pub async fn output_deadline() {
     tokio::time::sleep(OUTPUT_GRACE).await;
 }
 
-async fn stop_signal() {
+/// Resolves on SIGINT, SIGTERM or SIGHUP, unless the signal is ignored, as under `nohup`. Once this has been polled,
+/// these signals no longer end the process.
+pub async fn stop_signal() {
     match Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP]).await {
         Ok(mut signals) => _ = signals.next().await,
         Err(_) => std::future::pending().await,

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::context::Context;
 use crate::exit;
-use crate::output::{Answer, Format};
+use crate::output::{Answer, Format, print};
 use crate::values::Encoding;
 
 pub const HELP: &str = r#"Examples:
@@ -136,9 +136,13 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
             let status = client.keep_alive(id).await?;
             if status.alive && !once {
                 let lease = client.hold_lease(id).await?;
-                // The lease must be renewed even if nobody reads the output.
-                let _ = status_answer(context, &status, None).deliver();
-                let loss = lease.lost().await;
+                // The lease must be renewed, and its loss noticed, even if nobody reads the output.
+                let announce = print(std::io::stdout(), status_answer(context, &status, None).out);
+                let loss = tokio::select! {
+                    biased;
+                    _ = announce => lease.lost().await,
+                    loss = lease.lost() => loss,
+                };
                 lease.detach();
                 return Ok(failure(exit::UNKNOWN, &loss.to_string()));
             }
