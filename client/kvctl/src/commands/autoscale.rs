@@ -31,7 +31,7 @@ use annulus_transfer::files::read_file;
 use clap::Args;
 
 use self::driver::{Control, Driver};
-use self::log::{Log, write_lines};
+use self::log::{Log, write_during};
 use self::metrics::{Gauges, Metrics};
 use self::policy::Policy;
 use crate::commands::lock::explain;
@@ -106,11 +106,13 @@ pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
         None => None,
     };
     let ((log, lines), metrics) = (Log::new(context.format), Metrics::default());
-    tokio::select! {
-        ended = Box::pin(scale(context, args, &policy, &log, &metrics)) => ended,
-        () = write_lines(lines) => Ok(Answer::default()),
-        () = metrics.serve(listener.as_deref(), policy.max_nodes) => Ok(Answer::default()),
-    }
+    let work = Box::pin(async move {
+        tokio::select! {
+            ended = Box::pin(scale(context, args, &policy, &log, &metrics)) => ended,
+            () = metrics.serve(listener.as_deref(), policy.max_nodes) => Ok(Answer::default()),
+        }
+    });
+    write_during(work, lines, std::io::stdout()).await
 }
 
 /// Advises or, while it holds the lock, acts, until a signal arrives.

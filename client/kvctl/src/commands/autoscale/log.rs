@@ -2,6 +2,8 @@
 //!
 //! Lines that do not fit are dropped, and the next line that fits is preceded by their number.
 
+use std::os::fd::AsFd;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,6 +15,8 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use crate::output::{self, Format, json_line};
 
 const MAX_QUEUED_LINES: usize = 1_024;
+/// How long the last lines may delay the exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// JSON output of `autoscale`.
 #[derive(Serialize)]
@@ -31,7 +35,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// Also returns the queue, for [`write_lines`].
+    /// Also returns the queue, for [`write_during`].
     pub fn new(format: Format) -> (Self, Receiver<String>) {
         let (queue, lines) = mpsc::channel(MAX_QUEUED_LINES);
         (Self { format, queue, dropped_lines: AtomicU64::new(0) }, lines)
@@ -65,21 +69,40 @@ impl Log {
     }
 }
 
-/// Writes the queue to standard output, and closes the queue once the reader has gone. Never returns.
-pub async fn write_lines(mut lines: Receiver<String>) {
-    while let Some(line) = lines.recv().await {
-        let written = output::print(std::io::stdout(), line.into_bytes()).await;
-        if written.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
-            break;
+/// Writes the queue to `stream` during `work`, which owns the [`Log`], and then waits briefly for the last lines. The
+/// queue closes once the reader has gone.
+pub async fn write_during<T>(
+    mut work: impl Future<Output = T> + Unpin,
+    mut lines: Receiver<String>,
+    stream: impl AsFd,
+) -> T {
+    let mut writing = pin!(async move {
+        while let Some(line) = lines.recv().await {
+            let written = output::print(&stream, line.into_bytes()).await;
+            if written.is_err_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe) {
+                break;
+            }
         }
-    }
-    drop(lines);
-    std::future::pending::<()>().await;
+    });
+    let ended = tokio::select! {
+        ended = &mut work => ended,
+        () = &mut writing => return work.await,
+    };
+    let _ = tokio::time::timeout(FLUSH_TIMEOUT, writing).await;
+    ended
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn last_line_is_written_before_the_exit() {
+        let ((log, lines), (reader, writer)) = (Log::new(Format::Table), std::io::pipe().unwrap());
+        let work = Box::pin(async move { log.print("done", None, "") });
+        assert!(write_during(work, lines, writer).await);
+        assert!(std::io::read_to_string(reader).unwrap().contains("done"));
+    }
 
     #[test]
     fn unread_lines_are_dropped_and_counted() {
