@@ -25,7 +25,9 @@ pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result
     let shards: u32 = view.nodes.iter().map(|node| node.shards).sum();
     let mut projected = Vec::new();
     for (node, share) in shares(staying, view.replication) {
-        let gain = share - f64::from(node.shards) / f64::from(shards.max(1));
+        // Shards move whole, which matters most to a node with a low weight. The margin absorbs rounding errors.
+        let held = (share * f64::from(shards) - 1e-6).ceil();
+        let gain = (held - f64::from(node.shards)) / f64::from(shards.max(1));
         let (Disk { used, free, total }, added) = (disk(node)?, (gain * bytes as f64) as u64);
         if added > 0 {
             let percent = 100.0 * (used + added) as f64 / (used + free).max(1) as f64;
@@ -143,6 +145,15 @@ mod tests {
         let shares = shares(&Vec::from_iter(&view.nodes), 3);
         let percent: Vec<_> = shares.iter().map(|it| (it.1 * 100.0).round() as u32).collect();
         assert_eq!(percent, [33, 27, 13, 13, 13]);
+    }
+
+    #[test]
+    fn node_with_a_low_weight_needs_room_for_a_whole_shard() {
+        let mut view = view("aaaaa");
+        (view.nodes[0].weight, view.nodes[0].shards) = (1, 0);
+        view.nodes[0].disk = Some(Disk { used: 0, free: 2 * GIB, total: 2 * GIB });
+        let why = check_room(&view, &Vec::from_iter(&view.nodes[..4]), 70).unwrap_err();
+        assert!(why.contains("node 1 would be 125% full"), "{why}");
     }
 
     #[test]
