@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Each round reads the step from the cluster, and a phase is stored before the action that depends on it. Any
 //!   instance can therefore resume the step.
-//! - These writes are fenced by the lock, and one directly precedes each drain, hook, undrain and removal.
+//! - These writes are fenced by the lock, and one directly precedes each drain, hook, undrain and removal. Only an
+//!   undrain goes ahead if a full disk refuses that write.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::metrics::Metrics;
 use super::policy::Policy;
 use super::scaler::{Decision, Now, Scaler};
 use super::step::{Action, Phase, STEP_KEY, Step, zones_to_add};
-use super::view::View;
+use super::view::{Member, View};
 use crate::context::Context;
 use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
@@ -211,11 +212,19 @@ impl<'a> Driver<'a> {
                 self.note(&format!("halted the step to {target} nodes"), &why).await?;
             }
             Action::Cancel { undrain, why } => {
-                self.store(control, &step).await?;
+                match self.store(control, &step).await {
+                    // The drain may be what fills the disks. No other instance can store a later phase either.
+                    Err(error) if matches!(error.kind, ErrorKind::DiskFull) => {}
+                    stored => stored?,
+                }
                 for node in undrain {
                     admin.set_surplus(node, false).await?;
                 }
                 self.client.delete(STEP_KEY).fence(control.lock.fence()).await?;
+                if step.phase == Phase::Draining && view.nodes.iter().any(Member::is_short_of_space)
+                {
+                    self.scaler.pause_scale_in(self.elapsed());
+                }
                 self.log.print("cancel", counts, &why);
                 self.note(&format!("cancelled the step to {target} nodes"), &why).await?;
             }

@@ -20,6 +20,8 @@ use super::policy::Policy;
 pub const SCALE_IN_SHARE: f64 = 0.8;
 /// Readings that are further apart than the interval plus this do not cover the time between them.
 const MAX_DELAY: Duration = Duration::from_secs(60);
+/// How long no scale-in follows one that ran short of disk space.
+const SCALE_IN_PAUSE: Duration = Duration::from_hours(24);
 
 /// The sums over all storage nodes. A sum is `None` unless every node has reported its part.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -62,11 +64,18 @@ struct Reading {
 pub struct Scaler {
     nodes: u32,
     readings: VecDeque<Reading>,
+    /// No reading before this time asks for a scale-in.
+    paused_until: Duration,
 }
 
 impl Scaler {
     pub fn restart_windows(&mut self) {
         self.readings.clear();
+    }
+
+    /// Call after a drain ran short of disk space. The estimate that allowed it would allow it again.
+    pub fn pause_scale_in(&mut self, now: Duration) {
+        self.paused_until = now + SCALE_IN_PAUSE;
     }
 
     pub fn decide(&mut self, policy: &Policy, now: Now, nodes: u32, load: &Load) -> Decision {
@@ -75,7 +84,12 @@ impl Scaler {
             self.restart_windows();
         }
         self.nodes = nodes;
-        let (reading, facts) = read(policy, now, nodes, load);
+        let (mut reading, mut facts) = read(policy, now, nodes, load);
+        if now.elapsed < self.paused_until {
+            reading.kept = reading.kept.max(nodes);
+            facts +=
+                ", a drain ran short of disk space (no scale-in for a day, or until a restart)";
+        }
         let (unlimited, kept) = (reading.needed, reading.kept);
         let needed = unlimited.min(policy.max_nodes);
         self.readings.push_back(Reading { needed, ..reading });

@@ -167,3 +167,18 @@ fn need_above_the_maximum_is_reported() {
     let decision = Scaler::default().decide(&policy(""), now, 10, &requests(12_500.0));
     assert_eq!((decision.target, decision.needed), (10, 13));
 }
+
+#[test]
+fn drain_that_ran_short_of_space_is_not_repeated_for_a_day() {
+    let policy = policy("");
+    let first_change_hour = |rate: f64| {
+        let mut scaler = Scaler::default();
+        scaler.pause_scale_in(Duration::ZERO);
+        let second = (0..48 * HOUR_S).step_by(60).find(|second| {
+            let now = Now { elapsed: Duration::from_secs(*second), minute: 0 };
+            scaler.decide(&policy, now, 5, &requests(rate)).target != 5
+        });
+        second.map(|second| second / HOUR_S)
+    };
+    assert_eq!([1.0, 9_000.0].map(first_change_hour), [Some(24), Some(0)]);
+}
