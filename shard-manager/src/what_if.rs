@@ -33,26 +33,40 @@ const DEFAULT_WEIGHT: u32 = 100;
 /// The planner reports unmet goals per group and node. A reply lists only this many.
 const MAX_UNMET_NOTES: usize = 5;
 
+/// What a prediction needs to know beyond the stored state.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Observations {
+    /// The corrupt replicas.
+    pub corrupt: BTreeSet<u64>,
+    /// The nodes whose storage engine cannot split groups.
+    pub cannot_split: BTreeSet<u32>,
+}
+
 impl Manager {
     /// Predicts the effect of a change to the nodes. See [`predict`].
     pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::WhatIfReply, Error> {
         let (term, state) = self.read().await?;
-        let (corrupt, now_ms) = {
+        let (observations, now_ms) = {
             let (leader_state, now) = self.leader_state(term)?;
-            (leader_state.observations.corrupt(&state), now.group_ms)
+            let observed = &leader_state.observations;
+            let mut cannot_split: BTreeSet<u32> = state.nodes.iter().map(id_of).collect();
+            cannot_split.retain(|id| growth::lacks_checkpoints(&state, observed, now, *id));
+            (Observations { corrupt: observed.corrupt(&state), cannot_split }, now.group_ms)
         };
-        let predicted = self.env.blocking.run(move || predict(&state, &corrupt, now_ms, &request));
+        let predicted =
+            self.env.blocking.run(move || predict(&state, &observations, now_ms, &request));
         predicted.await.map_err(|error| Error::not_ready(error.to_string()))?
     }
 }
 
-/// Predicts the effect of `request` at `now_ms` on the replicated clock. `corrupt` holds the corrupt replicas. Pure.
+/// Predicts the effect of `request` at `now_ms` on the replicated clock. Pure.
 ///
 /// # Errors
 /// `BadRequest` if the request is empty, adds too many nodes, or names an unknown node or zone.
 pub fn predict(
     state: &v1::ManagerState,
-    corrupt: &BTreeSet<u64>,
+    Observations { corrupt, cannot_split }: &Observations,
     now_ms: u64,
     request: &v1::WhatIfRequest,
 ) -> Result<v1::WhatIfReply, Error> {
@@ -84,7 +98,13 @@ pub fn predict(
 
     let mut work = Work::default();
     if availability.manager_available {
+        let hosts = state.groups.iter().flat_map(voters).map(|member| member.node);
+        let blocker = hosts.filter(|id| cannot_split.contains(id) && !lost.contains(id)).min();
+        if let (Some(growth), Some(_)) = (&mut changed.growth, blocker) {
+            growth.enabled = false;
+        }
         work = converge(&mut changed, corrupt, later_ms);
+        notes.extend(missing_splits(&changed, blocker));
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
         notes.extend(shard_limits(&changed, later_ms));
     } else {
@@ -210,16 +230,27 @@ fn assumptions(state: &v1::ManagerState, lost: &BTreeSet<u32>, now_ms: u64) -> V
     notes
 }
 
+/// Explains why `state` lacks splits that it needs. `blocker` is a node whose storage engine prevents them.
+fn missing_splits(state: &v1::ManagerState, blocker: Option<u32>) -> Option<String> {
+    if growth::is_enabled(state) || growth::needed(state, WeightSource::Applied).is_empty() {
+        return None;
+    }
+    let cause = match blocker {
+        Some(node) => format!(
+            "the storage engine of node {node} cannot split them, so the figures include no splits; replace it \
+                with a node that uses fjall"
+        ),
+        None => "growth is off; run `kvctl settings set growth on` to let the manager split them"
+            .to_owned(),
+    };
+    Some(format!("the groups are too few or too large, and {cause}"))
+}
+
 /// Describes the goals that `work` does not meet, and the settings that would delay it. `state` is its result.
 fn obstacles(state: &v1::ManagerState, work: &Work, loses_nodes: bool) -> Vec<String> {
     let mut notes: Vec<String> = work.unmet.iter().take(MAX_UNMET_NOTES).cloned().collect();
     if work.unmet.len() > notes.len() {
         notes.push(format!("more unmet goals: {}", work.unmet.len() - notes.len()));
-    }
-    if !growth::is_enabled(state) && !growth::needed(state, WeightSource::Applied).is_empty() {
-        let note = "the groups are too few or too large, and growth is off; run `kvctl settings set growth on` to \
-            let the manager split them";
-        notes.push(note.to_owned());
     }
     if work.moves == 0 && work.splits == 0 {
         return notes;

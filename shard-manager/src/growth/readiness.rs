@@ -51,6 +51,17 @@ pub(super) fn first_ready(
     Err(obstacles.into_iter().min().unwrap_or(Obstacle::Busy))
 }
 
+/// Whether the node's storage engine prevents splits. An older release never reports `can_split`, whatever its engine.
+pub(crate) fn lacks_checkpoints(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+    node: u32,
+) -> bool {
+    let version = state.node(node).and_then(|it| observed.supported_version(it, now.mono_ms));
+    version >= Some(MIN_VERSION) && !observed.can_split(node)
+}
+
 fn obstacle(
     state: &v1::ManagerState,
     observed: &ObservedState,
@@ -59,12 +70,7 @@ fn obstacle(
     leader: Option<&v1::GroupReport>,
 ) -> Option<Obstacle> {
     let nodes = || group.members.iter().map(|member| member.node);
-    // An older release never reports `can_split`, whatever its engine.
-    let lacks_checkpoints = |id: &u32| {
-        let version = state.node(*id).and_then(|it| observed.supported_version(it, now.mono_ms));
-        version >= Some(MIN_VERSION) && !observed.can_split(*id)
-    };
-    if let Some(node) = nodes().find(lacks_checkpoints) {
+    if let Some(node) = nodes().find(|id| lacks_checkpoints(state, observed, now, *id)) {
         return Some(Obstacle::Engine(node));
     }
     if let Some(node) = nodes().find(|id| !state.node(*id).is_some_and(is_up)) {

@@ -36,7 +36,7 @@ fn lose_zone(zone: &str) -> v1::WhatIfRequest {
 }
 
 fn ask(state: &v1::ManagerState, request: &v1::WhatIfRequest) -> v1::WhatIfReply {
-    predict(state, &BTreeSet::new(), 10, request).unwrap()
+    predict(state, &Observations::default(), 10, request).unwrap()
 }
 
 fn has_note(reply: &v1::WhatIfReply, part: &str) -> bool {
@@ -63,6 +63,21 @@ fn without_growth_nothing_is_split_and_a_note_names_the_setting() {
     assert_eq!((reply.splits, after.groups), (0, 3));
     assert!(after.leaders >= 2.0, "{after:?}");
     assert!(has_note(&reply, "growth on"), "{:?}", reply.notes);
+}
+
+#[test]
+fn engine_without_splits_is_named_instead_of_the_setting() {
+    let sled = Observations { cannot_split: [2].into(), ..Default::default() };
+    for growth in [false, true] {
+        let reply = predict(&cluster(&[""; 3], growth), &sled, 10, &add(3)).unwrap();
+        assert_eq!((reply.splits, reply.after.unwrap().groups), (0, 3));
+        assert!(
+            has_note(&reply, "engine of node 2") && !has_note(&reply, "growth on"),
+            "{reply:?}"
+        );
+    }
+    let replace = v1::WhatIfRequest { add_nodes: 4, ..lose(&[2]) };
+    assert!(predict(&cluster(&[""; 3], true), &sled, 10, &replace).unwrap().splits > 0);
 }
 
 #[test]
@@ -110,7 +125,8 @@ fn down_nodes_and_corrupt_replicas_reduce_availability() {
     let mut state = cluster(&[""; 3], false);
     let group = &state.groups[0];
     let corrupt = voters(group).filter(|member| member.node == 1).map(|member| member.replica);
-    let reply = predict(&state, &corrupt.collect(), 10, &lose(&[2])).unwrap();
+    let observations = Observations { corrupt: corrupt.collect(), ..Default::default() };
+    let reply = predict(&state, &observations, 10, &lose(&[2])).unwrap();
     assert_eq!(reply.availability.unwrap().unavailable_groups, [group.id]);
 
     state.nodes[0].set_state(v1::NodeState::Down);
@@ -143,7 +159,7 @@ fn invalid_requests_name_the_field_and_the_remedy() {
         (lose_zone("c"), "lose_zones", "the zones are a, b"),
         (lose_zone(""), "lose_zones", "no zone \"\""),
     ] {
-        let error = predict(&state, &BTreeSet::new(), 0, &request).unwrap_err();
+        let error = predict(&state, &Observations::default(), 0, &request).unwrap_err();
         let ErrorKind::BadRequest { field, message } = error.kind else { panic!("{error}") };
         assert_eq!(field, expected_field);
         assert!(message.contains(part), "{message}");
