@@ -86,6 +86,7 @@ const STATES: [State; 11] = {
             &[
                 MisconfigureNode2,
                 BreakJwks(2),
+                EmptyJwks(3),
                 Corrupt(2, "adoption"),
                 Corrupt(3, "birth"),
                 UsePlainText(1),
@@ -95,6 +96,7 @@ const STATES: [State; 11] = {
             &[
                 ("cannot-restart", 2),
                 ("certificate-expiry", 3),
+                ("empty-jwks", 3),
                 ("ignored-file", 1),
                 ("ignored-file", 2),
                 ("ignored-file", 3),

@@ -96,7 +96,7 @@ export function nodes({ nodes, groups, shards, manager }, pinned) {
     ["Req/s", "number", ({ traffic }) => count(traffic && traffic.reads.per_second + traffic.writes.per_second)],
     ["Write p99", "number", (node) => duration(node.traffic?.writes.p99_us)],
     ["Fsync", "number", (node) => duration(node.sync_us)],
-    ["CPU", "number", (node) => html("span", { title: node.cores && `of ${node.cores * 100} %` }, percent(node.cpu_percent))],
+    ["CPU", "number", (node) => html("span", { title: node.millicores && `of ${node.millicores / 10} %` }, percent(node.cpu_percent))],
     ["Memory", "number", (node) => bytes(node.resident_bytes)],
     ["Data", "number", (node) => bytes(node.bytes)],
     ["Disk free", "number", (node) => bytes(node.disk_free_bytes)],

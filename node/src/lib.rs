@@ -28,6 +28,7 @@
 //! are lost, and the next start recovers from disk.
 
 mod bootstrap;
+mod cgroup;
 mod connections;
 mod containment;
 mod control;

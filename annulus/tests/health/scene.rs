@@ -39,6 +39,7 @@ pub enum Step {
     /// Restarts the node with too much memory and an admin of its own.
     MisconfigureNode2,
     BreakJwks(u16),
+    EmptyJwks(u16),
     Corrupt(u16, &'static str),
     UsePlainText(u16),
     ScrapeInPlainText(u16),
@@ -132,6 +133,7 @@ impl Scene {
                 ready(cluster, 2).await;
             }
             Step::BreakJwks(node) => self.setup.write_jwks(node, "<html>502 Bad Gateway</html>"),
+            Step::EmptyJwks(node) => self.setup.write_jwks(node, r#"{"keys": []}"#),
             Step::Corrupt(node, name) => {
                 replace_file(&RealDisk, &cluster.data_dir(node), name, b"damaged").unwrap();
             }

@@ -13,7 +13,7 @@ use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use super::observer::Observer;
 use crate::support::{program, run};
 
-const JWKS: &str = r#"{"keys": []}"#;
+const JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "WGZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmZmY"}]}"#;
 
 pub struct Setup {
     dir: PathBuf,

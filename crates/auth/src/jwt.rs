@@ -179,6 +179,10 @@ impl Jwks {
         result
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Identifies the set of keys, whatever their order and the file's layout.
     pub(crate) fn fingerprint(&self) -> String {
         let mut keys: Vec<Sha256> = self.0.iter().map(|key| key.fingerprint).collect();

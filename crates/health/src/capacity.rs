@@ -34,10 +34,16 @@ pub struct Advice {
     pub action: String,
 }
 
+/// The CPU time that a node may use, in thousandths of a core.
+#[must_use]
+pub fn millicores(node: &v1::NodeDiagnostics) -> u32 {
+    if node.millicores > 0 { node.millicores } else { node.cores.max(1).saturating_mul(1_000) }
+}
+
 /// The CPU use between two samples of a node. `None` if it has restarted.
 fn cpu_percent(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> Option<u64> {
-    let elapsed_us = after.uptime_ms.checked_sub(before.uptime_ms)? * 1_000;
-    Some(percent(after.cpu_us.checked_sub(before.cpu_us)?, elapsed_us * u64::from(after.cores)))
+    let allowed_us = after.uptime_ms.checked_sub(before.uptime_ms)? * u64::from(millicores(after));
+    Some(percent(after.cpu_us.checked_sub(before.cpu_us)?, allowed_us))
 }
 
 fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
@@ -86,7 +92,8 @@ fn failing_requests(
 fn busy_nodes(first: &Sample, last: &Sample) -> Vec<Finding> {
     let busy = |(id, node): (u32, &v1::NodeDiagnostics)| {
         let used = recent_cpu_percent(first, last, id).filter(|used| *used >= BUSY_PERCENT)?;
-        let problem = format!("Node {id} uses {used}% of its CPU time (cores: {}).", node.cores);
+        let cores = f64::from(millicores(node)) / 1e3;
+        let problem = format!("Node {id} uses {used}% of its CPU time (cores: {cores}).");
         let action =
             "Look for a hot key with `kvctl hot`. If the load is even, add cores or nodes.";
         Some(Finding::new("busy-node", Some(id), problem, action))
@@ -177,10 +184,10 @@ fn surplus(first: &Sample, last: &Sample, stores: &[u32], enough: String) -> Opt
         let node = last.measured(id).filter(|node| node.uptime_ms >= MIN_UPTIME_MS)?;
         let average = cpu_percent(&v1::NodeDiagnostics::default(), node)?;
         let space = last.space(id)?;
-        cpu += average.max(recent_cpu_percent(first, last, id)?) * u64::from(node.cores);
+        cpu += average.max(recent_cpu_percent(first, last, id)?) * u64::from(millicores(node));
         used += space.used;
         if id != drained {
-            cores += u64::from(node.cores);
+            cores += u64::from(millicores(node));
             room += space.used + space.free;
         }
     }

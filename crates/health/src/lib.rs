@@ -33,7 +33,7 @@ mod tests;
 mod text;
 mod transactions;
 
-pub use crate::capacity::Advice;
+pub use crate::capacity::{Advice, millicores};
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
 };

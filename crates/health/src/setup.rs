@@ -18,6 +18,7 @@ pub fn check(sample: &Sample) -> Vec<Finding> {
         let Some(setup) = &node.setup else { continue };
         findings.extend(setup.file_problems.iter().map(|problem| file(id, problem)));
         findings.extend(memory(id, setup));
+        findings.extend(setup.has_empty_jwks.then(|| empty_jwks(id)));
         findings.extend(plain_text(id, &setup.plain_text_clients));
     }
     findings.extend(different_settings(sample));
@@ -41,6 +42,13 @@ fn memory(id: u32, setup: &v1::NodeSetup) -> Option<Finding> {
     let problem = format!("Node {id} may be killed under load: {shortage}.");
     let action = "Lower `memory` and restart the node, or give it more memory.";
     Some(Finding::new("memory-limit", Some(id), problem, action))
+}
+
+fn empty_jwks(id: u32) -> Finding {
+    let problem = format!("Node {id} refuses every JWT, because its `jwks-file` has no keys.");
+    let action = "Download the issuer's keys again; the node reloads the file without a restart. If no user needs a \
+        JWT, remove the setting.";
+    Finding::new("empty-jwks", Some(id), problem, action)
 }
 
 fn file(id: u32, file: &v1::FileProblem) -> Finding {

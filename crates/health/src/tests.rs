@@ -284,6 +284,11 @@ fn advice_follows_cpu_and_disk_use() {
     assert_eq!(load(3, 2, 80, 0), "busy-node 1, busy-node 2, add-node");
     assert_eq!(load(4, 4, 22, DAY_MS), "drain-node 4");
     assert_eq!([load(4, 4, 23, DAY_MS), load(4, 4, 1, 0), load(3, 3, 1, DAY_MS)], [""; 3]);
+    let half_a_core = found(|it| {
+        let node = &mut it.diagnostics.nodes[0];
+        (node.millicores, node.cpu_us) = (500, node.uptime_ms * 450);
+    });
+    assert_eq!(half_a_core, "busy-node 1");
     let data =
         |gib| found(|it| it.status.nodes.iter_mut().for_each(|node| node.engine_bytes = gib * GIB));
     assert_eq!([data(46), data(47)], ["", "add-node"]);

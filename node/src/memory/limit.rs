@@ -1,12 +1,11 @@
 //! Finds out how much memory the process may use: that of the machine, or the lowest limit of its cgroups.
-//!
-//! `sysinfo` reads only the root of the cgroup mount, so it misses the limit of a systemd unit or of any other nested
-//! cgroup.
 
 #[cfg(any(test, not(target_os = "macos")))]
 use std::path::Path;
 
 use super::MemoryBudget;
+#[cfg(any(test, not(target_os = "macos")))]
+use crate::cgroup;
 
 const MACHINE: &str = "the machine's memory";
 
@@ -21,8 +20,7 @@ impl MemoryBudget {
     #[cfg(not(target_os = "macos"))]
     #[must_use]
     pub fn limit() -> Option<(u64, &'static str)> {
-        // Reading procfs and cgroupfs never waits for a disk.
-        linux_limit(&|path| std::fs::read_to_string(path).unwrap_or_default())
+        linux_limit(&cgroup::read)
     }
 
     /// Returns the process's limit in bytes and the name of its source, or `None` if it is unknown.
@@ -35,50 +33,26 @@ impl MemoryBudget {
     }
 }
 
-/// `read` returns an empty string for a missing file.
 #[cfg(any(test, not(target_os = "macos")))]
-fn linux_limit(read: &dyn Fn(&Path) -> String) -> Option<(u64, &'static str)> {
+fn linux_limit(read: cgroup::Read) -> Option<(u64, &'static str)> {
     let number = |path: &Path, label: &str| -> Option<u64> {
         let text = read(path);
         text.lines().find_map(|it| it.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
     };
     let machine = number(Path::new("/proc/meminfo"), "MemTotal:").map(|kib| kib * 1024);
     let mut limits = vec![(machine, MACHINE)];
-    let (cgroups, mounts) =
-        (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
-    for mount in mounts.lines() {
-        // See proc_pid_mountinfo(5) and cgroups(7). The one hierarchy of version 2 has an empty list of controllers.
-        let fields: Vec<&str> = mount.split(' ').collect();
-        let (root, point, controller) = match fields[..] {
-            [_, _, _, root, point, .., "-", "cgroup2", _, _] => (root, point, ""),
-            [_, _, _, root, point, .., "-", "cgroup", _, options] if has(options, "memory") => {
-                (root, point, "memory")
-            }
-            _ => continue,
-        };
-        let own = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-        let mut own = own.filter(|(controllers, _)| has(controllers, controller));
-        let Some(own) = own.find_map(|(_, path)| Path::new(path).strip_prefix(root).ok()) else {
-            continue;
-        };
-        for dir in own.ancestors().map(|dir| Path::new(point).join(dir)) {
-            if controller.is_empty() {
-                limits.push((number(&dir.join("memory.max"), ""), "the cgroup's memory.max"));
-                // Above this, the kernel throttles the process so much that it is as good as down.
-                limits.push((number(&dir.join("memory.high"), ""), "the cgroup's memory.high"));
-            } else {
-                // This includes the ancestors that a container cannot see. Almost 2^63 means no limit.
-                let bytes = number(&dir.join("memory.stat"), "hierarchical_memory_limit");
-                limits.push((bytes.filter(|bytes| *bytes < 1 << 62), "the cgroup's memory limit"));
-            }
+    for (dir, version) in cgroup::enclosing(read, "memory") {
+        if version == 2 {
+            limits.push((number(&dir.join("memory.max"), ""), "the cgroup's memory.max"));
+            // Above this, the kernel throttles the process so much that it is as good as down.
+            limits.push((number(&dir.join("memory.high"), ""), "the cgroup's memory.high"));
+        } else {
+            // This includes the ancestors that a container cannot see. Almost 2^63 means no limit.
+            let bytes = number(&dir.join("memory.stat"), "hierarchical_memory_limit");
+            limits.push((bytes.filter(|bytes| *bytes < 1 << 62), "the cgroup's memory limit"));
         }
     }
     limits.into_iter().filter_map(|(bytes, source)| Some((bytes?, source))).min()
-}
-
-#[cfg(any(test, not(target_os = "macos")))]
-fn has(list: &str, item: &str) -> bool {
-    list.split(',').any(|it| it == item)
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use crate::connections::Connections;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
 use crate::local::Local;
-use crate::process;
 use crate::relay::Collected;
 use crate::view::ClusterView;
+use crate::{cgroup, process};
 
 /// A probe that takes longer is reported as a pending sync.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,6 +125,7 @@ impl Diagnostics {
             resident_bytes: process::resident_bytes(),
             cpu_us: process::cpu_us(),
             cores: process::cores(),
+            millicores: cgroup::millicores(&cgroup::read).unwrap_or(0),
             disk_free_bytes: space.map_or(0, |space| space.free),
             disk_total_bytes: space.map_or(0, |space| space.total),
             replicas: host.as_deref().map(lags).unwrap_or_default(),

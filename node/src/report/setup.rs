@@ -135,6 +135,7 @@ impl Setup {
             security: security.collect(),
             memory_budget_bytes: self.local.options.memory.total,
             memory_limit_bytes: *self.memory_limit_bytes.lock(),
+            has_empty_jwks: self.authority.has_empty_jwks(),
             plain_text_clients: self.plain_text.report(),
             expiring_certificate: tls
                 .map(|it| it.earliest_expiry().certificate)

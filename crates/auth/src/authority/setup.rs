@@ -24,6 +24,12 @@ impl Options {
 }
 
 impl Authority {
+    /// Whether the JWKS file in use has no keys. Such a file is valid, because it is the way to revoke the last key.
+    #[must_use]
+    pub fn has_empty_jwks(&self) -> bool {
+        self.jwks.load().as_deref().is_some_and(Jwks::is_empty)
+    }
+
     /// Returns the settings that all nodes should share, by name. They contain no secret.
     #[must_use]
     pub fn shared_settings(&self, has_tls: bool) -> Vec<(&'static str, String)> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose};
+use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose, millicores};
 use annulus_proto::v1;
 
 use super::scaler::Load;
@@ -175,8 +175,8 @@ impl View {
         Load {
             full_zones: (zones == self.replication).then_some(zones as u32),
             cpu_percent: total(&|id| {
-                let cores = sample.measured(id)?.cores.max(1);
-                Some(per_second(id, |node| Some(node.cpu_us))? / 1e4 / f64::from(cores))
+                let cores = f64::from(millicores(sample.measured(id)?)) / 1e3;
+                Some(per_second(id, |node| Some(node.cpu_us))? / 1e4 / cores)
             }),
             disk_percent: total(&|id| {
                 let space = sample.space(id)?;
@@ -269,6 +269,9 @@ mod tests {
         };
         assert_eq!(signals(&view), [Some(75), Some(83), Some(600), Some(21)]);
         assert_eq!(signals(&view_after(5)), [None, Some(83), None, Some(21)], "restarted");
+        let mut limited = view_after(20);
+        limited.sample.diagnostics.nodes[0].millicores = 500;
+        assert_eq!(signals(&limited)[0], Some(250), "one core of work against half a core");
         view.sample.diagnostics.nodes[1].reads = None;
         assert_eq!(signals(&view), [Some(75), Some(83), None, Some(21)], "metrics are off");
         view.sample.diagnostics.nodes.pop();
