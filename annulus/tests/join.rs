@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use annulus_client::{Client, StatusReply};
+use annulus_client::{Client, KeyRange, StatusReply};
 use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
@@ -13,7 +13,7 @@ use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
 use tonic::transport::Channel;
 
-use crate::support::{channel, start_with_shards};
+use crate::support::{channel, connect, kvctl, program, start_with_shards};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a whole rebalance: a few replica replacements, each of which waits for a few heartbeats.
@@ -263,4 +263,43 @@ async fn wiped_node_is_repopulated_under_its_old_id() {
         let found = client.get(format!("key-{n}")).deadline(TIMEOUT).await.unwrap();
         assert_eq!(found.value.as_deref(), Some(format!("value-{n}").as_bytes()), "key-{n}");
     }
+}
+
+/// A node whose volume is not mounted starts with an empty data directory.
+#[tokio::test]
+async fn empty_data_directory_never_displaces_the_only_copy_unasked() {
+    let mut cluster = Cluster::prepare(program(), "only-copy", &Layout::default()).unwrap();
+    cluster.nodes().for_each(|node| cluster.start_node(node).unwrap());
+    let client = connect(&cluster).await;
+    let init = || async { client.init(SHARDS, 1, 1).await.is_ok() };
+    wait_until("the cluster is initialized", TIMEOUT, init).await.unwrap();
+    cluster.wait_ready().await.unwrap();
+    for n in 0..30 {
+        client.put(format!("key-{n}"), "value").await.unwrap();
+    }
+    let (data, volume) = (cluster.data_dir(3), cluster.path().join("volume"));
+    let disk = Env::real().unwrap().disk;
+    let start_empty = async |cluster: &mut Cluster| {
+        cluster.kill(3).unwrap();
+        disk.rename(&data, &volume).unwrap();
+        cluster.start_node(3).unwrap();
+        let is_refused = || async { cluster.readiness(3).await.contains("has the only copy") };
+        wait_until("the manager refuses node 3", TIMEOUT, is_refused).await.unwrap();
+    };
+    let count = async || client.count(KeyRange::all()).await.unwrap().count;
+
+    start_empty(&mut cluster).await;
+    cluster.kill(3).unwrap();
+    disk.remove_dir_all(&data).unwrap();
+    disk.rename(&volume, &data).unwrap();
+    cluster.start_node(3).unwrap();
+    wait_state(&client, v1::NodeState::Up).await;
+    assert_eq!(count().await, 30);
+
+    start_empty(&mut cluster).await;
+    wait_state(&client, v1::NodeState::Down).await;
+    kvctl(&cluster, "recover --lost 3 --yes").await.assert(2, "without their keys");
+    kvctl(&cluster, "recover --lost 3 --allow-empty --yes").await.json();
+    wait_state(&client, v1::NodeState::Up).await;
+    assert!((1..30).contains(&count().await));
 }

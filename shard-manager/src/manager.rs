@@ -22,7 +22,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::adopt::held_replicas;
 use crate::channels::Channels;
 use crate::command::Outcome;
-use crate::command::nodes::{Admission, admission, outdated};
+use crate::command::nodes::{Admission, admission, last_copy, outdated};
 use crate::executor::Now;
 use crate::machine::{ManagerMachine, operation_of, outcome_of};
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
@@ -40,6 +40,8 @@ pub struct Manager {
     pub(crate) machine: Arc<ManagerMachine>,
     pub(crate) channels: Channels,
     leader_state: Mutex<LeaderState>,
+    /// Held while a data directory is replaced, so that the last two copies of a group cannot go at once.
+    replacing: tokio::sync::Mutex<()>,
 }
 
 /// The leader's in-memory state for one term.
@@ -71,8 +73,8 @@ impl Manager {
         group: Arc<Group>,
         machine: Arc<ManagerMachine>,
     ) -> Self {
-        let channels = Channels::default();
-        Self { env, host, group, machine, channels, leader_state: Mutex::default() }
+        let (channels, leader_state, replacing) = Default::default();
+        Self { env, host, group, machine, channels, leader_state, replacing }
     }
 
     /// The term in which this node leads group 0, or `NotLeader`.
@@ -88,6 +90,19 @@ impl Manager {
     /// The locally applied state, or `NotReady` before bootstrap.
     pub fn state(&self) -> Result<Arc<v1::ManagerState>, Error> {
         self.machine.state().ok_or_else(|| Error::not_ready("the cluster is still bootstrapping"))
+    }
+
+    /// Proposes an admission, or returns its refusal if it would cost the last copy of a group.
+    async fn admit(&self, term: u64, admit: v1::AdmitNode) -> Result<Option<Admission>, Error> {
+        let (id, incarnation) = (admit.info.as_ref().map_or(0, |info| info.id), admit.incarnation);
+        let replaces = self.state()?.node(id).is_some_and(|it| it.incarnation != incarnation);
+        let _turn = if replaces { Some(self.replacing.lock().await) } else { None };
+        let state = self.state()?;
+        let corrupt = self.leader_state(term)?.0.observations.corrupt(&state);
+        if let Some(reason) = last_copy(&state, id, incarnation, &corrupt) {
+            return Ok(Some(Admission::Refused { reason, dead: false }));
+        }
+        self.propose(Command::Admit(admit)).await.map(|_| None)
     }
 
     /// Locks the leader's state for `term` and reads the clocks. Rejects a caller from an earlier term.
@@ -180,9 +195,9 @@ impl Manager {
             let held = held_replicas(request, &verdict.1.groups, &verdict.1.shards);
             let machine_version = request.machine_version;
             let admit = v1::AdmitNode { info, incarnation, former_silent, held, machine_version };
-            self.propose(Command::Admit(admit)).await?;
+            let refusal = self.admit(term, admit).await?;
             let state = self.state()?;
-            verdict = (check(&state), state);
+            verdict = (refusal.unwrap_or_else(|| check(&state)), state);
         }
         let (verdict, state) = verdict;
         let mut reply = v1::HeartbeatReply {

@@ -61,7 +61,8 @@ pub enum IdentityError {
     #[error(
         "{directory} is dead: a peer rejected this data directory as an outdated copy or a duplicate ({reason}). \
             It may have lost votes and acknowledged writes. Never start it again, not even from a copy; add the node again \
-            with an empty data directory"
+            with another, empty data directory. Keep this one until the cluster is healthy, because `annulus debug \
+            salvage` can still read its keys"
     )]
     Dead {
         directory: PathBuf,
@@ -332,7 +333,9 @@ mod tests {
         let message = error.to_string();
         assert!(matches!(error, IdentityError::Dead { reason, .. } if reason == "boot 4 was seen"));
         assert!(
-            message.contains("(boot 4 was seen)") && message.contains("Never start it again"),
+            ["(boot 4 was seen)", "Never start it again", "Keep this one"]
+                .iter()
+                .all(|it| message.contains(it)),
             "{message}"
         );
 

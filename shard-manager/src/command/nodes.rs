@@ -7,6 +7,8 @@
 //! After an adoption, a node's admitted incarnation may be unknown. The first incarnation to connect is then admitted.
 //! It may have been wiped, so any replica that it lacks is lost.
 
+use std::collections::BTreeSet;
+
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change as Wanted;
 use annulus_ring::placement::MAX_WEIGHT;
@@ -76,6 +78,36 @@ pub fn admission(
         false,
         format!("node {id} is alive at {here}; the process at {there} has another data directory"),
     )
+}
+
+/// Returns the reason to reject a new data directory of node `id` while the admitted one may have the last copy of a
+/// group: the others are lost, `corrupt` or on nodes that are not up.
+/// An unmounted volume looks like a new directory, and admitting that would reject the real one forever.
+///
+/// Only the leader checks this, because older releases must apply `AdmitNode` with the same result.
+#[must_use]
+pub fn last_copy(
+    state: &v1::ManagerState,
+    id: u32,
+    incarnation: u64,
+    corrupt: &BTreeSet<u64>,
+) -> Option<String> {
+    let known = state.node(id).filter(|known| !may_rejoin(state, known))?;
+    let is_only_here = |group: &&v1::GroupRecord| {
+        let copies = group.members.iter().filter(|it| !it.learner && !state.is_lost(it.replica));
+        let is_available = |it: &&v1::MemberRoute| {
+            state.node(it.node).is_some_and(is_up) && !corrupt.contains(&it.replica)
+        };
+        copies.filter(|it| it.node == id || is_available(it)).map(|it| it.node).eq([id])
+    };
+    let groups = state.groups.iter().filter(is_only_here).count();
+    (groups > 0 && ![0, incarnation].contains(&known.incarnation)).then(|| {
+        format!(
+            "the previous data directory of node {id} has the only copy of {groups} of the groups that can be \
+                reached; start the node with that directory, bring back their other nodes, or give up their keys \
+                with `kvctl recover --lost {id}`"
+        )
+    })
 }
 
 /// Returns the reason to reject a node whose highest state machine version, `known`, is below the cluster's version,

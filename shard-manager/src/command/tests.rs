@@ -7,7 +7,7 @@ use annulus_proto::v1::{MoveKind, MoveState};
 
 use super::nodes::{Admission, admission};
 use super::*;
-use crate::state::from_plan;
+use crate::state::{from_plan, members_on};
 use crate::testing::{node_of, plan_of, put};
 
 const NOW: u64 = 5_000;
@@ -193,6 +193,19 @@ fn down_node_can_return_with_the_same_or_a_new_data_directory() {
     assert!(node.lost.is_empty());
     put(&mut wiped, admit(2, 8, false), NOW).unwrap();
     assert!(!wiped.node(2).unwrap().lost.is_empty());
+}
+
+#[test]
+fn new_data_directory_cannot_replace_the_last_copy() {
+    let (mut state, none) = (cluster(3), [].into());
+    assert_eq!(nodes::last_copy(&state, 1, 8, &none), None);
+    put(&mut state, admit(1, 8, true), NOW).unwrap();
+    assert_eq!(nodes::last_copy(&state, 3, 8, &none), None);
+    let corrupt = members_on(&state.groups[0], 2).map(|member| member.replica).collect();
+    assert!(nodes::last_copy(&state, 3, 8, &corrupt).unwrap().contains("only copy of 1 of"));
+    put(&mut state, silent(2), NOW).unwrap();
+    assert!(nodes::last_copy(&state, 3, 8, &none).unwrap().contains("only copy of 12 of"));
+    assert_eq!(nodes::last_copy(&state, 3, state.node(3).unwrap().incarnation, &none), None);
 }
 
 #[test]
