@@ -75,6 +75,12 @@ async fn damage_is_listed_and_neither_built_on_nor_kept_in_place_of_an_intact_ba
     fs::write(files::list(Path::new(dest))[0].join(".DS_Store"), "").unwrap();
     run("DEST --keep 1").await.assert(0, "left the unknown file");
     assert_eq!(states(&run("list DEST").await), "complete");
+
+    let without_manifest = files::list(Path::new(dest)).pop().unwrap();
+    run("DEST").await.json();
+    fs::write(without_manifest.join("manifest"), "corrupt").unwrap();
+    run("DEST --keep 1").await.assert(0, "may be the only copy, so repair it or move it");
+    assert!(without_manifest.exists());
 }
 
 /// After a rollback, such as to a snapshot of the volume, the same versions name other values.

@@ -56,7 +56,7 @@ impl Bucket {
         self.state.lock().unwrap().objects.insert(key.to_owned(), content);
     }
 
-    /// From now on, replies carry a version id.
+    /// From now on, the replies to writes carry a version id. Earlier objects have none.
     pub fn enable_versions(&self) {
         self.state.lock().unwrap().has_versions = true;
     }
@@ -105,7 +105,7 @@ fn serve(mut stream: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
     };
     let length = body.len();
     write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: {length}\r\nConnection: close\r\n")?;
-    if state.has_versions {
+    if state.has_versions && request.method == "PUT" {
         write!(stream, "x-amz-version-id: 1\r\n")?;
     }
     write!(stream, "ETag: \"1\"\r\nLast-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n")?;

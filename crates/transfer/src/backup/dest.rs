@@ -82,7 +82,7 @@ impl Dest {
         self.root.retries.be_patient();
     }
 
-    /// Whether a deleted file still takes space. A bucket reveals this only once a file has been read.
+    /// Whether a deleted file still takes space. A bucket reveals this only once a file has been read or written.
     pub(crate) fn keeps_versions(&self) -> bool {
         matches!(&self.root.address, Address::S3(bucket, _) if bucket.keeps_versions())
     }

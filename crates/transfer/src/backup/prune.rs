@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
 //! - A cluster keeps its newest complete backup, and the newest from before each sharp drop in keys. These are read
-//!   before anything is deleted.
+//!   before anything is deleted. Once the cluster has grown again, only the latest such drop counts.
 //! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
 //! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
 
@@ -81,14 +81,18 @@ impl PrunePlan {
 
     fn of(dest: &Dest, inventory: Inventory) -> Self {
         let mut plan = inventory.choose();
-        if dest.keeps_versions() && !plan.deleted.is_empty() {
-            let size = human_bytes(std::mem::take(&mut plan.deleted_bytes));
-            plan.warnings.push(format!(
+        plan.allow_for_versions(dest);
+        Self { inventory, ..plan }
+    }
+
+    fn allow_for_versions(&mut self, dest: &Dest) {
+        if dest.keeps_versions() && self.deleted_bytes > 0 {
+            let size = human_bytes(std::mem::take(&mut self.deleted_bytes));
+            self.warnings.push(format!(
                 "the bucket keeps versions, so the {size} of the deleted backups stay until a lifecycle rule \
                  expires noncurrent versions"
             ));
         }
-        Self { inventory, ..plan }
     }
 
     /// Checks the newest backups, and then deletes the chosen ones. If one of the newest cannot be read, it deletes
@@ -107,13 +111,19 @@ impl PrunePlan {
                 Err(error) => self.do_without(dest, &id, error).await?,
             }
         }
-        self.delete(dest).await
+        self.delete(dest).await?;
+        // If all backups are older than the bucket's versioning, only the prune's own writes reveal it.
+        self.allow_for_versions(dest);
+        Ok(())
     }
 
     /// Chooses again, without counting the backup `id`, whose check has failed with `error`.
     async fn do_without(&mut self, dest: &Dest, id: &BackupId, error: Error) -> Result<(), Error> {
         if let Some(problem) = damage(&error) {
-            let message = format!("{problem}, so no backup was deleted; take a new backup first");
+            let message = format!(
+                "{problem}, so no backup was deleted; run `kvctl backup verify --all`, which takes damaged \
+                 backups out of the count, and take a new backup"
+            );
             return Err(Error::bad_request("file", message));
         }
         if let Some(entry) = self.inventory.entries.iter_mut().find(|entry| entry.id == *id) {
@@ -175,8 +185,11 @@ impl Inventory {
         for entry in self.entries.iter().rev() {
             let id = &entry.id;
             let is_kept = if let Some(manifest) = &entry.manifest {
-                let (newer, keys) =
-                    (clusters.entry(&manifest.cluster).or_default(), manifest.contents.keys);
+                let (cluster, keys) = (&manifest.cluster, manifest.contents.keys);
+                let newer = clusters.entry(cluster).or_insert_with(|| Newer {
+                    hidden_drop: self.hidden_drop(cluster),
+                    ..Newer::default()
+                });
                 let age = Duration::from_millis(self.now_ms.saturating_sub(manifest.created_ms));
                 // A damaged backup does not count, but stays as long as a complete one would. It may be repaired.
                 let is_retained = newer.count == 0
@@ -185,13 +198,21 @@ impl Inventory {
                     || possible_bases > 0
                     || needed.contains(id);
                 let precedes_drop = newer.dropped_from(keys);
-                let is_kept = is_retained || precedes_drop || self.spared.contains(id);
+                let shows_drop = newer.hidden_drop == Some(id);
+                let is_kept =
+                    is_retained || precedes_drop || shows_drop || self.spared.contains(id);
                 possible_bases = possible_bases.saturating_sub(1);
+                if precedes_drop && !is_retained {
+                    plan.warnings.push(drop_warning(id, keys, newer.keys));
+                } else if shows_drop && !is_retained {
+                    plan.warnings.push(format!(
+                        "backup {id} stays with its bases, because it shows a drop to {}; without it, a prune \
+                         deletes the backups from before that drop",
+                        counted(keys, "key")
+                    ));
+                }
                 match &entry.problem {
                     None => {
-                        if precedes_drop && !is_retained {
-                            plan.warnings.push(drop_warning(id, keys, newer.keys));
-                        }
                         plan.replacements
                             .extend((newer.count == 0 || precedes_drop).then(|| manifest.clone()));
                         newer.add(keys);
@@ -201,6 +222,9 @@ impl Inventory {
                             .push(format!("backup {id} stays, but does not count: {problem}"));
                     }
                     Some(_) => {}
+                }
+                if shows_drop {
+                    newer.keys = keys;
                 }
                 if is_kept {
                     needed.extend(&manifest.base);
@@ -228,19 +252,43 @@ impl Inventory {
         plan.replacements.retain(|manifest| loses_backups(&manifest.cluster));
         plan
     }
+
+    /// The smallest backup after the latest sharp drop from which `cluster` has grown again. New keys do not replace the
+    /// deleted ones, so earlier backups are compared with this one. It stays, or no later prune would see the drop.
+    fn hidden_drop(&self, cluster: &str) -> Option<&BackupId> {
+        let (mut newer, mut lowest) = (Newer::default(), None::<&Manifest>);
+        for entry in self.entries.iter().rev() {
+            let Some(manifest) = entry.manifest.as_ref().filter(|it| it.cluster == cluster) else {
+                continue;
+            };
+            let keys = manifest.contents.keys;
+            let precedes_drop = newer.dropped_from(keys);
+            match lowest.filter(|low| !precedes_drop && low.contents.keys <= keys) {
+                Some(low) if keys > 0 && low.contents.keys <= keys / 2 => return Some(&low.id),
+                Some(_) => {}
+                None => lowest = Some(manifest),
+            }
+            if entry.problem.is_none() {
+                newer.add(keys);
+            }
+        }
+        None
+    }
 }
 
 /// The complete backups of a cluster that are newer than the one being judged.
 #[derive(Default)]
-struct Newer {
+struct Newer<'a> {
     count: u32,
     /// The keys of the last one that precedes a drop, or else of the newest.
     keys: u64,
     /// Whether the last one precedes a drop.
     is_in_drop: bool,
+    /// See [`Inventory::hidden_drop`].
+    hidden_drop: Option<&'a BackupId>,
 }
 
-impl Newer {
+impl Newer<'_> {
     /// Whether a backup with `keys` precedes a drop to half or less. A deletion can span several backups, so the drop
     /// extends back for as long as each backup has over a tenth more keys than the next.
     fn dropped_from(&self, keys: u64) -> bool {
@@ -278,7 +326,9 @@ fn unreadable(entry: &Entry, problem: &str) -> (u32, String) {
         // A later release may choose its base differently.
         (u32::MAX, stays("all before it"))
     } else {
-        (0, format!("{problem}; remove its directory unless you can repair it"))
+        let advice =
+            "its other files may be the only copy, so repair it or move it elsewhere with them";
+        (POSSIBLE_BASES, format!("{}; {advice}", stays("up to two before it")))
     }
 }
 

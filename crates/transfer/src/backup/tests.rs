@@ -241,7 +241,7 @@ fn packed_file_unpacks_only_within_the_size_limit() {
 
 /// Plans a prune. `history` has a word per backup, one day apart and oldest first: its cluster, any of `i`
 /// (incremental), `e` (empty) and `d` (damaged), and its keys if not 1. `r` is running, `x` abandoned, `u`
-/// inaccessible, and `n` from a newer release.
+/// inaccessible, `m` has a corrupt manifest, and `n` is from a newer release.
 fn plan(history: &str, keep: Option<u32>, days: Option<u64>) -> PrunePlan {
     const DAY_MS: u64 = 86_400_000;
     let entry = |(number, word): (u64, &str)| {
@@ -254,9 +254,9 @@ fn plan(history: &str, keep: Option<u32>, days: Option<u64>) -> PrunePlan {
             contents: Contents { keys, ..Contents::default() },
             ..manifest(number)
         };
-        let manifest = (!matches!(word, "r" | "x" | "u" | "n")).then_some(manifest);
+        let manifest = (!matches!(word, "r" | "x" | "u" | "n" | "m")).then_some(manifest);
         let problem = if word == "n" { NEWER_FORMAT } else { "" };
-        let problem = word.contains(['d', 'u', 'n']).then(|| problem.to_owned());
+        let problem = word.contains(['d', 'u', 'n', 'm']).then(|| problem.to_owned());
         survey::Entry { id: id(number), manifest, problem, is_inaccessible: word == "u" }
     };
     let entries: Vec<_> = (1..).zip(history.split(' ')).map(entry).collect();
@@ -286,7 +286,14 @@ fn prune_keeps_the_newest_backup_from_before_a_drop_in_keys_and_says_so() {
         ("a100 a70 a45 a45", 1, &[1, 4]),
         ("a100 a100 ai100 a3 a3", 1, &[2, 3, 5]),
         ("a100 a100 ad100 a3 a3", 1, &[2, 3, 5]),
-        ("a100 a3 a100", 1, &[3]),
+        // New keys do not replace the deleted ones, but only the latest drop that they hide counts.
+        ("a100 a100 a3 a3 a30 a100", 1, &[2, 4, 6]),
+        ("a100 a3 a100 a100", 1, &[1, 2, 4]),
+        ("a100 a60 a3 a90", 1, &[1, 2, 3, 4]),
+        ("a100 a3 a100 a3 a100", 1, &[3, 4, 5]),
+        ("a100 ad100 a3 a100 a100", 1, &[1, 2, 3, 5]),
+        ("a100 ad3 a100 a100", 1, &[1, 2, 4]),
+        ("a1 a3 a100 a200", 1, &[4]),
         ("a100 a100 b3 b3", 1, &[2, 4]),
     ] {
         assert_eq!(kept(history, Some(keep), None), expected, "{history}");
@@ -295,6 +302,8 @@ fn prune_keeps_the_newest_backup_from_before_a_drop_in_keys_and_says_so() {
     let expected =
         format!("backup {} stays, because it has 100 keys and a later one has only 3", id(1));
     assert!(warnings.len() == 1 && warnings[0].starts_with(&expected), "{warnings:?}");
+    let warnings = plan("a100 ai3 a100 a100", Some(1), None).warnings;
+    assert!(warnings.len() == 1 && warnings[0].contains("shows a drop to 3 keys"), "{warnings:?}");
     // The warning suggests a removal, which would break the chain.
     assert_eq!(plan("a100 ai3", Some(1), None).warnings, [""; 0]);
 }
@@ -316,6 +325,7 @@ fn prune_keeps_chains_and_the_last_data_of_every_cluster() {
         ("a a ai r a", Some(1), None, &[2, 3, 4, 5]),
         ("a a a r", Some(1), None, &[2, 3, 4]),
         ("a a a u a a", Some(1), None, &[2, 3, 4, 6]),
+        ("a a a m a a", Some(1), None, &[2, 3, 4, 6]),
         ("a a a u n a a", Some(1), None, &[1, 2, 3, 4, 5, 7]),
     ] {
         assert_eq!(kept(history, keep, days), expected, "{history}, {keep:?}, {days:?}");

@@ -61,9 +61,13 @@ impl Bucket {
         Ok(Self { endpoint, settings, store, without_checksums, keeps_versions })
     }
 
-    /// Whether an object that was read had a version id.
+    /// Whether an object that was read or written had a version id.
     pub fn keeps_versions(&self) -> bool {
         self.keeps_versions.load(Relaxed)
+    }
+
+    fn note_version(&self, id: Option<&str>) {
+        self.keeps_versions.fetch_or(id.is_some_and(|id| id != "null"), Relaxed);
     }
 
     pub async fn list(&self, dir: &Key) -> Result<Vec<Entry>> {
@@ -112,8 +116,8 @@ impl Bucket {
 
     pub async fn read(&self, key: &Key, max_bytes: u64) -> Result<Content> {
         let found = self.store.get(key).await;
-        if found.as_ref().is_ok_and(|it| it.meta.version.as_ref().is_some_and(|id| id != "null")) {
-            self.keeps_versions.store(true, Relaxed);
+        if let Ok(found) = &found {
+            self.note_version(found.meta.version.as_deref());
         }
         match found {
             Ok(found) if found.meta.size > max_bytes => {
@@ -127,14 +131,18 @@ impl Bucket {
 
     pub async fn write(&self, key: &Key, data: &Bytes) -> Result<()> {
         let store = self.without_checksums.get().unwrap_or(&self.store);
-        let Err(error) = store.put(key, data.clone().into()).await else { return Ok(()) };
+        let put = async |store: &AmazonS3| {
+            let written = store.put(key, data.clone().into()).await;
+            written.map(|written| self.note_version(written.version.as_deref()))
+        };
+        let Err(error) = put(store).await else { return Ok(()) };
         let may_be_the_checksum = Refusal::of(&error)
             .is_some_and(|it| matches!(it.status, 400 | 501) && it.failure().is_none());
         if !may_be_the_checksum || self.without_checksums.get().is_some() {
             return Err(error);
         }
         let plain = self.settings.clone().build()?;
-        plain.put(key, data.clone().into()).await?;
+        put(&plain).await?;
         let _ = self.without_checksums.set(plain);
         Ok(())
     }
