@@ -315,7 +315,7 @@ impl Layout {
                     header - 1
                 ));
             }
-            if cells.len() > 1 {
+            if line.bytes().any(|byte| byte == self.delimiter.byte || DELIMITERS.contains(&byte)) {
                 notes.skip("skipped lines above the header", line.as_bytes());
             } else {
                 notes.add(format!("took line {number} as a title: {}", quoted(line)));

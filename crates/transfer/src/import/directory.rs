@@ -58,7 +58,14 @@ pub fn read(
         None if holds_backup(root) => Err("the directory holds a backup; use `kvctl restore`, \
             or --files-from to import the files themselves"
             .into()),
-        None => reader.read_tree(root),
+        None => {
+            let others = fs::read_dir(root.join(WORK_DIR)).into_iter().flatten().flatten();
+            for name in others.map(|it| it.file_name()).filter(|name| name != META_DIR) {
+                let label = "skipped entries of .kvctl, which is reserved for exports";
+                reader.notes.skip(label, Path::new(WORK_DIR).join(name).as_os_str().as_bytes());
+            }
+            reader.read_tree(root)
+        }
     }
 }
 

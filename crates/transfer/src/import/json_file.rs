@@ -61,6 +61,8 @@ struct Object {
     has_lease: bool,
     /// The field `lease` is `true`, as `kvctl scan` prints it.
     is_leased: bool,
+    /// The field `expires_in_ms`, as a TTL.
+    expires_in: Option<String>,
     /// Consul's `flags` field, if present as a number, and whether it is not zero.
     flags: Option<bool>,
     /// That number is written as Consul never does, such as `"0"` or `0.0`.
@@ -187,6 +189,9 @@ impl Parser<'_, '_> {
             && (object.foreign_field.is_none() || self.text.skip_whitespace()?.is_some());
         let is_empty = [key, key_base64, value, value_base64].iter().all(|it| it.is_none());
         if is_empty && (object.has_kvs || is_header) {
+            if !object.has_kvs && object.foreign_field.is_some() {
+                self.notes.skip("skipped headers without a key", format!("line {line}").as_bytes());
+            }
             return Ok(());
         }
         self.records += 1;
@@ -254,9 +259,7 @@ impl Parser<'_, '_> {
             // The TTL in the output of `kvctl scan`.
             "expires_in_ms" if is_set || self.token == b"0" => {
                 let millis = text.filter(|_| is_set).unwrap_or("1");
-                if object.fields.ttl.replace(format!("{millis}ms")).is_some() {
-                    self.notes.ignore_field("ttl");
-                }
+                object.expires_in = Some(format!("{millis}ms"));
                 object.foreign_field.get_or_insert_with(|| name.to_owned());
             }
             "lease" if self.token == b"true" => object.is_leased = true,
@@ -284,6 +287,13 @@ impl Parser<'_, '_> {
     }
 
     fn dialect_of(&mut self, object: &Object, place: Place) -> Result<Dialect, String> {
+        if let (Place::Kvs, None, Some(name)) = (place, self.dialect, &object.foreign_field) {
+            return Err(format!(
+                "\"kvs\" suggests an etcd dump, but {} does not; pass --format etcd if the values are base64, or \
+                    else import only the array \"kvs\"",
+                quoted(name)
+            ));
+        }
         let chosen = if place == Place::Kvs { Some(Dialect::Etcd) } else { self.dialect };
         if let Some(dialect) = chosen {
             return Ok(dialect);
@@ -302,6 +312,12 @@ impl Parser<'_, '_> {
         let dialect = self.dialect_of(&object, place)?;
         let mut fields = object.fields;
         fields.note_base64(self.notes);
+        if let Some(ttl) = object.expires_in {
+            self.notes.count("TTLs taken from expires_in_ms");
+            if fields.ttl.replace(ttl).is_some() {
+                self.notes.ignore_field("ttl");
+            }
+        }
         if object.has_lease {
             self.notes.count("keys imported without their lease, which has no TTL in the dump");
         }

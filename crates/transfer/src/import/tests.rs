@@ -156,7 +156,7 @@ fn values_are_never_reinterpreted() {
     let scanned = r#"{"key": "k", "value": "v", "version": 3, "expires_in_ms": 90000}"#;
     assert_eq!(
         parse("in.jsonl", scanned),
-        Ok((vec![Record { ttl, ..record("k", "v") }], String::new()))
+        Ok((vec![Record { ttl, ..record("k", "v") }], "TTLs taken from expires_in_ms: 1".into()))
     );
 }
 

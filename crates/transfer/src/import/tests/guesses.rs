@@ -24,6 +24,7 @@ fn only_records_shaped_like_a_dump_are_decoded() {
         (r#"[{"key": "a", "value": "test", "flags": "0"}]"#.into(), "pass --format consul"),
         (r#"[{"key": "a", "value": "a b", "flags": 0}]"#.into(), "pass --format jsonl"),
         (r#"{"kvs": [{"key": "name", "value": 8080}]}"#.into(), "import only the array"),
+        (r#"{"kvs": [{"key": "name", "value": "John", "by": 1}]}"#.into(), "but \"by\" does not"),
         (r#"{"header": {}, "rows": [{"key": "a", "value": 1}]}"#.into(), "\"key\" is missing"),
         (r#"{"header": "top", "footer": "bottom"}"#.into(), "\"key\" is missing"),
     ] {
@@ -38,6 +39,7 @@ fn only_records_shaped_like_a_dump_are_decoded() {
 fn unambiguous_records_with_extra_fields_are_imported() {
     for (json, ttl_ms, ignored) in [
         (r#"{"key": "1", "value": "b", "ttl": "1h", "expires_in_ms": 5}"#, Some(5), "ttl"),
+        (r#"{"key": "1", "value": "b", "expires_in_ms": 5, "ttl": "1h"}"#, Some(5), "ttl"),
         (r#"{"key": "1", "value": "b", "expires_in_ms": "0"}"#, None, "expires_in_ms"),
         (r#"[{"key": "1", "value_base64": "Yg==", "flags": 0}]"#, None, "flags"),
         (r#"{"header": "May"} {"key": "1", "value": "b"}"#, None, "header"),
@@ -59,6 +61,8 @@ fn every_decoding_and_every_guess_has_a_note() {
     for (content, note) in [
         (ETCD_DUMP, "decoded from base64, as in an etcd dump: 3"),
         (r#"[{"key": "a", "flags": 0, "value": "test"}]"#, "decoded from base64, as in a Consul"),
+        (r#"{"header": {}, "name": "k"} {"key": "a", "value": 1}"#, "headers without a key: 1"),
+        ("a;1\nkey,value\nb,2\n", "skipped lines above the header: 1"),
         (api, "imported as empty: 1"),
         (r#"{"key": "a", "value_base64": "test"}"#, "values decoded from value_base64: 1"),
         ("key_base64,value\ntest,1\n", "keys decoded from key_base64: 1"),
@@ -122,5 +126,7 @@ fn directory_above_or_inside_an_export_has_a_note() {
         |path| read(&Source { path: dir.path().join(path), ..Source::default() }).unwrap().1;
     assert!(notes("").contains("exports in subdirectories"));
     assert_eq!(notes("export"), "");
+    fs::write(dir.path().join("export/.kvctl/config"), "").unwrap();
+    assert!(notes("export").contains("skipped \".kvctl/config\""));
     assert!(notes("export/sub").contains("part of an export"));
 }
