@@ -51,6 +51,13 @@ def test_certificates_and_tokens(tmp_path: Path, cluster: Cluster) -> None:
             for call in client.get, client.incr, client.watch:
                 with pytest.raises(annulus.Forbidden):
                     call("other")
+            secure.run(*auth, "user", "add", "former", "shop", "--yes")
+            saved.write_text(secure.run(*auth, "token", "create", "former", "--yes", "-o", "value"))
+            with client.watch("shop/n") as watch:
+                saved.write_text(token.read_text())
+                secure.run(*auth, "user", "remove", "former", "--yes")
+                assert client.incr("shop/n") == 3
+                assert next(iter(watch)).value == b"3"
             saved.write_text("replaced")
             with pytest.raises(annulus.Unauthenticated):
                 client.get("shop/n")

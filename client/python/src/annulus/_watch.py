@@ -106,6 +106,10 @@ class _Stream:
             self.cancel()
             await cluster.release(self._channel, id(self))
 
+    @property
+    def has_begun(self) -> bool:
+        return self._bytes_in > 0
+
     def _is_full(self) -> bool:
         return self._bytes_in - self._bytes_out >= _MAX_BUFFER_BYTES and not self._error
 
@@ -207,7 +211,8 @@ class Watch:
         except Error as error:
             self._end_stream()
             self._stream = None
-            if not is_transient(error):
+            # The token with which the stream began may have expired since. A new stream presents the current one.
+            if not is_transient(error) and not (isinstance(error, Unauthenticated) and stream.has_begun):
                 raise
             if not self._is_closed and not isinstance(error, _Interrupted):
                 self._retry.node = stream.node
