@@ -13,6 +13,7 @@ use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::{PortBlock, wait_until};
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
+use annulus_runtime::{Disk as _, RealDisk};
 use annulus_types::token_of;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -308,10 +309,17 @@ async fn refuses_itself_loops_and_overlaps() {
 
     // The end of the chain is not whole while its middle waits for a copy.
     first.stop(Signal::TERM).await.assert(0, "");
-    a.run_mirror(&b, "--prefix p/ --reset").await.assert(0, "");
+    a.run_mirror(&b, "--prefix p/ --reset").await.assert(0, "deletes every key that only the");
     second.wait_for_metric("copying", |it| it > 0.0).await;
     assert!(second.metric("lag_seconds").await.unwrap().is_infinite());
     assert_eq!(c.inbound().await["is_whole"], false);
+    let backups = c.cluster.path().join("backups").display().to_string();
+    for line in [format!("backup {backups}"), "export - -o table --prefix p/1".to_owned()] {
+        kvctl(&c.cluster, &line).await.assert(0, "copy in this cluster is not whole");
+    }
+    c.client.delete("p/0").await.unwrap();
+    let restored = kvctl(&c.cluster, &format!("restore {backups} --prefix p/")).await;
+    restored.assert(0, "a mirror writes to these keys");
     let _first = Mirror::start(&a, &b, "p/").await;
     second.assert_equal().await;
     let shown = c.inbound().await;
@@ -323,6 +331,7 @@ async fn restore_does_not_revive_the_marker_and_a_full_pipe_stops_nothing() {
     let (source, target) = tokio::join!(Site::start(2), Site::start(2));
     source.fill("p/", 5).await;
     let (_unread, full) = full_pipe();
+    let also_full = full.try_clone().unwrap();
     let mut mirror = Mirror::spawn(&source, &target, "p/", full.try_clone().unwrap().into());
     mirror.assert_equal().await;
     let dir = tempfile::tempdir().unwrap();
@@ -336,6 +345,17 @@ async fn restore_does_not_revive_the_marker_and_a_full_pipe_stops_nothing() {
     for child in [&mut mirror.child, &mut watch] {
         assert!(timeout(READY, child.wait()).await.unwrap().unwrap().success());
     }
+    let lease = source.client.grant_lease(Duration::from_secs(6)).await.unwrap().id.to_string();
+    let mut keep_alive =
+        kvctl_command(&source.cluster.endpoints(), ["lease", "keep-alive", &lease]);
+    keep_alive.stdout(also_full.try_clone().unwrap()).stderr(also_full);
+    let mut keep_alive = Command::from(keep_alive).kill_on_drop(true).spawn().unwrap();
+    let witness = source.client.grant_lease(Duration::from_secs(7)).await.unwrap().id;
+    let has_expired = || async { !source.client.inspect_lease(witness).await.unwrap().alive };
+    wait_until("a later lease expires", READY, has_expired).await.unwrap();
+    assert!(source.client.inspect_lease(lease.parse().unwrap()).await.unwrap().alive);
+    source.client.revoke_lease(lease.parse().unwrap()).await.unwrap();
+    assert_eq!(timeout(READY, keep_alive.wait()).await.unwrap().unwrap().code(), Some(4));
     // The position has not moved past the lines that nobody read.
     let resumed = kvctl(&source.cluster, &format!("{line} --limit 5")).await;
     assert_eq!(resumed.stdout.matches("p/").count(), 5, "{resumed:?}");
@@ -352,6 +372,26 @@ async fn restore_does_not_revive_the_marker_and_a_full_pipe_stops_nothing() {
         restored.assert(0, warning);
         assert_eq!(target.entries("").await.len(), 5);
     }
+}
+
+#[tokio::test]
+async fn source_that_returns_empty_costs_the_copy_nothing() {
+    let (mut source, target) = tokio::join!(Site::start(2), Site::start(2));
+    source.fill("p/", 5).await;
+    let Mirror { child, ports, .. } = Mirror::start(&source, &target, "p/").await;
+    source.cluster.kill(1).unwrap();
+    RealDisk.remove_dir_all(&source.cluster.data_dir(1)).unwrap();
+    source.cluster.start_node(1).unwrap();
+    let empty = connect(&source.cluster).await;
+    let init = || async { empty.init(2, 1, 0).await.is_ok() };
+    wait_until("the cluster is initialized", READY, init).await.unwrap();
+    let ended =
+        Mirror { source: &source, target: &target, prefix: "p/", child, ports }.exit().await;
+    assert_advises_failover_first(&ended);
+    assert_advises_failover_first(&source.run_mirror(&target, "--prefix p/").await);
+    let preview = source.run_mirror(&target, "--prefix p/ --reset --dry-run").await;
+    preview.assert(0, "deletes at least 5 keys");
+    assert_eq!(target.entries("p/").await.len(), 5);
 }
 
 #[tokio::test]

@@ -207,12 +207,22 @@ async fn assert_watch_ends_with_its_certificate(fixture: &Fixture) {
     let (old, trusted) = (Authority::new("old", day).unwrap(), read(&certs.join("ca.pem")));
     let both = trusted.clone() + &old.issued().cert_pem;
     replace_file(&RealDisk, &certs, "ca.pem", both.as_bytes()).unwrap();
-    let tls = fixture.identity(old.client("admin", day).unwrap());
+    let issued = old.client("admin", day).unwrap();
+    issued.write(&certs, "old").unwrap();
+    let tls = fixture.identity(issued);
     let is_trusted = || async { connect(fixture.endpoint(1), Some(tls.clone())).await.is_ok() };
     wait_until("the node trusts both CAs", TIMEOUT, is_trusted).await.unwrap();
     let client = connect(fixture.endpoint(1), Some(tls)).await.unwrap();
     let mut watcher = client.watch("k").deadline(TIMEOUT).await.unwrap();
+    let line = "kvctl watch k --initial --ca certs/ca.pem --cert certs/old.pem --key certs/old.key";
+    let mut kvctl = fixture.command(line);
+    kvctl.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    let mut kvctl = kvctl.spawn().unwrap();
+    timeout(TIMEOUT, kvctl.stdout.as_mut().unwrap().read_u8()).await.unwrap().unwrap();
     replace_file(&RealDisk, &certs, "ca.pem", trusted.as_bytes()).unwrap();
+    let ended = timeout(TIMEOUT, kvctl.wait_with_output()).await.unwrap().unwrap();
+    let warning = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.code() == Some(5) && warning.contains("unknown CA"), "{ended:?}");
     let error = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap_err();
     assert_eq!(error.kind, ErrorKind::Unauthenticated);
 }

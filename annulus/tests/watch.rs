@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use annulus_client::{Change, ChangeKind, Client, ErrorKind, Revision, WatchEvent, Watcher};
-use annulus_harness::cluster::{Cluster, READY};
+use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
@@ -13,14 +13,14 @@ use annulus_proto::v1::watch_client::WatchClient;
 use annulus_proto::v1::watch_command::Command;
 use annulus_types::token_of;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::stream;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::support::{channel, connect, program};
+use crate::support::{channel, connect, program, start_with_shards};
 
 const MIB: usize = 1024 * 1024;
 
@@ -265,5 +265,27 @@ async fn kvctl_prints_changes_and_resumes_from_its_file(cluster: &Cluster, clien
         json!({ "type": "put", "key": "c/1", "value": "c", "version": version }),
     ] {
         assert_eq!(parse(timeout(READY, lines.next_line()).await.unwrap().unwrap()), expected);
+    }
+}
+
+#[tokio::test]
+async fn small_node_serves_2500_forwarded_watches() {
+    let layout = Layout { nodes: 1, flags: vec!["--memory=128MiB".into()], ..Layout::default() };
+    let cluster = start_with_shards("watch", &layout, 4).await;
+    let mut open = Vec::new();
+    for _ in 0..25 {
+        let stub = WatchClient::new(channel(&cluster.endpoint(1)).await);
+        let watch = async |_| {
+            let request = v1::WatchRequest { key: "config".into(), ..Default::default() };
+            let mut replies =
+                stub.clone().watch(stream::iter([request])).await.unwrap().into_inner();
+            message(&mut replies).await;
+            replies
+        };
+        open.extend(join_all((0..100).map(watch)).await);
+    }
+    connect(&cluster).await.put("config", "new").await.unwrap();
+    for replies in &mut open {
+        while message(replies).await.events.is_empty() {}
     }
 }

@@ -313,15 +313,13 @@ impl Channels {
         Some(Error::bad_request("tls", format!("{first}: {}", failures.get(first)?)))
     }
 
-    /// Why one of `addrs` refused this client's certificate, if no connection works. A fault of a node's own
-    /// certificate does not count, because the client can do nothing but wait for its renewal.
-    pub(crate) fn certificate_refusal(&self, addrs: &[String]) -> Option<String> {
+    /// Why TLS fails at those of `addrs` where it does. Empty if any connection works.
+    pub(crate) fn tls_problems(&self, addrs: &[String]) -> Vec<String> {
         if !self.working().is_empty() {
-            return None;
+            return Vec::new();
         }
         let failures = self.dialer.tls_failures.lock();
-        let mut causes = addrs.iter().filter_map(|addr| failures.get(addr));
-        causes.find(|cause| cause.contains("refused the client certificate")).cloned()
+        addrs.iter().filter_map(|addr| Some(format!("{addr}: {}", failures.get(addr)?))).collect()
     }
 
     pub(crate) fn has_fast_connection(&self) -> bool {

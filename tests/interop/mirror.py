@@ -413,6 +413,12 @@ def check_credentials(options: argparse.Namespace, cleanup: ExitStack) -> None:
         assert result.returncode != 0 and cause in result.stderr and f"at the {side}" in result.stderr, result
         print(f"ok: the {side} with {what} ends the mirror with {result.returncode}")
 
+    args, variables = mirror(token).args, ENVIRONMENT | mirror(token).variables
+    with subprocess.Popen(args, stdout=subprocess.PIPE, text=True, env=variables) as warned:
+        first_line = warned.stdout.readline() if warned.stdout else ""
+        warned.terminate()
+    assert "grant read access to annulus/restore-in-progress" in first_line, first_line
+
     # A token takes precedence over a certificate, so the second would fail if the target got ANNULUS_TOKEN.
     for what, flags in [
         ("token", token),

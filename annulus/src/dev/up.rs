@@ -14,6 +14,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
+use annulus_kvctl::output::notice;
 use annulus_proto::v1::UserRoles;
 use annulus_proto::v1::auth_change::Change;
 use annulus_runtime::Env;
@@ -67,7 +68,7 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
     let layout = resolve_layout(&options, former.as_ref(), dev_dir.dir())?;
     report_variables(&layout);
     if let Some(size) = layout.auto_memory()? {
-        eprintln!("memory auto is {size} for each node");
+        notice(&format!("memory auto is {size} for each node"));
     }
     layout
         .check_ports(env.network.as_ref())
@@ -100,7 +101,7 @@ pub(super) async fn run(dir: Option<PathBuf>, options: ClusterOptions) -> anyhow
 fn report_variables(layout: &Layout) {
     if !layout.variables.is_empty() {
         let names: Vec<&str> = layout.variables.keys().map(String::as_str).collect();
-        eprintln!("passing {} to every node", names.join(", "));
+        notice(&format!("passing {} to every node", names.join(", ")));
     }
     let why = "the dev cluster sets these itself; see `annulus dev --help`, or use `annulus start`";
     report_ignored(&layout.variables, why);
@@ -169,13 +170,13 @@ impl Dev {
     ) -> anyhow::Result<()> {
         let began_us = self.env.clock.monotonic_us();
         let layout = self.cluster.layout().clone();
-        eprintln!("starting {} nodes in {}", layout.nodes, layout.dir.display());
+        notice(&format!("starting {} nodes in {}", layout.nodes, layout.dir.display()));
         self.spawn_all().await?;
         let started = tokio::select! {
             started = Box::pin(become_ready(&self.env, &layout, options)) => started?,
             failure = self.cluster.first_exit() => return Err(failure),
             name = signals.next() => {
-                eprintln!("{name}: stopping");
+                notice(&format!("{name}: stopping"));
                 return Ok(());
             }
         };
@@ -183,7 +184,7 @@ impl Dev {
             tokio::select! {
                 served = Box::pin(self.start_gateway(&layout, addr)) => served?,
                 name = signals.next() => {
-                    eprintln!("{name}: stopping");
+                    notice(&format!("{name}: stopping"));
                     return Ok(());
                 }
             }
@@ -195,7 +196,7 @@ impl Dev {
         loop {
             tokio::select! {
                 name = signals.next() => {
-                    eprintln!("{name}: stopping all nodes");
+                    notice(&format!("{name}: stopping all nodes"));
                     return Ok(());
                 }
                 _ = ticker.tick() => {}
@@ -224,7 +225,7 @@ impl Dev {
         match self.dev_dir.update(change).await {
             Ok(_) => self.is_unwritable = false,
             Err(error) if !self.is_unwritable => {
-                eprintln!("failed to update dev.json: {error:#}");
+                notice(&format!("failed to update dev.json: {error:#}"));
                 self.is_unwritable = true;
             }
             Err(_) => {}
@@ -239,14 +240,14 @@ impl Dev {
         let mut outcome = Ok(());
         for id in self.cluster.layout().ids() {
             if state.retired.contains(&id) {
-                eprintln!("not starting node {id}: `annulus dev scale` has stopped it");
+                notice(&format!("not starting node {id}: `annulus dev scale` has stopped it"));
                 self.seen.insert(id, None);
                 continue;
             }
             if self.cluster.layout().is_dead(self.env.disk.as_ref(), id) {
-                eprintln!(
+                notice(&format!(
                     "not starting node {id}: the cluster has permanently rejected its data directory"
-                );
+                ));
                 self.seen.insert(id, None);
                 continue;
             }
@@ -269,7 +270,7 @@ impl Dev {
     async fn poll(&mut self) -> anyhow::Result<()> {
         if let Some(status) = self.gateway.as_mut().and_then(Gateway::exit_status) {
             let log = gateway::log(self.cluster.layout());
-            eprintln!("the Redis gateway exited ({status}); see {}", log.display());
+            notice(&format!("the Redis gateway exited ({status}); see {}", log.display()));
             self.gateway = None;
         }
         let Some(state) = self.dev_dir.load()? else {
@@ -291,15 +292,17 @@ impl Dev {
             }
             match (pid, ended.get(id)) {
                 (Some(pid), _) if before.is_none() => {
-                    eprintln!("node {id} was added (process {pid})");
+                    notice(&format!("node {id} was added (process {pid})"));
                 }
-                (Some(pid), _) => eprintln!("node {id} is running again (process {pid})"),
-                (None, _) if state.retired.contains(id) => eprintln!("node {id} was scaled in"),
+                (Some(pid), _) => notice(&format!("node {id} is running again (process {pid})")),
+                (None, _) if state.retired.contains(id) => {
+                    notice(&format!("node {id} was scaled in"));
+                }
                 (None, status) => {
                     let how = status.map(|status| format!(" ({status})")).unwrap_or_default();
-                    eprintln!(
+                    notice(&format!(
                         "node {id} exited{how}; restart it with `annulus dev start-node {id} --dir {dir}`"
-                    );
+                    ));
                 }
             }
         }
@@ -342,14 +345,14 @@ impl Dev {
         }
         let forget = |state: &mut State| state.nodes.iter_mut().for_each(|node| node.pid = None);
         if ended.killed > 0 {
-            eprintln!("{} nodes did not stop in time and were killed", ended.killed);
+            notice(&format!("{} nodes did not stop in time and were killed", ended.killed));
         }
         if ended.left > 0 {
             return Err(anyhow!("failed to stop {} nodes", ended.left));
         }
         retired?;
         self.dev_dir.update(forget).await?;
-        eprintln!("all nodes have stopped");
+        notice("all nodes have stopped");
         Ok(())
     }
 }
@@ -383,7 +386,7 @@ async fn become_ready(
     if is_open && options.tls {
         Box::pin(enable_auth(env, &client)).await.context("cannot enable authentication")?;
     } else if is_open {
-        eprintln!("access control is off in this cluster; --tls turns it on");
+        notice("access control is off in this cluster; --tls turns it on");
     }
     let status = client.status(false).await.context("cannot fetch the cluster status")?;
     Ok(Started { created, ready, answering: status.nodes.len() })
@@ -444,7 +447,7 @@ fn print_instructions(
     );
     let fixed_now = options.shards.is_some() || options.lanes.is_some();
     if fixed_now && !created.now {
-        eprintln!("--shards and --lanes were ignored: they apply only to a new cluster");
+        notice("--shards and --lanes were ignored: they apply only to a new cluster");
     }
     let program = shell_quote(&layout.program);
     let endpoints = layout.endpoints().join(",");

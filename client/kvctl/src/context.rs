@@ -1,5 +1,6 @@
 //! The [`Context`] that every command runs in: its global options, deadline and connection.
 
+use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,12 +12,14 @@ use bytes::Bytes;
 use crate::credentials::Credentials;
 use crate::errors::nothing_applied;
 use crate::options::Global;
-use crate::output::Format;
+use crate::output::{Format, notice};
 use crate::values::Encoding;
 
 /// Client calls time out up to this much earlier than the command. The client's error, which knows whether the
 /// operation was applied, then arrives before the command's own timeout.
 const MAX_TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
+const TLS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const TLS_WARNING_INTERVAL: Duration = Duration::from_secs(50);
 
 /// The options and state of one command.
 #[derive(Debug)]
@@ -100,6 +103,22 @@ impl Context {
     pub async fn close(&self, limit: Duration) {
         if let Some(client) = self.client.get() {
             let _ = tokio::time::timeout(limit, client.close()).await;
+        }
+    }
+
+    /// Describes how TLS keeps the command from reaching any node, if it does.
+    pub fn tls_problem(&self) -> Option<String> {
+        Some(format!("cannot reach the cluster at {}", self.client.get()?.tls_problem()?))
+    }
+
+    /// Keeps warning of that problem, for the commands that retry without a deadline.
+    pub async fn warn_of_tls_problems(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(TLS_CHECK_INTERVAL).await;
+            if let Some(problem) = self.tls_problem() {
+                notice(&format!("warning: {problem}"));
+                tokio::time::sleep(TLS_WARNING_INTERVAL).await;
+            }
         }
     }
 

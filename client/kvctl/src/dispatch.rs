@@ -1,7 +1,5 @@
 //! Runs a parsed command: asks for confirmation, reads its input, and calls it within `--timeout`.
 
-use std::time::Duration;
-
 use annulus_client::Error;
 use clap::CommandFactory as _;
 
@@ -13,8 +11,8 @@ use crate::commands::{
     version, watch, what_if,
 };
 use crate::context::Context;
-use crate::output::{Answer, Format};
-use crate::{consent, errors, input, stages};
+use crate::output::{Answer, Format, notice};
+use crate::{consent, errors, input, signals, stages};
 
 pub async fn execute(
     cli: &Cli,
@@ -46,6 +44,12 @@ pub async fn execute(
     {
         return Ok(errors::no_role(error, format, &user));
     }
+    if let Err(error) = &done
+        && *error == Error::refused(annulus_client::ErrorKind::Unauthenticated)
+        && let Some(problem) = context.tls_problem()
+    {
+        return Ok(errors::refusal(error, format, format!("{}: {problem}", error.kind), ()));
+    }
     done.map(|answer| stages::add(&context, &cli.action, answer))
 }
 
@@ -54,13 +58,21 @@ async fn bounded(context: &Context, action: &Action) -> Result<Answer, Error> {
     let properties = action.properties();
     // Boxed because this future contains those of all commands.
     let work = Box::pin(dispatch(context, action));
-    let limit = if properties.is_bounded { context.limit } else { Duration::MAX };
-    let done = match tokio::time::timeout(limit, work).await {
-        Ok(done) => done,
-        Err(_) => Err(context.timeout_error()),
+    let done = if properties.is_bounded {
+        let done = tokio::time::timeout(context.limit, work).await;
+        done.unwrap_or_else(|_| Err(context.timeout_error()))
+    } else {
+        tokio::select! {
+            done = work => done,
+            never = context.warn_of_tls_problems() => match never {},
+        }
     };
-    Box::pin(context.close(if properties.is_bounded { context.budget() } else { context.limit }))
-        .await;
+    if !signals::is_hurried() {
+        let limit = if properties.is_bounded { context.budget() } else { context.limit };
+        Box::pin(context.close(limit)).await;
+    } else if let Some(problem) = context.tls_problem() {
+        notice(&format!("warning: {problem}"));
+    }
     if properties.mutates { done } else { done.map_err(errors::nothing_applied) }
 }
 

@@ -21,6 +21,7 @@ mod dispatch;
 mod errors;
 mod exit;
 mod input;
+mod metrics;
 mod options;
 pub mod output;
 mod progress;
@@ -70,6 +71,8 @@ pub async fn run(args: Vec<OsString>) -> u8 {
 
 /// Like [`run`], for a binary that was built from `commit`.
 pub async fn run_with_commit(args: Vec<OsString>, commit: &'static str) -> u8 {
+    // A program may run several commands.
+    signals::set_hurried(false);
     answer(&args, std::io::stdout().is_terminal(), commit).await.deliver_unless_stopped().await
 }
 

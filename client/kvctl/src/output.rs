@@ -95,7 +95,7 @@ impl Answer {
 
     /// Like [`Self::deliver`], but a stop signal ends the wait for a full pipe even if the command has handled signals.
     pub(crate) async fn deliver_unless_stopped(self) -> u8 {
-        if !signals::has_handlers() {
+        if !signals::has_handlers() && !signals::is_hurried() {
             return self.deliver();
         }
         let undelivered = if self.out.is_empty() { self.code } else { exit::UNKNOWN };
@@ -114,7 +114,8 @@ pub(crate) async fn print(stream: impl AsFd, bytes: Vec<u8>) -> io::Result<()> {
 }
 
 /// Writes a line to standard error. If that pipe is full, the line is queued, and precedes the command's last message.
-pub(crate) fn notice(line: &str) {
+#[doc(hidden)]
+pub fn notice(line: &str) {
     NOTICES.push(line, || io::stderr().lock());
 }
 

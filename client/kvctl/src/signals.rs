@@ -24,15 +24,25 @@ const OUTPUT_GRACE: Duration = Duration::from_secs(1);
 /// A handler stays installed until the process ends, so these describe the process.
 static HAS_HANDLERS: AtomicBool = AtomicBool::new(false);
 static HAS_RECEIVED: AtomicBool = AtomicBool::new(false);
+static IS_HURRIED: AtomicBool = AtomicBool::new(false);
 
 /// Whether a signal no longer ends the process by itself.
 pub fn has_handlers() -> bool {
     HAS_HANDLERS.load(Relaxed)
 }
 
-/// Resolves a moment after a stop signal, which may have arrived earlier. A waiting write is then given up.
+/// Makes the command end as after a stop signal, and without cleaning up, because others rely on its exit.
+pub fn set_hurried(is_hurried: bool) {
+    IS_HURRIED.store(is_hurried, Relaxed);
+}
+
+pub fn is_hurried() -> bool {
+    IS_HURRIED.load(Relaxed)
+}
+
+/// Resolves a moment after a stop signal or [`set_hurried`], which may be past. A waiting write is then given up.
 pub async fn output_deadline() {
-    if !HAS_RECEIVED.load(Relaxed) {
+    if !HAS_RECEIVED.load(Relaxed) && !is_hurried() {
         stop_signal().await;
     }
     tokio::time::sleep(OUTPUT_GRACE).await;

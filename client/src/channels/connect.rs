@@ -42,12 +42,16 @@ impl Dialer {
         match timeout(CONNECT_TIMEOUT, Box::pin(self.channel(addr))).await {
             Ok(made) => {
                 let cause = made.as_ref().err().and_then(|error| handshake_failure(&**error));
-                match cause {
+                let mut failures = self.tls_failures.lock();
+                match cause.map(ToString::to_string) {
+                    Some(cause) if failures.get(addr) == Some(&cause) => {}
                     Some(cause) => {
-                        self.tls_failures.lock().insert(addr.to_owned(), cause.to_string())
+                        // Watches and lock waiters retry without a deadline, so no error would show it.
+                        tracing::warn!(addr, cause, "a TLS handshake failed");
+                        failures.insert(addr.to_owned(), cause);
                     }
-                    None => self.tls_failures.lock().remove(addr),
-                };
+                    None => _ = failures.remove(addr),
+                }
                 made.map_err(|error| explain(&*error))
             }
             Err(_) => Err(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()).into()),

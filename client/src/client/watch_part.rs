@@ -44,12 +44,21 @@ impl Client {
         Ok(link.open(request, progress, reserve.map(Meter::new)))
     }
 
+    /// Why TLS fails, if it does and no node can be reached. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn tls_problem(&self) -> Option<String> {
+        self.inner.channels.tls_problems(&self.inner.sources()).into_iter().next()
+    }
+
     /// The error for a watch that has had no stream for `outage`, if the nodes refuse the client's certificate. That
-    /// gets the default deadline to be renewed.
+    /// gets the default deadline to be renewed. If a node's own certificate is at fault, the client can only wait.
     pub(crate) fn check_credentials(&self, outage: Duration) -> Result<(), Error> {
         let inner = &*self.inner;
+        let is_refusal = |cause: &String| cause.contains("refused the client certificate");
         if outage >= inner.deadline
-            && let Some(error) = inner.channels.certificate_refusal(&inner.sources())
+            && let Some(error) =
+                inner.channels.tls_problems(&inner.sources()).into_iter().find(is_refusal)
         {
             tracing::warn!(%error, "ending a watch");
             return Err(Error::refused(ErrorKind::Unauthenticated));

@@ -48,6 +48,7 @@ use crate::errors::{CopyError, file_error, nothing_applied};
 use crate::files::io_error;
 use crate::import::CHECKPOINT_INTERVAL;
 use crate::import::directory::{CHECKPOINT_FILE, WORK_DIR};
+use crate::mirror::incomplete_note;
 use crate::observer::{Meter, Observer, Stage};
 use crate::record::{FIELD_NAMES, Record, quoted};
 
@@ -129,7 +130,10 @@ pub async fn run(
     let client = &connection.client;
     let cluster = client.routes().await.inspect_err(|_| export.abandon())?.cluster.to_string();
     let mut notes = Vec::new();
-    let copied = Box::pin(copy(client, export, cluster, observer, &mut notes)).await;
+    let copying = Box::pin(copy(client, export, cluster, observer, &mut notes));
+    let (copied, incomplete) =
+        tokio::join!(copying, Box::pin(incomplete_note(connection, &options.prefix)));
+    notes.extend(incomplete);
     let (progress, resumed) = match copied {
         Ok(copied) => copied,
         Err(error) => return Err(CopyError::interrupted(nothing_applied(error), notes)),
@@ -196,7 +200,7 @@ async fn copy(
     if token.is_some() {
         let age = humantime::format_duration(progress.age());
         let remedy =
-            if output == Output::Directory { "delete the directory" } else { "pass --force" };
+            if output == Output::Directory { "choose another directory" } else { "pass --force" };
         notes.push(format!(
             "resumed an export that started {age} ago, so {resumed} keys may be that old; {remedy} to start afresh"
         ));

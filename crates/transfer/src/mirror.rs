@@ -30,6 +30,7 @@ use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 pub use self::inbound::{Inbound, inbound};
+pub(crate) use self::inbound::{incomplete_note, writing_to};
 pub(crate) use self::marker::is_local;
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
@@ -163,6 +164,10 @@ impl Mirror {
             }
             if matches!(failure.cause.kind, ErrorKind::PreconditionFailed { .. }) {
                 // The next attempt finds out what has happened to the marker.
+                if !has_claimed {
+                    let problem = "another mirror keeps writing; stop it if this lasts".to_owned();
+                    self.status.send_modify(|status| status.problem = Some(problem));
+                }
                 continue;
             }
             let side = if failure.side == Side::Source { "source" } else { "target" };
@@ -173,10 +178,10 @@ impl Mirror {
     }
 
     async fn attempt(&self, has_claimed: &mut bool) -> Result<Infallible, Failure> {
-        let (fresh, stored) = self.inspect().await?;
         if !*has_claimed {
             self.check_source_version().await?;
         }
+        let (fresh, stored) = self.inspect().await?;
         let key = marker::name(&self.prefix);
         let (marker, version) = match stored {
             None if *has_claimed => return Err(refusal(format!("its key {key} was deleted"))),
@@ -247,6 +252,11 @@ impl Mirror {
             return Err(refusal("it is the source cluster itself; name another one"));
         }
         self.trace_upstream(source.clone(), &target).await?;
+        let of_source =
+            recoveries::of_source(&self.source, &self.prefix).await.map_err(at_source)?;
+        let of_target =
+            recoveries::of_target(&self.target, &self.prefix).await.map_err(at_target)?;
+        // A running mirror keeps changing the marker, so a takeover must read it last.
         let mut stored = None;
         for (prefix, marker, version) in
             marker::overlapping(&self.target, &self.prefix).await.map_err(at_target)?
@@ -259,10 +269,6 @@ impl Mirror {
             }
             stored = Some((marker, version));
         }
-        let of_source =
-            recoveries::of_source(&self.source, &self.prefix).await.map_err(at_source)?;
-        let of_target =
-            recoveries::of_target(&self.target, &self.prefix).await.map_err(at_target)?;
         let fresh = Marker {
             source,
             target,

@@ -34,10 +34,13 @@ use crate::backup::manifest::Summary;
 use crate::backup::reader;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
+use crate::mirror::writing_to;
 
 /// A mirror only reads its source, so the cluster cannot tell whether it has one.
 const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replaces its copy with the restored keys; \
     stop it first if that copy may be newer than the backup";
+const TARGET_WARNING: &str = "warning: a mirror writes to these keys and will not notice the restore, so its copy \
+    will differ from its source; fail over first, or reset the mirror afterwards, which undoes the restore";
 
 /// A restore that the cluster is known to accept.
 #[non_exhaustive]
@@ -129,8 +132,12 @@ impl<'a> Plan<'a> {
         range: KeyRange,
         text: &str,
     ) -> Result<Self, Error> {
+        let prefix = range.key_prefix().clone();
         let comparison = Comparison::read(&job, range, text).await?;
         let Counts { restored, overwritten, .. } = comparison.counts;
+        if restored + overwritten > 0 && !writing_to(job.connection, &prefix).await.is_empty() {
+            notes.push(TARGET_WARNING.to_owned());
+        }
         if overwritten > 0 {
             notes.push(MIRROR_WARNING.to_owned());
         }
@@ -186,5 +193,5 @@ async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<u64
         let marker = if setup.is_empty() { marked? } else { marked.map_err(partly_applied)? };
         target.replace(job, marker).await.map_err(partly_applied)
     };
-    job.change("run it again with --force", Box::pin(work)).await
+    job.change("run it again with --force, which deletes all keys first", Box::pin(work)).await
 }

@@ -38,6 +38,7 @@ use crate::commands::lock::explain;
 use crate::context::Context;
 use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
+use crate::metrics::Server;
 use crate::output::Answer;
 use crate::progress::stop_signal;
 use crate::signals::setup_failed;
@@ -99,17 +100,12 @@ pub async fn run(context: &Context, args: &Autoscale) -> Result<Answer, Error> {
     let policy = Policy::parse(&file)
         .map_err(|why| Error::bad_request("policy", format!("{}: {why}", args.policy.display())))?;
     let env = Env::real().map_err(setup_failed)?;
-    let listener = match args.http_listen {
-        Some(addr) => Some(env.network.listen(addr).await.map_err(|error| {
-            Error::bad_request("http-listen", format!("cannot listen on {addr}: {error}"))
-        })?),
-        None => None,
-    };
+    let server = Server::listen(&env, args.http_listen).await?;
     let ((log, lines), metrics) = (Log::new(context.format), Metrics::default());
     let work = Box::pin(async move {
         tokio::select! {
             ended = Box::pin(scale(context, args, &policy, &log, &metrics)) => ended,
-            () = metrics.serve(listener.as_deref(), policy.max_nodes) => Ok(Answer::default()),
+            () = metrics.serve(&server, policy.max_nodes) => Ok(Answer::default()),
         }
     });
     write_during(work, lines, std::io::stdout()).await
@@ -142,6 +138,10 @@ async fn scale(
                 return Err(error);
             }
             Err(error) => {
+                // Without an exit, its metrics would be those of a healthy standby.
+                if let Some(problem) = client.tls_problem() {
+                    return Err(Error::bad_request("tls", problem));
+                }
                 log.print("error", None, &format!("cannot acquire the lock: {error}"));
                 tokio::select! {
                     () = &mut stop => return Ok(Answer::default()),

@@ -8,7 +8,7 @@ use annulus_text::json::BytesField;
 use clap::Args;
 use serde::Serialize;
 
-use crate::commands::lease::{failure, parse_ttl};
+use crate::commands::lease::{parse_ttl, report_loss};
 use crate::commands::lock::explain;
 use crate::context::Context;
 use crate::exit;
@@ -94,7 +94,7 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
                 // Exiting could cancel the revocation, and the ticket would then block others until it expires.
                 let _ = leadership.resign().await;
             }
-            return Ok(failure(exit::UNKNOWN, &format!("lost the leadership: {}", explain(loss))));
+            return Ok(report_loss(&format!("lost the leadership: {}", explain(loss))));
         }
         _ = signals.next() => {}
     }

@@ -144,7 +144,7 @@ pub async fn lease(context: &Context, args: &Lease) -> Result<Answer, Error> {
                     loss = lease.lost() => loss,
                 };
                 lease.detach();
-                return Ok(failure(exit::UNKNOWN, &loss.to_string()));
+                return Ok(report_loss(&loss.to_string()));
             }
             status
         }
@@ -214,4 +214,10 @@ fn status_answer(context: &Context, status: &LeaseStatus, keys: Option<&[Bytes]>
 /// An exit code with one line on standard error.
 pub fn failure(code: u8, message: &str) -> Answer {
     Answer { err: format!("kvctl: {message}\n"), code, ..Answer::default() }
+}
+
+/// Like [`failure`], for a lost lease. A successor may start at any moment, so nothing may delay the exit.
+pub fn report_loss(message: &str) -> Answer {
+    crate::signals::set_hurried(true);
+    failure(exit::UNKNOWN, message)
 }

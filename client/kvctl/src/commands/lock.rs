@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use self::process::{Running, cannot_run, code_of_status};
 use self::supervisor::{Event, PIPE_VARIABLE, Parent};
-use crate::commands::lease::{failure, parse_ttl};
+use crate::commands::lease::{failure, parse_ttl, report_loss};
 use crate::context::Context;
 use crate::exit;
 use crate::output::Answer;
@@ -218,7 +218,7 @@ async fn attend(
             _ = running.wait() => true,
         };
     let outcome = if is_stopped { "stopped the command" } else { "could not stop the command" };
-    failure(exit::UNKNOWN, &format!("lost the lock {:?} and {outcome}: {reason}", args.key))
+    report_loss(&format!("lost the lock {:?} and {outcome}: {reason}", args.key))
 }
 
 /// Returns the command's exit code, unless the lock was taken away since its last renewal. If the key cannot be read,
@@ -229,7 +229,7 @@ async fn conclude(args: &Lock, client: &Client, lock: &annulus_client::Lock, cod
         let (key, reason) = (&args.key, explain(LeaseLoss::Ended));
         let message =
             format!("lost the lock {key:?} before the command exited with {code}: {reason}");
-        return failure(exit::UNKNOWN, &message);
+        return report_loss(&message);
     }
     Answer { code, ..Answer::default() }
 }

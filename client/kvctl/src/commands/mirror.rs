@@ -6,23 +6,21 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_runtime::{Clock, Env, Listener};
+use annulus_health::RESTORE_MARKER;
+use annulus_runtime::{Clock, Env};
 use annulus_text::json::json_line;
 use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, Status};
-use futures_util::{StreamExt as _, stream};
-use hyper::service::service_fn;
-use hyper::{Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch::Receiver;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::credentials::Credentials;
 use crate::errors;
-use crate::output::{Answer, Format, print};
+use crate::metrics::{Server, series};
+use crate::output::{Answer, Format, notice, print};
 use crate::signals::{Signals, setup_failed};
 use crate::transfer::keys_text;
 
@@ -40,8 +38,6 @@ Examples:
 
 const TARGET: &str = "TLS and authentication of the target";
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_HTTP_CONNECTIONS: usize = 64;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -80,32 +76,39 @@ pub struct Args {
 pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let prefix = context.encoding.decode("prefix", args.prefix.as_deref().unwrap_or_default())?;
     let env = Env::real().map_err(setup_failed)?;
-    let listener = match args.http_listen {
-        Some(addr) => Some(env.network.listen(addr).await.map_err(|error| {
-            Error::bad_request("http-listen", format!("cannot listen on {addr}: {error}"))
-        })?),
-        None => None,
-    };
+    let server = Server::listen(&env, args.http_listen).await?;
     let source = context.connect_for_bulk().await?;
     let target = match connect_to_target(context, args).await {
         Ok(target) => target,
         Err(error) => return Ok(failed(context, args, Side::Target, error)),
     };
+    let warning = if context.uses_tls() { missing_grant(&source).await } else { None };
     let mirror = Mirror::new(source, target.clone(), prefix, env.random.u64())?;
     let ended = if args.reset {
         Box::pin(reset(context, args, &mirror)).await
     } else {
         let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
+        let status = mirror.status();
         tokio::select! {
             failure = mirror.run() => Err(failure),
-            () = report(mirror.status(), context.format, &env.clock) => Ok(Answer::default()),
-            () = serve_metrics(listener.as_deref(), mirror.status(), &env.clock) => Ok(Answer::default()),
+            () = report(mirror.status(), context.format, &env.clock, warning) => Ok(Answer::default()),
+            () = server.serve(|| metrics(&status.borrow(), &env.clock)) => Ok(Answer::default()),
             _ = signals.next() => Ok(Answer::default()),
         }
     };
     // Writers that are not closed in time expire.
     let _ = timeout(Duration::from_secs(1), target.close()).await;
     Ok(ended.unwrap_or_else(|Failure { side, cause, .. }| failed(context, args, side, *cause)))
+}
+
+/// The warning for a mirror that cannot see whether its source is being restored.
+async fn missing_grant(source: &Client) -> Option<String> {
+    let caller = source.who_am_i().await.ok().filter(|caller| caller.enabled)?;
+    let may_read = caller.grants.iter().any(|it| it.read && RESTORE_MARKER.starts_with(&it.prefix));
+    let key = RESTORE_MARKER.escape_ascii();
+    (!may_read).then(|| {
+        format!("grant read access to {key} in the source, or an interrupted restore there deletes keys of the copy")
+    })
 }
 
 async fn reset(context: &Context, args: &Args, mirror: &Mirror) -> Result<Answer, Failure> {
@@ -115,13 +118,13 @@ async fn reset(context: &Context, args: &Args, mirror: &Mirror) -> Result<Answer
         keys_text(target),
         keys_text(source)
     );
-    let loss = (source < target).then(|| {
-        format!(
-            "warning: the next run deletes at least {} that only the target has; to keep them, fail over instead\n",
-            keys_text(target - source)
-        )
-    });
-    let mut err = loss.unwrap_or_default();
+    let loss = match target.saturating_sub(source) {
+        0 => "every key that only the target has by then".to_owned(),
+        surplus => format!("at least {} that only the target has", keys_text(surplus)),
+    };
+    let mut err = format!(
+        "warning: the next run deletes {loss}, and overwrites newer values; to keep them, fail over instead\n"
+    );
     // Unlike other commands, this one needs no --yes without a terminal.
     if !args.dry_run && !args.yes && stdin().is_terminal() && stderr().is_terminal() {
         let question = format!("{}let the next run {change}", std::mem::take(&mut err));
@@ -153,7 +156,9 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
         Side::Source => ("source", &context.endpoints),
         Side::Target => ("target", &args.to),
     };
-    let place = format!("at the {name} {}", endpoints.join(","));
+    let tls = context.tls_problem().filter(|_| side == Side::Source);
+    let tls = tls.map(|problem| format!("; {problem}")).unwrap_or_default();
+    let place = format!("at the {name} {}{tls}", endpoints.join(","));
     let note = match &mut cause.kind {
         ErrorKind::BadRequest { field, .. } if side == Side::Target => {
             match field.as_str() {
@@ -187,7 +192,16 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
 }
 
 /// Prints the status. The mirror goes on if nobody reads it.
-async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
+async fn report(
+    mut status: Receiver<Status>,
+    format: Format,
+    clock: &Clock,
+    warning: Option<String>,
+) {
+    // With JSON, standard error has only the error's document.
+    if let (Format::Table, Some(warning)) = (format, &warning) {
+        notice(&format!("warning: {warning}"));
+    }
     let summary = |it: &Status| (it.is_copying, it.as_of.is_some(), it.resyncs, it.problem.clone());
     let mut shown = summary(&Status::default());
     loop {
@@ -208,6 +222,7 @@ async fn report(mut status: Receiver<Status>, format: Format, clock: &Clock) {
         } else {
             json_line(&json!({
                 "state": state, "lag_ms": lag_ms, "changes": changes, "resyncs": resyncs, "problem": problem,
+                "warning": warning,
             }))
         };
         let _ = print(stdout(), line.into()).await;
@@ -230,28 +245,6 @@ fn metrics(status: &Status, clock: &Clock) -> String {
         ),
     ];
     String::from_iter(all.map(|(name, kind, help, value)| {
-        let name = format!("annulus_mirror_{name}");
-        format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+        series(&format!("annulus_mirror_{name}"), kind, help, value)
     }))
-}
-
-async fn serve_metrics(listener: Option<&dyn Listener>, status: Receiver<Status>, clock: &Clock) {
-    let Some(listener) = listener else { return std::future::pending().await };
-    let service = service_fn(|request| {
-        let (code, body) = match request.uri().path() {
-            "/metrics" => (StatusCode::OK, metrics(&status.borrow(), clock)),
-            _ => (StatusCode::NOT_FOUND, "not found; try /metrics\n".to_owned()),
-        };
-        let response = Response::builder().header("content-type", "text/plain; version=0.0.4");
-        std::future::ready(response.status(code).body(body))
-    });
-    let accepted = stream::repeat(()).then(|()| listener.accept());
-    let serving = accepted.for_each_concurrent(MAX_HTTP_CONNECTIONS, |accepted| async {
-        let Ok((stream, _)) = accepted else { return sleep(HTTP_TIMEOUT).await };
-        let mut http = hyper::server::conn::http1::Builder::new();
-        let connection = http.keep_alive(false).serve_connection(TokioIo::new(stream), &service);
-        // The client sees any failure itself.
-        let _ = timeout(HTTP_TIMEOUT, connection).await;
-    });
-    serving.await;
 }

@@ -25,6 +25,7 @@ use super::record::Contents;
 use super::{prune, reader};
 use crate::connection::Connection;
 use crate::errors::StorageFailure;
+use crate::mirror::incomplete_note;
 
 /// The limit on cuts that bring the backup no further than an earlier one.
 const MAX_FRUITLESS_CUTS: u32 = 5;
@@ -55,7 +56,9 @@ pub struct Taken {
 
 /// Backs up all keys as of one instant, with the access policy and the settings. `dest` comes from [`Dest::create`].
 pub async fn take(connection: &Connection, dest: &Dest, options: &Options) -> Result<Taken, Error> {
-    let (configuration, mut notes) = Box::pin(capture(connection)).await;
+    let ((configuration, mut notes), incomplete) =
+        tokio::join!(Box::pin(capture(connection)), Box::pin(incomplete_note(connection, b"")));
+    notes.extend(incomplete);
     let env = Env::real().map_err(internal)?;
     let ids = dest.ids().await?;
     let number = ids.last().map_or(1, |last| last.number + 1);

@@ -1,5 +1,7 @@
 //! Describes the mirrors that write to a cluster, from their markers alone.
 
+use std::time::Duration;
+
 use annulus_client::{Error, ErrorKind};
 use annulus_runtime::Clock;
 use bytes::Bytes;
@@ -7,6 +9,8 @@ use bytes::Bytes;
 use super::marker::{self, MARKERS};
 use super::recoveries;
 use crate::connection::{Connection, may_read};
+
+const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A mirror as its target sees it.
 #[derive(Clone, Debug)]
@@ -47,4 +51,20 @@ pub async fn inbound(connection: &Connection) -> Result<Vec<Inbound>, Error> {
         });
     }
     Ok(all)
+}
+
+/// The mirrors that write to keys with `prefix`, as far as the caller can find out quickly. It is only for notes.
+pub(crate) async fn writing_to(connection: &Connection, prefix: &[u8]) -> Vec<Inbound> {
+    let listed = Box::pin(inbound(connection));
+    let listed = tokio::time::timeout(connection.timeout.min(NOTE_TIMEOUT), listed).await;
+    let all = listed.into_iter().flatten().flatten();
+    all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix)).collect()
+}
+
+/// The note for an export or backup of the keys with `prefix`, if a mirror has not copied all of them.
+pub(crate) async fn incomplete_note(connection: &Connection, prefix: &[u8]) -> Option<String> {
+    let is_incomplete = writing_to(connection, prefix).await.iter().any(|it| !it.is_whole);
+    let note =
+        "a mirror's copy in this cluster is not whole, so keys may be missing; see `kvctl status`";
+    is_incomplete.then(|| note.to_owned())
 }

@@ -130,7 +130,7 @@ impl<'a> Driver<'a> {
         let (now, load) = (Now { elapsed: self.elapsed(), minute }, view.load_since(&previous));
         let Decision { target, needed, mut reason } =
             self.scaler.decide(self.policy, now, nodes, &load);
-        self.metrics.gauges().needed_nodes = needed;
+        self.metrics.gauges().set_needed(needed, view.obstacle.is_none());
         let planned = match &view.obstacle {
             Some(obstacle) => Err(obstacle.clone()),
             None if view.is_moving => Err("moves are running".to_owned()),

@@ -5,23 +5,16 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use annulus_runtime::{Clock, Listener};
-use futures_util::{StreamExt as _, stream};
-use hyper::service::service_fn;
-use hyper::{Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use tokio::time::{sleep, timeout};
+use annulus_runtime::Clock;
 
 use super::step::{Phase, Step};
 use super::view::View;
-
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_HTTP_CONNECTIONS: usize = 64;
+use crate::metrics::{Server, series};
 
 #[derive(Debug, Default)]
 pub struct Gauges {
     /// The count that the last reading needed, regardless of `max-nodes`.
-    pub needed_nodes: u32,
+    needed_nodes: u32,
     /// Whether a hook of the current step has failed or had no effect.
     pub has_hook_failed: bool,
     is_halted: bool,
@@ -32,6 +25,11 @@ pub struct Gauges {
 }
 
 impl Gauges {
+    /// A reading of a cluster that is not in order may lack the load of some nodes, so it cannot lower the count.
+    pub fn set_needed(&mut self, nodes: u32, is_in_order: bool) {
+        self.needed_nodes = if is_in_order { nodes } else { nodes.max(self.needed_nodes) };
+    }
+
     /// Records whether a step is stored. It may be unreadable, or the cluster may not allow it to advance.
     pub fn set_has_step(&mut self, has_step: bool, now: Duration) {
         if has_step {
@@ -60,8 +58,7 @@ impl Gauges {
             ("hook_failed", "1 if a hook of the current step failed", self.has_hook_failed.into()),
         ];
         String::from_iter(all.map(|(name, help, value)| {
-            let name = format!("annulus_autoscale_{name}");
-            format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n")
+            series(&format!("annulus_autoscale_{name}"), "gauge", help, value)
         }))
     }
 }
@@ -76,28 +73,9 @@ impl Metrics {
     }
 
     /// Serves `/metrics`, and never returns.
-    pub async fn serve(&self, listener: Option<&dyn Listener>, max_nodes: u32) {
-        let Some(listener) = listener else { return std::future::pending().await };
+    pub async fn serve(&self, server: &Server, max_nodes: u32) {
         let clock = Clock::real();
-        let service = service_fn(|request| {
-            let now = Duration::from_micros(clock.boot().0);
-            let (code, body) = match request.uri().path() {
-                "/metrics" => (StatusCode::OK, self.gauges().page(max_nodes, now)),
-                _ => (StatusCode::NOT_FOUND, "not found; try /metrics\n".to_owned()),
-            };
-            let response = Response::builder().header("content-type", "text/plain; version=0.0.4");
-            std::future::ready(response.status(code).body(body))
-        });
-        let accepted = stream::repeat(()).then(|()| listener.accept());
-        let serving = accepted.for_each_concurrent(MAX_HTTP_CONNECTIONS, |accepted| async {
-            let Ok((stream, _)) = accepted else { return sleep(HTTP_TIMEOUT).await };
-            let mut http = hyper::server::conn::http1::Builder::new();
-            let connection =
-                http.keep_alive(false).serve_connection(TokioIo::new(stream), &service);
-            // The client sees any failure itself.
-            let _ = timeout(HTTP_TIMEOUT, connection).await;
-        });
-        serving.await;
+        server.serve(|| self.gauges().page(max_nodes, Duration::from_micros(clock.boot().0))).await;
     }
 }
 
@@ -105,6 +83,15 @@ impl Metrics {
 mod tests {
     use super::super::view::Member;
     use super::*;
+
+    #[test]
+    fn outage_does_not_lower_the_needed_nodes() {
+        let mut gauges = Gauges::default();
+        for (nodes, is_in_order, shown) in [(12, true, 12), (4, false, 12), (4, true, 4)] {
+            gauges.set_needed(nodes, is_in_order);
+            assert_eq!(gauges.needed_nodes, shown);
+        }
+    }
 
     #[test]
     fn step_is_stalled_until_a_replica_leaves_or_the_step_ends() {
