@@ -150,7 +150,16 @@ impl CertsArgs {
     fn check_free(&self, name: &str) -> Result<(), UsageError> {
         match files(&self.dir, name).iter().find(|path| path.exists()) {
             Some(path) if !self.force => {
-                Err(UsageError(format!("{} exists; pass --force to replace it", path.display())))
+                let loss = match name {
+                    CA => {
+                        ", which destroys the CA's key; nodes that trust only this CA refuse new certificates"
+                    }
+                    _ => " and its key",
+                };
+                Err(UsageError(format!(
+                    "{} exists; pass --force to replace it{loss}",
+                    path.display()
+                )))
             }
             _ => Ok(()),
         }
@@ -288,6 +297,9 @@ mod tests {
             let args = Line::try_parse_from(words.chain(line.split(' '))).unwrap().certs;
             assert_eq!(run(&args), code, "{line}");
         }
+        let words = ["certs", "--dir", dir.path().to_str().unwrap(), "ca"];
+        let refusal = Line::try_parse_from(words).unwrap().certs.execute().unwrap_err();
+        assert!(refusal.to_string().contains("destroys the CA's key"), "{refusal}");
         assert!(dir.path().join("wildcard.example.com.key").exists());
         assert!(files(dir.path(), "bad").iter().all(|path| !path.exists()));
     }

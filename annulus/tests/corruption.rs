@@ -263,6 +263,7 @@ async fn recovery_never_serves_a_copy_with_a_hole() {
     Box::pin(scene.supervise("unavailable", &[("corrupt-data", Some(1), "needs it")])).await;
     let is_refused = || async { kvctl(&scene.cluster, "recover --yes").await.code == 2 };
     wait_until("the manager knows of the corruption", READY, is_refused).await.unwrap();
+    kvctl(&scene.cluster, "recover --allow-empty").await.assert(2, "and of all keys in");
     kvctl(&scene.cluster, "recover --allow-empty --yes").await.json();
     let of_first_tag: Vec<_> = (0..KEYS).map(|index| (0, index)).collect();
     assert_eq!(Box::pin(scene.absent()).await, of_first_tag);

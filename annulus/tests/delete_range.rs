@@ -111,6 +111,7 @@ async fn kvctl_deletes_a_range_only_when_told_to() {
         async |line: &str| kvctl(&cluster, &format!("-o json delete {line}")).await.outcome();
     for (line, text) in [
         ("--prefix a/", "pass --yes to delete 5 keys"),
+        ("--all", "pass --yes to delete 10 keys"),
         ("--prefix= --yes", "--all"),
         ("--from= --to b --yes", "is empty"),
         ("--from a --to= --yes", "must not be empty"),

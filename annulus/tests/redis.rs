@@ -115,6 +115,11 @@ async fn gateways_keep_their_guarantees_and_limits() {
     increments_of_every_kind_count_once([&first, &second]);
     scan_finds_each_key_once_on_any_gateway([&first, &second]);
 
+    let client = connect(&cluster).await;
+    client.put("redis0", "not a Redis key").await.unwrap();
+    first.connect().expect("flushall; select 12; dbsize", "OK; OK; 0");
+    assert!(client.get("redis0").await.unwrap().value.is_some());
+
     let small = Gateway::start(&cluster, "gateway-3", "--max-connections 1").await;
     let mut admitted = small.connect();
     admitted.expect("ping", "PONG");

@@ -253,7 +253,7 @@ async fn unfinished_restore_is_never_backed_up_and_never_succeeds() {
     let stopped = site.spawn_restore("--token-file slow restore large").await;
     site.kvctl("backup small").await.assert(3, "a restore is running");
     signal(&stopped, Signal::TERM);
-    finished(stopped).await.assert(4, "run it again with --force");
+    finished(stopped).await.assert(4, "run it again with --force, which deletes all keys");
     site.kvctl("backup small").await.assert(3, "a restore is running");
     site.kvctl("restore large").await.assert(2, "another restore is running or was interrupted");
 

@@ -228,6 +228,10 @@ fn describe(reply: &v1::AdoptNodesReply, done: &str) -> String {
     for overruled in &reply.overruled {
         push_line(format_args!("overridden by the nodes: {overruled}"));
     }
+    if reply.taken.is_empty() {
+        push_line(format_args!("lost without --from: settings, drains, history and running moves"));
+    }
+    push_line(format_args!("permanently rejected: any earlier data directories of these nodes"));
     if !reply.taken.iter().any(|taken| taken.starts_with("growth on")) {
         push_line(format_args!(
             "growth may be off: to let groups split as nodes join, run `kvctl settings set growth on`"
@@ -271,6 +275,8 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line:?} in {text}");
         }
+        let without_export = describe(&v1::AdoptNodesReply::default(), "would be adopted");
+        assert!(without_export.contains("lost without --from") && !text.contains("lost without"));
     }
 
     #[test]

@@ -75,6 +75,7 @@ pub fn has_restore_marker(sample: &Sample) -> Option<bool> {
 fn incomplete_restore() -> Finding {
     let problem =
         "A restore is running or was interrupted, so keys may be missing. Backups are refused.";
-    let action = "Wait for `kvctl restore`. If it has stopped, run it again with `--force`.";
+    let action = "Wait for `kvctl restore`. If it has stopped, run it again with `--force`, which deletes all keys \
+        first.";
     Finding::new("restore-incomplete", None, problem, action).critical_if(true).degrades_if(true)
 }

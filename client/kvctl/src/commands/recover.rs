@@ -113,6 +113,20 @@ impl RecoverView {
         }
     }
 
+    /// The question to confirm, which states the loss.
+    fn change(&self) -> String {
+        let all = match self.empty_shards() {
+            0 => String::new(),
+            shards => format!(", and of all keys in {shards} of these shards"),
+        };
+        let (shards, without) = (self.shards(), self.without());
+        format!("rebuild {shards} shards {without}, accepting the loss of recent writes{all}")
+    }
+
+    fn empty_shards(&self) -> usize {
+        self.groups.iter().map(|it| it.empty_slices.len()).sum()
+    }
+
     fn shards(&self) -> usize {
         self.groups.iter().map(|it| it.slices.len()).sum()
     }
@@ -187,12 +201,7 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     if view.needs_allow_empty {
         return Err(Error::bad_request("allow_empty", NO_COPY));
     }
-    let change = format!(
-        "rebuild {} shards {}, accepting the loss of recent writes",
-        view.shards(),
-        view.without()
-    );
-    if !consent::confirm(&args.consent, &change).await? {
+    if !consent::confirm(&args.consent, &view.change()).await? {
         return Ok(consent::declined());
     }
     client.admin().recover(v1::RecoverRequest { dry_run: false, ..preview.clone() }).await?;
@@ -236,8 +245,8 @@ const HALF_APPLIED: &str = "Transactions across shards can be left half applied,
 const MIRRORED: &str = "If a mirror reads this cluster, its target may have the lost writes, so consider a failover \
     instead. A recovery stops every mirror that reads or writes these shards.";
 const REFILL: &str = "To get lost keys back from a backup, run `kvctl restore DEST --missing`.\n";
-const NO_COPY: &str =
-    "some shards have no surviving copy: pass --allow-empty to recreate them without their keys";
+const NO_COPY: &str = "some shards have no surviving copy: bring back one of their nodes, or pass --allow-empty to \
+    recreate them without their keys";
 
 /// Adds the remedy to an error that a missing manager caused.
 async fn explain(client: &Client, error: Error) -> Error {
@@ -321,7 +330,7 @@ fn consequences(view: &RecoverView) -> String {
         text += "Never start the lost data directories again: together they could still serve clients.\n";
     }
     text.extend(view.warnings.iter().flat_map(|warning| [warning, "\n"]));
-    let empty: usize = view.groups.iter().map(|it| it.empty_slices.len()).sum();
+    let empty = view.empty_shards();
     if empty > 0 {
         text +=
             &format!("All keys of {empty} shards are lost. Recreating them needs --allow-empty.\n");

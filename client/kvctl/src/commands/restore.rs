@@ -17,7 +17,8 @@ use crate::transfer::{Selection, connect, keys_text, report};
 pub const HELP: &str = "\
 The cluster can have any number of nodes and shards. Stop its clients first. The backup is verified before
 anything is written, and the cluster is checked against the backup's digest afterwards. Keys get new versions,
-and the TTLs that they had left at the time of the backup. If a restore is interrupted, run it again with --force.
+and the TTLs that they had left at the time of the backup. If a restore is interrupted, run it again with --force,
+which deletes all keys first.
 
 With --prefix, clients can keep running. Only the missing keys with that prefix are created, and none is deleted.
 --missing does the same for all keys.
@@ -63,7 +64,7 @@ impl Restore {
     #[must_use]
     pub fn check_hint(&self) -> &'static str {
         let is_full = self.prefix.is_empty() && !self.missing && !self.no_keys;
-        if is_full { "add --force" } else { "check `kvctl status`" }
+        if is_full { "add --force, which deletes all keys first" } else { "check `kvctl status`" }
     }
 
     fn options(&self, context: &Context) -> Result<Options, Error> {

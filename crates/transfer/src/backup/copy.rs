@@ -161,7 +161,8 @@ impl<'a> Files<'a> {
 fn restore_in_progress() -> Error {
     let reason = format!(
         "a restore is running or was interrupted, so the cluster has only a part of its data; let it \
-         finish, run it again with --force, or accept the data with `kvctl delete {}`",
+         finish, run it again with --force (which deletes all keys first), or accept the data with \
+         `kvctl delete {}`",
         RESTORE_MARKER.escape_ascii()
     );
     Error::refused(ErrorKind::NotReady { reason })

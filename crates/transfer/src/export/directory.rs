@@ -49,8 +49,8 @@ impl DirectoryTarget {
             Err(io::Error::other("the directory is not empty; choose a new or empty one"))
         } else if force {
             Err(io::Error::other(
-                "the directory holds an interrupted export, and --force never deletes a directory; delete \
-                 it to start afresh, or omit --force to resume",
+                "the directory holds an interrupted export, and --force never deletes a directory; \
+                 choose another one to start afresh, or omit --force to resume",
             ))
         } else {
             Ok(())
@@ -80,7 +80,7 @@ impl DirectoryTarget {
             work.load().filter(|it| it.job == job && it.keys <= present).ok_or_else(|| {
                 io::Error::other(
                     "cannot resume the export in this directory, because the cluster, the options \
-                     or the files have changed, or the machine has restarted; delete the directory",
+                     or the files have changed, or the machine has restarted; choose another directory",
                 )
             })?
         };

@@ -111,7 +111,9 @@ impl Target for FileTarget {
 
 pub fn check_replaceable(path: &Path, force: bool) -> io::Result<()> {
     if !force && fs::symlink_metadata(path).is_ok() {
-        return Err(io::Error::other("the file exists; pass --force to replace it"));
+        return Err(io::Error::other(
+            "the file exists; pass --force to replace it, which discards its contents",
+        ));
     }
     Ok(())
 }

@@ -168,7 +168,7 @@ fn only_the_same_job_with_an_intact_output_resumes() {
     assert_eq!((complete(&file, "job", &old), read(&file).unwrap()), (0, old.to_vec()));
 
     interrupt(&tree, &old, 2);
-    assert!(error(&tree, "other").contains("cannot resume"));
+    assert!(error(&tree, "other").ends_with("choose another directory"));
     let running = start(&tree, "job").unwrap();
     assert!(error(&tree, "job").contains("another export"));
     drop(running);
@@ -205,7 +205,7 @@ fn force_never_resumes_and_replaces_the_file_only_when_it_finishes() {
     assert_eq!((read(&file).unwrap(), walk(dir.path()).count()), (vec![new], 1));
 
     interrupt(&tree, &old, 1);
-    assert!(start_forced(&tree).err().unwrap().to_string().contains("delete it to start afresh"));
+    assert!(start_forced(&tree).err().unwrap().to_string().contains("another one to start afresh"));
 }
 
 #[test]
