@@ -74,17 +74,29 @@ pub struct WriteOptions {
     pub session: Option<PathBuf>,
 }
 
+const EXPECTED_MODES: &str = "expected linearizable, session, bounded:TIME (as in bounded:500ms), any, \
+    cp (linearizable) or ap (any)";
+
 pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
     match text {
-        "linearizable" => Ok(Consistency::Linearizable),
+        "linearizable" | "cp" => Ok(Consistency::Linearizable),
         "session" => Ok(Consistency::Session),
-        "any" => Ok(Consistency::Any),
+        "any" | "ap" => Ok(Consistency::Any),
         _ => match text.strip_prefix("bounded:") {
             Some(limit) => parse_duration(limit).map(Consistency::Bounded),
-            None => {
-                Err("expected linearizable, session, bounded:TIME (as in bounded:500ms) or any"
-                    .to_owned())
-            }
+            None => Err(EXPECTED_MODES.to_owned()),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cp_and_ap_name_the_linearizable_and_any_replica_modes() {
+        assert_eq!(parse_consistency("cp"), Ok(Consistency::Linearizable));
+        assert_eq!(parse_consistency("ap"), Ok(Consistency::Any));
+        assert!(parse_consistency("ca").unwrap_err().contains("cp (linearizable) or ap (any)"));
     }
 }

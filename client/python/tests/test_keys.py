@@ -6,8 +6,10 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from annulus._keys import Keys
 from cluster import Cluster, Forward, Proxy, first, free_port_base, wait_until
 
 import annulus
@@ -36,6 +38,15 @@ def test_single_keys(client: Client) -> None:
     with pytest.raises(annulus.PreconditionFailed) as failed:
         client.cas("één", b"", version=newer)
     assert failed.value.version is None
+
+
+def test_cp_and_ap_name_the_linearizable_and_any_replica_modes(client: Client) -> None:
+    client.put("cap", b"v")
+    entry = client.get("cap", consistency="cp")
+    assert entry and entry.value == b"v"
+    wait_until(lambda: client.get("cap", consistency="ap"))
+    keys = Keys(Mock(), Mock())
+    assert keys._header("cp") == keys._header("linearizable") != keys._header("ap") == keys._header("any")
 
 
 def test_counters_sequences_and_batches(client: Client) -> None:

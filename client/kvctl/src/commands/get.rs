@@ -42,9 +42,9 @@ pub struct Get {
     /// with 3 MiB of values
     #[arg(long)]
     pub atomic: bool,
-    /// Read consistency. linearizable: the latest acknowledged value; session: at least as new as anything --session
-    /// has seen; bounded:TIME: at most TIME out of date; any: from any replica that has caught up at least once
-    /// [default: linearizable, or session with --session]
+    /// Read consistency. linearizable or cp: the latest acknowledged value; session: at least as new as anything
+    /// --session has seen; bounded:TIME: at most TIME out of date; any or ap: from any replica that has caught up at
+    /// least once [default: linearizable, or session with --session]
     #[arg(long, value_name = "MODE", value_parser = parse_consistency)]
     pub consistency: Option<Consistency>,
     /// Keep a session in this file, so that reads never return older data than the session has seen. Makes session the

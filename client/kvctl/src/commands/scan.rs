@@ -59,8 +59,8 @@ pub struct Selection {
     /// Only keys before this one, in byte order
     #[arg(long, value_name = "K")]
     to: Option<String>,
-    /// Read consistency of each shard: linearizable, session, bounded:TIME or any, as for get [default: linearizable,
-    /// or session with --session]
+    /// Read consistency of each shard: linearizable (cp), session, bounded:TIME or any (ap), as for get [default:
+    /// linearizable, or session with --session]
     #[arg(long, value_name = "MODE", value_parser = parse_consistency)]
     consistency: Option<Consistency>,
     /// Keep a session in this file, as for get

@@ -390,14 +390,14 @@ class Keys:
         match consistency:
             case None | "session" if self._session:
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_SESSION, session_token=self._session.encode())
-            case None | "linearizable" | "strict":
+            case None | "linearizable" | "cp" | "strict":
                 return pb.RequestHeader(strict=consistency == "strict")
-            case "any":
+            case "any" | "ap":
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_ANY)
             case Bounded(bound):
                 bound_us = math.ceil(seconds("consistency", bound) * 1e6)
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_BOUNDED, bound_us=bound_us)
-        modes = '"linearizable", "strict", "any", Bounded(seconds), or "session" in a client.session()'
+        modes = '"linearizable" ("cp"), "strict", "any" ("ap"), Bounded(seconds), or "session" in a client.session()'
         raise invalid("consistency", f"must be {modes}, got {consistency!r}")
 
 

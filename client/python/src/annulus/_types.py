@@ -25,7 +25,8 @@ class Bounded:
     seconds: Duration
 
 
-Consistency = Literal["linearizable", "strict", "session", "any"] | Bounded
+Consistency = Literal["linearizable", "strict", "session", "any", "cp", "ap"] | Bounded
+"""A read mode. "cp" is another name for "linearizable", and "ap" for "any"."""
 
 
 @dataclass(frozen=True)
