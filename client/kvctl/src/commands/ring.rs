@@ -2,6 +2,8 @@
 //! while nodes are down.
 
 use annulus_client::Error;
+use annulus_ring::RingNode as WeightedNode;
+use annulus_ring::placement::MAX_WEIGHT;
 use annulus_text::names::GroupNames;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_types::{NodeId, RoutingTable, Token};
@@ -21,7 +23,8 @@ pub struct Ring {
 
 #[derive(Debug, Subcommand)]
 pub enum RingCommand {
-    /// List every slice of the token space with its home (preferred leader) and replicas
+    /// List each node's virtual nodes and share, and every slice of the token space with its home (preferred leader)
+    /// and replicas
     #[command(after_help = "Example:\n  kvctl ring show -o json")]
     Show,
 }
@@ -42,6 +45,10 @@ struct RingNode {
     homes: usize,
     /// Number of shards with a replica on this node.
     shards: usize,
+    /// Number of points on the hash ring. A node without the storage role has none.
+    virtual_nodes: usize,
+    /// The fraction of the token space whose preferred leader is this node, from 0 to 1.
+    share: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -89,16 +96,24 @@ fn ring_view(table: &RoutingTable, walk: impl Fn(Token) -> Vec<NodeId>) -> RingV
     let slices: Vec<SliceView> = table.shards.iter().map(slice).collect();
     let node = |info: &annulus_types::NodeInfo| {
         let id = info.id.0;
+        let homes = slices.iter().filter(|slice| slice.home == Some(id)).count();
         RingNode {
             id,
             zone: info.zone.clone(),
             weight: f64::from(info.weight) / 100.0,
-            homes: slices.iter().filter(|slice| slice.home == Some(id)).count(),
+            homes,
             shards: slices.iter().filter(|slice| slice.replicas.contains(&id)).count(),
+            virtual_nodes: virtual_nodes(info),
+            share: homes as f64 / slices.len().max(1) as f64,
         }
     };
     let nodes = table.nodes.iter().map(node).collect();
     RingView { table_version: table.version.0, nodes, slices }
+}
+
+fn virtual_nodes(info: &annulus_types::NodeInfo) -> usize {
+    let node = WeightedNode { id: info.id, weight: info.weight.min(MAX_WEIGHT) };
+    if info.storage { annulus_ring::Ring::new(&[node]).points().len() } else { 0 }
 }
 
 fn ring_table(ring: &RingView) -> String {
@@ -114,6 +129,8 @@ fn ring_table(ring: &RingView) -> String {
             (numbers("weight"), |node| format!("{:?}", node.weight)),
             (numbers("homes"), |node| node.homes.to_string()),
             (numbers("shards"), |node| node.shards.to_string()),
+            (numbers("virtual nodes"), |node| node.virtual_nodes.to_string()),
+            (numbers("share"), |node| format!("{:.1}%", node.share * 100.0)),
         ],
     );
     let slices = Table::of(
@@ -167,12 +184,36 @@ mod tests {
         );
         assert_eq!(
             view["nodes"][0],
-            json!({"id": 1, "zone": "a", "weight": 1.0, "homes": 2, "shards": 2})
+            json!({
+                "id": 1,
+                "zone": "a",
+                "weight": 1.0,
+                "homes": 2,
+                "shards": 2,
+                "virtual_nodes": 64,
+                "share": 1.0,
+            })
         );
         assert_eq!(
             (&view["table_version"], view["slices"].as_array().unwrap().len()),
             (&json!(6), 2)
         );
+    }
+
+    #[test]
+    fn virtual_nodes_follow_the_weight_and_share_follows_the_homes() {
+        let mut table = table();
+        table.nodes[1].weight = 250;
+        table.nodes[2].storage = false;
+        table.groups[1].home = NodeId(2);
+        let printed = ring_table(&ring_view(&table, walk));
+        let rows: Vec<Vec<&str>> = printed
+            .lines()
+            .skip(3)
+            .take(3)
+            .map(|row| row.split_whitespace().skip(5).collect())
+            .collect();
+        assert_eq!(rows, [["64", "50.0%"], ["160", "50.0%"], ["0", "0.0%"]], "{printed}");
     }
 
     #[test]

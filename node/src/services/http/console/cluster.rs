@@ -7,6 +7,9 @@ use std::slice;
 
 use annulus_health::{GroupView, NodeView};
 use annulus_proto::v1;
+use annulus_ring::placement::MAX_WEIGHT;
+use annulus_ring::{Ring, RingNode};
+use annulus_types::NodeId;
 use serde::Serialize;
 
 use super::traffic::{Traffic, cpu_percent};
@@ -36,6 +39,10 @@ pub(super) struct NodeRow {
     id: u32,
     addr: String,
     zone: String,
+    /// The number of points on the hash ring.
+    virtual_nodes: usize,
+    /// The fraction of the token space whose preferred leader is this node, from 0 to 1.
+    share: f64,
     state: &'static str,
     bytes: Option<u64>,
     disk_free_bytes: Option<u64>,
@@ -116,7 +123,11 @@ impl Cluster {
                 is_paused: it.paused,
                 moves: it.moves.len(),
             }),
-            nodes: assessment.nodes.iter().filter_map(|it| reports.node(it, before)).collect(),
+            nodes: assessment
+                .nodes
+                .iter()
+                .filter_map(|it| reports.node(it, &table, before))
+                .collect(),
             groups: assessment.groups.iter().map(group_row).collect(),
             shards: table.shards.iter().map(shard_row).collect(),
         }
@@ -125,7 +136,12 @@ impl Cluster {
 
 impl Reports<'_> {
     /// Returns `None` for a removed node.
-    fn node(&self, info: &NodeView, before: &[v1::NodeDiagnostics]) -> Option<NodeRow> {
+    fn node(
+        &self,
+        info: &NodeView,
+        table: &v1::RoutingTable,
+        before: &[v1::NodeDiagnostics],
+    ) -> Option<NodeRow> {
         let state = Some(info.state).filter(|state| *state != "removed")?;
         let (status, measured) = (self.statuses.get(&info.id), self.measurements.get(&info.id));
         let sync = measured.and_then(|it| it.sync.as_ref());
@@ -133,6 +149,8 @@ impl Reports<'_> {
             id: info.id,
             addr: info.addr.clone(),
             zone: info.zone.clone(),
+            virtual_nodes: table.nodes.iter().find(|it| it.id == info.id).map_or(0, virtual_nodes),
+            share: info.homes as f64 / table.shards.len().max(1) as f64,
             state,
             bytes: status.map(|it| it.shards.iter().map(|shard| shard.bytes).sum()),
             disk_free_bytes: status.map(|it| it.disk_free_bytes),
@@ -146,6 +164,12 @@ impl Reports<'_> {
             traffic: measured.and_then(|now| Traffic::between(before, slice::from_ref(now))),
         })
     }
+}
+
+/// A node without the storage role is not on the ring.
+pub(super) fn virtual_nodes(info: &v1::NodeInfo) -> usize {
+    let node = RingNode { id: NodeId(info.id), weight: info.weight.min(MAX_WEIGHT) };
+    if info.storage { Ring::new(&[node]).points().len() } else { 0 }
 }
 
 fn group_row(group: &GroupView) -> GroupRow {

@@ -37,6 +37,13 @@ fn traffic_covers_only_the_interval_and_skips_restarted_nodes() {
 }
 
 #[test]
+fn only_storage_nodes_have_virtual_nodes() {
+    let count =
+        |weight, storage| cluster::virtual_nodes(&v1::NodeInfo { weight, storage, ..info(1) });
+    assert_eq!([count(100, true), count(250, true), count(100, false)], [64, 160, 0]);
+}
+
+#[test]
 fn finished_changes_are_listed_latest_first() {
     let done = v1::MoveState::Done.into();
     let mut moves: Vec<_> = (1..=9)
