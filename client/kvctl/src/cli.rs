@@ -1,8 +1,11 @@
 //! The top-level parser, which lists the commands. Each command defines its own arguments and help text.
 
+mod groups;
+
 use std::ffi::OsString;
 
-use clap::{Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
@@ -113,7 +116,7 @@ pub enum Action {
     /// Take or verify a consistent backup of the whole cluster
     #[command(after_help = backup::HELP)]
     Backup(backup::Backup),
-    /// Restore a backup into an empty cluster
+    /// Restore a backup into an empty cluster, or its missing keys into one that is in use
     #[command(after_help = restore::HELP)]
     Restore(restore::Restore),
     /// Resolve a write whose outcome is unknown
@@ -191,7 +194,12 @@ pub enum Action {
 
 /// Parses a command line that starts with the program name. clap also returns help and version output as errors.
 pub fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
-    let mut cli = Cli::try_parse_from(line)?;
+    let mut cli = Cli::try_parse_from(line).map_err(|error| match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            groups::with_headings(Cli::command()).try_get_matches_from(line).err().unwrap_or(error)
+        }
+        _ => error,
+    })?;
     if let Action::Put(put::Put { is_literal, .. })
     | Action::Append(append::Append { is_literal, .. }) = &mut cli.action
     {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use annulus_client::OpIdText;
 use annulus_text::units::parse_duration;
 use annulus_types::Consistency;
-use clap::CommandFactory;
 
 use super::*;
 use crate::commands::get::Get;
