@@ -18,6 +18,8 @@ pub mod dev;
 pub mod init;
 pub mod logs;
 mod redis;
+#[cfg(test)]
+mod reference;
 mod statefulset;
 mod stderr;
 mod traces;

@@ -1,8 +1,25 @@
-//! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`] and [`cycles`], and stops at the first failure.
+//! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`] and [`cycles`], checks that the manual's reference
+//! pages are current, and stops at the first failure.
 
-use crate::{cycles, step, tidy};
+use crate::{cycles, step, test, tidy};
+
+/// The test that compares the reference pages with the definitions of the commands and settings.
+const REFERENCE_TEST: &str = "reference_pages_are_current";
 
 pub fn run() -> anyhow::Result<()> {
+    run_static()?;
+    let root = step::root()?;
+    step::timed("reference pages", || {
+        // Selecting the whole workspace shares the build with `cargo xtask test`.
+        for mut command in test::commands(&root, Vec::new(), vec![REFERENCE_TEST])? {
+            step::output(command.env_remove("UPDATE"))?;
+        }
+        Ok(())
+    })
+}
+
+/// Runs the checks that do not need the tests to be built.
+pub fn run_static() -> anyhow::Result<()> {
     let root = step::root()?;
     step::run_cargo(&root, &["fmt", "--all", "--check"], &[])?;
     let lints = [&["clippy", "--all-targets"], step::EVERYTHING, &["--", "-D", "warnings"]];

@@ -38,7 +38,7 @@ usage: cargo xtask COMMAND
           overload [--seconds S]: five times more writes than the nodes can handle
           (with --program PATH, each measures that binary instead of building one)
   book    build the manual in target/book, and check its links; needs mdbook and lychee
-  check   check formatting, lints, documentation and the rules for project files
+  check   check formatting, lints, documentation, the rules for project files and the generated reference pages
   deps    check the dependencies between packages
   dist    build the release artifacts and the image's build context: [--profile dist|release]
   fuzz    run the parsers on mutated input, with fresh seeds: [--seconds N] [TARGET], by default 120 s for each of
@@ -53,8 +53,8 @@ usage: cargo xtask COMMAND
   python  lint all Python code, and type-check and test the Python client: [PART] [--program PATH], where PART is
           check: no tests; oldest: some tests with the oldest allowed dependencies;
           released COMMIT: the client and tests of that commit; and PATH replaces the dev build of annulus
-  quick   run `check`, `deps` and the tests of the packages that differ from a revision: [REVISION], by default
-          the upstream branch, or HEAD without one
+  quick   run `check` without the reference pages, `deps` and the tests of the packages that differ from a revision:
+          [REVISION], by default the upstream branch, or HEAD without one
   sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
           then --seed N [--trace], --seeds A..B, or --story put|move
   test    run tests with the dev profile: [-p PACKAGE]... [FILTER]..., where a filter is part of a test's name;

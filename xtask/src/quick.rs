@@ -17,6 +17,7 @@ const SHARED: &[&str] = &["Cargo.toml", "Cargo.lock", ".cargo", "crates/workspac
 /// Files outside the packages that tests read, each with the package of those tests.
 const READ_BY: &[(&str, &str)] = &[
     ("deploy", "annulus-harness"),
+    ("docs/reference", "annulus"),
     ("docs/traces", "annulus-sim"),
     ("docs/tutorial.md", "annulus"),
 ];
@@ -63,7 +64,7 @@ fn quick(revision: Option<&str>) -> anyhow::Result<()> {
     let metadata = step::metadata(&root)?;
     let plan = plan(&metadata, files.split_terminator('\0'));
 
-    check::run()?;
+    check::run_static()?;
     deps::run()?;
     let mut tested = Vec::from_iter(plan.packages);
     if !tested.is_empty() {
