@@ -100,6 +100,7 @@ const EDGES: &[(&str, Allowed)] = &[
         Allowed::Only(&[
             "annulus-auth",
             "annulus-load",
+            "annulus-ring",
             "annulus-text",
             "annulus-transfer",
             "annulus-client",

@@ -16,7 +16,9 @@ const SHARED: &[&str] = &["Cargo.toml", "Cargo.lock", ".cargo", "crates/workspac
 
 /// Files outside the packages that tests read, each with the package of those tests.
 const READ_BY: &[(&str, &str)] = &[
+    ("README.md", "annulus"),
     ("deploy", "annulus-harness"),
+    ("docs/cap.md", "annulus"),
     ("docs/reference", "annulus"),
     ("docs/traces", "annulus-sim"),
     ("docs/tutorial.md", "annulus"),
