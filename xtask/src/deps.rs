@@ -7,8 +7,8 @@
 //! - [`UNIFIER`] depends on every external crate with all the features that we use, so that all tests share one build.
 //!   It has no code, so the rules on who may use a crate do not apply to it.
 //!
-//! Two more rules protect programs that link our libraries, which inherit our features but not our lock file: only
-//! [`BINARIES`] set a static log level, and [`H2_USERS`] require a recent h2.
+//! Three more rules protect programs that link our libraries, which inherit our features but not our lock file: only
+//! [`BINARIES`] set a static log level, [`H2_USERS`] require a recent h2, and the client omits the certificate issuer.
 //!
 //! The checks are pure functions of cargo's metadata and the text of the root manifest.
 
@@ -206,6 +206,8 @@ struct Dependency {
     #[serde(default)]
     features: Vec<String>,
     #[serde(default)]
+    uses_default_features: bool,
+    #[serde(default)]
     optional: bool,
     /// The platforms that the dependency is limited to.
     target: Option<String>,
@@ -229,6 +231,7 @@ pub fn run() -> anyhow::Result<()> {
         found.extend(not_unified(&metadata));
         found.extend(metadata.packages.iter().filter_map(static_log_level));
         found.extend(metadata.packages.iter().filter_map(missing_h2_minimum));
+        found.extend(metadata.packages.iter().filter_map(issuer_in_client));
         step::report(&found)
     })
 }
@@ -322,6 +325,16 @@ fn missing_h2_minimum(package: &Package) -> Option<String> {
     let [major, minor, patch] = MIN_H2;
     (H2_USERS.contains(&from) && !requires_min_h2)
         .then(|| format!("{from}: must depend on h2 {major}.{minor}.{patch} or newer"))
+}
+
+/// Reports a client library that would make its users compile the certificate issuer.
+fn issuer_in_client(package: &Package) -> Option<String> {
+    let enables_issuer = package.dependencies.iter().any(|to| {
+        let has_features = to.uses_default_features || !to.features.is_empty();
+        to.name == "annulus-tls" && to.kind.is_none() && has_features
+    });
+    (package.name == "annulus-client" && enables_issuer)
+        .then(|| "annulus-client: must depend on annulus-tls without its features".to_owned())
 }
 
 /// Whether `name` is the crate `family` or starts with `family-`.

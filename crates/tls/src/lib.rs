@@ -4,7 +4,7 @@
 //! - [`ClientTls`] verifies nodes, and may present a client certificate.
 //! - [`NodeTls`] accepts connections on the three ports, dials other nodes, and reloads its files.
 //! - [`ServerTls`] accepts connections for a server that is not a node.
-//! - [`issue`] creates a CA and certificates.
+//! - `issue`, behind the default feature of that name, creates a CA and certificates.
 //!
 //! Invariants:
 //! - A client certificate never passes as a node's.
@@ -17,6 +17,7 @@ mod chain;
 mod client;
 mod dial;
 mod error;
+#[cfg(feature = "issue")]
 pub mod issue;
 mod node;
 mod pem;
