@@ -3,15 +3,15 @@
 //! Other modules make the decisions: `routes` picks the node, `retry` decides whether to retry, `writers` assigns
 //! sequence numbers, `channels` classifies failures, and `session` tracks revisions. The submodules run the retry
 //! loops: `drive` for a single call, `exactly_once` for mutations with an operation id, `multi_get` for several keys,
-//! and `admin` for administrative calls.
+//! `endpoint` for reads that a node runs across shards, and `admin` for administrative calls.
 
 pub(crate) mod admin;
 mod builder;
 mod direct;
 mod discovery;
 mod drive;
+mod endpoint;
 mod exactly_once;
-mod forwarding;
 mod hedge;
 mod measure;
 mod multi_get;

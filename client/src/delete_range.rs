@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_proto::convert::{ConvertError, range_of};
+use annulus_proto::convert::ConvertError;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
@@ -35,7 +35,7 @@ use crate::session::Session;
 const MAX_CONCURRENT_PURGES: usize = 16;
 
 /// The revision of each shard, up to which keys are deleted.
-type Position = BTreeMap<ShardId, Revision>;
+pub(crate) type Position = BTreeMap<ShardId, Revision>;
 
 impl Client {
     /// Deletes the keys of a range. All keys that were last written before the call are deleted. A key that is written
@@ -53,28 +53,6 @@ impl Client {
             deadline: None,
             is_audited: false,
         }
-    }
-
-    /// Deletes a range for another caller. `deadline` applies to each request. Not part of the stable API.
-    #[doc(hidden)]
-    pub async fn forward_delete_range(
-        &self,
-        request: v1::DeleteRangeRequest,
-        deadline: Duration,
-    ) -> Result<v1::DeleteRangeReply, Error> {
-        let range = range_of(request.range)?;
-        if range.is_all() != request.all {
-            let message =
-                "must be set if the range is empty, which selects every key, and only then";
-            return Err(Error::bad_request("all", message));
-        }
-        let receipts = request.as_of.iter();
-        let position: Position =
-            receipts.map(|it| (ShardId(it.shard), Revision(it.revision))).collect();
-        let position = (!position.is_empty()).then_some(position);
-        let call = self.delete_range(range).deadline(deadline);
-        let call = DeleteRange { position, is_audited: true, ..call };
-        Ok(v1::DeleteRangeReply { deleted: call.await?.deleted })
     }
 }
 
@@ -98,12 +76,12 @@ pub struct RangeDeleted {
 #[must_use = "a call does nothing until it is awaited"]
 #[non_exhaustive]
 pub struct DeleteRange {
-    client: Client,
-    range: KeyRange,
-    position: Option<Position>,
-    deadline: Option<Duration>,
+    pub(crate) client: Client,
+    pub(crate) range: KeyRange,
+    pub(crate) position: Option<Position>,
+    pub(crate) deadline: Option<Duration>,
     /// Whether the node that runs the delete for another caller records it.
-    is_audited: bool,
+    pub(crate) is_audited: bool,
 }
 
 impl DeleteRange {

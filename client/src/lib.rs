@@ -120,6 +120,7 @@ mod client;
 mod delete_range;
 mod error;
 mod explain;
+mod forwarding;
 mod lease;
 mod lock;
 mod op_id;

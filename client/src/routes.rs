@@ -14,7 +14,6 @@
 
 mod balance;
 mod fallback;
-mod forwarding;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,8 +5,6 @@
 //! retried like a get. `merge` decides what to read and combines the replies. Nodes keep no state between calls.
 
 mod count;
-mod forwarded;
-mod forwarding;
 mod merge;
 mod page_token;
 
@@ -130,14 +128,14 @@ pub struct ScanPage {
 
 /// The range and read options that scans and counts have in common.
 #[derive(Clone, Debug)]
-struct Source {
-    client: Client,
-    range: KeyRange,
-    consistency: Consistency,
-    strict: bool,
-    deadline: Option<Duration>,
+pub(crate) struct Source {
+    pub(crate) client: Client,
+    pub(crate) range: KeyRange,
+    pub(crate) consistency: Consistency,
+    pub(crate) strict: bool,
+    pub(crate) deadline: Option<Duration>,
     /// The number of requests that have succeeded.
-    served: Arc<AtomicU64>,
+    pub(crate) served: Arc<AtomicU64>,
 }
 
 /// Adjacent micro-slices of one shard.
@@ -202,14 +200,14 @@ impl Source {
 #[must_use = "a scan does nothing until its stream is polled"]
 #[non_exhaustive]
 pub struct Scan {
-    source: Source,
-    reverse: bool,
-    unordered: bool,
-    keys_only: bool,
-    delimiter: Bytes,
-    limit: u64,
-    page_token: Bytes,
-    slices: Range<u32>,
+    pub(crate) source: Source,
+    pub(crate) reverse: bool,
+    pub(crate) unordered: bool,
+    pub(crate) keys_only: bool,
+    pub(crate) delimiter: Bytes,
+    pub(crate) limit: u64,
+    pub(crate) page_token: Bytes,
+    pub(crate) slices: Range<u32>,
 }
 
 impl Scan {
@@ -296,7 +294,7 @@ impl Scan {
         stream::once(self.start()).map_ok(pages).try_flatten().boxed()
     }
 
-    fn order(&self) -> Result<Order, Error> {
+    pub(crate) fn order(&self) -> Result<Order, Error> {
         if self.limit == 0 {
             return Err(Error::bad_request("limit", "must be at least 1"));
         }
@@ -315,7 +313,7 @@ impl Scan {
         }
     }
 
-    async fn start(self) -> Result<Pager, Error> {
+    pub(crate) async fn start(self) -> Result<Pager, Error> {
         let order = self.order()?;
         let partitions = self.source.partitions(SCAN_SLICES.into()).await?;
         let partitions: Vec<_> = partitions.iter().filter_map(|it| it.clip(&self.slices)).collect();
@@ -327,7 +325,7 @@ impl Scan {
 }
 
 /// A running scan. Its `limit` counts down.
-struct Pager {
+pub(crate) struct Pager {
     scan: Scan,
     query: u32,
     merge: Merge,
@@ -335,7 +333,7 @@ struct Pager {
 
 impl Pager {
     /// Returns the entries, next page token and receipts of the next page.
-    async fn next_page(
+    pub(crate) async fn next_page(
         &mut self,
     ) -> Result<(Vec<v1::ScanEntry>, Option<Bytes>, Vec<Receipt>), Error> {
         let Self { scan, query, merge } = self;

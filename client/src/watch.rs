@@ -1,16 +1,13 @@
 //! Watches: streams of the changes to a key or a prefix.
 //!
 //! `merge` divides a watch into one *part* per group, reopens the parts that fail, and merges their events.
-//! `watch_link` carries the parts of all watchers to one node. `position` records what was delivered. A node uses
-//! `replies` to run a watch for a caller without a routing table.
+//! `watch_link` carries the parts of all watchers to one node. `position` records what was delivered.
 //!
 //! Invariant: a part is reopened only from the position, and only after everything that it had received was delivered.
 //! No event is therefore lost or repeated.
 
-mod forwarding;
 mod merge;
 mod position;
-mod replies;
 #[cfg(test)]
 mod tests;
 
@@ -23,11 +20,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
-use self::forwarding::EndpointWatch;
-use self::merge::{Delivery, Merge};
+pub(crate) use self::merge::{Delivery, Merge};
 pub use self::position::Position;
 use crate::client::Client;
 use crate::error::Error;
+use crate::forwarding::caller::watch::EndpointWatch;
 
 impl Client {
     /// Watches one key, starting now. Awaiting the result returns once every later change is certain to be reported.
@@ -64,10 +61,10 @@ impl Client {
 #[derive(Clone, Debug)]
 #[must_use = "a call does nothing until it is awaited"]
 pub struct Watch {
-    client: Client,
-    request: v1::WatchRequest,
-    position: Option<Position>,
-    deadline: Option<Duration>,
+    pub(crate) client: Client,
+    pub(crate) request: v1::WatchRequest,
+    pub(crate) position: Option<Position>,
+    pub(crate) deadline: Option<Duration>,
 }
 
 impl Watch {
@@ -230,7 +227,7 @@ impl Change {
         self.has_lease
     }
 
-    fn new(event: v1::WatchEvent) -> Self {
+    pub(crate) fn new(event: v1::WatchEvent) -> Self {
         let kind = match event.kind() {
             v1::WatchEventKind::Put => ChangeKind::Put,
             v1::WatchEventKind::Expire => ChangeKind::Expire,

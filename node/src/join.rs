@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use crate::bootstrap::adoption::Adopter;
 use crate::bootstrap::{Bootstrapper, access};
 use crate::control::replicas::Replicas;
-use crate::forward::Forwarder;
+use crate::forwarding::Forwarder;
 use crate::local::Local;
 use crate::report::health::Readiness;
 use crate::space;

@@ -2,9 +2,9 @@
 //!
 //! 1. It arrives as an RPC of its own (`unary`) or on a stream (`pipeline`), and is counted (`observer`).
 //! 2. `admit` checks it and the caller's rights (`access`), and its module in [`crate::operation`] validates it.
-//! 3. `write` proposes it to its group, or `multi` and `read` read its keys, or `scan` reads its range.
+//! 3. `execute` runs it: `write` proposes it to its group, `multi` and `read` read its keys, or `scan` its range.
 //!    `lease` answers keep-alives, and checks the lease of a write first. `transactions` spans several shards.
-//! 4. If another node must execute it and the caller cannot route, `forward` sends it there.
+//! 4. If another node must execute it and the caller cannot route, `unary` forwards it.
 //!
 //! # Invariants
 //!
@@ -17,9 +17,9 @@ mod access;
 mod admit;
 mod audit;
 mod budget;
+mod execute;
 mod explain;
 mod fetch;
-mod forward;
 mod freshness;
 mod hot;
 mod lease;
@@ -55,7 +55,7 @@ use self::trace::TraceParent;
 #[cfg(feature = "otel")]
 pub use self::trace::export_traces;
 pub use self::transactions::resolve_transactions;
-pub use crate::forwarder::{CountValues, Forward, Updates};
+pub use crate::forwarding::{CountValues, Forward, Updates};
 use crate::intake::Messages;
 pub use crate::serving::{Serving, ServingCell};
 

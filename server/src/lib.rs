@@ -31,7 +31,7 @@ pub mod watch;
 pub mod writers;
 
 mod expiry;
-mod forwarder;
+mod forwarding;
 mod serving;
 mod txn;
 mod weaken;

@@ -6,9 +6,9 @@ use annulus_auth::Authority;
 use annulus_proto::convert::Header;
 use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
-use annulus_types::{ClusterId, Error, ErrorKind, MayHaveApplied, NodeId, SessionToken, Token};
+use annulus_types::{ClusterId, Error, ErrorKind, NodeId, SessionToken, Token};
 
-use crate::forwarder::Forward;
+use crate::forwarding::Forward;
 use crate::leases::Leases;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
@@ -67,19 +67,6 @@ impl ServingCell {
 /// these errors. The code that sends them replaces one with [`Serving::stale_route_with_table`].
 pub(crate) fn stale_route() -> Error {
     Error::refused(ErrorKind::StaleRoute { routes: None })
-}
-
-/// Whether another node may be able to serve a call that this node rejected with `error`.
-pub(crate) fn should_forward(error: &Error) -> bool {
-    let concerns_node = matches!(
-        error.kind,
-        ErrorKind::NotLeader { .. }
-            | ErrorKind::StaleRoute { .. }
-            | ErrorKind::Moving { .. }
-            | ErrorKind::NotReady { .. }
-            | ErrorKind::TooStale { .. }
-    );
-    concerns_node && error.may_have_applied == MayHaveApplied::No
 }
 
 impl Serving {

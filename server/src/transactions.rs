@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::forwarder::Forward;
+use crate::forwarding::Forward;
 use crate::shards::Shards;
 
 /// The memory that a coordinator counts as for each participant.

@@ -54,8 +54,8 @@ use self::cursor::Filter;
 use self::feed::Feeds;
 use self::memory::Memory;
 pub use self::sender::Chunks;
-pub use crate::forwarder::Reserve;
-use crate::forwarder::Updates;
+pub use crate::forwarding::Reserve;
+use crate::forwarding::Updates;
 use crate::intake::Messages;
 use crate::kv::caller_of;
 use crate::serving::{Serving, ServingCell};
@@ -224,10 +224,13 @@ impl WatchService {
 
 /// The error that ends a stream whose next request is refused or cannot be read.
 fn unreadable(status: &Status) -> Error {
-    if status.details().is_empty() {
-        return Error::not_ready(status.message());
+    match status.details() {
+        [] if status.message().starts_with("failed to decode") => {
+            Error::bad_request("request", status.message())
+        }
+        [] => Error::not_ready(status.message()),
+        _ => error_of(status),
     }
-    error_of(status)
 }
 
 fn no_leader() -> Error {

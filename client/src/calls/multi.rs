@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use annulus_proto::convert::{Header, Items, shared_header_of};
+use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_types::Consistency;
 use bytes::Bytes;
@@ -33,23 +33,6 @@ impl Client {
         let keys = keys.into_iter().map(Into::into).collect();
         let consistency = self.default_consistency();
         MultiGet { client: self.clone(), deadline: None, keys, consistency, forwarded: None }
-    }
-
-    /// Reads keys for another caller, until their values reach `max_reply_bytes`. Each shard succeeds or fails by
-    /// itself.
-    /// Not part of the stable API.
-    #[doc(hidden)]
-    pub async fn forward_multi_get(
-        &self,
-        request: v1::MultiGetRequest,
-        deadline: Duration,
-        count: CountValues<'_>,
-    ) -> Result<Items, Error> {
-        let header = shared_header_of(request.header.as_ref())?;
-        let call = self.multi_get(request.keys).consistency(header.consistency.clone());
-        let call = MultiGet { forwarded: Some(Box::new(header)), ..call };
-        let room = request.max_reply_bytes as usize;
-        Ok(self.read_items(&call, Some(deadline), Some(room), count).await?.0)
     }
 }
 
@@ -99,7 +82,7 @@ pub struct MultiGet {
     keys: Vec<Bytes>,
     consistency: Consistency,
     /// The header of the caller for whom a node reads the keys.
-    forwarded: Option<Box<Header>>,
+    pub(crate) forwarded: Option<Box<Header>>,
 }
 
 impl MultiGet {

@@ -107,7 +107,7 @@ impl Get {
 }
 
 /// The replicas that can serve a read at this consistency.
-pub(super) fn selector_for(consistency: &Consistency, turn: usize) -> Selector {
+pub(crate) fn selector_for(consistency: &Consistency, turn: usize) -> Selector {
     match consistency {
         Consistency::Linearizable => Selector::Leader,
         Consistency::Session | Consistency::Bounded(_) => Selector::Replica { turn },

@@ -1,13 +1,11 @@
 //! Routes one part of a watch to the leader of its shards. [`crate::watch`] decides when to retry.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, GroupId, Token};
-use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::sync::watch;
 
 use super::Client;
@@ -76,25 +74,5 @@ impl Client {
             self.inner.cache.lock().rerouted(routes.as_deref());
         }
         self.inner.update_routes(target, Selector::Leader, failure, DEFAULT_DEADLINE)
-    }
-
-    /// Relays another caller's part, without retrying. Not part of the stable API.
-    #[doc(hidden)]
-    pub async fn forward_watch_part(
-        &self,
-        request: v1::WatchPart,
-        progress: watch::Receiver<u64>,
-        reserve: Reserve,
-    ) -> Result<BoxStream<'static, Result<v1::WatchUpdate, Error>>, Error> {
-        let mut target = None;
-        let opened = self.open_part(request, progress, Some(reserve), &mut target).await;
-        let client = self.clone();
-        let report =
-            move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();
-        let next = |mut part: Part| async move {
-            part.next().await.map(|update| Some((Arc::unwrap_or_clone(update), part)))
-        };
-        let updates = stream::try_unfold(opened.map_err(&report)?, next);
-        Ok(updates.map(move |update| update.map_err(&report)).boxed())
     }
 }

@@ -3,13 +3,16 @@
 //! A node is *bypassed* when its address has never worked, or has been failing for longer than a failover takes. Its
 //! calls go to an endpoint or another connected node, which forwards them. One background task per node keeps probing
 //! the address, and only that task ends the outage.
+//!
+//! A [forwarding](crate::Builder::forwarding) client bypasses every node. It uses one endpoint until that fails.
 
 use std::time::Duration;
 
-use annulus_types::NodeId;
+use annulus_types::{ErrorKind, MayHaveApplied, NodeId, Token};
 
 use super::{AVOID_US, RouteCache, Target};
 use crate::channels::Destination;
+use crate::retry::Failure;
 
 const MIN_PROBE_PAUSE_US: u64 = 100_000;
 /// The longest pause between probes of an address that has worked before, whose node is probably restarting.
@@ -18,6 +21,51 @@ const MAX_PROBE_PAUSE_US: u64 = 1_000_000;
 const MAX_UNPROVEN_PROBE_PAUSE_US: u64 = 10_000_000;
 
 impl RouteCache {
+    pub(crate) fn with_forwarding(self, is_forwarding: bool) -> Self {
+        Self { current_endpoint: is_forwarding.then_some(0), ..self }
+    }
+
+    pub(crate) fn is_forwarding(&self) -> bool {
+        self.current_endpoint.is_some()
+    }
+
+    /// The endpoints, starting at the current one.
+    pub(crate) fn endpoints_in_turn(&self) -> impl Iterator<Item = &String> {
+        let (before, from) = self.endpoints.split_at(self.current_endpoint.unwrap_or(0));
+        from.iter().chain(before)
+    }
+
+    /// The current endpoint as a target. The table is needed only for the shard, because each shard has its own writer.
+    pub(super) fn endpoint_target(&self, token: Token) -> Option<Target> {
+        let (table, addr) = (self.table.as_ref()?, self.endpoints_in_turn().next()?.clone());
+        let shard = table.shard_of(token)?;
+        let (group, term) = (shard.group, self.term(shard.group));
+        // The node is the same for all keys, so a multi-get is one request. It is 0 if the address is not advertised.
+        let node = table.nodes.iter().find(|node| node.addr == addr).map_or(NodeId(0), |it| it.id);
+        Some(Target { shard: shard.id, group, node, addr, is_detour: true, term })
+    }
+
+    /// Returns whether another endpoint may do better after `failure`. If so, moves on from `addr`, only once for all
+    /// calls that failed there.
+    pub(crate) fn endpoint_failed(&mut self, addr: &str, failure: &Failure) -> bool {
+        let Some(current) = &mut self.current_endpoint else { return false };
+        let is_transient = match failure {
+            Failure::Reported(error) => {
+                error.is_retryable()
+                    || error.may_have_applied == MayHaveApplied::Unknown
+                    || matches!(
+                        error.kind,
+                        ErrorKind::DeadlineExceeded { .. } | ErrorKind::TooStale { .. }
+                    )
+            }
+            _ => true,
+        };
+        if is_transient && self.endpoints[*current] == addr {
+            *current = (*current + 1) % self.endpoints.len();
+        }
+        is_transient
+    }
+
     /// Whether this client runs inside a node to forward calls. Such a client never asks other nodes to forward.
     pub(crate) fn is_forwarder(&self) -> bool {
         self.address_of.is_some()

@@ -48,7 +48,7 @@ pub struct KeyCount {
 #[must_use = "a call does nothing until it is awaited"]
 #[non_exhaustive]
 pub struct Count {
-    pub(super) source: Source,
+    pub(crate) source: Source,
 }
 
 impl Count {

@@ -29,7 +29,7 @@ const PAGE_BYTES: usize = 2 * 1024 * 1024;
 const READ_AHEAD: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
+pub(crate) enum Order {
     Ascending = 0,
     Descending = 1,
     /// One partition after another, each in ascending order.

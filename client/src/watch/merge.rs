@@ -25,7 +25,7 @@ use crate::retry::{Access, Failure, Retry, Step};
 use crate::routes::Target;
 use crate::watch_link::{Part, Reserve};
 
-pub(super) enum Delivery {
+pub(crate) enum Delivery {
     Event(v1::WatchEvent),
     Synced,
     Progress(u64),
@@ -65,7 +65,7 @@ struct Route {
 
 type Received = (Box<Route>, Result<(Part, Arc<v1::WatchUpdate>), Failure>);
 
-pub(super) struct Merge {
+pub(crate) struct Merge {
     client: Client,
     /// The header, key and `prefix` of every part.
     template: v1::WatchPart,
@@ -82,14 +82,14 @@ pub(super) struct Merge {
     answered: Vec<u64>,
     error: Option<annulus_types::Error>,
     /// Since when each shard without an open part has lacked one.
-    pub(super) unserved: BTreeMap<usize, Instant>,
+    pub(crate) unserved: BTreeMap<usize, Instant>,
     /// The memory for received updates, if this client is part of a node.
     reserve: Option<Reserve>,
 }
 
 impl Merge {
     /// Opens all parts, and returns once every shard has a cursor.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         watch: Watch,
         requested: watch::Receiver<u64>,
     ) -> Result<Self, Error> {
@@ -99,7 +99,7 @@ impl Merge {
     }
 
     /// Begins to open all parts. Also returns the deadline of the start.
-    pub(super) async fn launch(
+    pub(crate) async fn launch(
         watch: Watch,
         requested: watch::Receiver<u64>,
         reserve: Option<Reserve>,
@@ -148,7 +148,7 @@ impl Merge {
     }
 
     /// Waits until all parts are open.
-    pub(super) async fn await_parts(&mut self, end: Instant) -> Result<(), annulus_types::Error> {
+    pub(crate) async fn await_parts(&mut self, end: Instant) -> Result<(), annulus_types::Error> {
         let stage = "starting the watch".to_owned();
         let mut late = annulus_types::Error::refused(ErrorKind::DeadlineExceeded { stage });
         // The open parts wait here, so that no events pile up while another part is still being opened.
@@ -171,12 +171,12 @@ impl Merge {
         Ok(())
     }
 
-    pub(super) fn position(&self) -> &Position {
+    pub(crate) fn position(&self) -> &Position {
         &self.position
     }
 
     /// Moves the position past the received cursors up to the next item to deliver, and returns whether there is one.
-    pub(super) fn pass_cursors(&mut self) -> bool {
+    pub(crate) fn pass_cursors(&mut self) -> bool {
         while let Some(pending) = &mut self.pending {
             match pending.update.batches.get(pending.batch) {
                 Some(batch) if pending.event < batch.events.len() => return true,
@@ -192,7 +192,7 @@ impl Merge {
     }
 
     /// Delivers the next item that was received, and moves the position past it.
-    pub(super) fn pop(&mut self) -> Option<Delivery> {
+    pub(crate) fn pop(&mut self) -> Option<Delivery> {
         self.pass_cursors();
         if self.position.take_synced() {
             return Some(Delivery::Synced);
@@ -206,7 +206,7 @@ impl Merge {
     }
 
     /// Waits for an update or a failure of any part. Call it only after [`Self::pop`] has returned `None`. Cancel-safe.
-    pub(super) async fn receive(&mut self) -> Result<(), annulus_types::Error> {
+    pub(crate) async fn receive(&mut self) -> Result<(), annulus_types::Error> {
         if let Some(error) = &self.error {
             return Err(error.clone());
         }

@@ -21,7 +21,7 @@ const VERSION: &str = "w1";
 /// `parse`. It is valid at any node of its cluster, and only for the same key or prefix.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-pub struct Position(pub(super) v1::WatchPosition);
+pub struct Position(pub(crate) v1::WatchPosition);
 
 impl Eq for Position {}
 
@@ -61,7 +61,7 @@ impl Position {
     }
 
     /// Moves past one event of a shard.
-    pub(super) fn pass(&mut self, shard: usize, event: &v1::WatchEvent) {
+    pub(crate) fn pass(&mut self, shard: usize, event: &v1::WatchEvent) {
         let cursor = &mut self.0.cursors[shard];
         if event.initial {
             cursor.listing.get_or_insert_default().after = event.key.clone();

@@ -117,7 +117,8 @@ pub(crate) async fn find_cluster_to_join(
     }
     // Fetch the routing table, because the manager's leader may not be in the join list.
     for (info, features) in &members {
-        if let Some(table) = table_at(&local.env, crate::relay::address(info, *features)).await {
+        if let Some(table) = table_at(&local.env, crate::forwarding::address(info, *features)).await
+        {
             book.record_from_table(&table.nodes);
             break;
         }

@@ -20,8 +20,8 @@ use super::setup::Setup;
 use crate::connections::Connections;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
+use crate::forwarding::Collected;
 use crate::local::Local;
-use crate::relay::Collected;
 use crate::view::ClusterView;
 use crate::{cgroup, process};
 

@@ -19,9 +19,9 @@ use parking_lot::Mutex;
 
 pub(crate) use self::events::keep_latest;
 use crate::data_dir::last_backup::LastBackup;
+use crate::forwarding::Collected;
 use crate::local::Local;
 use crate::process;
-use crate::relay::Collected;
 use crate::state::history::{History, Reading, STEP_MS};
 use crate::view::ClusterView;
 

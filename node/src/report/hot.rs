@@ -7,7 +7,7 @@ use annulus_proto::v1;
 use annulus_types::Error;
 
 use super::diagnostics::Diagnostics;
-use crate::relay::Collected;
+use crate::forwarding::Collected;
 
 const DEFAULT_LIMIT: u32 = 10;
 const MAX_LIMIT: u32 = 100;

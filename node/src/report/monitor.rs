@@ -20,8 +20,8 @@ use tonic::Code;
 
 use super::diagnostics::Diagnostics;
 use super::status::StatusReporter;
+use crate::forwarding::forwarded_request;
 use crate::local::Local;
-use crate::relay::forwarded_request;
 use crate::view::{ClusterView, ManagerLeader};
 
 /// The pause between assessments for scrapes.

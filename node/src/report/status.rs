@@ -19,8 +19,8 @@ use annulus_types::token::token_of;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NamespaceId, NodeInfo, ReplicaId};
 
 use super::health::Readiness;
+use crate::forwarding::forwarded_request;
 use crate::local::Local;
-use crate::relay::forwarded_request;
 use crate::store::Store;
 use crate::view::{ClusterView, ManagerLeader};
 

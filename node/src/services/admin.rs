@@ -29,7 +29,7 @@ use tonic::{Code, Request, Response, Status};
 use self::access::Permit;
 use crate::bootstrap::Bootstrapper;
 use crate::bootstrap::adoption::Adopter;
-use crate::relay::{forwarded_request, is_forwarded};
+use crate::forwarding::{forwarded_request, is_forwarded};
 use crate::report::diagnostics::Diagnostics;
 use crate::report::history::Recorder;
 use crate::report::status::StatusReporter;

@@ -8,7 +8,8 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::limits::KEY_BYTES;
 use annulus_types::{Error, KeyRange, LeaseId};
 
-use crate::serving::{Serving, should_forward};
+use crate::forwarding::should_forward;
+use crate::serving::Serving;
 use crate::shards::Shard;
 
 /// A write that may need a record.

@@ -23,7 +23,7 @@ mod shed;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{self, Poll, ready};
 use std::time::Duration;
 
@@ -318,12 +318,6 @@ impl Pipeline {
         match admitted {
             Admitted::Read(key) => return Ok(Some(key)),
             Admitted::Scan(scan) => self.reads.start_scan(open, context.clone(), *scan),
-            Admitted::Lease(query) => {
-                self.remote.query(Arc::clone(serving), open, context.clone(), query);
-            }
-            Admitted::Transaction(write, mutation) => {
-                self.remote.commit(Arc::clone(serving), open, context.clone(), write, mutation);
-            }
             Admitted::Write(write)
                 if write.lease.is_some() || batch.held.contains_key(&write.token) =>
             {
@@ -332,6 +326,14 @@ impl Pipeline {
             }
             Admitted::Write(write) => {
                 self.add_write(serving, context.deadline - open.timer.started, open, write, batch)?;
+            }
+            other => {
+                let (service, serving) = (self.service.clone(), Arc::clone(serving));
+                let (context, budget) = (context.clone(), self.budget.clone());
+                self.remote.answer(open, async move {
+                    let (charge, stages) = (budget.charge(), OnceLock::new());
+                    service.execute(&serving, &context, other, &charge, &stages).await
+                });
             }
         }
         Ok(None)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
-use annulus_proto::convert::{TraceContext, range_of, standard_status_of, status_of};
+use annulus_proto::convert::{Item, Items, TraceContext, range_of, standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
@@ -16,20 +16,18 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::access::Restricted;
-use super::admit::{self, Admitted, Context};
+use super::admit::{self, Context};
 use super::audit::describe_range;
 use super::budget::{Charge, ReplyBudget, Unsent};
 use super::explain;
-use super::forward::{forward, forward_missing};
 use super::metrics::Timer;
-use super::multi::reply_within;
+use super::multi::{reply_within, value_room};
 use super::trace::TraceParent;
-use super::write::Routed;
 use super::{KvService, budget_of, caller_of};
 use crate::deadline::deadline_of;
-use crate::forwarder::Forward;
+use crate::forwarding::{Forward, should_forward};
 use crate::operation::multi_get;
-use crate::serving::should_forward;
+use crate::serving::Serving;
 
 /// The state of one unary RPC.
 struct Rpc {
@@ -75,7 +73,10 @@ impl KvService {
         let charge = rpc.budget.select(matches!(call, Call::TxnGet(_))).charge();
         let attempt = || async {
             let context = Context::new(call.header(), &rpc.sender, rpc.deadline)?;
-            match (self.execute(&rpc, &context, call.clone(), &charge).await, self.serving.peek()) {
+            match (
+                self.serve_locally(&rpc, &context, call.clone(), &charge).await,
+                self.serving.peek(),
+            ) {
                 (Err(error), Some(serving)) if !rpc.has_routes && should_forward(&error) => {
                     let mut call = call.clone();
                     rpc.continue_trace(&mut call);
@@ -183,7 +184,7 @@ impl KvService {
         self.finish(&rpc, result, rpc.budget.charge())
     }
 
-    async fn execute(
+    async fn serve_locally(
         &self,
         rpc: &Rpc,
         context: &Context,
@@ -194,27 +195,7 @@ impl KvService {
         let sample = self.observer.sample(&call, rpc.timer.started);
         let admitted = admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)?;
         self.observer.record(sample, &context.header);
-        // Rare work is boxed, because every call allocates and copies the largest future here.
-        match admitted {
-            Admitted::Read(key) => {
-                self.read_one(serving, context, key, charge).await.map(Answer::Found)
-            }
-            Admitted::Scan(scan) => Box::pin(self.run_scan(context, *scan, charge)).await,
-            Admitted::Lease(query) => Box::pin(serving.query_lease(context, query)).await,
-            Admitted::Transaction(write, mutation) => {
-                Box::pin(serving.commit(context, write, mutation)).await
-            }
-            Admitted::Write(write) => {
-                let (token, lease) = (write.token, write.lease);
-                serving.check_lease(context, token, lease).await?;
-                let Routed { group, body, pending } = serving.route(write)?;
-                let applied = group.propose(pending.shard, body, context.remaining()).await;
-                if let Ok(applied) = &applied {
-                    rpc.stages.get_or_init(|| applied.stages);
-                }
-                pending.finish(serving, applied)
-            }
-        }
+        self.execute(serving, context, admitted, charge, &rpc.stages).await
     }
 
     fn start<R: KvRequest>(&self, request: Request<R>) -> (Rpc, R) {
@@ -248,6 +229,70 @@ impl KvService {
         }
         Ok(response)
     }
+}
+
+/// Forwards a call for its caller, and counts any value that it returns against the reply memory budget.
+async fn forward(
+    serving: &Serving,
+    context: &Context,
+    mut call: Call,
+    limit: Duration,
+    charge: &Charge<'_>,
+) -> Result<Answer, Error> {
+    charge.add(0)?;
+    let header = call.header_mut().get_or_insert_default();
+    (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
+    let answer = serving.forward.forward(call, limit).await?;
+    match &answer {
+        Answer::Found(found) => charge.add(found.value.len())?,
+        Answer::Scanned(read) => charge.add(read.size())?,
+        Answer::LeasesListed(page) => charge.add(prost::Message::encoded_len(page))?,
+        Answer::TxnRead(read) => charge.add(prost::Message::encoded_len(read))?,
+        Answer::KeyLease(found) => charge.add(found.value.len())?,
+        _ => {}
+    }
+    Ok(answer)
+}
+
+/// Forwards the keys of a multi-get that this node could not read, unless the reply is already full. A shard fails for
+/// all of its keys, so they are forwarded together and read from one state.
+async fn forward_missing(
+    serving: &Serving,
+    context: &Context,
+    request: &v1::MultiGetRequest,
+    local: Items,
+    charge: &Charge<'_>,
+    continue_trace: impl FnOnce(&mut v1::MultiGetRequest),
+) -> Items {
+    let (mut items, mut missing) = (Items::left_out(local.items.len()), Vec::new());
+    for (position, item) in local.items.iter().enumerate() {
+        match item {
+            Item::Failed { error } if should_forward(&local.errors[*error]) => {
+                missing.push(position)
+            }
+            _ => items.copy(position, &local, position),
+        }
+    }
+    let room = value_room(request).saturating_sub(local.value_bytes());
+    let is_cut = local.items.contains(&Item::LeftOut) && local.items.iter().any(Item::is_read);
+    if missing.is_empty() || room == 0 || is_cut || charge.add(0).is_err() {
+        return items;
+    }
+    let mut header = request.header.clone().unwrap_or_default();
+    (header.on_behalf_of, header.node_writer) = (context.caller.forwarded_as(), false);
+    let keys = missing.iter().map(|position| request.keys[*position].clone()).collect();
+    let mut request =
+        v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: room as u32 };
+    continue_trace(&mut request);
+    let count = |bytes| charge.add(bytes);
+    let remote = serving.forward.multi_get(request, context.remaining(), &count).await;
+    for (index, position) in missing.into_iter().enumerate() {
+        match &remote {
+            Ok(remote) => items.copy(position, remote, index),
+            Err(error) => items.fail(position, error),
+        }
+    }
+    items
 }
 
 fn is_stale_route(error: &Error) -> bool {

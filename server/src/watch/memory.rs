@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::forwarder::Reserve;
+use crate::forwarding::Reserve;
 
 /// Fits the largest update.
 const MIN_BUDGET_BYTES: usize = 4 * 1024 * 1024;

@@ -24,7 +24,8 @@ use super::listeners::{Interest, Signal};
 use super::outlet::{Control, Outlet};
 use super::track::{CURSOR_INTERVAL, Track, add_cursors, read_woken, skip_woken};
 use super::{Admitted, no_leader, stopping};
-use crate::serving::{should_forward, stale_route};
+use crate::forwarding::should_forward;
+use crate::serving::stale_route;
 
 /// A part first sends its cursors this soon, for callers that must resume every few seconds because another group is
 /// down.

@@ -20,7 +20,7 @@ use tonic::{Response, Status};
 
 use super::memory::{Memory, guarded};
 use super::stopping;
-use crate::forwarder::Updates;
+use crate::forwarding::Updates;
 
 /// The unit in which a reader's progress is seen. A single chunk needs no memory from the budget.
 const CHUNK_BYTES: usize = 8 * 1024;

@@ -336,3 +336,10 @@ fn broadcasts_use_at_most_an_eighth_of_the_memory_for_one_session() {
     assert_eq!(published(&mut queue).len(), 3);
     assert!(slow.accepts_members() && slow.offer(&body, (0..3).collect()));
 }
+
+#[test]
+fn malformed_request_is_final_and_a_broken_stream_is_not() {
+    let malformed = annulus_proto::codec::decode_request::<v1::WatchRequest>(&[0xff][..]);
+    assert!(!super::unreadable(&malformed.unwrap_err()).is_retryable());
+    assert!(super::unreadable(&tonic::Status::internal("connection reset")).is_retryable());
+}

@@ -15,8 +15,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 
-use crate::kv::admit::{Context, Distributed, Write};
-use crate::leases::Query;
+use crate::kv::admit::{Context, Write};
 use crate::serving::Serving;
 
 /// A write that has been admitted but not proposed.
@@ -44,23 +43,12 @@ impl<T: Send + 'static> RemoteJobs<T> {
         Self { finished: Vec::new(), running: JoinSet::new() }
     }
 
-    pub(super) fn query(&mut self, serving: Arc<Serving>, call: T, context: Context, query: Query) {
-        self.start(async move {
-            RemoteResult::Answered(call, serving.query_lease(&context, query).await)
-        });
-    }
-
-    pub(super) fn commit(
+    pub(super) fn answer(
         &mut self,
-        serving: Arc<Serving>,
         call: T,
-        context: Context,
-        write: Write,
-        mutation: Distributed,
+        job: impl Future<Output = Result<Answer, Error>> + Send + 'static,
     ) {
-        self.start(async move {
-            RemoteResult::Answered(call, serving.commit(&context, write, mutation).await)
-        });
+        self.start(job.map(|answer| RemoteResult::Answered(call, answer)));
     }
 
     pub(super) fn check(&mut self, serving: Arc<Serving>, writes: Vec<HeldWrite<T>>) {

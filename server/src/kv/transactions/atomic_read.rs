@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::coordinator::{Coordinator, aborted_by};
 use super::steps::until;
-use crate::forwarder::CountValues;
+use crate::forwarding::CountValues;
 use crate::intents::{self, Part};
 use crate::kv::admit::Context;
 use crate::kv::budget::Charge;

@@ -7,11 +7,12 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::{Error, GroupId, Role, Token};
 use tokio::time::Instant;
 
+use crate::forwarding::should_forward;
 use crate::kv::admit::Write;
 use crate::kv::write::{MismatchedOutcome, Routed};
 use crate::operation::{Finish, Op, txn_step};
 use crate::outcome::Outcome;
-use crate::serving::{Serving, should_forward};
+use crate::serving::Serving;
 
 pub(super) fn until(deadline: Instant) -> std::time::Duration {
     deadline.saturating_duration_since(Instant::now())

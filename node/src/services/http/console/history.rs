@@ -9,7 +9,7 @@ use annulus_proto::v1::{self, EventKind};
 use serde_json::{Value, json};
 
 use super::traffic::{Sum, Traffic};
-use crate::relay::Collected;
+use crate::forwarding::Collected;
 use crate::report::history::keep_latest;
 use crate::state::history::{STEP_MS, STEPS};
 

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::traffic::Traffic;
+use crate::forwarding::forwarded_request;
 use crate::local::Local;
-use crate::relay::forwarded_request;
 use crate::report::diagnostics::Diagnostics;
 use crate::report::health::Readiness;
 use crate::report::monitor::Monitor;

@@ -7,6 +7,7 @@
 //! A resumed watch needs only one open part to start. While a group has no majority, its caller thus moves to the next
 //! node every few seconds, and still gets the changes of the other groups.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -16,10 +17,10 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::Watch;
-use super::merge::{Delivery, Merge};
 use crate::client::Client;
-use crate::watch_link::Reserve;
+use crate::retry::Failure;
+use crate::watch::{Delivery, Merge, Watch};
+use crate::watch_link::{Part, Reserve};
 
 /// A reply takes no further events at this size.
 const REPLY_BYTES: usize = 256 * 1024;
@@ -127,5 +128,25 @@ impl Client {
             replies.next().await.map(|reply| Some((reply, replies)))
         };
         Ok(stream::iter([Ok(first)]).chain(stream::try_unfold(replies, next)).boxed())
+    }
+
+    /// Relays another caller's part, without retrying. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_watch_part(
+        &self,
+        request: v1::WatchPart,
+        progress: watch::Receiver<u64>,
+        reserve: Reserve,
+    ) -> Result<BoxStream<'static, Result<v1::WatchUpdate, Error>>, Error> {
+        let mut target = None;
+        let opened = self.open_part(request, progress, Some(reserve), &mut target).await;
+        let client = self.clone();
+        let report =
+            move |failure: Failure| client.part_failed(target.as_ref(), failure).0.into_error();
+        let next = |mut part: Part| async move {
+            part.next().await.map(|update| Some((Arc::unwrap_or_clone(update), part)))
+        };
+        let updates = stream::try_unfold(opened.map_err(&report)?, next);
+        Ok(updates.map(move |update| update.map_err(&report)).boxed())
     }
 }

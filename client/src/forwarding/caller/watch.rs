@@ -16,19 +16,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::{Response, Status, Streaming};
 
-use super::{Change, Position, Watch, WatchEvent};
 use crate::channels::{Channels, ReplyFuture, late};
 use crate::client::Client;
 use crate::retry::{Backoff, Failure};
+use crate::watch::{Change, Position, Watch, WatchEvent};
 
 /// An idle watch gets a reply at least every 5 s.
 const MAX_SILENCE: Duration = Duration::from_secs(8);
 
 /// Delivers the events of each reply one by one.
-pub(super) struct EndpointWatch {
+pub(crate) struct EndpointWatch {
     /// Wrapped only so that a watcher is `Sync`; it is never locked.
     replies: Mutex<BoxStream<'static, Result<v1::WatchReply, Error>>>,
-    pub(super) position: Position,
+    pub(crate) position: Position,
     /// The undelivered rest of the last reply: its changes, then `Synced` and `Progress`, and the position after them.
     changes: VecDeque<v1::WatchEvent>,
     markers: VecDeque<WatchEvent>,
@@ -39,7 +39,7 @@ pub(super) struct EndpointWatch {
 }
 
 impl EndpointWatch {
-    pub(super) async fn start(
+    pub(crate) async fn start(
         watch: Watch,
         requested: watch::Receiver<u64>,
     ) -> Result<Self, crate::Error> {
@@ -66,7 +66,7 @@ impl EndpointWatch {
     }
 
     /// Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<WatchEvent, crate::Error> {
+    pub(crate) async fn next(&mut self) -> Result<WatchEvent, crate::Error> {
         loop {
             if let Some(error) = &self.error {
                 return Err(error.clone());

@@ -1,5 +1,4 @@
-//! The calls of a [forwarding](super::Builder::forwarding) client that a node runs across shards: scans, counts and
-//! watches. Its other calls take the usual retry loop, with a detour as the target of every attempt.
+//! The retry loop for the scans, counts and watches of a [forwarding](super::Builder::forwarding) client.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,9 +6,9 @@ use annulus_types::ErrorKind;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 
-use super::{KeyCount, Scan, ScanEntry, ScanPage, Source};
 use crate::channels::{Channel, Limits, ReplyFuture, timed};
 use crate::error::Error;
+use crate::scan::{KeyCount, Scan, ScanEntry, ScanPage, Source};
 use crate::wire::kv;
 
 impl Source {
@@ -35,7 +35,7 @@ impl Source {
         Ok(read?.0)
     }
 
-    pub(super) async fn count_at_endpoint(self) -> Result<KeyCount, Error> {
+    pub(crate) async fn count_at_endpoint(self) -> Result<KeyCount, Error> {
         let receipts: fn(&v1::CountReply) -> &_ = |reply| &reply.receipts;
         let reply = self.read_at_endpoint("count", receipts, |channel, header, limits| {
             let range = Some((&self.range).into());
@@ -48,7 +48,7 @@ impl Source {
 }
 
 impl Scan {
-    pub(super) fn pages_at_endpoint(self) -> BoxStream<'static, Result<ScanPage, Error>> {
+    pub(crate) fn pages_at_endpoint(self) -> BoxStream<'static, Result<ScanPage, Error>> {
         let next = |scan: Option<Self>| async {
             let Some(scan) = scan else { return Ok(None) };
             let page = scan.page_at_endpoint().await?;

@@ -1,4 +1,13 @@
-//! The interface through which the services reach other nodes. The node implements it with the client library.
+//! Forwards the calls of clients that cannot route them.
+//!
+//! The Annulus client sends its routing table version in the header and follows redirects. A client built from stock
+//! gRPC stubs has no table, so any node serves it: locally if possible, otherwise through the right node. That node
+//! admits the call like any other, with the rights of the user in `on_behalf_of`, and never forwards it again. Scans,
+//! counts and range deletes are authorized only here, and then run with the node's own rights.
+//!
+//! The services reach other nodes through [`Forward`], which the node implements with the client library.
+//!
+//! Invariant (W4): a call is forwarded only after a local rejection that proves it was not applied.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +16,7 @@ use annulus_proto::convert::Items;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
-use annulus_types::Error;
+use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -20,6 +29,19 @@ pub type Reserve = Arc<dyn Fn(usize) -> BoxFuture<'static, OwnedSemaphorePermit>
 
 /// Counts the bytes of values that have arrived. An error ends the read.
 pub type CountValues<'a> = &'a (dyn Fn(usize) -> Result<(), Error> + Sync);
+
+/// Whether another node may be able to serve a call that this node rejected with `error`.
+pub(crate) fn should_forward(error: &Error) -> bool {
+    let concerns_node = matches!(
+        error.kind,
+        ErrorKind::NotLeader { .. }
+            | ErrorKind::StaleRoute { .. }
+            | ErrorKind::Moving { .. }
+            | ErrorKind::NotReady { .. }
+            | ErrorKind::TooStale { .. }
+    );
+    concerns_node && error.may_have_applied == MayHaveApplied::No
+}
 
 /// Sends calls to the nodes that can serve them.
 pub trait Forward: Send + Sync {

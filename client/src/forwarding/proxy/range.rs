@@ -1,14 +1,16 @@
-//! Runs scans and counts for callers without a routing table. Used by nodes.
+//! Runs scans, counts and range deletes for a caller without a routing table.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::convert::{range_of, shared_header_of};
 use annulus_proto::v1;
+use annulus_types::{Revision, ShardId};
 
-use super::{Count, Scan, Source};
 use crate::client::Client;
+use crate::delete_range::{DeleteRange, Position};
 use crate::error::Error;
+use crate::scan::{Count, Scan, Source};
 use crate::session::Session;
 
 impl Client {
@@ -48,6 +50,28 @@ impl Client {
         let counted = Count { source }.await?;
         let receipts = counted.receipts.iter().map(Into::into).collect();
         Ok(v1::CountReply { count: counted.count, receipts })
+    }
+
+    /// Deletes a range for another caller. `deadline` applies to each request. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_delete_range(
+        &self,
+        request: v1::DeleteRangeRequest,
+        deadline: Duration,
+    ) -> Result<v1::DeleteRangeReply, Error> {
+        let range = range_of(request.range)?;
+        if range.is_all() != request.all {
+            let message =
+                "must be set if the range is empty, which selects every key, and only then";
+            return Err(Error::bad_request("all", message));
+        }
+        let receipts = request.as_of.iter();
+        let position: Position =
+            receipts.map(|it| (ShardId(it.shard), Revision(it.revision))).collect();
+        let position = (!position.is_empty()).then_some(position);
+        let call = self.delete_range(range).deadline(deadline);
+        let call = DeleteRange { position, is_audited: true, ..call };
+        Ok(v1::DeleteRangeReply { deleted: call.await?.deleted })
     }
 
     fn source_for(

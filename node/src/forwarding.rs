@@ -1,7 +1,11 @@
 //! Forwarding of requests between nodes. A forwarded request is never forwarded again.
 //!
+//! This module finds the other node and forwards administrative requests. `proxy` forwards the calls on keys.
+//!
 //! Requests go to the peer address if the target announces [`PEER_FORWARDING`], because its client address may belong
 //! to another network. Nodes of older releases serve them only at their client address.
+
+mod proxy;
 
 use std::time::Duration;
 
@@ -20,6 +24,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+pub(crate) use self::proxy::Forwarder;
 use crate::view::ClusterView;
 
 /// The timeout for another node's reply, excluding network latency.
@@ -74,7 +79,7 @@ pub(crate) struct Collected<R> {
 }
 
 impl ClusterView {
-    /// Connects to the address at which another node serves relayed requests. The caller must apply a timeout.
+    /// Connects to the address at which another node serves forwarded requests. The caller must apply a timeout.
     pub(crate) async fn connect(&self, node: NodeId) -> Option<Channel> {
         let addr = Box::pin(resolve(&self.local.env, &*self.opening_host()?, node)).await?;
         annulus_peers::channel(&self.local.env, &addr).await.ok()

@@ -1,7 +1,7 @@
 //! Forwards calls that this node cannot serve, by acting as a client of the cluster.
 //!
-//! The client is created on first use, because most nodes never need it. It reaches other nodes as described in
-//! `relay`. It sends its routing table version, so the receiving node does not forward the call again.
+//! The client is created on first use, because most nodes never need it. It sends its routing table version, so the
+//! receiving node does not forward the call again.
 
 use std::fmt;
 use std::io;
@@ -24,8 +24,6 @@ use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, Limit, NodeId};
 use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit, watch};
-
-use crate::relay;
 
 /// The most that a scan holds in memory, if it reads one shard or all of them.
 const TAG_SCAN_BYTES: usize = 4 * 1024 * 1024;
@@ -57,7 +55,7 @@ impl Network for ByNodeId {
         Box::pin(async move {
             let resolved = async {
                 let id = name.strip_prefix("node-")?.strip_suffix(":0")?.parse().ok()?;
-                relay::resolve(&self.env, &*self.host.upgrade()?, NodeId(id)).await
+                super::resolve(&self.env, &*self.host.upgrade()?, NodeId(id)).await
             };
             let addr = resolved.await.ok_or(io::ErrorKind::HostUnreachable)?;
             self.env.network.connect(&addr).await

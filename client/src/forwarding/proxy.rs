@@ -1,16 +1,18 @@
 //! Forwards another caller's protobuf request to the right node. Used by gateways and nodes.
 
+mod range;
+mod watch;
+
 use std::time::Duration;
 
 use annulus_proto::calls::KvRequest as _;
-use annulus_proto::convert::{ConvertError, Header, op_for, shared_header_of};
+use annulus_proto::convert::{ConvertError, Header, Items, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::Receipt;
 
-use super::read::selector_for;
-use super::{Call, receipt, unexpected_answer};
+use crate::calls::{Call, CountValues, receipt, selector_for, unexpected_answer};
 use crate::client::Client;
 use crate::routes::Selector;
 
@@ -32,6 +34,22 @@ impl Client {
             op.is_none() && call.spec().effect.is_mutation() && !header.on_behalf_of.is_empty();
         op_for(call.spec().effect, &header, op.as_ref())?;
         Ok(self.run(&Forwarded { header, op, message: call }, Some(deadline)).await?.0)
+    }
+
+    /// Reads keys for another caller, until their values reach `max_reply_bytes`. Each shard succeeds or fails by
+    /// itself. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn forward_multi_get(
+        &self,
+        request: v1::MultiGetRequest,
+        deadline: Duration,
+        count: CountValues<'_>,
+    ) -> Result<Items, crate::Error> {
+        let header = shared_header_of(request.header.as_ref())?;
+        let mut call = self.multi_get(request.keys).consistency(header.consistency.clone());
+        call.forwarded = Some(Box::new(header));
+        let room = request.max_reply_bytes as usize;
+        Ok(self.read_items(&call, Some(deadline), Some(room), count).await?.0)
     }
 }
 
