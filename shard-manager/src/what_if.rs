@@ -33,7 +33,7 @@ const DEFAULT_WEIGHT: u32 = 100;
 /// The planner reports unmet goals per group and node. A reply lists only this many.
 const MAX_UNMET_NOTES: usize = 5;
 
-/// What a prediction needs to know beyond the stored state.
+/// The observed state that a prediction needs in addition to the stored state.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Observations {

@@ -57,19 +57,19 @@ pub struct SettingsSet {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum SettingName {
-    /// Milliseconds before the replicas of a down node are replaced; at least 1000
+    /// Milliseconds before the replicas of a down node are replaced; at least 1000 [default: 300000]
     #[value(name = "down_after_ms")]
     DownAfterMs,
-    /// auto: rebalances start automatically; manual: they wait for `rebalance apply`
+    /// auto: rebalances start automatically; manual: they wait for `rebalance apply` [default: auto]
     #[value(name = "rebalance")]
     Rebalance,
-    /// Whether moves are paused: true or false
+    /// Whether moves are paused: true or false [default: false]
     #[value(name = "paused")]
     Paused,
-    /// Whether groups are split as nodes join and as they get large: on or off
+    /// Whether groups are split as nodes join and as they get large: on or off [default: on in new clusters]
     #[value(name = "growth")]
     Growth,
-    /// Size above which a group is split, such as 4GiB; at least 1MiB
+    /// Size above which a group is split, such as 4GiB; at least 1MiB [default: 4GiB]
     #[value(name = "max_group_bytes")]
     MaxGroupBytes,
 }
