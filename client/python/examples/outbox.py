@@ -2,55 +2,67 @@
 
     python outbox.py outbox.db add likes/7
     python outbox.py outbox.db flush localhost:7400
+    python outbox.py outbox.db drop ID
 
-Items wait in SQLite, numbered from 1. Item n is sent in one transaction with an increment of the queue's counter, which
-must reach exactly n. An item that is sent again after a crash therefore changes nothing.
+Items wait in SQLite under random ids, which a restored copy of the file cannot reuse. Each item is sent in one
+transaction that also creates a marker key with its id. If the marker exists, sending the item again changes nothing.
 """
 
 import sqlite3
 import sys
+import time
 import uuid
 from contextlib import closing
 
 import annulus
-from annulus import Incr
+from annulus import Expect, Incr, Put
+
+MAX_ITEMS = 100_000
+MAX_AGE_SECONDS = 7 * 24 * 3600
+# A marker outlives the last attempt to send its item, with a margin for a wrong clock.
+MARKER_TTL_SECONDS = 2 * MAX_AGE_SECONDS
 
 
 def open_outbox(path: str) -> sqlite3.Connection:
-    db = sqlite3.connect(path)
-    # AUTOINCREMENT never reuses the number of a deleted item.
-    db.execute("CREATE TABLE IF NOT EXISTS items (n INTEGER PRIMARY KEY AUTOINCREMENT, key TEXT NOT NULL)")
-    # The id is random, because a new database starts at 1 again. Under an old id, its items would look applied.
-    db.execute(f"CREATE TABLE IF NOT EXISTS queue AS SELECT '{uuid.uuid4().hex}' AS id")
+    db = sqlite3.connect(path, isolation_level=None)  # Each statement commits.
+    db.execute("CREATE TABLE IF NOT EXISTS items (id TEXT PRIMARY KEY, key TEXT NOT NULL, added REAL NOT NULL)")
     return db
 
 
 def add(db: sqlite3.Connection, key: str) -> None:
-    with db:
-        db.execute("INSERT INTO items (key) VALUES (?)", [key])
+    insert = "INSERT INTO items SELECT ?, ?, ? WHERE (SELECT count(*) FROM items) < ?"
+    if not db.execute(insert, [uuid.uuid4().hex, key, time.time(), MAX_ITEMS]).rowcount:
+        raise RuntimeError(f"the outbox is full, with {MAX_ITEMS} items")
 
 
-def send(client: annulus.Client, counter: str, n: int, key: str) -> None:
+def drop(db: sqlite3.Connection, item_id: str) -> bool:
+    return db.execute("DELETE FROM items WHERE id = ?", [item_id]).rowcount > 0
+
+
+def send(client: annulus.Client, item_id: str, key: str, added: float) -> str | None:
+    """Returns `None` if the item is applied, now or earlier, and otherwise the reason why it stays queued."""
+    if time.time() - added > MAX_AGE_SECONDS:
+        return "it is too old to send safely, and may have been applied already"
+    marker = f"outbox/{item_id}"
     try:
-        client.txn([Incr(counter, 1, min=n, max=n), Incr(key, 1)])
-    except (annulus.OutOfBounds, annulus.NotANumber, annulus.BadRequest) as error:
-        # Either increment can fail, so only the counter shows whether the item was applied earlier.
-        entry = client.get(counter)
-        applied = int(entry.value) if entry else 0
-        if applied < n - 1:
-            raise RuntimeError(f"the cluster has lost items {applied + 1} to {n - 1}") from error
-        if applied == n - 1:
-            print(f"item {n} was rejected: {error}", file=sys.stderr)
-            client.incr(counter, 1, min=n, max=n)
+        client.txn([Incr(key, 1), Expect(marker, None), Put(marker, "", ttl=MARKER_TTL_SECONDS)])
+    except annulus.PreconditionFailed:
+        pass  # The marker exists.
+    except (annulus.OutOfBounds, annulus.NotANumber, annulus.BadRequest, annulus.Forbidden) as error:
+        return str(error)
+    return None
 
 
-def flush(db: sqlite3.Connection, client: annulus.Client) -> None:
-    """Sends the items in order. After `Unavailable` or `OutcomeUnknown`, the rest stay queued for the next call."""
-    (queue_id,) = db.execute("SELECT id FROM queue").fetchone()
-    for n, key in db.execute("SELECT n, key FROM items ORDER BY n").fetchall():
-        send(client, f"outbox/{queue_id}", n, key)
-        with db:
-            db.execute("DELETE FROM items WHERE n = ?", [n])
+def flush(db: sqlite3.Connection, client: annulus.Client) -> bool:
+    """Returns whether all items were applied. After `Unavailable` or `OutcomeUnknown`, the rest stay queued."""
+    all_applied = True
+    for item_id, key, added in db.execute("SELECT id, key, added FROM items ORDER BY rowid").fetchall():
+        if reason := send(client, item_id, key, added):
+            print(f"item {item_id} for {key!r} stays queued: {reason}", file=sys.stderr)
+            all_applied = False
+        else:
+            drop(db, item_id)
+    return all_applied
 
 
 def main() -> None:
@@ -61,9 +73,12 @@ def main() -> None:
             print("queued")
         case [path, "flush", endpoints]:
             with closing(open_outbox(path)) as db, annulus.connect(endpoints, timeout=30) as client:
-                flush(db, client)
+                sys.exit(0 if flush(db, client) else 1)
+        case [path, "drop", item_id]:
+            with closing(open_outbox(path)) as db:
+                sys.exit(0 if drop(db, item_id) else f"there is no item {item_id}")
         case _:
-            sys.exit("usage: outbox.py DATABASE (add KEY | flush ENDPOINTS)")
+            sys.exit("usage: outbox.py DATABASE (add KEY | flush ENDPOINTS | drop ID)")
 
 
 if __name__ == "__main__":
