@@ -47,6 +47,7 @@ def test_cp_and_ap_name_the_linearizable_and_any_replica_modes(client: Client) -
     wait_until(lambda: client.get("cap", consistency="ap"))
     keys = Keys(Mock(), Mock())
     assert keys._header("cp") == keys._header("linearizable") != keys._header("ap") == keys._header("any")
+    assert keys._header("CP") == keys._header("cp") != keys._header("AP") == keys._header("ap")
 
 
 def test_counters_sequences_and_batches(client: Client) -> None:

@@ -390,9 +390,9 @@ class Keys:
         match consistency:
             case None | "session" if self._session:
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_SESSION, session_token=self._session.encode())
-            case None | "linearizable" | "cp" | "strict":
+            case None | "linearizable" | "cp" | "CP" | "strict":
                 return pb.RequestHeader(strict=consistency == "strict")
-            case "any" | "ap":
+            case "any" | "ap" | "AP":
                 return pb.RequestHeader(consistency=pb.CONSISTENCY_ANY)
             case Bounded(bound):
                 bound_us = math.ceil(seconds("consistency", bound) * 1e6)

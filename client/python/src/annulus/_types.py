@@ -25,8 +25,8 @@ class Bounded:
     seconds: Duration
 
 
-Consistency = Literal["linearizable", "strict", "session", "any", "cp", "ap"] | Bounded
-"""A read mode. "cp" is another name for "linearizable", and "ap" for "any"."""
+Consistency = Literal["linearizable", "strict", "session", "any", "cp", "ap", "CP", "AP"] | Bounded
+"""A read mode. "cp" and "CP" are other names for "linearizable", and "ap" and "AP" for "any"."""
 
 
 @dataclass(frozen=True)
