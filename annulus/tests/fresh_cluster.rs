@@ -365,4 +365,17 @@ async fn commands_succeed_right_after_init() {
     assert_eq!((&plan["before"]["groups"], &plan["after"]["nodes"]), (&json!(3), &json!(6)));
     assert!(plan["splits"].as_u64() >= Some(3), "{plan}");
     assert!(plan["replicas_copied"].as_u64() > Some(0), "{plan}");
+
+    // The node itself keeps reporting the weight and zone of its configuration.
+    let endpoint = cluster.endpoint(1);
+    let kvctl = |words: &[&str]| run(&[&["kvctl", "--endpoints", &endpoint], words].concat());
+    assert!(kvctl(&["node", "weight", "3", "2.5", "--yes"]).status.success());
+    assert!(kvctl(&["node", "zone", "3", "b", "--yes"]).status.success());
+    wait_until("the ring shows the new weight and zone", TIMEOUT, || async {
+        let ring: Value = serde_json::from_slice(&kvctl(&["ring", "show"]).stdout).unwrap();
+        let node = &ring["nodes"][2];
+        node["weight"] == 2.5 && node["virtual_nodes"] == 160 && node["zone"] == "b"
+    })
+    .await
+    .unwrap();
 }

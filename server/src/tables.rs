@@ -22,7 +22,9 @@ use annulus_raft::{Group, Host};
 use annulus_runtime::disk::{read_file, replace_file};
 use annulus_runtime::{Disk, Env};
 use annulus_types::limits::DECODE_BYTES;
-use annulus_types::{GroupRoute, MemberRole, MemberRoute, NodeId, RoutingTable, TableVersion};
+use annulus_types::{
+    GroupRoute, MemberRole, MemberRoute, NodeId, NodeInfo, RoutingTable, TableVersion,
+};
 use prost::Message as _;
 use tokio::sync::watch;
 
@@ -115,7 +117,9 @@ impl Tables {
         }
         for node in &mut table.nodes {
             if let Some(info) = host.address_book().find(node.id) {
-                *node = info;
+                // The zone and weight are the manager's, because operators change them there.
+                *node =
+                    NodeInfo { zone: std::mem::take(&mut node.zone), weight: node.weight, ..info };
             }
         }
         Some(table)

@@ -79,9 +79,9 @@ const EXPECTED_MODES: &str = "expected linearizable, session, bounded:TIME (as i
 
 pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
     match text {
-        "linearizable" | "cp" => Ok(Consistency::Linearizable),
+        "linearizable" | "cp" | "CP" => Ok(Consistency::Linearizable),
         "session" => Ok(Consistency::Session),
-        "any" | "ap" => Ok(Consistency::Any),
+        "any" | "ap" | "AP" => Ok(Consistency::Any),
         _ => match text.strip_prefix("bounded:") {
             Some(limit) => parse_duration(limit).map(Consistency::Bounded),
             None => Err(EXPECTED_MODES.to_owned()),
@@ -97,6 +97,7 @@ mod tests {
     fn cp_and_ap_name_the_linearizable_and_any_replica_modes() {
         assert_eq!(parse_consistency("cp"), Ok(Consistency::Linearizable));
         assert_eq!(parse_consistency("ap"), Ok(Consistency::Any));
+        assert_eq!(parse_consistency("AP"), parse_consistency("ap"));
         assert!(parse_consistency("ca").unwrap_err().contains("cp (linearizable) or ap (any)"));
     }
 }
