@@ -40,7 +40,7 @@ pub struct ShardHead {
     pub count: u16,
     /// The number of changes so far (W1).
     pub revision: Revision,
-    /// Increases when the shard's group or hash range changes.
+    /// Increases when the shard moves to another group.
     pub epoch: Epoch,
     /// The offset of the shard's clock from the group's replicated clock (W5).
     pub time_offset_ms: i64,

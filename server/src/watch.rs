@@ -47,7 +47,7 @@ use futures_util::{FutureExt as _, TryStreamExt as _};
 use prometheus::{IntCounter, IntGauge, Registry};
 use prost::Message as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use self::broadcast::Broadcasts;
 use self::cursor::Filter;
@@ -225,7 +225,7 @@ impl WatchService {
 /// The error that ends a stream whose next request is refused or cannot be read.
 fn unreadable(status: &Status) -> Error {
     match status.details() {
-        [] if status.message().starts_with("failed to decode") => {
+        [] if matches!(status.code(), Code::Internal | Code::OutOfRange) => {
             Error::bad_request("request", status.message())
         }
         [] => Error::not_ready(status.message()),

@@ -419,6 +419,15 @@ mod tests {
     }
 
     #[test]
+    fn client_must_not_enable_the_certificate_issuer() {
+        let mut metadata = with_edge("annulus-client", "annulus-tls", NORMAL, "*");
+        let client = metadata.packages.iter_mut().find(|it| it.name == "annulus-client").unwrap();
+        assert_eq!(issuer_in_client(client), None);
+        client.dependencies[0].uses_default_features = true;
+        assert!(issuer_in_client(client).is_some());
+    }
+
+    #[test]
     fn allowed_dependencies_are_accepted() {
         for (from, to, kind) in [
             ("annulus-ring", "annulus-types", NORMAL),

@@ -79,7 +79,8 @@ impl Ring {
 }
 
 /// The number of virtual nodes for a weight: 64 for weight 100, rounded to the nearest integer, and at least one.
-fn virtual_nodes(weight: u32) -> u64 {
+#[must_use]
+pub fn virtual_nodes(weight: u32) -> u64 {
     ((64 * u64::from(weight) + 50) / 100).max(1)
 }
 

@@ -90,6 +90,7 @@ pub(crate) struct Chain {
     /// When other nodes begin to refuse the chain.
     pub(crate) refused_at_ms: u64,
     /// Why a root in the CA file refuses the chain, although it is valid up to an intermediate in that file.
+    #[cfg_attr(not(feature = "issue"), expect(dead_code, reason = "only the issuer checks it"))]
     pub(crate) refusal_by_root: Option<Error>,
     /// Whether the path to a root needs an intermediate that is only in the CA file.
     lacks_intermediate: bool,

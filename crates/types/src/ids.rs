@@ -52,7 +52,7 @@ id!(
     Revision(u64)
 );
 id!(
-    /// The version of a shard's route. It increases when the shard's group or token range changes.
+    /// The version of a shard's route. It increases when the shard moves to another group.
     Epoch(u64)
 );
 id!(

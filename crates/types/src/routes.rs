@@ -51,9 +51,9 @@ pub struct ShardRoute {
     pub id: ShardId,
     /// The shard's slice of the token space.
     pub slice: u32,
-    /// The shard that this one was split from.
+    /// Never set, because shards do not split.
     pub parent: Option<ShardId>,
-    /// Counts the changes to `group` or `slice`.
+    /// Counts the changes to `group`.
     pub epoch: Epoch,
     /// The group that hosts the shard.
     pub group: GroupId,

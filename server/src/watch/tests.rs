@@ -341,5 +341,5 @@ fn broadcasts_use_at_most_an_eighth_of_the_memory_for_one_session() {
 fn malformed_request_is_final_and_a_broken_stream_is_not() {
     let malformed = annulus_proto::codec::decode_request::<v1::WatchRequest>(&[0xff][..]);
     assert!(!super::unreadable(&malformed.unwrap_err()).is_retryable());
-    assert!(super::unreadable(&tonic::Status::internal("connection reset")).is_retryable());
+    assert!(super::unreadable(&tonic::Status::unknown("connection reset")).is_retryable());
 }

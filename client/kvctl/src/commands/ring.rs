@@ -2,8 +2,7 @@
 //! while nodes are down.
 
 use annulus_client::Error;
-use annulus_ring::RingNode as WeightedNode;
-use annulus_ring::placement::MAX_WEIGHT;
+use annulus_ring::vnodes::virtual_nodes;
 use annulus_text::names::GroupNames;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_types::{NodeId, RoutingTable, Token};
@@ -46,7 +45,7 @@ struct RingNode {
     /// Number of shards with a replica on this node.
     shards: usize,
     /// Number of points on the hash ring. A node without the storage role has none.
-    virtual_nodes: usize,
+    virtual_nodes: u64,
     /// The fraction of the token space whose preferred leader is this node, from 0 to 1.
     share: f64,
 }
@@ -103,17 +102,12 @@ fn ring_view(table: &RoutingTable, walk: impl Fn(Token) -> Vec<NodeId>) -> RingV
             weight: f64::from(info.weight) / 100.0,
             homes,
             shards: slices.iter().filter(|slice| slice.replicas.contains(&id)).count(),
-            virtual_nodes: virtual_nodes(info),
+            virtual_nodes: if info.storage { virtual_nodes(info.weight) } else { 0 },
             share: homes as f64 / slices.len().max(1) as f64,
         }
     };
     let nodes = table.nodes.iter().map(node).collect();
     RingView { table_version: table.version.0, nodes, slices }
-}
-
-fn virtual_nodes(info: &annulus_types::NodeInfo) -> usize {
-    let node = WeightedNode { id: info.id, weight: info.weight.min(MAX_WEIGHT) };
-    if info.storage { annulus_ring::Ring::new(&[node]).points().len() } else { 0 }
 }
 
 fn ring_table(ring: &RingView) -> String {

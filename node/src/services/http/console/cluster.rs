@@ -7,9 +7,6 @@ use std::slice;
 
 use annulus_health::{GroupView, NodeView};
 use annulus_proto::v1;
-use annulus_ring::placement::MAX_WEIGHT;
-use annulus_ring::{Ring, RingNode};
-use annulus_types::NodeId;
 use serde::Serialize;
 
 use super::traffic::{Traffic, cpu_percent};
@@ -168,8 +165,7 @@ impl Reports<'_> {
 
 /// A node without the storage role is not on the ring.
 pub(super) fn virtual_nodes(info: &v1::NodeInfo) -> usize {
-    let node = RingNode { id: NodeId(info.id), weight: info.weight.min(MAX_WEIGHT) };
-    if info.storage { Ring::new(&[node]).points().len() } else { 0 }
+    if info.storage { annulus_ring::vnodes::virtual_nodes(info.weight) as usize } else { 0 }
 }
 
 fn group_row(group: &GroupView) -> GroupRow {
