@@ -18,6 +18,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use annulus_client::{Error, ErrorKind, KeyRange};
 use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::{PortBlock, Process, wait_until};
 use ruzstd::decoding::StreamingDecoder;
@@ -187,6 +188,26 @@ async fn data_of_0_1_4_survive_and_its_program_works() {
     assert_eq!(lease["ttl_ms"], 86_400_000);
     assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
     Box::pin(library_0_1_4::program(cluster.endpoints())).await.unwrap();
+    Box::pin(check_scans_need_version_5(&cluster)).await;
+}
+
+/// Version 4 runs transactions, but refuses one that scans.
+async fn check_scans_need_version_5(cluster: &Cluster) {
+    let client = &cluster.client().await.unwrap();
+    let count = |scans: bool| {
+        let counting = client.transact(move |tx| async move {
+            tx.get("{v4}/guarded").await?;
+            if scans {
+                tx.scan(KeyRange::prefix("{v4}/")).await?;
+            }
+            tx.incr("v4-commits", 1);
+            Ok::<_, Error>(())
+        });
+        counting.deadline(LONG).into_future()
+    };
+    count(false).await.unwrap();
+    assert_eq!(count(true).await.unwrap_err().kind, ErrorKind::Unimplemented);
+    assert_eq!(client.incr("v4-commits", 1).await.unwrap().value, 2);
 }
 
 /// Restores an archive with a full backup and an incremental one. `want.json` describes the latter.

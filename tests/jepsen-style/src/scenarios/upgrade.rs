@@ -21,7 +21,8 @@
 //!   old binary.
 //! - Afterwards a range delete removes exactly its keys, and the old binary rejects a data directory with a clear
 //!   error.
-//! - Transactions, `Expire` and fences across tags fail with an error that names the command, and work after it.
+//! - Below version 4, transactions, `Expire` and fences across tags fail with an error that names the command. Below
+//!   version 5, a transaction that scans is refused. All of them work from those versions on.
 //! - If both binaries have the same state machine version, there is nothing to finish. A node can then still be rolled
 //!   back at the end.
 //! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
@@ -214,11 +215,11 @@ async fn upgrade(
             if raises_version {
                 let has_old_node = node < NODES || name == "old";
                 finish::check_unfinished(cluster, kvctl, old_version, has_old_node).await?;
-                Box::pin(transactions::check(cluster, false)).await?;
+                Box::pin(transactions::check(cluster, old_version)).await?;
             }
         }
         finish::finish_and_delete(cluster, &client, kvctl).await?;
-        Box::pin(transactions::check(cluster, true)).await?;
+        Box::pin(transactions::check(cluster, finish::NEW_VERSION)).await?;
         clients.wait_for_progress().await?;
         is_over.set(true);
         Ok(raises_version)
