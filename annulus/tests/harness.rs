@@ -296,6 +296,6 @@ async fn all_workloads_need_only_a_grant_on_the_prefix_and_leave_other_keys_alon
         }
     };
     let (report, page) = Box::pin(harness(&format!("{flags} --prefix test/"), has_run)).await;
-    assert!(report.has_passed() && report.checks.len() == 11 && !page.contains(&token), "{report}");
+    assert!(report.has_passed() && report.checks.len() == 12 && !page.contains(&token), "{report}");
     assert_eq!(keys(&admin, "").await, ["test/mine"], "{report}");
 }

@@ -24,6 +24,7 @@ const LIMIT_S: u32 = 1_200;
 /// scenarios get less data or fewer faults. No bound is changed. `OLD` stands for the previous release, and `DYNAMIC`
 /// for a dynamically linked build, because the static artifacts ignore the library that injects disk faults.
 const RUNS: &[(&str, &str)] = &[
+    ("campaign-ranges", "campaign --workload transfer,cycle,booking"),
     ("campaign-sled", "campaign --engine sled"),
     ("containers", "containers --from OLD"),
     ("deposed", "deposed --times 10"),

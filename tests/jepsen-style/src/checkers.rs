@@ -12,6 +12,7 @@
 //! - [`append`]: logs are numbered without gaps, and have each value once.
 //! - [`transfer`]: transfers across tags are atomic, and apply exactly once.
 //! - [`cycle`]: transactions and plain calls have no dependency cycle.
+//! - [`booking`]: scans in transactions see no phantoms.
 //!
 //! An operation with an unknown outcome may or may not have been applied (W4). A check fails if it is undecided or if
 //! the history lacks the observations that it needs.
@@ -19,6 +20,7 @@
 pub mod acknowledged;
 pub mod append;
 pub mod bank;
+pub mod booking;
 pub mod counter;
 pub mod cycle;
 pub mod lease;

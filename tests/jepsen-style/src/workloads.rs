@@ -6,7 +6,7 @@
 //! - [`bank`]: transfers between accounts, as atomic batches.
 //! - [`modes`]: `session`, `bounded` and `any` reads of keys with one writer each.
 //! - [`watch`], [`lease`], [`lock`] and [`append`]: the coordination features. The simulation runs these too.
-//! - [`transfer`] and [`cycle`]: transactions across tags, which the simulation also runs.
+//! - [`transfer`], [`cycle`] and [`booking`]: transactions across tags, which the simulation also runs.
 //!
 //! Each client is a closed loop with one operation in flight. Except for counters and balances, a key never gets the
 //! same value twice, so checkers can tell writes apart.
@@ -19,6 +19,7 @@
 
 pub mod append;
 pub mod bank;
+pub mod booking;
 mod calls;
 pub(crate) mod context;
 pub mod counter;
@@ -51,11 +52,12 @@ pub enum Kind {
     Append,
     Transfer,
     Cycle,
+    Booking,
 }
 
 impl Kind {
     /// Every workload with its command-line name.
-    pub const NAMES: [(&'static str, Self); 11] = [
+    pub const NAMES: [(&'static str, Self); 12] = [
         ("register", Self::Register),
         ("set", Self::Set),
         ("counter", Self::Counter),
@@ -67,6 +69,7 @@ impl Kind {
         ("append", Self::Append),
         ("transfer", Self::Transfer),
         ("cycle", Self::Cycle),
+        ("booking", Self::Booking),
     ];
 
     #[must_use]
@@ -99,6 +102,7 @@ impl Kind {
             Self::Append => Box::new(append::Appends::new(clock, sink)),
             Self::Transfer => Box::new(transfer::Transfers::new(clock, sink)),
             Self::Cycle => Box::new(cycle::Cycles::new(clock, sink)),
+            Self::Booking => Box::new(booking::Bookings::new(clock, sink)),
         }
     }
 }

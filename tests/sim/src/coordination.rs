@@ -1,4 +1,4 @@
-//! Runs the harness's watch, lease, lock, append, bank, transfer and cycle workloads under faults, and checks them.
+//! Runs the harness's watch, lease, lock, append, bank and transaction workloads under faults, and checks them.
 //!
 //! Their histories go to the trace. A violation's rule is the name of its workload.
 
@@ -24,7 +24,8 @@ use crate::world::World;
 use crate::{Bug, Options};
 
 const KINDS: [Kind; 4] = [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Append];
-const TRANSACTION_KINDS: [Kind; 2] = [Kind::Transfer, Kind::Cycle];
+/// All three start after the setup of `Transfer`, which waits for the newest state machine version.
+const TRANSACTION_KINDS: [Kind; 3] = [Kind::Transfer, Kind::Cycle, Kind::Booking];
 const CLIENTS: u64 = 2;
 const KEYS: u64 = 8;
 /// Few enough that the transactions of two clients often conflict.

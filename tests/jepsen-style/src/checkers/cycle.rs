@@ -15,7 +15,7 @@
 //! An operation with an unknown outcome (W4) counts as committed if anyone saw its element, and never completes. Nobody
 //! may see the element of a failed operation.
 
-mod graph;
+pub(super) mod graph;
 #[cfg(test)]
 mod tests;
 

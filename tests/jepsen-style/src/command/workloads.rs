@@ -30,6 +30,7 @@ Workloads:
   append    Logs have no gaps or duplicates
   transfer  Transactions across tags are atomic, and apply exactly once
   cycle     Transactions and plain calls have no dependency cycle, such as write skew
+  booking   Scans in transactions see no phantoms; needs state machine version 5
 
 Faults:
   kill, stop, pause          SIGKILL, SIGTERM or SIGSTOP to one node

@@ -73,6 +73,7 @@ fn guarantee(workload: Kind) -> &'static str {
         Kind::Append => "Logs have no gaps or duplicates",
         Kind::Transfer => "Transactions are atomic, and apply exactly once",
         Kind::Cycle => "Transactions are strictly serializable",
+        Kind::Booking => "Scans in transactions see no phantoms",
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use annulus_client::Client;
 use annulus_runtime::{Clock, Random, Tasks};
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
@@ -20,7 +20,7 @@ use super::via::Callers;
 use crate::client_tasks::ClientTasks;
 use crate::journal::Completion;
 use crate::report::{Check, Report, Verdict};
-use crate::workloads::{ClientContext, Run, Workload};
+use crate::workloads::{ClientContext, Kind, Run, Workload, booking};
 
 pub(super) struct Session<'a> {
     options: &'a Options,
@@ -28,7 +28,7 @@ pub(super) struct Session<'a> {
     pub(super) clock: Clock,
     /// An extra client that sets up the workloads and reads their final state.
     pub(super) own: ClientContext,
-    workloads: Vec<Box<dyn Workload>>,
+    workloads: Vec<(Kind, Box<dyn Workload>)>,
     /// For each workload, the result of reading its final state.
     closed: Vec<Option<Result<()>>>,
     clients: Option<ClientTasks>,
@@ -48,7 +48,7 @@ impl<'a> Session<'a> {
         let mut workloads = Vec::new();
         for kind in &options.workloads {
             let sink = Box::new(BufWriter::new(history_file(&dir.join(kind.name()))?));
-            workloads.push(kind.begin(shape, clock.clone(), sink));
+            workloads.push((*kind, kind.begin(shape, clock.clone(), sink)));
         }
         let run = Arc::new(Run::under(prefix, options.think));
         let random = Random::seeded(options.seed);
@@ -70,17 +70,33 @@ impl<'a> Session<'a> {
     /// Sets up the workloads, and starts each of them on every client.
     pub(super) async fn start(&mut self, callers: &Callers) -> Result<()> {
         self.probes = Some(Probes::spawn(&self.own.client, &self.own.run, &self.clock).await?);
-        for workload in &self.workloads {
+        self.check_version().await?;
+        for (_, workload) in &self.workloads {
             workload.open(self.own.clone()).await.context("cannot set up the workload")?;
         }
         let tasks = self.clients.insert(ClientTasks::new(&Tasks::new()));
         for (process, (client, python)) in (0..).zip(callers.clients.iter().cloned()) {
             let random = Random::seeded(self.options.seed.wrapping_add(process + 1));
             let context = ClientContext { process, client, python, random, ..self.own.clone() };
-            for workload in &self.workloads {
+            for (_, workload) in &self.workloads {
                 tasks.add(workload.client(context.clone()));
             }
         }
+        Ok(())
+    }
+
+    /// Omits `booking` from a run of all workloads if the cluster is too old for it. Fails any other run that has it.
+    async fn check_version(&mut self) -> Result<()> {
+        let kinds = &self.options.workloads;
+        if !kinds.contains(&Kind::Booking) || booking::is_supported(self.own.clone()).await? {
+            return Ok(());
+        }
+        let reason =
+            "needs state machine version 5; upgrade all nodes and run `kvctl upgrade finish`";
+        ensure!(kinds.len() == Kind::NAMES.len(), "the workload booking {reason}");
+        eprintln!("warning: the run omits the workload booking, which {reason}");
+        self.workloads.retain(|(kind, _)| *kind != Kind::Booking);
+        self.closed.truncate(self.workloads.len());
         Ok(())
     }
 
@@ -96,7 +112,7 @@ impl<'a> Session<'a> {
         }
         let own = &self.own;
         let closing = self.workloads.iter().zip(&mut self.closed);
-        join_all(closing.map(|(workload, closed)| async move {
+        join_all(closing.map(|((_, workload), closed)| async move {
             *closed = Some(workload.close(own.clone()).await);
         }))
         .await;
@@ -111,8 +127,7 @@ impl<'a> Session<'a> {
         report.availability =
             self.probes.take().map(|probes| probes.availability(report.length_us));
         report.counts = self.own.run.counts();
-        let workloads = self.options.workloads.iter().zip(&self.workloads);
-        for ((kind, workload), closed) in workloads.zip(self.closed) {
+        for ((kind, workload), closed) in self.workloads.iter().zip(self.closed) {
             // Closing completes at once only for a workload that has no final state.
             let closed = closed.or_else(|| workload.close(self.own.clone()).now_or_never());
             let timings = workload.timings();

@@ -27,7 +27,7 @@ pub struct Shape {
     pub nodes: u32,
     /// Deadline of one operation.
     pub deadline: Duration,
-    /// The longest pause between two operations of the watch, lease, lock, append, transfer and cycle workloads.
+    /// The longest pause between two operations of the watch, lease, lock, append and transaction workloads.
     pub max_pause: Duration,
 }
 

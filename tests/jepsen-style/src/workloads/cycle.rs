@@ -2,6 +2,8 @@
 //!
 //! Clients use a window of a few keys, which slides on as they write. This keeps the lists short, and provides absent
 //! keys throughout the run. Two of every three keys share a tag, so some transactions have only one participant.
+//!
+//! One further key is *shared*: most transactions only guard it, and so share its lock, while a few write it.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -25,6 +27,9 @@ const MAX_WINDOW_KEYS: u64 = 100;
 const MAX_KEYS_PER_CALL: u64 = 4;
 /// The window moves on by one key after this many attempts to write.
 const WRITES_PER_SLIDE: u64 = 16;
+/// The shared key is far from the window. The next key replaces it after this many attempts to write.
+const WRITES_PER_SHARED_KEY: u64 = 256;
+const FIRST_SHARED_KEY: u64 = 1_000_000_000;
 const KEYS_PER_FINAL_READ: usize = 50;
 
 /// A bug to plant, to show that the checker can fail.
@@ -59,7 +64,8 @@ impl Workload for Cycles {
         let this = self.clone();
         ctx.shape.deadline = SETUP_DEADLINE;
         Box::pin(async move {
-            for keys in Vec::from_iter(0..this.window(&ctx).end).chunks(KEYS_PER_FINAL_READ) {
+            let all = (0..this.window(&ctx).end).chain(FIRST_SHARED_KEY..=this.shared_key());
+            for keys in Vec::from_iter(all).chunks(KEYS_PER_FINAL_READ) {
                 let found = this.read(&ctx, Method::TxnGet, keys).await;
                 found.with_context(|| format!("the atomic read of the lists {keys:?} failed"))?;
             }
@@ -92,6 +98,10 @@ impl Cycles {
         first..first + ctx.shape.keys.min(MAX_WINDOW_KEYS)
     }
 
+    fn shared_key(&self) -> u64 {
+        FIRST_SHARED_KEY + self.writes.load(Ordering::Relaxed) / WRITES_PER_SHARED_KEY
+    }
+
     /// Makes one call on random keys, after the gets that it needs. Returns `None` if any of them fails.
     async fn round(&self, ctx: &ClientContext, method: Method) -> Option<()> {
         let mut window = Vec::from_iter(self.window(ctx));
@@ -100,14 +110,25 @@ impl Cycles {
             Method::Get | Method::Cas => 1,
             _ => window.len().min(2 + ctx.random.below(MAX_KEYS_PER_CALL - 1) as usize),
         };
-        let keys: Vec<u64> = (0..count).map(|_| window.swap_remove(below(window.len()))).collect();
-        let written = match method {
+        let mut keys: Vec<u64> =
+            (0..count).map(|_| window.swap_remove(below(window.len()))).collect();
+        let mut written = match method {
             Method::Get | Method::TxnGet => return self.read(ctx, method, &keys).await.map(drop),
             // The last key is only read.
             Method::Txn => 1 + below(count - 1),
             Method::Cas => 1,
             Method::Transact => below(count + 1),
         };
+        if method != Method::Cas {
+            match below(10) {
+                0 => {
+                    keys.insert(0, self.shared_key());
+                    written += 1;
+                }
+                1..8 => keys.push(self.shared_key()),
+                _ => {}
+            }
+        }
         let mut found = Vec::new();
         if method != Method::Transact {
             for key in &keys {

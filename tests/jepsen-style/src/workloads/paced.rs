@@ -1,4 +1,4 @@
-//! Parts shared by the workloads that also run in the simulation: watch, lease, lock, append, transfer and cycle.
+//! Parts shared by the workloads that also run in the simulation: watch, lease, lock, append and the transactions.
 //!
 //! These workloads use only the client library and tokio's timers, and pause between operations, because every
 //! simulated message costs real time.

@@ -1,5 +1,6 @@
 //! The checkers of the transaction workloads pass on a busy cluster, and fail there if their clients have a bug.
 
+use annulus_harness::workloads::booking::Bookings;
 use annulus_harness::workloads::cycle::{CycleBug, Cycles};
 use annulus_harness::workloads::transfer::{TransferBug, Transfers};
 use annulus_runtime::Clock;
@@ -50,6 +51,14 @@ fn assert_finds<W: Workload + 'static>(
 fn correct_transactions_pass() {
     assert_finds(40, &[], Transfers::new);
     assert_finds(100, &[], Cycles::new);
+    assert_finds(150, &[], Bookings::new);
+}
+
+#[test]
+fn booking_checker_detects_a_scan_without_guards() {
+    assert_finds(300, &["dependency cycle", "rw on key"], |clock, sink| {
+        Bookings::new(clock, sink).without_guards()
+    });
 }
 
 #[test]

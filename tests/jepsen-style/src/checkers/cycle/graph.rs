@@ -12,7 +12,7 @@ use petgraph::visit::{EdgeRef as _, NodeFiltered};
 
 /// Why one operation must precede another, with the key that they share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Edge {
+pub(crate) enum Edge {
     WriteWrite(u64),
     WriteRead(u64),
     ReadWrite(u64),
@@ -30,14 +30,14 @@ impl fmt::Display for Edge {
     }
 }
 
-pub(super) struct Dependencies {
+pub(crate) struct Dependencies {
     graph: DiGraph<(), Edge>,
     operations: usize,
 }
 
 impl Dependencies {
     /// Creates the graph of operations with these times of invocation and acknowledgement, in invocation order.
-    pub(super) fn in_real_time(times_us: &[(u64, Option<u64>)]) -> Self {
+    pub(crate) fn in_real_time(times_us: &[(u64, Option<u64>)]) -> Self {
         let (mut graph, mut events) = (DiGraph::new(), Vec::new());
         for (invoked_us, completed_us) in times_us {
             let operation = graph.add_node(());
@@ -59,12 +59,12 @@ impl Dependencies {
     }
 
     /// Records that an operation precedes another one.
-    pub(super) fn add(&mut self, first: usize, second: usize, edge: Edge) {
+    pub(crate) fn add(&mut self, first: usize, second: usize, edge: Edge) {
         self.graph.add_edge(NodeIndex::new(first), NodeIndex::new(second), edge);
     }
 
     /// Returns a short cycle of each strongly connected component, as operations with their edges to the next.
-    pub(super) fn cycles(&self) -> impl Iterator<Item = Vec<(usize, Edge)>> {
+    pub(crate) fn cycles(&self) -> impl Iterator<Item = Vec<(usize, Edge)>> {
         // Unlike Tarjan's algorithm, this one does not recurse, so a long history cannot overflow the stack.
         let components = kosaraju_scc(&self.graph).into_iter().rev().filter(|it| it.len() > 1);
         components
