@@ -38,17 +38,22 @@ pub async fn execute(
     let input = input::read(properties.input).await?;
     let context = Context::new(&cli.global, format, input, commit)?;
     let done = bounded(&context, &cli.action).await;
+    let shown = |error: &Error| match cli.action.looked_up() {
+        Some(op) => errors::in_doubt(error.clone(), op),
+        None => error.clone(),
+    };
     if let Err(error) = &done
         && *error == Error::refused(annulus_client::ErrorKind::Forbidden)
         && let Some(user) = Box::pin(context.user_without_role()).await
     {
-        return Ok(errors::no_role(error, format, &user));
+        return Ok(errors::no_role(&shown(error), format, &user));
     }
     if let Err(error) = &done
         && *error == Error::refused(annulus_client::ErrorKind::Unauthenticated)
         && let Some(problem) = context.tls_problem()
     {
-        return Ok(errors::refusal(error, format, format!("{}: {problem}", error.kind), ()));
+        let message = format!("{}: {problem}", error.kind);
+        return Ok(errors::refusal(&shown(error), format, message, ()));
     }
     done.map(|answer| stages::add(&context, &cli.action, answer))
 }

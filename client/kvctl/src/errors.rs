@@ -7,9 +7,10 @@
 //! with 1.
 //!
 //! If the error has an operation id, every format includes it. The one-line message also gives the `op status` command
-//! that resolves it.
+//! that resolves it. The errors of that command describe the operation, not the lookup, so they pass through
+//! [`in_doubt`].
 
-use annulus_client::Error;
+use annulus_client::{Error, OpIdText};
 use annulus_text::json::json_line;
 use annulus_transfer::StorageFailure;
 pub use annulus_transfer::nothing_applied;
@@ -63,7 +64,26 @@ pub fn exit_code(error: &Error) -> u8 {
 #[must_use]
 pub fn answer(error: &Error, format: Format, endpoints: &[String], check_hint: &str) -> Answer {
     let err = match format {
-        Format::Table | Format::Value => line(error, endpoints, check_hint),
+        Format::Table | Format::Value => line(error, endpoints, &advice_for(error, check_hint)),
+        Format::Json | Format::Jsonl => document(error),
+    };
+    Answer { err, code: exit_code(error), ..Answer::default() }
+}
+
+/// Marks the failure of a lookup of `op`. Whatever its cause, it says nothing about whether `op` was applied.
+#[must_use]
+pub fn in_doubt(error: Error, op: OpIdText) -> Error {
+    Error { may_have_applied: MayHaveApplied::Unknown, op: Some(op), ..error }
+}
+
+/// Formats an `error` that is [`in_doubt`]. Its advice is for the lookup.
+#[must_use]
+pub fn failed_lookup(error: &Error, format: Format, endpoints: &[String]) -> Answer {
+    let err = match format {
+        Format::Table | Format::Value => {
+            let advice = advice_for(&nothing_applied(error.clone()), "check `kvctl status`");
+            line(error, endpoints, &format!("do not repeat it yet; for this lookup, {advice}"))
+        }
         Format::Json | Format::Jsonl => document(error),
     };
     Answer { err, code: exit_code(error), ..Answer::default() }
@@ -79,11 +99,11 @@ pub fn no_role(error: &Error, format: Format, user: &str) -> Answer {
     refusal(error, format, message, ())
 }
 
-/// Formats an `error` that applied nothing with the command's own message, and adds the `details` to its JSON.
+/// Formats an `error` with the command's own message, and adds the `details` to its JSON.
 #[must_use]
 pub fn refusal(error: &Error, format: Format, message: String, details: impl Serialize) -> Answer {
     let err = match format {
-        Format::Table | Format::Value => format!("error: {message}; nothing was applied\n"),
+        Format::Table | Format::Value => format!("error: {message}; {}\n", outcome(error)),
         Format::Json | Format::Jsonl => document_with(error, message, details),
     };
     Answer { err, code: exit_code(error), ..Answer::default() }
@@ -91,13 +111,17 @@ pub fn refusal(error: &Error, format: Format, message: String, details: impl Ser
 
 /// Formats a clap error: help on standard output, or a usage error. `suggestion` replaces clap's message.
 #[must_use]
-pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) -> Answer {
+pub fn arguments(
+    error: &clap::Error,
+    suggestion: Option<String>,
+    json: bool,
+    may_have_applied: MayHaveApplied,
+) -> Answer {
+    let as_json = |message: String| {
+        document(&Error { may_have_applied, ..Error::bad_request("arguments", message) })
+    };
     if let Some(suggestion) = suggestion {
-        let err = if json {
-            document(&Error::bad_request("arguments", suggestion))
-        } else {
-            format!("error: {suggestion}\n")
-        };
+        let err = if json { as_json(suggestion) } else { format!("error: {suggestion}\n") };
         return Answer { err, code: exit::USAGE, ..Answer::default() };
     }
     if !error.use_stderr() {
@@ -107,7 +131,7 @@ pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) ->
     let err = if json {
         let what = full.split("\n\n").next().unwrap_or_default();
         let what = one_line(what.strip_prefix("error: ").unwrap_or(what));
-        document(&Error::bad_request("arguments", what))
+        as_json(what)
     } else {
         full
     };
@@ -115,7 +139,7 @@ pub fn arguments(error: &clap::Error, suggestion: Option<String>, json: bool) ->
 }
 
 /// Formats one line: the error, the endpoints, whether the change was applied, and advice.
-fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
+fn line(error: &Error, endpoints: &[String], advice: &str) -> String {
     let kind = kind_name(error);
     let place = match error.kind {
         ErrorKind::BadRequest { .. } => kind.to_owned(),
@@ -126,12 +150,15 @@ fn line(error: &Error, endpoints: &[String], check_hint: &str) -> String {
         ErrorKind::NotReady { reason } => one_line(reason),
         _ => one_line(&cause(error)),
     };
-    let happened = match error.may_have_applied {
+    format!("error: {what} ({place}); {}; {advice}\n", outcome(error))
+}
+
+fn outcome(error: &Error) -> &'static str {
+    match error.may_have_applied {
         MayHaveApplied::No => "nothing was applied",
         MayHaveApplied::Yes => "the change was applied",
         MayHaveApplied::Unknown => "the change may have been applied",
-    };
-    format!("error: {what} ({place}); {happened}; {}\n", advice_for(error, check_hint))
+    }
 }
 
 fn kind_name(error: &Error) -> &'static str {

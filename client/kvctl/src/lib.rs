@@ -41,6 +41,7 @@ use std::io::IsTerminal;
 
 use annulus_transfer::files::without_secrets;
 use annulus_transfer::import::redis;
+use annulus_types::MayHaveApplied;
 use clap::CommandFactory;
 
 pub use annulus_text::spelling::nearest;
@@ -84,7 +85,9 @@ async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answ
         }
         Err(error) => {
             let suggestion = suggest::suggestion(&command(), &error, args);
-            let mut answer = errors::arguments(&error, suggestion, asks_for_json(args));
+            let is_lookup = args.iter().skip_while(|it| *it != "op").any(|it| it == "status");
+            let applied = if is_lookup { MayHaveApplied::Unknown } else { MayHaveApplied::No };
+            let mut answer = errors::arguments(&error, suggestion, asks_for_json(args), applied);
             // The message may quote a misplaced URL.
             for url in args.iter().filter_map(|it| it.to_str()).filter(|it| redis::is_url(it)) {
                 let escaped = format!("{url:?}");
@@ -98,8 +101,10 @@ async fn answer(args: &[OsString], terminal: bool, commit: &'static str) -> Answ
     let default = if terminal { Format::Table } else { Format::Json };
     let format = cli.global.output.unwrap_or(default);
     let done = execute(&cli, format, terminal, commit).await;
-    done.unwrap_or_else(|error| {
-        errors::answer(&error, format, &cli.global.endpoints, cli.action.properties().check_hint)
+    let endpoints = &cli.global.endpoints;
+    done.unwrap_or_else(|error| match cli.action.looked_up() {
+        Some(op) => errors::failed_lookup(&errors::in_doubt(error, op), format, endpoints),
+        None => errors::answer(&error, format, endpoints, cli.action.properties().check_hint),
     })
 }
 
@@ -261,6 +266,29 @@ mod tests {
             let answer = answer(&words(line), terminal, "abc1234").await;
             assert_eq!(answer.out.starts_with(b"{"), json, "{line} {terminal}");
         }
+    }
+
+    #[tokio::test]
+    async fn failed_op_status_never_says_that_nothing_was_applied() {
+        use annulus_client::{ClusterId, OpIdText, Revision, ShardId, Token};
+
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = silent.local_addr().unwrap();
+        let (cluster, shard, writer) = (ClusterId([0xab; 16]), ShardId(5), Revision(7));
+        let op = OpIdText { cluster, shard, writer, seq: 2, token: Token(1) };
+        let lookup = format!("kvctl --endpoints {endpoint} --timeout 200ms op status {op}");
+        for flags in ["", "--ca /no/such/file", "--explain"] {
+            let json = run_line(&format!("{lookup} {flags}")).await;
+            assert_eq!(json.code, 4, "{flags}: {}", json.err);
+            assert_eq!(error_of(&json)["may_have_applied"], "unknown");
+            assert_eq!(error_of(&json)["op"], op.to_string());
+            let table = run_line(&format!("{lookup} {flags} -o table")).await;
+            assert_eq!(table.code, 4, "{flags}: {}", table.err);
+            assert!(table.err.contains("may have been applied; do not repeat"), "{}", table.err);
+        }
+        let typo = run_line("kvctl -o json op status op1-nothing").await;
+        assert_eq!(typo.code, 2);
+        assert_eq!(error_of(&typo)["may_have_applied"], "unknown");
     }
 
     /// The server accepts connections but never responds.

@@ -1,9 +1,10 @@
 //! The classification of commands: whether they change something, read input, or ask for confirmation.
 
-use annulus_client::Error;
+use annulus_client::{Error, OpIdText};
 
 use crate::cli::Action;
 use crate::commands::change::AdminChange;
+use crate::commands::op::{Op, OpCommand};
 use crate::commands::settings::{Settings, SettingsCommand};
 use crate::commands::txn::Txn;
 use crate::consent::Consent;
@@ -40,6 +41,13 @@ impl Action {
             _ => None,
         };
         Ok(requested.map(|(change, _)| change))
+    }
+
+    /// The operation whose outcome the command looks up, if it is `op status`.
+    #[must_use]
+    pub fn looked_up(&self) -> Option<OpIdText> {
+        let Self::Op(Op { command: OpCommand::Status(status) }) = self else { return None };
+        Some(status.id)
     }
 
     /// Classifies the command. The match has no wildcard, so an unclassified command does not compile.

@@ -1,7 +1,7 @@
 //! `op status`: resolves an operation with an unknown outcome.
 //!
 //! The exit code is 0 if the operation was applied, 1 if it was not and never will be, and 4 if the outcome is no
-//! longer known.
+//! longer known. Every failure of the lookup exits with 4 too, because 3 and 5 would mean that nothing was applied.
 
 use annulus_client::{Error, OpIdText, OpReport, OpState};
 use annulus_text::table::pairs;
@@ -32,8 +32,8 @@ kept for ten minutes after the last use of the client session that sent the oper
 Exit codes:
   0  applied
   1  not applied, and never will be
-  4  the outcome is no longer known
-See `kvctl --help` for the other codes.")]
+  2  invalid command line
+  4  the outcome is no longer known, or the lookup failed; the operation may have been applied")]
     Status(OpStatus),
 }
 
