@@ -13,7 +13,7 @@ use annulus_proto::v1::admin_client::AdminClient;
 use annulus_proto::v1::kv_client::KvClient;
 use futures_util::future::try_join_all;
 
-use crate::support::{channel, program};
+use crate::support::{channel, connect, program};
 
 fn scrape(cluster: &Cluster) -> BTreeMap<String, f64> {
     let mut stream = TcpStream::connect(cluster.http(1)).unwrap();
@@ -89,6 +89,7 @@ async fn requests_are_counted_by_operation_mode_and_error_kind() {
 async fn cluster_reports_hot_keys_backups_and_a_dead_node() {
     let mut cluster = Cluster::start(program(), 3, "diagnostics").await.unwrap();
     Box::pin(hottest_key_of_a_zipfian_load_is_named(&cluster)).await;
+    Box::pin(keys_of_a_transaction_count_at_their_own_leaders(&cluster)).await;
     Box::pin(every_node_measures_itself(&cluster)).await;
     Box::pin(only_a_stored_backup_counts_and_survives_a_restart(&mut cluster)).await;
 
@@ -128,6 +129,28 @@ async fn hottest_key_of_a_zipfian_load_is_named(cluster: &Cluster) {
     assert_eq!(hot.shards[0].shard, hot.keys[0].shard);
     let refused = admin.hot(v1::HotRequest { limit: 101, ..Default::default() }).await.unwrap_err();
     assert!(refused.message().contains("at most 100"), "{refused:?}");
+}
+
+async fn keys_of_a_transaction_count_at_their_own_leaders(cluster: &Cluster) {
+    let client = connect(cluster).await;
+    cluster.wait_homes(&client).await.unwrap();
+    let mut by_leader = BTreeMap::new();
+    for key in (0..40).map(|number| format!("txn-{number}")) {
+        by_leader.insert(cluster.leader_of(&client, &key).await.unwrap(), key);
+    }
+    let keys: Vec<String> = by_leader.into_values().collect();
+    assert!(keys.len() >= 2, "{keys:?}");
+    let admin = AdminClient::new(channel(&cluster.endpoint(1)).await);
+    wait_until("both keys have writes", READY, || async {
+        client.txn().incr(keys[0].clone(), 1).incr(keys[1].clone(), 1).await.unwrap();
+        let request = v1::HotRequest { limit: 100, ..Default::default() };
+        let hot = admin.clone().hot(request).await.unwrap().into_inner();
+        keys[..2].iter().all(|key| {
+            hot.keys.iter().any(|it| it.key() == key.as_bytes() && it.writes_per_second > 0.0)
+        })
+    })
+    .await
+    .unwrap();
 }
 
 async fn every_node_measures_itself(cluster: &Cluster) {

@@ -2,17 +2,19 @@
 //!
 //! Invariant: an ordinary request takes no lock here. Only sampled and slow requests do.
 
+mod keys;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::calls::{CallSpec, KvRequest};
+use annulus_proto::calls::CallSpec;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
-use annulus_types::{Consistency, Error, Role, token_of};
-use bytes::Bytes;
+use annulus_types::{Consistency, Error, Role, Token, token_of};
 use prometheus::Registry;
 use tokio::time::Instant;
 
+use self::keys::{Keys, Sampled};
 use super::hot::{self, HotKeys};
 use super::metrics::{RequestMetrics, Timer};
 use super::slow::SlowLog;
@@ -46,7 +48,7 @@ pub struct Observer {
 /// The keys of a sampled request. They are recorded only once the request has been admitted.
 pub(super) struct Sample {
     spec: &'static CallSpec,
-    keys: Vec<Bytes>,
+    keys: Keys,
     weight: u64,
     at: Instant,
 }
@@ -115,14 +117,9 @@ impl Observer {
 
     /// Decides whether a request counts for the hot keys.
     #[inline]
-    pub(super) fn sample(&self, request: &impl KvRequest, now: Instant) -> Option<Sample> {
+    pub(super) fn sample(&self, request: &impl Sampled, now: Instant) -> Option<Sample> {
         let weight = self.options.has_metrics.then(|| self.hot.draw(now))??;
-        let mut keys = Vec::new();
-        let Ok(()) = request.try_for_each_key(|_, key| {
-            keys.push(key.clone());
-            Ok::<_, std::convert::Infallible>(())
-        });
-        Some(Sample { spec: request.spec(), keys, weight, at: now })
+        Some(Sample { spec: request.spec(), keys: request.sampled_keys(), weight, at: now })
     }
 
     /// Counts the keys that this node can serve. The others are counted where they are forwarded or retried.
@@ -135,14 +132,16 @@ impl Observer {
         };
         let needs_leader = spec.routing.needs_leader()
             || header.consistency == Consistency::Linearizable && !header.strict;
-        let counts = hot::Counts::of(spec.effect.uses_log(), weight);
+        let shard_of = |token: Token| {
+            let (shard, group) = serving.find(token)?;
+            (!needs_leader || group.role().0 == Role::Leader).then_some(shard.id)
+        };
+        let keys = keys.counted(spec.effect.uses_log(), |home| shard_of(home).is_some());
         if keys.is_empty() {
-            self.hot.record(&[], None, counts, at);
+            self.hot.record(&[], None, hot::Counts::default(), at);
         }
-        for key in keys {
-            let found = serving.find(token_of(&key));
-            let served = found.filter(|(_, group)| !needs_leader || group.role().0 == Role::Leader);
-            self.hot.record(&key, served.map(|(shard, _)| shard.id), counts, at);
+        for (key, is_write) in keys {
+            self.hot.record(&key, shard_of(token_of(&key)), hot::Counts::of(is_write, weight), at);
         }
     }
 }
