@@ -43,6 +43,7 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(hot_keys_are_named_only_to_their_readers(&fixture)).await;
     Box::pin(conditions_need_read_access(&fixture)).await;
     Box::pin(only_nodes_pause_writes_for_a_backup(&fixture)).await;
+    Box::pin(snapshot_needs_read_access_to_all_keys(&fixture)).await;
     Box::pin(scans_reveal_nothing_outside_the_grant(&fixture)).await;
     Box::pin(leased_writes_keep_their_order(&fixture)).await;
     Box::pin(rate_limit_counts_each_pipelined_call(&fixture)).await;
@@ -262,6 +263,14 @@ async fn conditions_need_read_access(fixture: &Fixture) {
     let boss = fixture.stub(Role::Boss, 1).await;
     let wide = txn(&["t1", "t2", "t3", "t4", "t5", "t6"], &["t7"]);
     assert!(boss.kv::<v1::TxnReply>("Txn", wide).await.unwrap().committed);
+}
+
+async fn snapshot_needs_read_access_to_all_keys(fixture: &Fixture) {
+    let line = "export snapshot.jsonl --prefix {app}/ --snapshot";
+    fixture.kvctl(Role::Editor, line).await.assert(5, "needs read access to all keys");
+    for role in [Role::Auditor, Role::Boss, Role::Admin] {
+        fixture.kvctl(role, &format!("{line} --dry-run")).await.json();
+    }
 }
 
 /// The matrix shows that these roles may call `Control` with other actions.

@@ -1,11 +1,13 @@
-//! `kvctl export` and copies through `kvctl scan` against a real node: streams, failures, leases and queues.
+//! `kvctl export` and copies through `kvctl scan` against a real node: streams, failures, leases, queues and snapshots.
 
+use std::cell::Cell;
 use std::fs;
 use std::process::{Command, Stdio};
 
 use annulus_client::{Client, KeyRange};
 use annulus_harness::cluster::{Cluster, READY};
 use annulus_harness::process::wait_until;
+use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -55,6 +57,8 @@ async fn exports_are_complete_or_fail_and_say_what_they_leave_out() {
     Box::pin(stopped_export_with_force_leaves_nothing(&fixture)).await;
     Box::pin(leased_keys_are_counted_or_marked(&fixture)).await;
     Box::pin(append_works_in_a_copy_of_a_queue(&fixture)).await;
+    Box::pin(snapshot_has_the_same_rows_and_never_resumes(&fixture)).await;
+    Box::pin(snapshots_keep_the_total_during_transfers(&fixture)).await;
 }
 
 async fn streams_hold_only_rows(fixture: &Fixture) {
@@ -176,4 +180,55 @@ async fn append_works_in_a_copy_of_a_queue(fixture: &Fixture) {
     fixture.shell("kvctl import jobs.csv --prefix copy:").await.assert(0, "");
     assert_eq!(client.append("copy:{jobs}/", "3").await.unwrap().number, 3);
     assert_eq!(client.count(KeyRange::prefix("copy:{jobs}/")).await.unwrap().count, 2);
+}
+
+async fn snapshot_has_the_same_rows_and_never_resumes(fixture: &Fixture) {
+    for flags in ["", "--prefix '{jobs}/' --strip-prefix --format csv", "--prefix none/"] {
+        let plain = fixture.shell(&format!("kvctl export - {flags} | sort")).await;
+        let snapshot = fixture.shell(&format!("kvctl export - {flags} --snapshot | sort")).await;
+        snapshot.assert(0, "\"exported\":");
+        assert!(snapshot.stdout == plain.stdout, "{flags}: {}", snapshot.stderr);
+    }
+    let lock = fixture.client.lock("small/lock").ttl(READY).try_acquire().await.unwrap().unwrap();
+    let export = "kvctl export tree --prefix small/ --snapshot";
+    let view = fixture.shell(export).await.json();
+    assert!(view["exported"] == 1 && view["leased"].as_u64().unwrap() >= 1, "{view}");
+    assert_eq!(fixture.shell("cat tree/a").await.stdout, "1");
+    fixture.shell(export).await.assert(2, "--snapshot never resumes");
+    lock.release().await.unwrap();
+
+    let full = "trap '' XFSZ; ulimit -f 5632; kvctl export lost.jsonl --snapshot";
+    fixture.shell(full).await.assert(3, "DiskFull");
+    assert!(fixture.names("lost").is_empty());
+}
+
+async fn snapshots_keep_the_total_during_transfers(fixture: &Fixture) {
+    const PAIRS: usize = 8;
+    let (transfers, is_done) = (Cell::new(0_i64), Cell::new(false));
+    let transfer = async |pair: usize| {
+        while !is_done.get() {
+            let (from, to) = (format!("account:from-{pair}"), format!("account:to-{pair}"));
+            fixture.client.txn().incr(from, -1).incr(to, 1).await.unwrap();
+            transfers.set(transfers.get() + 1);
+        }
+    };
+    let audits = async {
+        for _ in 0..8 {
+            let before = transfers.get();
+            wait_until("transfers run", READY, || async { transfers.get() > before })
+                .await
+                .unwrap();
+            let export = fixture.shell("kvctl export - --prefix account: --snapshot").await;
+            export.assert(0, "");
+            let balance = |line: &str| {
+                let row: Value = serde_json::from_str(line).unwrap();
+                row["value"].as_str().unwrap().parse::<i64>().unwrap()
+            };
+            let balances: Vec<i64> = export.stdout.lines().map(balance).collect();
+            assert_eq!(balances.iter().sum::<i64>(), 0, "{}", export.stdout);
+            assert!(balances.iter().filter(|it| **it > 0).sum::<i64>() > before);
+        }
+        is_done.set(true);
+    };
+    tokio::join!(join_all((0..PAIRS).map(|pair| Box::pin(transfer(pair)))), Box::pin(audits));
 }

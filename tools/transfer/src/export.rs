@@ -2,10 +2,12 @@
 //!
 //! An unordered scan feeds pages to a thread that writes them. Between pages, that thread saves the scan's page token
 //! in a `checkpoint`, from which the same export resumes after a failure or a kill. The scan waits for the thread,
-//! so memory use does not depend on the speed of the output.
+//! so memory use does not depend on the speed of the output. A snapshot reads its pages from a backup's cut instead.
+//! The cut does not outlive the run, so a snapshot never resumes.
 //!
 //! Invariants:
 //! - Every key without a lease that exists throughout the export, including any interruption, is written exactly once.
+//! - All keys of a snapshot come from one cut.
 //! - An incomplete export cannot be mistaken for a complete one: a file gets its name last, a directory holds a
 //!   checkpoint that `import` refuses, and a stream ends with invalid text.
 //! - The user's files are replaced only with `--force`, and only by a complete export that holds no resumed rows.
@@ -16,6 +18,7 @@ mod checkpoint;
 mod directory;
 mod file;
 mod output;
+mod pages;
 mod rows;
 mod stream;
 #[cfg(test)]
@@ -27,11 +30,10 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use annulus_client::{Client, Error, ErrorKind, KeyRange, ScanPage};
+use annulus_client::{Client, Error, ErrorKind, KeyRange};
 use annulus_health::RESTORE_MARKER;
 use annulus_types::routing_key;
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use rustix::fs::Access;
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -41,6 +43,7 @@ use self::checkpoint::{Progress, Target};
 use self::directory::DirectoryTarget;
 use self::file::{FileTarget, check_replaceable, remove_abandoned, work_dir_of};
 use self::output::Output;
+use self::pages::{Page, Start, send_pages};
 pub use self::rows::FileFormat;
 use self::stream::{Discard, StreamTarget, mark_stdout};
 use crate::connection::{Connection, may_read};
@@ -49,7 +52,7 @@ use crate::files::io_error;
 use crate::import::CHECKPOINT_INTERVAL;
 use crate::import::directory::{CHECKPOINT_FILE, WORK_DIR};
 use crate::mirror::incomplete_note;
-use crate::observer::{Meter, Observer, Stage};
+use crate::observer::{Meter, Observer, Silent, Stage};
 use crate::record::{FIELD_NAMES, Record, quoted};
 
 /// The keys to export, and where they go.
@@ -70,6 +73,8 @@ pub struct Options {
     pub force: bool,
     /// Checks the path and counts the keys, but writes nothing.
     pub dry_run: bool,
+    /// Exports the keys as of one instant, from a backup's cut. This needs read access to all keys, and cannot resume.
+    pub snapshot: bool,
 }
 
 /// [`Options`] whose path is known to suit them.
@@ -114,7 +119,8 @@ pub struct Report {
     pub bytes: u64,
     /// The number of keys that an earlier run had already written.
     pub resumed: u64,
-    /// The number of keys that were left out because they have a lease.
+    /// The number of keys that were left out because they have a lease. For a snapshot of a prefix, this is an upper
+    /// bound, because a cut does not name such keys.
     pub leased: u64,
     pub dry_run: bool,
     pub notes: Vec<String>,
@@ -129,6 +135,14 @@ pub async fn run(
     let Export { ref options, output, removed_bytes } = *export;
     let client = &connection.client;
     let cluster = client.routes().await.inspect_err(|_| export.abandon())?.cluster.to_string();
+    if options.snapshot
+        && let Some(caller) = Box::pin(connection.caller()).await
+        && caller.enabled
+        && !may_read(&caller.grants, b"")
+    {
+        export.abandon();
+        return Err(Error::refused(ErrorKind::Forbidden).into());
+    }
     let mut notes = Vec::new();
     let copying = Box::pin(copy(client, export, cluster, observer, &mut notes));
     let (copied, incomplete) =
@@ -139,8 +153,10 @@ pub async fn run(
         Err(error) => return Err(CopyError::interrupted(nothing_applied(error), notes)),
     };
     if progress.leased > 0 {
+        let is_bound = options.snapshot && !options.dry_run && !options.prefix.is_empty();
         notes.push(format!(
-            "keys left out because they have a lease, such as locks: {}",
+            "keys left out because they have a lease, such as locks: {}{}",
+            if is_bound { "at most " } else { "" },
             progress.leased
         ));
     }
@@ -180,7 +196,8 @@ async fn copy(
 ) -> Result<(Progress, u64), Error> {
     let Export { ref options, output, removed_bytes } = *export;
     let prefix = &options.prefix;
-    let job = format!("{cluster} {} {removed_bytes} {output:?}", hex::encode(prefix));
+    let kind = if options.snapshot { " snapshot" } else { "" };
+    let job = format!("{cluster} {} {removed_bytes} {output:?}{kind}", hex::encode(prefix));
     let work = match output {
         Output::File(_) if !options.dry_run => Some(work_dir_of(&options.path)),
         Output::Directory if !options.dry_run => Some(options.path.join(WORK_DIR)),
@@ -189,21 +206,21 @@ async fn copy(
     let has_checkpoint = || work.as_ref().is_some_and(|work| work.join(CHECKPOINT_FILE).exists());
     let was_interrupted = has_checkpoint();
     let (path, force, dry_run) = (options.path.clone(), options.force, options.dry_run);
+    let is_snapshot = options.snapshot;
     let opening = move || {
+        if is_snapshot && output == Output::Directory {
+            DirectoryTarget::check_empty(&path)?;
+        }
         if dry_run { check(&path, output, force) } else { open(&path, output, &job, force) }
     };
     let (target, progress) = on_files(&options.path, opening).await?;
+    let progress = Progress { is_snapshot, ..progress };
     if !dry_run {
         client.admin().declare("export", &format!("prefix '{}'", prefix.escape_ascii())).await?;
     }
     let (resumed, token) = (progress.keys, progress.page_token.clone());
     if token.is_some() {
-        let age = humantime::format_duration(progress.age());
-        let remedy =
-            if output == Output::Directory { "choose another directory" } else { "pass --force" };
-        notes.push(format!(
-            "resumed an export that started {age} ago, so {resumed} keys may be that old; {remedy} to start afresh"
-        ));
+        notes.push(resumed_note(&progress, output));
     } else if was_interrupted {
         notes.push("discarded an interrupted export to this path, and started afresh".to_owned());
     }
@@ -223,22 +240,33 @@ async fn copy(
     let writing = on_files(&options.path, move || {
         write_pages(target, progress, pages, removed_bytes, &*shown)
     });
-    let scanning = async {
-        let closed = sender.clone();
-        tokio::select! {
-            scanned = scan(client, KeyRange::prefix(prefix.clone()), token, sender, &*meter) => scanned,
-            () = closed.closed() => Ok(()),
-            // A stream has nothing to clean up, and its writer may be blocked, so it cannot be cancelled.
-            () = observer.cancelled(), if work.is_some() => Err(Error::refused(ErrorKind::Cancelled)),
-        }
-    };
+    // A dry run does not pause the cluster's writes for a cut.
+    let start = if is_snapshot && !dry_run { Start::Cut } else { Start::Scan(token) };
+    // A stream has nothing to clean up, and its writer may be blocked, so it cannot be cancelled.
+    let canceller: &dyn Observer = if work.is_some() { observer } else { &Silent };
+    let range = KeyRange::prefix(prefix.clone());
+    let scanning = send_pages(client, range, start, sender, &*meter, canceller);
     let (written, scanned) = tokio::join!(writing, Box::pin(scanning));
     let copied = written.map(|it| (it, resumed)).map_err(|error| scanned.err().unwrap_or(error));
     if let Some(work) = work.as_ref().filter(|_| copied.is_err() && has_checkpoint()) {
         let rest = if output == Output::Directory { &options.path } else { work };
-        notes.push(format!("run the command again to resume, or delete {}", rest.display()));
+        let advice = if is_snapshot {
+            "a snapshot cannot resume, so"
+        } else {
+            "run the command again to resume, or"
+        };
+        notes.push(format!("{advice} delete {}", rest.display()));
     }
     copied
+}
+
+fn resumed_note(progress: &Progress, output: Output) -> String {
+    let (age, keys) = (humantime::format_duration(progress.age()), progress.keys);
+    let remedy =
+        if output == Output::Directory { "choose another directory" } else { "pass --force" };
+    format!(
+        "resumed an export that started {age} ago, so {keys} keys may be that old; {remedy} to start afresh"
+    )
 }
 
 /// Runs file I/O outside the runtime's threads. An error of the kind `Other` is our own refusal of `path`.
@@ -308,57 +336,33 @@ async fn counter_note(connection: &Connection, prefix: &Bytes) -> Option<String>
     ))
 }
 
-/// Sends the pages of `range` until the scan ends or the receiver is dropped.
-async fn scan(
-    client: &Client,
-    range: KeyRange,
-    token: Option<Vec<u8>>,
-    sender: mpsc::Sender<ScanPage>,
-    meter: &dyn Meter,
-) -> Result<(), Error> {
-    if meter.needs_total()
-        && let Ok(counted) = client.count(range.clone()).await
-    {
-        meter.set_total(counted.count);
-    }
-    let scan = client.scan(range).unordered();
-    let mut pages = if let Some(token) = token { scan.page_token(token) } else { scan }.pages();
-    while let Some(page) = pages.next().await {
-        if sender.send(page?).await.is_err() {
-            break;
-        }
-    }
-    Ok(())
-}
-
 /// Writes the pages without the first `removed_bytes` of each key, and finishes the output after the last page.
 fn write_pages(
     mut target: Box<dyn Target>,
     mut progress: Progress,
-    mut pages: mpsc::Receiver<ScanPage>,
+    mut pages: mpsc::Receiver<Page>,
     removed_bytes: usize,
     meter: &dyn Meter,
 ) -> io::Result<Progress> {
     let mut next_checkpoint = Instant::now();
     while let Some(page) = pages.blocking_recv() {
-        for entry in page.entries {
+        progress.leased += page.leased;
+        meter.advance(page.leased);
+        for record in page.records {
             meter.advance(1);
-            // An import would make a leased key permanent, and a lock would then never be released.
-            if entry.has_lease {
-                progress.leased += 1;
-                continue;
-            }
-            if entry.key == RESTORE_MARKER {
+            if record.key == RESTORE_MARKER {
                 progress.saw_restore = true;
                 continue;
             }
-            let key = entry.key.slice(removed_bytes..);
+            let key = record.key.slice(removed_bytes..);
             progress.keys += 1;
-            progress.value_bytes += entry.value.len() as u64;
-            target.write(&Record { key, value: entry.value, ttl: entry.expires_in })?;
+            progress.value_bytes += record.value.len() as u64;
+            target.write(&Record { key, ..record })?;
         }
-        let Some(token) = page.next_page_token else { return target.finish().map(|()| progress) };
-        progress.page_token = Some(token.to_vec());
+        if page.is_last {
+            return target.finish().map(|()| progress);
+        }
+        progress.page_token = page.next_token;
         if Instant::now() >= next_checkpoint {
             target.checkpoint(&progress)?;
             next_checkpoint = Instant::now() + CHECKPOINT_INTERVAL;

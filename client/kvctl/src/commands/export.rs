@@ -4,12 +4,13 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use annulus_client::Error;
+use annulus_client::{Error, ErrorKind};
 use annulus_transfer::Silent;
 use annulus_transfer::export::{self as library, Options};
 use clap::{Args, ValueEnum};
 
 use crate::context::Context;
+use crate::errors;
 use crate::output::Answer;
 use crate::progress::observer;
 use crate::transfer::{connect, failed, summary_line, with_notes};
@@ -21,12 +22,16 @@ not sorted. Keys with a lease, such as locks, are left out. Only you can read th
 
 A file holds whole keys. In a directory, paths are relative to --prefix, so import it with the same --prefix.
 
-An export is not a snapshot: it may miss writes that happen meanwhile. Use `kvctl backup` for a consistent copy.
-Run an interrupted export again to resume it; with --force, it starts afresh. --timeout applies to each request.
+By default, an export may miss writes that happen meanwhile, and may hold a part of a transaction. Run an
+interrupted export again to resume it; with --force, it starts afresh. --timeout applies to each request.
+
+With --snapshot, all keys are from one instant. Like a backup, this pauses writes briefly, and needs disk space on
+the nodes and read access to all keys, even with --prefix. It cannot resume.
 
 Examples:
   kvctl export all.jsonl
   kvctl export users.csv --prefix user:
+  kvctl export accounts.jsonl --prefix account: --snapshot
   kvctl export ./site --prefix www/
   kvctl export - | gzip > all.jsonl.gz
   kvctl export - --prefix user: | kvctl import - --endpoints other:7400";
@@ -52,6 +57,9 @@ pub struct Export {
     /// Start afresh instead of resuming, and replace the file if it exists; a directory is never replaced
     #[arg(long)]
     force: bool,
+    /// Export the keys as of one instant, with each transaction completely or not at all
+    #[arg(long)]
+    snapshot: bool,
     /// Check PATH and count the keys, but write nothing
     #[arg(long)]
     dry_run: bool,
@@ -77,6 +85,7 @@ impl Export {
         options.strip_prefix = self.strip_prefix;
         options.no_header = self.no_header;
         options.force = self.force;
+        options.snapshot = self.snapshot;
         options.dry_run = self.dry_run;
         Ok(options)
     }
@@ -89,6 +98,12 @@ pub async fn export(context: &Context, args: &Export) -> Result<Answer, Error> {
     let observer = if shares_terminal { Arc::new(Silent) } else { observer() };
     let view = match library::run(&connection, &export, &*observer).await {
         Ok(report) => report,
+        Err(error) if args.snapshot && error.cause.kind == ErrorKind::Forbidden => {
+            let message = "--snapshot needs read access to all keys, even with --prefix; ask an admin for it, \
+                           or omit --snapshot";
+            let answer = errors::refusal(&error.cause, context.format, message.to_owned(), ());
+            return Ok(with_notes(answer, context.format, &error.notes));
+        }
         Err(error) => return failed(context, error, ""),
     };
     let verb = if args.dry_run { "would export" } else { "exported" };

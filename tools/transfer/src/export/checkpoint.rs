@@ -34,6 +34,9 @@ pub struct Progress {
     pub file_bytes: u64,
     /// `None` before the first page.
     pub page_token: Option<Vec<u8>>,
+    /// Whether the records come from a cut, which no later run can continue.
+    #[serde(skip)]
+    pub is_snapshot: bool,
 }
 
 impl Progress {

@@ -57,6 +57,16 @@ impl DirectoryTarget {
         }
     }
 
+    /// Fails unless `root` is new or empty.
+    pub fn check_empty(root: &Path) -> io::Result<()> {
+        if files(root).next().is_none() {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            "the directory is not empty, and --snapshot never resumes an export; choose a new or empty one",
+        ))
+    }
+
     pub fn open(root: &Path, job: &str, force: bool) -> io::Result<(Box<dyn Target>, Progress)> {
         Self::check(root, force)?;
         let is_new = !root.exists();

@@ -1,8 +1,8 @@
 //! Exports to a JSON lines or CSV file.
 //!
 //! The rows go to `PATH.kvctl/partial`, which is renamed to `PATH` at the end. A checkpoint records the synced length
-//! of that file, and a resumed export truncates it to that length. An export with `--force` never resumes, so it
-//! removes its rows when it fails.
+//! of that file, and a resumed export truncates it to that length. An export with `--force` or `--snapshot` never
+//! resumes, so it removes its rows when it fails.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _, SeekFrom};
@@ -82,7 +82,7 @@ impl Target for FileTarget {
     }
 
     fn checkpoint(&mut self, progress: &Progress) -> io::Result<()> {
-        if self.force {
+        if self.force || progress.is_snapshot {
             return Ok(());
         }
         let file = self.rows.flush()?;

@@ -209,6 +209,20 @@ fn force_never_resumes_and_replaces_the_file_only_when_it_finishes() {
 }
 
 #[test]
+fn interrupted_snapshot_is_never_resumed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, tree) = (dir.path().join("out.csv"), dir.path().join("out"));
+    for path in [&file, &tree] {
+        let (mut target, progress) = start(path, "job").unwrap();
+        target.write(&record("a", "old")).unwrap();
+        target.abandon(&Progress { keys: 1, is_snapshot: true, ..progress }).unwrap();
+    }
+    assert!(!file.exists() && !work_dir_of(&file).exists());
+    assert!(read(&tree).is_err(), "an unfinished export must not be importable");
+    assert!(DirectoryTarget::check_empty(&tree).unwrap_err().to_string().contains("--snapshot"));
+}
+
+#[test]
 fn outputs_and_checkpoints_are_private_and_force_never_widens_permissions() {
     let dir = tempfile::tempdir().unwrap();
     let records = [Record { ttl: Some(Duration::from_secs(1)), ..record("a/b", "1") }];
