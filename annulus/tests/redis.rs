@@ -12,6 +12,7 @@ use annulus_harness::process::{PortBlock, Process, wait_until};
 use crate::support::{connect, program, start_with_shards};
 
 mod memory;
+mod ordering;
 
 struct Gateway {
     process: Process,

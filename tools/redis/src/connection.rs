@@ -1,14 +1,13 @@
 //! One client connection: reads requests, runs them concurrently, and replies in order.
 //!
-//! A job waits for the earlier jobs that share a key with it. A command without keys is a *barrier*: it waits for all
-//! earlier commands, and later ones wait for it.
+//! A job follows the earlier jobs that share a key with it, as `order` arranges. A command without keys is a *barrier*:
+//! it waits for all earlier commands, and later ones wait for it.
 //!
 //! Requests that have arrived are executed even if the client has gone, because some clients never read replies.
 //!
 //! A shortage of `memory` cannot deadlock connections. One pauses only between requests, outside a block, and until its
 //! own replies are sent. A large request waits for its turn before its value is read, and every turn ends by itself.
 
-use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::buffers::{Buffer, KEPT_BYTES, Output};
@@ -31,11 +30,14 @@ use crate::limits::{
 use crate::local;
 use crate::memory::{Account, Charge};
 use crate::optimistic::Executor;
+use crate::order::Order;
 use crate::reply::{Reply, UNKNOWN_OUTCOME};
 use crate::request::Parser;
 use crate::session::{Session, Step};
 
 const READ_BYTES: usize = 8 * 1024;
+/// A busy connection buffers this much input, so that it notices when its client hangs up.
+const READ_AHEAD_BYTES: usize = 16 * 1024;
 /// Bounds the replies that wait behind a running job.
 const MAX_RUNNING: usize = 1_024;
 /// An estimate of the bookkeeping for one running request.
@@ -44,13 +46,10 @@ const RUNNING_ENTRY_BYTES: usize = 256;
 const SMALL_REPLY_STREAK: usize = 128;
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Has no permits, and is closed when its job has finished.
-type Done = Arc<Semaphore>;
-
 /// The result of a job, or of a request that needed none.
 struct Finished {
     reply: Reply,
-    job: Option<(Arc<Job>, Done, Charge)>,
+    job: Option<(Arc<Job>, Charge)>,
 }
 
 /// Whether the request that is arriving has had its turn, which only a large one needs.
@@ -75,8 +74,7 @@ pub struct Connection {
     running: FuturesOrdered<BoxFuture<'static, Finished>>,
     running_bytes: usize,
     reserved_reply_bytes: usize,
-    /// The last running job of each key.
-    last_jobs: HashMap<Bytes, Done>,
+    order: Order,
     barrier: Option<(Step, Charge)>,
     /// Whether no more requests are taken.
     is_closing: bool,
@@ -85,6 +83,7 @@ pub struct Connection {
 impl Connection {
     pub fn new(session: Session) -> Self {
         let account = session.gateway.memory.account(session.id);
+        let order = Order::new(session.id, Arc::clone(&session.gateway.late_writes));
         Self {
             session,
             parser: Parser::default(),
@@ -98,7 +97,7 @@ impl Connection {
             running: FuturesOrdered::new(),
             running_bytes: 0,
             reserved_reply_bytes: 0,
-            last_jobs: HashMap::new(),
+            order,
             barrier: None,
             is_closing: false,
         }
@@ -139,6 +138,9 @@ impl Connection {
         let mut stop = std::pin::pin!(gateway.env.tasks.stop_requested());
         let (mut has_ended, mut is_broken, mut needs_flush) = (false, false, false);
         loop {
+            if has_ended || is_broken {
+                self.order.end_input();
+            }
             let needs_input = self.start_requests().await;
             self.is_closing |= (needs_input && has_ended) || gateway.env.tasks.is_stopping();
             if is_broken {
@@ -158,6 +160,11 @@ impl Connection {
                 self.output.len() >= UNSENT_BYTES || self.is_paused || has_ended || self.is_closing;
             let wants_input = needs_input && !self.is_closing;
             let large_bytes = self.large_value_bytes().filter(|_| wants_input);
+            let may_read = if wants_input {
+                large_bytes.is_none()
+            } else {
+                !has_ended && !self.running.is_empty() && self.input.bytes.len() < READ_AHEAD_BYTES
+            };
             let turn_end = self.turn.ends_at.filter(|_| self.turn.permit.is_some());
             tokio::select! {
                 biased;
@@ -168,7 +175,7 @@ impl Connection {
                     Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
                     Err(_) => is_broken = true,
                 },
-                read = reader.read_buf(&mut self.input.bytes), if wants_input && large_bytes.is_none() => {
+                read = reader.read_buf(&mut self.input.bytes), if may_read => {
                     has_ended = !matches!(read, Ok(1..));
                 }
                 permit = gateway.memory.turn(large_bytes.unwrap_or(0)), if large_bytes.is_some() => {
@@ -282,44 +289,29 @@ impl Connection {
         job: Arc<Job>,
         turn: Option<OwnedSemaphorePermit>,
     ) {
-        let done = Arc::new(Semaphore::new(0));
-        let earlier: Vec<Done> = job
-            .keys
-            .iter()
-            .filter_map(|key| self.last_jobs.insert(key.clone(), Arc::clone(&done)))
-            .collect();
         let (job_bytes, may_be_large) = (job.size(), self.small_replies < SMALL_REPLY_STREAK);
         let mut charge =
             self.account.charge(job_bytes, if may_be_large { job.max_reply_bytes() } else { 0 });
         self.running_bytes += job_bytes;
         self.reserved_reply_bytes += job.max_reply_bytes();
         let seconds = self.session.gateway.metrics.command_seconds.with_label_values(&[job.name()]);
+        let execution = self.order.start(executor, Arc::clone(&job), seconds);
         self.running.push_back(Box::pin(async move {
-            for other in earlier {
-                let _closed = other.acquire().await;
-            }
-            let started = Instant::now();
-            let reply = executor.execute(&job).await;
-            seconds.observe(started.elapsed().as_secs_f64());
-            done.close();
+            let reply = execution.await;
             // The reply may have to wait for those of earlier jobs.
             charge.set(job_bytes + reply.size(), 0);
             drop(turn);
-            Finished { reply, job: Some((job, done, charge)) }
+            Finished { reply, job: Some((job, charge)) }
         }));
     }
 
     fn finish(&mut self, Finished { reply, job }: Finished) {
-        if let Some((job, done, _charge)) = job {
+        if let Some((job, _charge)) = job {
             self.small_replies =
                 if reply.size() > SMALL_HOLDING_BYTES { 0 } else { self.small_replies + 1 };
             self.running_bytes -= job.size();
             self.reserved_reply_bytes -= job.max_reply_bytes();
-            for key in &job.keys {
-                if self.last_jobs.get(key).is_some_and(|last| Arc::ptr_eq(last, &done)) {
-                    self.last_jobs.remove(key);
-                }
-            }
+            self.order.finish();
         }
         self.write(reply);
     }
@@ -328,7 +320,9 @@ impl Connection {
         let started = Instant::now();
         let (name, reply) = match step {
             Step::Reply(reply) => return self.write(reply),
-            Step::Job(executor, job) => (job.name(), executor.execute(&Arc::new(job)).await),
+            Step::Job(executor, job) => {
+                (job.name(), executor.execute(&Arc::new(job), self.session.id).await)
+            }
             Step::Local(command) => {
                 (command.spec.name, local::execute(&mut self.session, &command).await.into())
             }

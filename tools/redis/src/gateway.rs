@@ -8,6 +8,7 @@ use annulus_runtime::{Env, OnEnd};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use crate::late::LateWrites;
 use crate::limits::TOKENS;
 use crate::memory::Memory;
 use crate::metrics::Metrics;
@@ -26,10 +27,12 @@ pub struct Gateway {
     pub metrics: Metrics,
     pub memory: Arc<Memory>,
     pub scripts: Arc<Scripts>,
+    pub late_writes: Arc<LateWrites>,
     builder: Builder,
     has_tls: bool,
     anonymous: Arc<Executor>,
-    /// Guards what the gateway does itself, such as running scripts; the nodes guard the data. `None` until one responds.
+    /// Guards what the gateway does itself, such as running scripts; the nodes guard the data.
+    /// `None` until a node responds.
     requires_auth: Mutex<Option<bool>>,
     by_token: Mutex<HashMap<String, Arc<Executor>>>,
     logins: Semaphore,
@@ -58,6 +61,7 @@ impl Gateway {
             env,
             metrics,
             scripts,
+            late_writes: Arc::default(),
             builder,
             has_tls,
             requires_auth: Mutex::new(None),

@@ -1,9 +1,13 @@
 //! Executes jobs: reads their keys, runs them against a view, and commits the writes if the reads are still current.
 //!
-//! Jobs with the same keys would only make each other fail. They therefore wait in a queue, whose task runs all of them
-//! against one view, and commits once.
+//! Jobs that share keys would only make each other fail. They therefore wait in a `queue`, which forms batches. A task
+//! runs all jobs of a batch against one view, and commits once.
+//!
+//! A batch is *mixed* if its jobs differ in their keys. If a mixed batch is slow, its jobs run again apart once it is
+//! certain that nothing was changed. A commit is never cut short for that, because its outcome would be unknown.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,16 +17,18 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::job::Job;
 use crate::limits::RETRY_TIME;
-use crate::native;
+use crate::queue::{JobId, Queue};
 use crate::reply::{Reply, UNKNOWN_OUTCOME, failure};
 use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
+use crate::{keyspace, native};
 
-const MAX_BATCH_JOBS: usize = 128;
+/// A batch that takes this long no longer holds up jobs with other keys.
+const SLOW_TIME: Duration = Duration::from_secs(2);
 const TOO_BUSY: &str =
     "TRYAGAIN the keys or the script threads stayed busy for 5 s; nothing was changed";
 
@@ -33,128 +39,202 @@ pub struct Executor {
     env: Env,
     scripts: Arc<Scripts>,
     conflicts: IntCounter,
-    /// Has an entry for as long as its task runs.
-    queues: Mutex<HashMap<Vec<Bytes>, VecDeque<Waiter>>>,
+    queue: Mutex<Queue<Waiter>>,
 }
 
 /// A job, and the time after which it must not start another run.
 type Timed = (Arc<Job>, Instant);
 type Waiter = (Timed, oneshot::Sender<Reply>);
 
+/// Whether a job goes straight to the queue. Other commands only read, or rarely conflict, and so try alone first.
+pub fn is_queued(job: &Job) -> bool {
+    let may_conflict = job.plain_command().is_none_or(|command| command.spec.name == "mset");
+    may_conflict && !job.keys.is_empty() && !job.is_large()
+}
+
+/// Waits for the reply to a job that another task or job executes.
+pub async fn receive(reply: oneshot::Receiver<Reply>) -> Reply {
+    reply
+        .await
+        .unwrap_or_else(|_| Reply::Error(format!("{UNKNOWN_OUTCOME}: the gateway is stopping")))
+}
+
 impl Executor {
     pub fn new(client: Client, env: Env, scripts: Arc<Scripts>, conflicts: IntCounter) -> Self {
-        Self { client, env, scripts, conflicts, queues: Mutex::default() }
+        Self { client, env, scripts, conflicts, queue: Mutex::new(Queue::new()) }
     }
 
-    pub async fn execute(self: &Arc<Self>, job: &Arc<Job>) -> Reply {
+    /// Executes a job by itself. It enters the queue only after a conflict.
+    pub async fn execute(self: &Arc<Self>, job: &Arc<Job>, connection: i64) -> Reply {
+        if job.is_large()
+            && let Some(reply) = Box::pin(keyspace::large(&self.client, job)).await
+        {
+            return reply;
+        }
         match native::execute(&self.client, job).await {
             Some(outcome) => outcome.into(),
-            None => Box::pin(self.run((Arc::clone(job), Instant::now() + RETRY_TIME))).await,
+            None => Box::pin(self.run(job, connection)).await,
         }
     }
 
-    async fn run(self: &Arc<Self>, timed: Timed) -> Reply {
-        let keys = timed.0.keys.clone();
-        // Most single commands only read or only write, and so cannot conflict.
-        if timed.0.plain_command().is_some() || keys.is_empty() {
-            match self.attempt(vec![timed.clone()]).await {
-                Ok(mut replies) => return replies.swap_remove(0),
-                Err(TxnError::Guard { .. }) => self.conflicts.inc(),
-                Err(error) => return Reply::Error(failure(error)),
-            }
-        }
+    /// Adds a job to the queue, behind the jobs of its connection that share a key with it.
+    pub fn enqueue(
+        self: &Arc<Self>,
+        job: &Arc<Job>,
+        connection: i64,
+        deadline: Instant,
+    ) -> oneshot::Receiver<Reply> {
         let (sender, reply) = oneshot::channel();
-        let start_task = || {
-            self.env.tasks.spawn(
-                "redis queue",
-                OnEnd::Ignore,
-                Arc::clone(self).drain(keys.clone()),
-            );
-            VecDeque::new()
-        };
-        self.queues
-            .lock()
-            .entry(keys.clone())
-            .or_insert_with(start_task)
-            .push_back((timed, sender));
+        let (waiter, bytes) = (((Arc::clone(job), deadline), sender), job.size());
+        self.change(|queue| queue.push(waiter, connection, &job.keys, bytes, Instant::now()));
         reply
-            .await
-            .unwrap_or_else(|_| Reply::Error(format!("{UNKNOWN_OUTCOME}: the gateway is stopping")))
     }
 
-    async fn drain(self: Arc<Self>, keys: Vec<Bytes>) {
-        let (mut waiters, mut conflicts, mut run_alone) = (VecDeque::new(), 0_u64, 0_usize);
-        loop {
-            {
-                let mut queues = self.queues.lock();
-                waiters.extend(queues.get_mut(&keys).map(std::mem::take).unwrap_or_default());
-                if waiters.is_empty() {
-                    queues.remove(&keys);
-                    return;
-                }
+    async fn run(self: &Arc<Self>, job: &Arc<Job>, connection: i64) -> Reply {
+        let deadline = Instant::now() + RETRY_TIME;
+        let error = match self.attempt(vec![(Arc::clone(job), deadline)], None).await {
+            Ok(mut replies) => return replies.swap_remove(0),
+            Err(TxnError::Guard { .. }) => {
+                self.conflicts.inc();
+                return receive(self.enqueue(job, connection, deadline)).await;
             }
-            let count = waiters.len().min(if run_alone > 0 { 1 } else { MAX_BATCH_JOBS });
-            let batch = waiters.iter().take(count).map(|(timed, _)| timed.clone()).collect();
-            let replies = match self.attempt(batch).await {
-                Ok(replies) => replies,
-                Err(TxnError::Guard { .. }) => {
-                    self.conflicts.inc_by(count as u64);
-                    conflicts += 1;
-                    // Without jitter, this queue would stay one step behind the writer that beat it.
-                    sleep(Duration::from_micros(self.env.random.below(2_000 * conflicts.min(8))))
-                        .await;
-                    continue;
-                }
-                // Only some of the jobs may be at fault.
-                Err(TxnError::Call(Error {
-                    kind: ErrorKind::Forbidden | ErrorKind::BadRequest { .. },
-                    may_have_applied: MayHaveApplied::No,
-                    ..
-                })) if count > 1 => {
-                    run_alone = count;
-                    continue;
-                }
-                Err(error) => vec![Reply::Error(failure(error)); count],
-            };
-            (conflicts, run_alone) = (0, run_alone.saturating_sub(1));
-            for ((_, sender), reply) in waiters.drain(..count).zip(replies) {
-                // The connection may be gone.
-                let _ = sender.send(reply);
-            }
+            Err(error) => Error::from(error),
+        };
+        // The keys are valid, so their values exceed the limit of an atomic read.
+        if matches!(job.name(), "mget" | "exists" | "touch")
+            && matches!(&error.kind, ErrorKind::BadRequest { field, .. } if *field == "keys")
+            && let Some(reply) = Box::pin(keyspace::large(&self.client, job)).await
+        {
+            return reply;
         }
+        Reply::Error(failure(error))
+    }
+
+    /// Changes the queue, and starts the batches that have become ready.
+    fn change(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>)) {
+        let ready = {
+            let mut queue = self.queue.lock();
+            change(&mut queue);
+            queue.take_ready()
+        };
+        for first in ready {
+            self.env.tasks.spawn("redis batch", OnEnd::Ignore, Arc::clone(self).run_batch(first));
+        }
+    }
+
+    /// Repeats a batch until its jobs have their replies, or are back in the queue.
+    async fn run_batch(self: Arc<Self>, first: JobId) {
+        let (mut ids, mut conflicts) = (vec![first], 0_u64);
+        let slow_at = Instant::now() + SLOW_TIME;
+        let replies = loop {
+            let batch = self.gather(&mut ids, Instant::now() < slow_at);
+            let is_mixed = batch.iter().any(|(job, _)| job.keys != batch[0].0.keys);
+            let mut attempt = pin!(self.attempt(batch, is_mixed.then_some(slow_at)));
+            let result = match timeout_at(slow_at, attempt.as_mut()).await {
+                Ok(result) => result,
+                Err(_) => {
+                    self.change(|queue| queue.suspect(&ids, Instant::now()));
+                    attempt.await
+                }
+            };
+            let error = match result {
+                Ok(replies) => break replies,
+                Err(error) => error,
+            };
+            let is_unapplied = error.may_have_applied() == MayHaveApplied::No;
+            match error {
+                // Only some of the jobs may be at fault.
+                TxnError::Call(Error {
+                    kind: ErrorKind::Forbidden | ErrorKind::BadRequest { .. },
+                    ..
+                }) if is_unapplied && ids.len() > 1 => {
+                    return self.change(|queue| queue.split(&ids));
+                }
+                _ if is_unapplied && is_mixed && Instant::now() >= slow_at => {
+                    return self.change(|queue| separate(queue, &ids));
+                }
+                TxnError::Guard { .. } => {
+                    self.conflicts.inc_by(ids.len() as u64);
+                    conflicts += 1;
+                    // Without jitter, this batch would stay one step behind the writer that beat it.
+                    let pause_us = self.env.random.below(2_000 * conflicts.min(8));
+                    sleep(Duration::from_micros(pause_us)).await;
+                }
+                error => break vec![Reply::Error(failure(error)); ids.len()],
+            }
+        };
+        self.change(|queue| {
+            queue.put_back(&ids[replies.len()..]);
+            for (id, reply) in ids.iter().zip(replies) {
+                if let Some((_, sender)) = queue.remove(*id) {
+                    // The connection may be gone.
+                    let _ = sender.send(reply);
+                }
+            }
+        });
+    }
+
+    /// Returns the jobs of a batch, after adding waiting ones if it `may_grow`.
+    fn gather(&self, ids: &mut Vec<JobId>, may_grow: bool) -> Vec<Timed> {
+        let mut queue = self.queue.lock();
+        if may_grow {
+            queue.gather(ids);
+        }
+        ids.iter().filter_map(|id| queue.item(*id).map(|(timed, _)| timed.clone())).collect()
     }
 
     /// Runs the jobs in order and commits them together. Returns one reply for each.
-    async fn attempt(&self, batch: Vec<Timed>) -> Result<Vec<Reply>, TxnError> {
+    ///
+    /// A mixed batch has `mixed_until`, when its reads give up. It may commit only its first jobs, but at least one.
+    async fn attempt(
+        &self,
+        mut batch: Vec<Timed>,
+        mixed_until: Option<Instant>,
+    ) -> Result<Vec<Reply>, TxnError> {
         let live =
             || batch.iter().filter(|(_, deadline)| Instant::now() < *deadline).map(|(job, _)| job);
         let mut wanted: BTreeSet<Bytes> =
             live().flat_map(|job| job.prefetched()).cloned().collect();
         let threads = live().find_map(|job| job.script_threads.clone());
         loop {
-            let reads = self.fetch(&wanted).await?;
-            let (batch, scripts) = (batch.clone(), Arc::clone(&self.scripts));
+            let reads = match mixed_until {
+                Some(until) => timeout_at(until, self.fetch(&wanted))
+                    .await
+                    .map_err(|_| Error::refused(ErrorKind::Overloaded))??,
+                None => self.fetch(&wanted).await?,
+            };
+            let (jobs, scripts) = (batch.clone(), Arc::clone(&self.scripts));
             let (clock, mut view) = (self.env.clock.clone(), View::new(Arc::clone(&reads)));
             let run = move || {
-                let run_job = |(job, deadline): &Timed| {
-                    view.wall_ms = clock.wall_ms().cast_signed();
-                    if Instant::now() < *deadline {
-                        job.run(&mut view, &scripts)
-                    } else {
-                        Reply::Error(TOO_BUSY.to_owned())
+                let (mut replies, mut doubtful) = (Vec::new(), None);
+                for (job, deadline) in &jobs {
+                    if Instant::now() >= *deadline {
+                        replies.push(Reply::Error(TOO_BUSY.to_owned()));
+                        continue;
                     }
-                };
-                (batch.iter().map(run_job).collect(), view)
+                    view.wall_ms = clock.wall_ms().cast_signed();
+                    let follows_writes = !view.writes.is_empty();
+                    let reply = job.run(&mut view, &scripts);
+                    if follows_writes && matches!(reply, Reply::Error(_)) {
+                        doubtful = doubtful.or(Some(replies.len()));
+                    }
+                    replies.push(reply);
+                }
+                (replies, doubtful, view)
             };
-            let (replies, mut view) = match &threads {
+            let (replies, doubtful, mut view) = match &threads {
                 Some(threads) => self.scripts.on_thread(threads, run).await?,
                 None => run(),
             };
-            if view.wanted.is_empty() {
-                self.commit(&reads, view).await?;
+            if !view.wanted.is_empty() {
+                wanted.append(&mut view.wanted);
+            } else if let Some(index) = doubtful.filter(|_| mixed_until.is_some()) {
+                // The writes of the other jobs may have taken this one over a limit, so it leads the next batch.
+                batch.truncate(index);
+            } else {
+                self.commit(&batch, &reads, view).await?;
                 return Ok(replies);
             }
-            wanted.append(&mut view.wanted);
         }
     }
 
@@ -168,23 +248,39 @@ impl Executor {
         Ok(Arc::new(keys.iter().cloned().zip(found).collect()))
     }
 
-    async fn commit(&self, reads: &Reads, view: View) -> Result<(), TxnError> {
+    async fn commit(&self, batch: &[Timed], reads: &Reads, view: View) -> Result<(), TxnError> {
         if view.writes.is_empty() {
             return Ok(());
         }
-        let txn =
-            view.writes.into_iter().fold(self.client.txn(), |txn, (key, entry)| match entry {
-                Entry { value: None, .. } => txn.delete(key),
-                Entry { value: Some(value), keeps_ttl: true, .. } => txn.put_keep_ttl(key, value),
-                Entry { value: Some(value), ttl_ms: Some(ms), .. } => {
-                    txn.put_with_ttl(key, value, Duration::from_millis(ms))
-                }
-                Entry { value: Some(value), .. } => txn.put(key, value),
-            });
+        // The first key of a transaction is never locked, so the most shared one goes there.
+        let mut writes = Vec::from_iter(view.writes);
+        writes.sort_by_cached_key(|(key, _)| {
+            batch.iter().filter(|(job, _)| job.keys.binary_search(key).is_err()).count()
+        });
+        let txn = writes.into_iter().fold(self.client.txn(), |txn, (key, entry)| match entry {
+            Entry { value: None, .. } => txn.delete(key),
+            Entry { value: Some(value), keeps_ttl: true, .. } => txn.put_keep_ttl(key, value),
+            Entry { value: Some(value), ttl_ms: Some(ms), .. } => {
+                txn.put_with_ttl(key, value, Duration::from_millis(ms))
+            }
+            Entry { value: Some(value), .. } => txn.put(key, value),
+        });
         reads
             .iter()
             .fold(txn, |txn, (key, found)| txn.expect_version(key.clone(), found.version))
             .await
             .map(drop)
     }
+}
+
+/// Puts back a slow, mixed batch. Its jobs get new deadlines, because most of them have only waited for the others.
+fn separate(queue: &mut Queue<Waiter>, ids: &[JobId]) {
+    let now = Instant::now();
+    for id in ids {
+        if let Some(((_, deadline), _)) = queue.item(*id) {
+            *deadline = now + RETRY_TIME;
+        }
+    }
+    queue.suspect(ids, now);
+    queue.put_back(ids);
 }
