@@ -42,6 +42,7 @@ async fn every_caller_gets_exactly_its_rights() {
     Box::pin(silent_clients_do_not_block_handshakes(&fixture)).await;
     Box::pin(hot_keys_are_named_only_to_their_readers(&fixture)).await;
     Box::pin(conditions_need_read_access(&fixture)).await;
+    Box::pin(reader_checks_only_its_own_ranges(&fixture)).await;
     Box::pin(only_nodes_pause_writes_for_a_backup(&fixture)).await;
     Box::pin(snapshot_needs_read_access_to_all_keys(&fixture)).await;
     Box::pin(scans_reveal_nothing_outside_the_grant(&fixture)).await;
@@ -87,8 +88,11 @@ fn txn(keys: &[&'static str], guards: &[&'static str]) -> v1::TxnRequest {
     let (put, absent) = (v1::TxnKind::Put.into(), v1::GuardKind::Absent.into());
     let items =
         keys.iter().map(|&key| v1::TxnItem { key: key.into(), kind: put, ..Default::default() });
-    let guards =
-        guards.iter().map(|&key| v1::TxnGuard { key: key.into(), kind: absent, version: 0 });
+    let guards = guards.iter().map(|&key| v1::TxnGuard {
+        key: key.into(),
+        kind: absent,
+        ..Default::default()
+    });
     v1::TxnRequest { items: items.collect(), guards: guards.collect(), ..Default::default() }
 }
 
@@ -271,6 +275,25 @@ async fn snapshot_needs_read_access_to_all_keys(fixture: &Fixture) {
     for role in [Role::Auditor, Role::Boss, Role::Admin] {
         fixture.kvctl(role, &format!("{line} --dry-run")).await.json();
     }
+}
+
+async fn reader_checks_only_its_own_ranges(fixture: &Fixture) {
+    let check = |prefix| {
+        let mut request = txn(&[], &[prefix]);
+        request.guards[0].set_kind(v1::GuardKind::NoOtherKeys);
+        request
+    };
+    for node in fixture.cluster.nodes() {
+        let reader = fixture.stub(Role::Reader, node).await;
+        assert!(reader.kv::<v1::TxnReply>("Txn", check("{app}/none/")).await.unwrap().committed);
+        assert_forbidden(reader.kv::<()>("Txn", check("{app}")).await);
+    }
+    let reader = Box::pin(fixture.client(Role::Reader)).await;
+    let audit = reader.transact(|tx| async move {
+        tx.get(KEY).await?;
+        tx.scan(KeyRange::prefix(PREFIX)).await
+    });
+    assert!(!audit.await.unwrap().is_empty());
 }
 
 /// The matrix shows that these roles may call `Control` with other actions.

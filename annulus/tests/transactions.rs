@@ -1,6 +1,7 @@
 //! Transactions, TTL changes and fences across tags, through the Rust client and stock stubs on one real cluster.
 
 mod closures;
+mod ranges;
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -32,11 +33,14 @@ async fn work_across_shards_from_every_kind_of_client() {
         Box::pin(lock_fences_every_mutation_of_another_tag(client)).await;
         Box::pin(session_and_cache_see_every_shard(client)).await;
         Box::pin(closures::check(client)).await;
+        Box::pin(ranges::check(client)).await;
         client.delete_range(KeyRange::prefix("")).await.unwrap();
     }
     Box::pin(stock_stubs_commit_once_at_any_node(&cluster)).await;
     Box::pin(limits_are_usable_and_enforced(&direct)).await;
     Box::pin(closures::every_task_progresses_on_ten_accounts(&direct)).await;
+    Box::pin(ranges::scan_continues_after_a_full_reply(&direct)).await;
+    Box::pin(ranges::concurrent_bookers_never_exceed_the_capacity(&direct)).await;
 }
 
 /// The values of the space-separated keys at one instant, with `-` for a missing key.

@@ -91,6 +91,7 @@ pub use write::{Cas, Delete, Put, Written};
 
 pub(crate) use scan_slices::{ScanSlices, SlicesRead};
 pub(crate) use status::StatusQuery;
+pub(crate) use txn::{check_range, is_mutation, needs_newer_node};
 pub(crate) use writer::{CloseWriter, OpenWriter};
 
 /// Space reserved in a message for everything but the value: key, header, lengths and receipt.
@@ -153,6 +154,7 @@ impl<'a, C: Call> Prepared<'a, C> {
     pub(crate) fn new(call: &'a C) -> Self {
         let message = call.message();
         let access = match (message.spec().effect.is_mutation(), call.op()) {
+            (true, None) if !is_mutation(&message) => Access::Read,
             // Such a call is safe to retry, like a mutation with an id.
             (false, _) if C::REPORTS_UNKNOWN_OUTCOME && message.spec().effect.uses_log() => {
                 Access::WriteWithId

@@ -166,5 +166,5 @@ pub use routes::{ReplicaPolicy, ring_walk};
 pub use scan::{Count, KeyCount, Scan, ScanEntry, ScanPage};
 pub use session::Session;
 pub use stats::Stats;
-pub use transact::{Transact, Transaction, TxnValue};
+pub use transact::{Transact, Transaction, TxnScan, TxnValue};
 pub use watch::*;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - The caller only gets the result of a run whose reads were all current at one instant. The guards prove that for a
-//!   commit, and an atomic read for a run that fails or writes nothing.
+//!   commit. A run that fails or writes nothing uses an atomic read, or the guards alone if it has scanned a range.
 //! - The closure is rerun only after a definite conflict, never after an unknown outcome.
 //!
 //! Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys
@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 
 pub use self::buffer::TxnValue;
 use self::buffer::{Buffer, Snapshot};
-pub use self::handle::Transaction;
+pub use self::handle::{Transaction, TxnScan};
 use crate::calls::TxnError;
 use crate::channels::Deadline;
 use crate::client::Client;
@@ -37,10 +37,10 @@ impl Client {
     /// Runs `body` as a strictly serializable transaction over any keys, and returns its result. Its writes are
     /// committed if it returns `Ok`, and discarded otherwise.
     ///
-    /// `body` is rerun if a key that it read has changed, so it must have no side effects. A run can see an
+    /// `body` is rerun if a key or range that it read has changed, so it must have no side effects. A run can see an
     /// inconsistent state, but its result is then discarded, even an error. If conflicts last until the deadline, the
-    /// call fails with [`TxnError::Guard`], or with [`ErrorKind::DeadlineExceeded`] if it was still waiting for its turn
-    /// among the calls of this client. An unknown outcome is returned, and never causes a rerun.
+    /// call fails with [`TxnError::Guard`], or with [`ErrorKind::DeadlineExceeded`] if it was still waiting for its
+    /// turn among the calls of this client. An unknown outcome is returned, and never causes a rerun.
     ///
     /// ```no_run
     /// # use annulus_client::{Client, TxnError};
@@ -177,6 +177,9 @@ impl<'a> Runs<'a> {
             return Err(Error::bad_request("transaction", message).into());
         }
         if let Err(failure) = buffer.check() {
+            if matches!(failure, TxnError::Guard { .. }) {
+                return Err(failure);
+            }
             return match self.validate(tx, &buffer).await {
                 Err(conflict @ TxnError::Guard { .. }) => Err(conflict),
                 // A rejected increment proves nothing unless the reads were consistent.
@@ -192,8 +195,10 @@ impl<'a> Runs<'a> {
             self.updated = buffer.updated();
             if self.turn.is_none() && self.client.rerun_queues().has_any(&self.updated) {
                 self.take_turn().await?;
-                // The reads are probably stale by now, and a failed commit would take longer to tell.
-                self.compare(tx, &buffer).await?;
+                // The reads are probably stale by now. Without ranges, a failed commit would take longer to tell.
+                if !buffer.has_ranges() {
+                    self.compare(tx, &buffer).await?;
+                }
             }
             let mut txn = buffer.add_to(self.client.txn().deadline(tx.time_left()?));
             if let Some(fence) = &self.fence {
@@ -212,6 +217,10 @@ impl<'a> Runs<'a> {
 
     /// Checks that all reads of a run are still current.
     async fn compare(&mut self, tx: &Transaction, buffer: &Buffer) -> Result<(), TxnError> {
+        if buffer.has_ranges() {
+            let check = buffer.add_guards_to(self.client.txn().deadline(tx.time_left()?));
+            return check.await.map(drop);
+        }
         let keys = || buffer.reads().map(|(key, _)| key.clone());
         let read = self.client.txn_get(keys()).deadline(tx.time_left()?);
         let current = read.await?;

@@ -206,6 +206,13 @@ impl Fixture {
         self.cluster.leader_of(&self.admin, KEY).await.unwrap()
     }
 
+    /// A client of a role with a token.
+    pub async fn client(&self, role: Role) -> Client {
+        let builder = Client::builder().endpoints(self.cluster.endpoints()).deadline(READY);
+        let builder = builder.tls(tls_for(self.certificates.path(), role));
+        Box::pin(builder.token(self.tokens[&role].clone()).connect()).await.unwrap()
+    }
+
     pub async fn stub(&self, role: Role, node: u16) -> Stub {
         self.connect(role, &self.cluster.endpoint(node)).await.unwrap()
     }

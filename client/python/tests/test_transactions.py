@@ -46,7 +46,8 @@ def test_invalid_arguments_change_nothing(client: Client) -> None:
     loose: Any = client
     many = [f"bad/{n}" for n in range(1001)]
     calls: list[tuple[str, Any]] = [
-        ("at least one", lambda: client.txn([Exists("bad/a")])),
+        ("at least one", lambda: client.txn([])),
+        ("at least one", lambda: client.batch([Exists("bad/a")])),
         ("items", lambda: client.txn([Incr("bad/a"), Incr("bad/a")])),
         ("64-bit", lambda: client.txn([Incr("bad/a", 2**63)])),
         ("integer", lambda: loose.transact(lambda tx: tx.incr("bad/a", None))),

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use annulus_proto::convert::ConvertError;
+use annulus_proto::calls::KvRequest as _;
+use annulus_proto::convert::{ConvertError, range_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::limits::{TXN_BYTES, TXN_KEYS};
-use annulus_types::{Error, Fence, Receipt, Revision};
+use annulus_types::limits::{TXN_BYTES, TXN_KEYS, TXN_RANGES};
+use annulus_types::{Error, Fence, KeyRange, Receipt, Revision, routing_key};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
@@ -21,8 +22,10 @@ use crate::session::Session;
 impl Client {
     /// Starts a transaction, which changes any keys atomically if all its guards and bounds hold.
     ///
-    /// It holds 1 to 1,000 changes of distinct keys, at most 1,000 guards, and 4 MiB of keys and values. Change the
+    /// It holds at most 1,000 changes of distinct keys, 1,000 guards, and 4 MiB of keys and values. Change the
     /// busiest key first, because that one is never locked. To compute changes from reads, use [`Client::transact`].
+    ///
+    /// Without changes, it only checks that its guards hold at one instant, which needs only read access.
     ///
     /// ```no_run
     /// # async fn example(client: annulus_client::Client) -> Result<(), annulus_client::TxnError> {
@@ -158,6 +161,18 @@ impl Txn {
         }
     }
 
+    /// Requires that `range` holds no key except those with a guard of their own. Its prefix must contain a complete
+    /// `{tag}`. A transaction can have 16 such guards. A failure names the prefix as its key, with version 0.
+    ///
+    /// Fails with [`ErrorKind::Unimplemented`](crate::ErrorKind::Unimplemented) until `kvctl upgrade finish` has
+    /// enabled state machine version 5, and so does a transaction without changes.
+    pub fn expect_no_other_keys(mut self, range: KeyRange) -> Self {
+        let v1::KeyRange { prefix: key, from, to } = (&range).into();
+        let kind = v1::GuardKind::NoOtherKeys.into();
+        self.guards.push(v1::TxnGuard { key, kind, version: 0, from, to });
+        self
+    }
+
     /// Asks for [`Committed::results`]. This allows at most 100 increments, and needs read access to all keys.
     pub fn results(mut self) -> Self {
         self.results = true;
@@ -176,18 +191,21 @@ impl Txn {
     }
 
     fn guard(mut self, key: Bytes, kind: v1::GuardKind, version: u64) -> Self {
-        self.guards.push(v1::TxnGuard { key, kind: kind.into(), version });
+        self.guards.push(v1::TxnGuard { key, kind: kind.into(), version, ..Default::default() });
         self
     }
 
     fn check_amounts(&self) -> Result<(), Error> {
         let (items, guards) = (self.items.len(), self.guards.len());
-        let guard_bytes = self.guards.iter().map(|guard| guard.key.len());
+        let guard_bytes = self.guards.iter().map(|it| it.key.len() + it.from.len() + it.to.len());
+        let ranges = self.guards.iter().filter(|guard| is_range(guard)).count();
         let bytes: usize = self.items.iter().map(txn_item::size_bytes).chain(guard_bytes).sum();
-        let (field, message) = if items == 0 || items > TXN_KEYS {
+        let (field, message) = if items + guards == 0 || items > TXN_KEYS {
             ("items", format!("must have 1 to {TXN_KEYS} changes, got {items}"))
         } else if guards > TXN_KEYS {
             ("guards", format!("must have at most {TXN_KEYS} guards, got {guards}"))
+        } else if ranges > TXN_RANGES {
+            ("guards", format!("must have at most {TXN_RANGES} ranges, got {ranges}"))
         } else if bytes > TXN_BYTES {
             ("items", format!("keys and values must total at most {TXN_BYTES} bytes, got {bytes}"))
         } else {
@@ -195,6 +213,46 @@ impl Txn {
         };
         Err(Error::bad_request(field, message))
     }
+}
+
+fn is_range(guard: &v1::TxnGuard) -> bool {
+    guard.kind() == v1::GuardKind::NoOtherKeys
+}
+
+fn check_guard(guard: &v1::TxnGuard) -> Result<(), Error> {
+    if !is_range(guard) {
+        return check_key(&guard.key);
+    }
+    let v1::TxnGuard { key: prefix, from, to, .. } = guard.clone();
+    check_range(&range_of(Some(v1::KeyRange { prefix, from, to }))?)
+}
+
+/// Rejects a range that a transaction cannot guard.
+pub(crate) fn check_range(range: &KeyRange) -> Result<(), Error> {
+    range.check()?;
+    let prefix = range.key_prefix();
+    if routing_key(prefix).len() == prefix.len() {
+        let message = format!(
+            "must contain a complete {{tag}} in a transaction, like {{room7}}/, got {}",
+            display_key(prefix)
+        );
+        return Err(Error::bad_request("prefix", message));
+    }
+    Ok(())
+}
+
+/// Whether a call can change keys. A transaction without changes is retried like a read, without an operation id.
+pub(crate) fn is_mutation(message: &Message) -> bool {
+    message.spec().effect.is_mutation()
+        && !matches!(message, Message::Txn(txn) if txn.items.is_empty())
+}
+
+/// Whether a `BadRequest` for `field` comes from a node that knows neither range guards nor checks without changes.
+pub(crate) fn needs_newer_node(message: &Message, field: &str) -> bool {
+    let Message::Txn(txn) = message else { return false };
+    let first_range = txn.guards.iter().position(is_range);
+    first_range.is_some_and(|index| field == format!("guards[{index}].kind"))
+        || (field == "items" && txn.items.is_empty() && !txn.guards.is_empty())
 }
 
 impl IntoFuture for Txn {
@@ -226,7 +284,7 @@ impl Call for Txn {
                 return Err(Error::bad_request("items", message));
             }
         }
-        self.guards.iter().try_for_each(|guard| check_key(&guard.key))
+        self.guards.iter().try_for_each(check_guard)
     }
 
     fn fence(&self) -> Option<&Fence> {

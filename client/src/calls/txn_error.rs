@@ -2,7 +2,7 @@
 
 use annulus_proto::convert::ConvertError;
 use annulus_proto::v1;
-use annulus_types::{ErrorKind, MayHaveApplied, Revision};
+use annulus_types::{ErrorKind, MayHaveApplied, Revision, routing_key};
 use bytes::Bytes;
 
 use super::batch::display_key;
@@ -15,14 +15,14 @@ use crate::error::Error;
 #[non_exhaustive]
 pub enum TxnError {
     /// A guard does not hold. Nothing was changed.
-    #[error("the guard on {} failed: {}", display_key(.key), mismatch(*.version))]
+    #[error("the guard on {} failed: {}", display_key(.key), guard_problem(.key, *.version))]
     #[non_exhaustive]
     Guard {
-        /// The guarded key.
+        /// The guarded key, or the prefix of a guarded range.
         key: Bytes,
         /// The zero-based position among the guards.
         index: usize,
-        /// The key's version, or 0 if it does not exist.
+        /// The key's version, or 0 if it does not exist or the guard is a range.
         version: Revision,
     },
     /// All guards hold, but a sum would be out of bounds. Nothing was changed.
@@ -93,6 +93,14 @@ impl TxnError {
 
 fn mismatch(version: Revision) -> ErrorKind {
     ErrorKind::PreconditionFailed { current: (version.0 != 0).then_some(version) }
+}
+
+/// The failure of a range guard looks like that of a missing key with a `{tag}`.
+fn guard_problem(key: &[u8], version: Revision) -> String {
+    let may_be_range = version.0 == 0 && routing_key(key).len() < key.len();
+    let other =
+        if may_be_range { ", or a range with this prefix has an unexpected key" } else { "" };
+    format!("{}{other}", mismatch(version))
 }
 
 impl From<TxnError> for Error {

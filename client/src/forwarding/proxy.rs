@@ -12,7 +12,7 @@ use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::Receipt;
 
-use crate::calls::{Call, CountValues, receipt, selector_for, unexpected_answer};
+use crate::calls::{Call, CountValues, is_mutation, receipt, selector_for, unexpected_answer};
 use crate::client::Client;
 use crate::routes::Selector;
 
@@ -30,8 +30,7 @@ impl Client {
         let wire = call.header_mut().take();
         let mut header = shared_header_of(wire.as_ref())?;
         let op = wire.and_then(|wire| wire.op);
-        header.node_writer =
-            op.is_none() && call.spec().effect.is_mutation() && !header.on_behalf_of.is_empty();
+        header.node_writer = op.is_none() && is_mutation(&call) && !header.on_behalf_of.is_empty();
         op_for(call.spec().effect, &header, op.as_ref())?;
         Ok(self.run(&Forwarded { header, op, message: call }, Some(deadline)).await?.0)
     }

@@ -5,15 +5,18 @@
 //!
 //! The first failure is final, and nothing is buffered after it.
 
+mod ranges;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_proto::v1::{TxnItem, TxnKind};
-use annulus_types::Revision;
 use annulus_types::counter::{parse_number, sum_within};
 use annulus_types::limits::{TXN_BYTES, TXN_GET_BYTES, TXN_KEYS};
+use annulus_types::{KeyRange, Revision};
 use bytes::Bytes;
 
+pub(super) use self::ranges::{RangePage, RangeQuery, ScanStep};
 use crate::calls::{Found, Txn, TxnError, txn_item};
 use crate::error::Error;
 
@@ -40,9 +43,12 @@ pub(super) type Snapshot = BTreeMap<Bytes, TxnValue>;
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     snapshot: Snapshot,
-    /// Whether any read came from the cluster instead of the snapshot.
-    has_fetched: bool,
+    has_used_snapshot: bool,
+    /// The number of replies that the reads came from. Each shows one instant.
+    fetches: usize,
     reads: BTreeMap<Bytes, TxnValue>,
+    /// The known ranges, whose stored keys are all in `reads`.
+    ranges: Vec<KeyRange>,
     read_bytes: usize,
     /// The writes of each key: one put or delete, or an increment of an unknown value and the writes behind it. Keys
     /// are in the order of their first write, which selects the coordinator.
@@ -83,15 +89,23 @@ impl Buffer {
         {
             return true;
         }
-        let Some(value) = self.snapshot.remove(key) else { return false };
+        let value = if self.is_in_known_range(key) {
+            TxnValue::default()
+        } else {
+            let Some(value) = self.snapshot.remove(key) else { return false };
+            self.has_used_snapshot = true;
+            value
+        };
         self.failure = self.add_read(key.clone(), value).err();
         true
     }
 
-    /// Records the result of a get. Of concurrent gets of one key, the first counts.
+    /// Records the result of a get. Of concurrent gets and scans of one key, the first counts.
     pub(super) fn fetched(&mut self, key: Bytes, result: Result<TxnValue, Error>) {
         if self.check().is_ok() && !self.reads.contains_key(&key) {
-            self.has_fetched = true;
+            let is_absent = self.is_in_known_range(&key);
+            let result = result.map(|value| if is_absent { TxnValue::default() } else { value });
+            self.fetches += usize::from(result.is_ok());
             self.failure =
                 result.map_err(TxnError::from).and_then(|value| self.add_read(key, value)).err();
         }
@@ -124,9 +138,16 @@ impl Buffer {
         self.writes.iter().filter_map(|items| Some(items.get(1)?.key.clone())).collect()
     }
 
-    /// The keys that were both read and written.
+    /// The keys that were both read and written, and the prefixes of the ranges that were.
     pub(super) fn updated(&self) -> BTreeSet<Bytes> {
-        self.reads.keys().filter(|key| self.positions.contains_key(*key)).cloned().collect()
+        let keys = self.reads.keys().filter(|key| self.positions.contains_key(*key));
+        let ranges =
+            self.ranges.iter().filter(|it| self.positions.keys().any(|key| it.contains(key)));
+        keys.chain(ranges.map(KeyRange::key_prefix)).cloned().collect()
+    }
+
+    pub(super) fn has_ranges(&self) -> bool {
+        !self.ranges.is_empty()
     }
 
     pub(super) fn has_writes(&self) -> bool {
@@ -135,7 +156,7 @@ impl Buffer {
 
     /// Whether all reads are known to come from one instant.
     pub(super) fn is_consistent(&self) -> bool {
-        self.reads.len() <= 1 || !self.has_fetched
+        self.fetches + usize::from(self.has_used_snapshot) <= 1
     }
 
     pub(super) fn reads(&self) -> impl Iterator<Item = (&Bytes, Revision)> {
@@ -144,8 +165,14 @@ impl Buffer {
 
     /// Adds the writes to `txn`, with a guard for each read.
     pub(super) fn add_to(self, txn: Txn) -> Txn {
-        let txn = self.writes.into_iter().flatten().fold(txn, Txn::item);
-        self.reads.into_iter().fold(txn, |txn, (key, read)| txn.expect_version(key, read.version))
+        let txn = self.add_guards_to(txn);
+        self.writes.into_iter().flatten().fold(txn, Txn::item)
+    }
+
+    pub(super) fn add_guards_to(&self, txn: Txn) -> Txn {
+        let txn =
+            self.reads().fold(txn, |txn, (key, version)| txn.expect_version(key.clone(), version));
+        self.ranges.iter().cloned().fold(txn, Txn::expect_no_other_keys)
     }
 
     fn first_write(&self, key: &Bytes) -> Option<&TxnItem> {
@@ -154,7 +181,8 @@ impl Buffer {
 
     fn add_read(&mut self, key: Bytes, read: TxnValue) -> Result<(), TxnError> {
         self.read_bytes += read.value.as_ref().map_or(0, Bytes::len);
-        check_size("reads", self.reads.len() + 1, self.read_bytes, TXN_GET_BYTES)?;
+        let guards = self.reads.len() + self.ranges.len() + 1;
+        check_size("reads", guards, self.read_bytes, TXN_GET_BYTES)?;
         let position = self.positions.get(&key).copied();
         self.reads.insert(key, read);
         let queued = position.map(|index| self.take_writes(index)).unwrap_or_default();

@@ -4,17 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::v1::TxnItem;
-use annulus_types::{Consistency, ErrorKind};
+use annulus_proto::v1::{ScanSlicesRequest, TxnItem};
+use annulus_types::limits::SCAN_REPLY_BYTES;
+use annulus_types::{Consistency, ErrorKind, KeyRange, token_of};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 
-use super::buffer::{Buffer, TxnValue};
-use crate::calls::txn_item;
+use super::buffer::{Buffer, RangePage, RangeQuery, ScanStep, TxnValue};
+use crate::calls::{ScanSlices, txn_item};
 use crate::channels::Deadline;
 use crate::client::Client;
 use crate::error::Error;
+use crate::scan::ScanEntry;
 
 /// Bounds the replies that can still arrive once a run has reached its size limit.
 const MAX_CONCURRENT_READS: usize = 128;
@@ -63,6 +66,29 @@ impl Transaction {
         self.load_all(keys.iter().cloned().collect()).await;
         let buffer = self.0.buffer.lock();
         keys.iter().map(|key| Ok(buffer.value(key)?)).collect()
+    }
+
+    /// Lists the keys of a range in ascending order, including the run's own writes. The transaction commits only if no
+    /// key of the range has been created, changed or deleted since. The range's prefix must contain a complete `{tag}`.
+    ///
+    /// A run can scan 16 separate ranges. Each of them, and each stored key in it, counts as one of its 1,000 reads.
+    /// Until `kvctl upgrade finish` has enabled range guards, the transaction fails with [`ErrorKind::Unimplemented`].
+    ///
+    /// ```no_run
+    /// # use annulus_client::{Client, KeyRange, TxnError};
+    /// # async fn example(client: Client) -> Result<(), TxnError> {
+    /// let join = client.transact(|tx| async move {
+    ///     if tx.scan(KeyRange::prefix("{team}/")).limit(5).await?.len() < 5 {
+    ///         tx.put("{team}/ada", "");
+    ///     }
+    ///     Ok::<_, TxnError>(())
+    /// });
+    /// join.await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn scan(&self, range: KeyRange) -> TxnScan {
+        TxnScan { tx: self.clone(), query: RangeQuery { range, limit: u64::MAX, reverse: false } }
     }
 
     /// Sets a key, and removes its TTL or lease.
@@ -134,6 +160,27 @@ impl Transaction {
         }
     }
 
+    /// Sends a single request. A page of [`Client::scan`] can combine several, and so need not show one instant.
+    async fn fetch_page(&self, query: &RangeQuery) -> Result<RangePage, Error> {
+        let request = ScanSlicesRequest {
+            token: token_of(query.range.key_prefix()).0,
+            slices: 1,
+            range: Some((&query.range).into()),
+            reverse: query.reverse,
+            limit: query.limit as u32,
+            max_bytes: SCAN_REPLY_BYTES as u32,
+            ..Default::default()
+        };
+        let (client, consistency) = (&self.0.client, Consistency::Linearizable);
+        let call = ScanSlices { client, consistency: &consistency, strict: false, request };
+        let read = client.run(&call, Some(self.time_left()?)).await?;
+        let entries = read.entries.into_iter().map(|entry| {
+            let ScanEntry { key, value, version, expires_in, .. } = entry.into();
+            (key, TxnValue { value: Some(value), version, expires_in })
+        });
+        Ok(RangePage { entries: entries.collect(), remaining: read.remaining })
+    }
+
     /// Ends the run. For a commit, it first reads the keys whose writes cannot be combined without their value.
     pub(super) async fn end(&self, will_commit: bool) -> Buffer {
         loop {
@@ -159,5 +206,51 @@ impl Transaction {
             .deadline
             .left()
             .ok_or_else(|| Error::refused(ErrorKind::DeadlineExceeded { stage: stage() }))
+    }
+}
+
+/// A scan within a transaction, created by [`Transaction::scan`].
+///
+/// It fails like [`Transaction::get`]. If it contradicts an earlier read of the run, it fails with
+/// [`ErrorKind::PreconditionFailed`], and the closure is rerun.
+#[derive(Debug)]
+#[must_use = "a call does nothing until it is awaited"]
+#[non_exhaustive]
+pub struct TxnScan {
+    tx: Transaction,
+    query: RangeQuery,
+}
+
+impl TxnScan {
+    /// Stops after this many keys, which must be at least 1. Changes beyond the last key fetched cause no rerun.
+    pub fn limit(mut self, limit: u64) -> Self {
+        self.query.limit = limit;
+        self
+    }
+
+    /// Returns keys in descending order.
+    pub fn reverse(mut self) -> Self {
+        self.query.reverse = true;
+        self
+    }
+}
+
+impl IntoFuture for TxnScan {
+    type Output = Result<Vec<(Bytes, TxnValue)>, Error>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let Self { tx, query } = self;
+        Box::pin(async move {
+            loop {
+                let step = tx.0.buffer.lock().scan(&query)?;
+                let fetch = match step {
+                    ScanStep::Done(entries) => return Ok(entries),
+                    ScanStep::Fetch(fetch) => fetch,
+                };
+                let page = Box::pin(tx.fetch_page(&fetch)).await;
+                tx.0.buffer.lock().scanned(fetch, page);
+            }
+        })
     }
 }

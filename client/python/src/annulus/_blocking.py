@@ -152,6 +152,7 @@ class Transaction:
 
     get = _blocking(aio.Transaction.get)
     get_many = _blocking(aio.Transaction.get_many)
+    scan = _blocking(aio.Transaction.scan)
     put = _adapt(aio.Transaction.put, lambda _: None)
     delete = _adapt(aio.Transaction.delete, lambda _: None)
     incr = _adapt(aio.Transaction.incr, lambda _: None)

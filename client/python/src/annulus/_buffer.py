@@ -3,17 +3,22 @@
 A commit may change each key only once, so the writes of a key are combined. An increment of an unknown value cannot be
 computed: later writes queue behind it until the key has been read, so that every bound is checked in order.
 
-After an error, only `versions` and `updated` may be used.
+Every stored key of a known range is among the reads, even if a buffered write hides it. Any other key of that range is
+absent for the rest of the run, and one guard per range checks that.
+
+After an error, only `conflict`, `ranges`, `versions`, `guards` and `updated` may be used.
 """
 
 import re
 
 from . import _pb as pb
-from ._errors import invalid
-from ._txn import MAX_NUMBER, MIN_NUMBER, change, guard, not_a_number, out_of_bounds
+from ._errors import PreconditionFailed, invalid
+from ._ranges import Range
+from ._txn import MAX_NUMBER, MIN_NUMBER, change, failed_guard, failed_range, guard, not_a_number, out_of_bounds
 from ._types import Entry, Expect, Put
 
 _MAX_KEYS = 1000
+_MAX_RANGES = 16
 _MAX_READ_BYTES = 3 << 20
 _MAX_WRITE_BYTES = 4 << 20
 _NUMBER = re.compile(rb"[0-9]{1,20}|[+-][0-9]{1,19}")
@@ -25,27 +30,68 @@ class Buffer:
         self._writes: dict[bytes, list[pb.TxnItem]] = {}
         """For each key, one put or delete, or an increment of an unknown value and the writes behind it."""
         self._read_bytes = self._write_bytes = self._write_count = 0
+        self.ranges: list[Range] = []
+        """The known ranges."""
+        self.conflict: PreconditionFailed | None = None
+        """Set if a scan has contradicted an earlier read."""
 
     def unknown(self, keys: list[bytes]) -> list[bytes]:
         """The keys that must be read before `entry` can return them."""
         keys = [it for it in dict.fromkeys(keys) if it not in self._reads and not self._is_replaced(it)]
-        _check_size("reads", len(self._reads) + len(keys), self._read_bytes, _MAX_READ_BYTES)
+        _check_size("reads", len(self._reads) + len(self.ranges) + len(keys), self._read_bytes, _MAX_READ_BYTES)
         return keys
+
+    def is_in_known_range(self, key: bytes) -> bool:
+        return any(key in it for it in self.ranges)
+
+    def scan(self, keys: Range, limit: int, reverse: bool) -> tuple[list[Entry], Range]:
+        """Returns the first entries after the writes so far, and the part of the range that is not known yet."""
+        rest, entries = keys.after(self.ranges, reverse), list[Entry]()
+        known = [it for it in self._reads.keys() | self._writes.keys() if it in keys and it not in rest]
+        for key in sorted(known, reverse=reverse):
+            if len(entries) == limit:
+                break
+            if not self._is_replaced(key):
+                self.add_read(key, None)
+            if entry := self.entry(key):
+                entries.append(entry)
+        return entries, rest
+
+    def add_range(self, keys: Range, entries: list[Entry]) -> None:
+        """Records all stored keys of a range."""
+        self.conflict = self._contradiction(keys, {it.key: it.version for it in entries})
+        if self.conflict:
+            raise self.conflict
+        for entry in entries:
+            self.add_read(entry.key, entry)
+        if len(ranges := keys.added_to(self.ranges)) > _MAX_RANGES:
+            raise invalid("scans", f"are limited to {_MAX_RANGES} separate ranges per transaction; use wider ones")
+        _check_size("reads", len(self._reads) + len(ranges), self._read_bytes, _MAX_READ_BYTES)
+        self.ranges = ranges
+
+    def _contradiction(self, keys: Range, stored: dict[bytes, int]) -> PreconditionFailed | None:
+        for key, version in self.versions().items():
+            if key in keys and stored.get(key) != version:
+                return failed_guard(key, stored.get(key))
+        is_phantom = any(self.is_in_known_range(it) for it in stored.keys() - self._reads.keys())
+        return failed_range(keys.prefix) if is_phantom else None
 
     def uncombined(self) -> list[bytes]:
         """The keys that must be read before the commit."""
         return [key for key, items in self._writes.items() if len(items) > 1]
 
     def updated(self) -> set[bytes]:
-        """The keys that were both read and written."""
-        return self._reads.keys() & self._writes.keys()
+        """The keys that were both read and written, and the prefixes of the ranges that were."""
+        prefixes = {it.prefix for it in self.ranges if any(key in it for key in self._writes)}
+        return (self._reads.keys() & self._writes.keys()) | prefixes
 
     def add_read(self, key: bytes, entry: Entry | None) -> None:
         """Of concurrent reads of one key, the first counts."""
         if key in self._reads:
             return
+        entry = None if self.is_in_known_range(key) else entry
         self._read_bytes += len(entry.value) if entry else 0
-        _check_size("reads", len(self._reads) + 1, self._read_bytes, _MAX_READ_BYTES)
+        _check_size("reads", len(self._reads) + len(self.ranges) + 1, self._read_bytes, _MAX_READ_BYTES)
         self._reads[key] = entry
         for item in self._take_writes(key):
             self.add_write(item)
@@ -81,10 +127,12 @@ class Buffer:
         """The version at which each key was read."""
         return {key: entry.version if entry else None for key, entry in self._reads.items()}
 
+    def guards(self) -> list[pb.TxnGuard]:
+        return [guard(Expect(*it)) for it in self.versions().items()] + [it.guard() for it in self.ranges]
+
     def request(self) -> pb.TxnRequest:
         """The commit. Its keys are in the order of their first write, which selects the coordinator."""
-        guards = [guard(Expect(*it)) for it in self.versions().items()]
-        return pb.TxnRequest(items=[item for (item,) in self._writes.values()], guards=guards)
+        return pb.TxnRequest(items=[item for (item,) in self._writes.values()], guards=self.guards())
 
     def _is_replaced(self, key: bytes) -> bool:
         return any(it.kind != pb.TXN_KIND_INCR and not it.keep_ttl for it in self._writes.get(key, [])[:1])

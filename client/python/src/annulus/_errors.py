@@ -55,7 +55,7 @@ class PreconditionFailed(Error):
         super().__init__(message)
         self.version = version
         self.key = key
-        """The key whose guard failed. Only a transaction reports it."""
+        """The key or prefix whose guard failed. Only a transaction reports it."""
 
 
 class OutOfBounds(Error):

@@ -9,6 +9,7 @@ from . import _pb as pb
 from . import _txn
 from ._cluster import Cluster, Reply
 from ._errors import BadRequest, OutcomeUnknown, Unavailable, from_detail, invalid, needs_upgrade
+from ._ranges import Range
 from ._session import Revisions
 from ._transact import Runs, Transaction
 from ._types import (
@@ -23,6 +24,7 @@ from ._types import (
     Expect,
     Fence,
     Incr,
+    NoOtherKeys,
     Put,
     TxnResult,
     routing_key,
@@ -245,6 +247,8 @@ class Keys:
     ) -> int:
         """Atomically changes keys that share a `{tag}`, if all conditions hold. Returns the version of the puts."""
         encoded, request = _txn.encode(items), pb.BatchRequest()
+        if not encoded.items:
+            raise _txn.no_changes()
         for item in encoded.items:
             if item.kind == pb.TXN_KIND_INCR or item.keep_ttl:
                 raise invalid("items", "of a batch cannot include Incr or keep_ttl; use `txn`")
@@ -254,6 +258,8 @@ class Keys:
             request.value_crc32s.append(item.value_crc32)
             request.ttls_ms.append(item.ttl_ms)
         for guard in encoded.guards:
+            if _txn.is_range(guard):
+                raise invalid("items", "of a batch cannot include NoOtherKeys; use `txn`")
             request.guard_keys.append(guard.key)
             request.guard_kinds.append(guard.kind)
             request.guard_versions.append(guard.version)
@@ -261,7 +267,7 @@ class Keys:
 
     async def txn(
         self,
-        items: Iterable[Put | Delete | Incr | Expect | Exists],
+        items: Iterable[Put | Delete | Incr | Expect | Exists | NoOtherKeys],
         *,
         results: bool = False,
         fence: Fence | None = None,
@@ -270,7 +276,8 @@ class Keys:
         """Atomically changes up to 1,000 distinct keys of any tags, if all conditions and bounds hold.
 
         Otherwise it raises `PreconditionFailed`, `OutOfBounds` or `NotANumber` with the `key`. Asking for `results`
-        allows at most 100 increments, and needs read access to all keys.
+        allows at most 100 increments, and needs read access to all keys. Without changes, it only checks that its
+        conditions hold at one instant.
         """
         request = _txn.encode(items)
         request.results = results
@@ -299,8 +306,8 @@ class Keys:
     ) -> T:
         """Runs `function` as a strictly serializable transaction, and returns its result. An exception aborts it.
 
-        The function is rerun if a key that it read has changed, so it must have no side effects. A run can see an
-        inconsistent state, but its result or exception is then discarded. `timeout` covers all runs, and conflicts
+        The function is rerun if a key or range that it read has changed, so it must have no side effects. A run can see
+        an inconsistent state, but its result or exception is then discarded. `timeout` covers all runs, and conflicts
         that outlast it raise `PreconditionFailed`, or `Unavailable` if the call was still waiting for its turn among
         those of this client. `OutcomeUnknown` never causes a rerun.
         """
@@ -347,17 +354,40 @@ class Keys:
         request = pb.ExpireRequest(key=to_bytes("key", key), ttl_ms=ttl_ms(ttl), expected_version=version)
         return (await self._write("Kv/Expire", request, pb.WriteReply, request.key, fence, timeout)).version
 
+    async def _scan_once(self, keys: Range, limit: int, reverse: bool, timeout: float) -> tuple[list[Entry], Range]:
+        """Returns the first entries at one instant, and the part of the range that they cover.
+
+        A page of `Kv/Scan` can combine several reads, so this asks the shard directly.
+        """
+        request = pb.ScanSlicesRequest(token=token_of(keys.prefix), slices=1, range=keys.encode(), reverse=reverse)
+        request.limit, request.max_bytes = limit, _MAX_REPLY_BYTES
+        reply = await self._cluster.call("Kv/ScanSlices", request, pb.ScanSlicesReply, self._cluster.retry(timeout))
+        self._observe([reply.receipt])
+        entries = [
+            Entry(it.key, verified(it.key, it.value, it.value_crc32), it.version, it.expires_in_ms / 1000 or None)
+            for it in reply.entries
+        ]
+        if len(entries) == limit:
+            return entries, keys.before(entries[-1].key + (b"" if reverse else b"\0"), reverse)
+        return entries, keys.before(reply.next_key + (b"\0" if reverse else b""), reverse) if reply.next_key else keys
+
     async def _commit(self, request: pb.TxnRequest, fence: Fence | None, timeout: Duration | None) -> Committed:
-        first = request.items[0]
+        key = (request.items or request.guards)[0].key
         # A status request has only the receipt of the first key, without the results.
         needs_receipts = self._session is not None and len({token_of(it.key) for it in request.items}) > 1
         needs_reply = request.results or needs_receipts
-        reply = await self._write("Kv/Txn", request, pb.TxnReply, first.key, fence, timeout, needs_reply)
+        try:
+            reply = await self._write("Kv/Txn", request, pb.TxnReply, key, fence, timeout, needs_reply)
+        except BadRequest as error:
+            if _txn.needs_newer_node(request, error.field):
+                raise needs_upgrade("a transaction with a range or without changes") from error
+            raise
         if not reply.committed:
-            raise _txn.failure(reply.failure)
+            raise _txn.failure(reply.failure, request)
         self._observe(reply.receipts)
         results = tuple(TxnResult(it.existed, it.value if it.HasField("value") else None) for it in reply.results)
-        return Committed(0 if first.kind == pb.TXN_KIND_DELETE else reply.receipt.revision, results)
+        has_version = request.items and request.items[0].kind != pb.TXN_KIND_DELETE
+        return Committed(reply.receipt.revision if has_version else 0, results)
 
     async def _write(
         self,
@@ -372,7 +402,11 @@ class Keys:
         if fence is not None:
             request.header.fence.CopyFrom(pb.Fence(key=to_bytes("fence", fence.key), token=fence.token))
         try:
-            answer = await self._writers.write(method, request, reply, token_of(key), timeout, needs_reply)
+            if method == "Kv/Txn" and not request.items:
+                # A check is safe to repeat. It opens no writer, which would need write access.
+                answer = await self._cluster.route(token_of(key), method, request, reply, self._cluster.retry(timeout))
+            else:
+                answer = await self._writers.write(method, request, reply, token_of(key), timeout, needs_reply)
         except BadRequest as error:
             # Only a node of an older release rejects a valid fence, and only for its tag.
             lock = request.header.fence

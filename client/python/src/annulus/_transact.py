@@ -2,7 +2,7 @@
 
 Invariants:
 - The caller only gets the result or exception of a run whose reads were all current at one instant. The guards prove
-  that for a commit, and an atomic read for a run that raises or writes nothing.
+  that for a commit. A run that raises or writes nothing uses an atomic read, or the guards alone if it has scanned.
 - The function is rerun only after a definite conflict, never after an unknown outcome.
 
 Backoff alone favours new calls over those that have lost before. A call that loses therefore queues for the keys that
@@ -15,9 +15,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
+from . import _pb as pb
 from ._buffer import Buffer
-from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable
+from ._errors import Closed, Error, Fenced, OutcomeUnknown, PreconditionFailed, Unavailable, invalid
 from ._queues import Turn
+from ._ranges import Range
 from ._runtime import now
 from ._txn import change, failed_guard
 from ._types import Data, Delete, Duration, Entry, Fence, Incr, Put, to_bytes, to_keys
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 # Bounds the values that arrive after a run has reached its size limit.
 _KEYS_PER_READ = 128
+# More than a run can read.
+_NO_LIMIT = 10_000
 
 T = TypeVar("T")
 Snapshot = dict[bytes, Entry | None]
@@ -34,7 +38,7 @@ Snapshot = dict[bytes, Entry | None]
 # A backoff takes at most this fraction of the remaining time, so that older calls retry more often.
 _MAX_BACKOFF_SHARE = 1 / 16
 _NO_TURN = "the transaction timed out behind others of this client on the same keys; run fewer, or raise its timeout"
-_NEEDS_COROUTINE = "transact in annulus.aio needs an `async def` function, which awaits `tx.get` and `tx.get_many`"
+_NEEDS_COROUTINE = "transact in annulus.aio needs an `async def` function, which awaits the reads of `tx`"
 
 
 class Transaction:
@@ -48,7 +52,9 @@ class Transaction:
         self._deadline = deadline
         self._snapshot = snapshot
         self._buffer = Buffer()
-        self._has_fetched = self._has_ended = False
+        self._has_used_snapshot = self._has_ended = False
+        self._fetches = 0
+        """The number of reads from the cluster. Each shows one instant."""
         self._failure: Error | None = None
 
     async def get(self, key: Data) -> Entry | None:
@@ -64,13 +70,37 @@ class Transaction:
     async def _read(self, wanted: list[bytes]) -> list[Entry | None]:
         with self._using() as buffer:
             unknown = buffer.unknown(wanted)
-            fetched = await self._fetch([it for it in unknown if it not in self._snapshot])
+            outside = [it for it in unknown if not buffer.is_in_known_range(it)]
+            fetched = await self._fetch([it for it in outside if it not in self._snapshot])
         # Another task may have failed or ended the run meanwhile.
         with self._using() as buffer:
-            self._has_fetched |= bool(fetched)
+            self._fetches += len(fetched)
+            self._has_used_snapshot |= len(fetched) < len(outside)
             for key in unknown:
-                buffer.add_read(key, fetched[key] if key in fetched else self._snapshot[key])
+                buffer.add_read(key, fetched[key] if key in fetched else self._snapshot.get(key))
             return [buffer.entry(it) for it in wanted]
+
+    async def scan(
+        self, prefix: Data, *, start: Data = b"", end: Data = b"", limit: int | None = None, reverse: bool = False
+    ) -> list[Entry]:
+        """Lists the keys with `prefix`, from `start` up to but excluding `end`, including the run's own writes.
+
+        No key of the range may be created, changed or deleted before the commit, except beyond the last key fetched
+        for a `limit`. `prefix` must contain a complete `{tag}`. A run can scan 16 separate ranges. Each of them, and
+        each stored key in it, counts as one of its 1,000 reads.
+        """
+        limit = _NO_LIMIT if limit is None else min(limit, _NO_LIMIT)
+        while True:
+            with self._using() as buffer:
+                if limit < 0:
+                    raise invalid("limit", f"must be at least 0, got {limit}")
+                entries, rest = buffer.scan(Range.of(prefix, start, end), limit, reverse)
+                if len(entries) == limit or not rest:
+                    return entries
+                stored, covered = await self._keys._scan_once(rest, limit - len(entries), reverse, self._time_left())
+            with self._using() as buffer:
+                self._fetches += 1
+                buffer.add_range(covered, stored)
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None, keep_ttl: bool = False) -> None:
         """Sets a key at the commit, which is also when its `ttl` starts."""
@@ -178,18 +208,23 @@ class Runs:
         updated = tx._buffer.updated()
         if not self._turn and self._cluster.reruns.has_any(updated):
             await self._take_turn(updated)
-            # The reads are probably stale by now, and a failed commit would take longer to tell.
-            if stale := await self._compare(tx):
+            # The reads are probably stale by now. Without ranges, a failed commit would take longer to tell.
+            if not tx._buffer.ranges and (stale := await self._compare(tx)):
                 return stale
+        return await self._send(tx, request, self._fence)
+
+    async def _send(self, tx: Transaction, request: pb.TxnRequest, fence: Fence | None) -> PreconditionFailed | None:
         try:
-            await self._keys._commit(request, self._fence, tx._time_left())
+            await self._keys._commit(request, fence, tx._time_left())
         except PreconditionFailed as conflict:
             return conflict
         return None
 
     async def _validate(self, tx: Transaction) -> PreconditionFailed | None:
         """Checks that the reads of a run without a commit were all current at one instant, under the fence."""
-        if len(tx._buffer.versions()) > 1 and tx._has_fetched and (conflict := await self._compare(tx)):
+        if tx._buffer.conflict:
+            return tx._buffer.conflict
+        if tx._fetches + tx._has_used_snapshot > 1 and (conflict := await self._compare(tx)):
             return conflict
         if self._fence:
             # A token never becomes current again, so one that is current after the reads was current during them.
@@ -200,6 +235,8 @@ class Runs:
 
     async def _compare(self, tx: Transaction) -> PreconditionFailed | None:
         """Checks that all reads of a run are still current."""
+        if tx._buffer.ranges:
+            return await self._send(tx, pb.TxnRequest(guards=tx._buffer.guards()), None)
         seen = tx._buffer.versions()
         current = dict(zip(seen, await self._keys.txn_get(seen, timeout=tx._time_left()), strict=True))
         for key, entry in current.items():

@@ -5,22 +5,26 @@ from collections.abc import Iterable
 
 from . import _pb as pb
 from ._errors import Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
-from ._types import Delete, Exists, Expect, Incr, Put, to_bytes, ttl_ms
+from ._ranges import Range
+from ._types import Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, ttl_ms
 
 MIN_NUMBER, MAX_NUMBER = -(2**63), 2**63 - 1
 
 
-def encode(items: Iterable[Put | Delete | Incr | Expect | Exists]) -> pb.TxnRequest:
+def encode(items: Iterable[Put | Delete | Incr | Expect | Exists | NoOtherKeys]) -> pb.TxnRequest:
     request = pb.TxnRequest()
     for item in items:
         if isinstance(item, Put | Delete | Incr):
             request.items.append(change(item))
         elif isinstance(item, Expect | Exists):
             request.guards.append(guard(item))
+        elif isinstance(item, NoOtherKeys):
+            request.guards.append(Range.of(item.prefix, item.start, item.end).guard())
         else:
-            raise TypeError(f"items must be Put, Delete, Expect, Exists or, in a txn, Incr, not {type(item).__name__}")
-    if not request.items:
-        raise invalid("items", "must include at least one change, such as a Put or Delete")
+            kinds = "Put, Delete, Expect, Exists or, in a txn, Incr or NoOtherKeys"
+            raise TypeError(f"items must be {kinds}, not {type(item).__name__}")
+    if not request.items and not request.guards:
+        raise no_changes()
     return request
 
 
@@ -59,6 +63,20 @@ def guard(item: Expect | Exists) -> pb.TxnGuard:
     return pb.TxnGuard(key=key, kind=kind, version=item.version)
 
 
+def is_range(guard: pb.TxnGuard) -> bool:
+    return guard.kind == pb.GUARD_KIND_NO_OTHER_KEYS
+
+
+def needs_newer_node(request: pb.TxnRequest, field: str) -> bool:
+    """Whether a `BadRequest` for `field` comes from a node that knows neither range guards nor bare checks."""
+    kinds = [f"guards[{n}].kind" for n, it in enumerate(request.guards) if is_range(it)]
+    return field in kinds or (field == "items" and not request.items)
+
+
+def no_changes() -> Error:
+    return invalid("items", "must include at least one change, such as a Put or Delete")
+
+
 def out_of_bounds(key: bytes, value: int) -> OutOfBounds:
     return OutOfBounds(f"the counter {key!r} would leave its bounds", value, key)
 
@@ -72,9 +90,15 @@ def failed_guard(key: bytes, version: int | None) -> PreconditionFailed:
     return PreconditionFailed(f"the guard on {key!r} failed: the key is {state}", version, key)
 
 
-def failure(failed: pb.TxnFailure) -> Error:
+def failed_range(prefix: bytes) -> PreconditionFailed:
+    return PreconditionFailed(f"the guard on the range {prefix!r} failed: it has an unexpected key", None, prefix)
+
+
+def failure(failed: pb.TxnFailure, request: pb.TxnRequest) -> Error:
     if failed.kind == pb.TXN_FAILURE_KIND_OUT_OF_BOUNDS:
         return out_of_bounds(failed.key, failed.value)
     if failed.kind == pb.TXN_FAILURE_KIND_NOT_A_NUMBER:
         return not_a_number(failed.key)
+    if any(map(is_range, request.guards[failed.index : failed.index + 1])):
+        return failed_range(failed.key)
     return failed_guard(failed.key, failed.version or None)

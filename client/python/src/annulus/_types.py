@@ -142,6 +142,18 @@ class Exists:
 
 
 @dataclass(frozen=True)
+class NoOtherKeys:
+    """Requires in a transaction that a range holds no key without an `Expect` or `Exists` of its own.
+
+    The range is that of `scan`, and `prefix` must contain a complete `{tag}`.
+    """
+
+    prefix: Data
+    start: Data = b""
+    end: Data = b""
+
+
+@dataclass(frozen=True)
 class TxnResult:
     """The result of one change in a transaction."""
 
@@ -156,7 +168,7 @@ class Committed:
     """The result of a transaction."""
 
     version: int
-    """The new version of the first changed key, or 0 if it was deleted. Keys with another tag have other versions."""
+    """The new version of the first changed key, or 0 for a delete or no change. Other tags have other versions."""
     results: tuple[TxnResult, ...]
     """One result per change if they were asked for, and otherwise empty."""
 
