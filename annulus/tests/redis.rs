@@ -157,6 +157,8 @@ async fn gateway_confines_requests_scripts_and_stalled_clients() {
     let cluster = start_with_shards("redis-limits", &layout, 8).await;
     let mut gateway = Gateway::start(&cluster, "gateway", "").await;
     limits_change_nothing(&gateway);
+    large_commands_are_divided(&gateway);
+    a_large_mget_stays_atomic(&gateway);
     scripts_are_confined(&gateway);
     a_client_that_does_not_read_delays_nobody(&gateway).await;
     assert!(gateway.process.stop(READY).await.unwrap().success());
@@ -202,7 +204,8 @@ fn scan_finds_each_key_once_on_any_gateway(gateways: [&Gateway; 2]) {
     }
     let (mut cursor, mut found) = ("0".to_owned(), Vec::new());
     for turn in 0.. {
-        let reply = connections[turn % 2].run(&format!("scan {cursor} count 50"));
+        // A gateway that serves two pages in a row takes the second from its listing.
+        let reply = connections[turn / 2 % 2].run(&format!("scan {cursor} count 50"));
         let mut words = reply.split_whitespace().map(str::to_owned);
         cursor = words.next().unwrap();
         assert!(words.clone().count() <= 1_000);
@@ -237,7 +240,8 @@ fn limits_change_nothing(gateway: &Gateway) {
         ),
         ("hset k f v".to_owned(), "unsupported"),
     ] {
-        if !command.starts_with("mset") {
+        // On their own, these have other limits.
+        if !["mset", "mget", "del"].iter().any(|name| command.starts_with(name)) {
             connection.expect(&command, problem);
         }
         connection.expect(&format!("multi; set kept 1; {command}; exec"), problem);
@@ -256,6 +260,42 @@ fn limits_change_nothing(gateway: &Gateway) {
         assert!(connection.reply().contains(problem));
         assert_eq!(connection.reply(), "closed");
     }
+}
+
+fn large_commands_are_divided(gateway: &Gateway) {
+    let mut connection = gateway.connect();
+    let keys =
+        Vec::from_iter((0..1_500).map(|n| format!("{}{n}", if n < 1_200 { "{tag}" } else { "" })));
+    for chunk in keys.chunks(300) {
+        let pairs = Vec::from_iter(chunk.iter().map(|key| format!("{key} {key}")));
+        connection.expect(&format!("mset {}", pairs.join(" ")), "OK");
+    }
+    let all = keys.join(" ");
+    assert_eq!(connection.run(&format!("mget {all} none 1499")), format!("{all} nil 1499"));
+    let counts = ["exists", "touch", "del", "unlink"].map(|it| format!("{it} {all} none 1499"));
+    assert_eq!(connection.run(&counts.join("; ")), "1501; 1501; 1500; 0");
+}
+
+fn a_large_mget_stays_atomic(gateway: &Gateway) {
+    let (mut reader, mut writer, value) =
+        (gateway.connect(), gateway.connect(), "v".repeat(1 << 20));
+    (1..=4).for_each(|n| reader.expect(&format!("set big{n} {value}"), "OK"));
+    let big = "big1 big2 big3 big4";
+    assert_eq!(reader.run(&format!("exists {big} none")), "4");
+    reader.expect(&format!("mget{}", format!(" {big}").repeat(4)), "16777216 bytes");
+    thread::scope(|scope| {
+        // The two keys sort before and after the large ones, so they are read in different chunks.
+        let reading = scope.spawn(move || {
+            for _ in 0..3 {
+                let reply = reader.run(&format!("mget a z {big}"));
+                let values = Vec::from_iter(reply.split(' '));
+                assert!(values[0] == values[1] && values[2..] == [&value[..]; 4], "{reply:.200}");
+            }
+        });
+        for n in (0_u32..).take_while(|_| !reading.is_finished()) {
+            writer.run(&format!("mset a {n} z {n}"));
+        }
+    });
 }
 
 async fn a_client_that_does_not_read_delays_nobody(gateway: &Gateway) {
@@ -327,5 +367,10 @@ fn scripts_are_confined(gateway: &Gateway) {
         let reply = connection.eval(script);
         assert!(reply.contains(expected), "{script}: {reply}");
     }
+    connection
+        .expect("eval_ro return(redis.call('set',KEYS[1],1)) 1 scripted", "read-only scripts");
+    connection.expect("eval_ro return(redis.call('touch',KEYS[1])) 1 scripted; ping", "0; PONG");
+    let sha = connection.run("script load return(redis.pcall('append',KEYS[1],1))");
+    connection.expect(&format!("evalsha_ro {sha} 1 scripted"), "read-only scripts");
     other.expect("exists scripted", "0");
 }

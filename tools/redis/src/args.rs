@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use annulus_types::counter::parse_number;
 
+use crate::limits::DATABASES;
 use crate::reply::Outcome;
 
 pub const SYNTAX: &str = "ERR syntax error";
@@ -14,6 +15,16 @@ pub const OVERFLOW: &str = "ERR increment or decrement would overflow";
 pub fn integer(arg: &[u8]) -> Outcome<i64> {
     let is_canonical = matches!(arg, b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     parse_number(arg).filter(|_| is_canonical).ok_or_else(|| NOT_AN_INTEGER.to_owned())
+}
+
+/// The index of a database.
+pub fn database(arg: &[u8]) -> Outcome<u8> {
+    let index = i32::try_from(integer(arg)?)
+        .map_err(|_| "ERR value is out of range, value must between -2147483648 and 2147483647")?;
+    u8::try_from(index)
+        .ok()
+        .filter(|db| i64::from(*db) < DATABASES)
+        .ok_or_else(|| "ERR DB index is out of range".to_owned())
 }
 
 /// The start of an argument, for an error message.

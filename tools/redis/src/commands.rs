@@ -13,6 +13,8 @@ pub struct Spec {
     /// The number of arguments including the name, or the negated minimum.
     arity: isize,
     pub kind: Kind,
+    /// True for a data command or script that cannot change a key.
+    pub is_read_only: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -32,54 +34,74 @@ type Run = fn(&mut View, &[Bytes]) -> Outcome;
 pub enum Keys {
     None,
     First,
+    FirstTwo,
     All,
     Alternate,
 }
 
-const fn data(name: &'static str, arity: isize, keys: Keys, run: Run) -> Spec {
-    Spec { name, arity, kind: Kind::Data(keys, run) }
+const fn read(name: &'static str, arity: isize, keys: Keys, run: Run) -> Spec {
+    Spec { name, arity, kind: Kind::Data(keys, run), is_read_only: true }
+}
+
+const fn write(name: &'static str, arity: isize, keys: Keys, run: Run) -> Spec {
+    Spec { name, arity, kind: Kind::Data(keys, run), is_read_only: false }
+}
+
+const fn script(name: &'static str, is_read_only: bool) -> Spec {
+    Spec { name, arity: -3, kind: Kind::Script, is_read_only }
 }
 
 const fn other(name: &'static str, arity: isize) -> Spec {
-    Spec { name, arity, kind: Kind::Other }
+    Spec { name, arity, kind: Kind::Other, is_read_only: false }
 }
 
 pub static COMMANDS: &[Spec] = &[
-    data("get", 2, Keys::First, strings::get),
-    data("set", -3, Keys::First, strings::set),
-    data("setex", 4, Keys::First, |view, args| strings::setex(view, args, Expiry::Ex)),
-    data("psetex", 4, Keys::First, |view, args| strings::setex(view, args, Expiry::Px)),
-    data("setnx", 3, Keys::First, strings::msetnx),
-    data("getset", 3, Keys::First, strings::getset),
-    data("getdel", 2, Keys::First, strings::getdel),
-    data("getex", -2, Keys::First, strings::getex),
-    data("mget", -2, Keys::All, strings::mget),
-    data("mset", -3, Keys::Alternate, strings::mset),
-    data("msetnx", -3, Keys::Alternate, strings::msetnx),
-    data("strlen", 2, Keys::First, strings::strlen),
-    data("incr", 2, Keys::First, strings::incr),
-    data("incrby", 3, Keys::First, strings::incr),
-    data("decr", 2, Keys::First, strings::incr),
-    data("decrby", 3, Keys::First, strings::incr),
-    data("del", -2, Keys::All, strings::del),
-    data("unlink", -2, Keys::All, strings::del),
-    data("exists", -2, Keys::All, strings::exists),
-    data("type", 2, Keys::First, strings::type_of),
-    data("rename", 3, Keys::All, strings::rename),
-    data("expire", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::Ex)),
-    data("pexpire", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::Px)),
-    data("expireat", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::ExAt)),
-    data("pexpireat", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::PxAt)),
-    data("persist", 2, Keys::First, strings::persist),
-    data("ttl", 2, Keys::First, |view, args| strings::ttl(view, args, 1_000)),
-    data("pttl", 2, Keys::First, |view, args| strings::ttl(view, args, 1)),
-    data("ping", -1, Keys::None, strings::ping),
-    data("echo", 2, Keys::None, strings::ping),
-    data("time", 1, Keys::None, strings::time),
+    read("get", 2, Keys::First, strings::get),
+    write("set", -3, Keys::First, strings::set),
+    write("setex", 4, Keys::First, |view, args| strings::setex(view, args, Expiry::Ex)),
+    write("psetex", 4, Keys::First, |view, args| strings::setex(view, args, Expiry::Px)),
+    write("setnx", 3, Keys::First, strings::msetnx),
+    write("getset", 3, Keys::First, strings::getset),
+    write("getdel", 2, Keys::First, strings::getdel),
+    write("getex", -2, Keys::First, strings::getex),
+    read("mget", -2, Keys::All, strings::mget),
+    write("mset", -3, Keys::Alternate, strings::mset),
+    write("msetnx", -3, Keys::Alternate, strings::msetnx),
+    read("strlen", 2, Keys::First, strings::strlen),
+    read("getrange", 4, Keys::First, strings::getrange),
+    write("setrange", 4, Keys::First, strings::setrange),
+    write("append", 3, Keys::First, strings::append),
+    write("incrbyfloat", 3, Keys::First, strings::incrbyfloat),
+    write("incr", 2, Keys::First, strings::incr),
+    write("incrby", 3, Keys::First, strings::incr),
+    write("decr", 2, Keys::First, strings::incr),
+    write("decrby", 3, Keys::First, strings::incr),
+    write("del", -2, Keys::All, strings::del),
+    write("unlink", -2, Keys::All, strings::del),
+    read("exists", -2, Keys::All, strings::exists),
+    read("touch", -2, Keys::All, strings::exists),
+    read("type", 2, Keys::First, strings::type_of),
+    write("rename", 3, Keys::All, strings::rename),
+    write("renamenx", 3, Keys::All, strings::renamenx),
+    write("copy", -3, Keys::FirstTwo, strings::copy),
+    write("expire", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::Ex)),
+    write("pexpire", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::Px)),
+    write("expireat", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::ExAt)),
+    write("pexpireat", -3, Keys::First, |view, args| strings::expire(view, args, Expiry::PxAt)),
+    write("persist", 2, Keys::First, strings::persist),
+    read("ttl", 2, Keys::First, |view, args| strings::ttl(view, args, 1_000)),
+    read("pttl", 2, Keys::First, |view, args| strings::ttl(view, args, 1)),
+    read("expiretime", 2, Keys::First, |view, args| strings::expiretime(view, args, 1_000)),
+    read("pexpiretime", 2, Keys::First, |view, args| strings::expiretime(view, args, 1)),
+    read("ping", -1, Keys::None, strings::ping),
+    read("echo", 2, Keys::None, strings::ping),
+    read("time", 1, Keys::None, strings::time),
     // Within `MULTI` it has no effect. Otherwise the session handles it.
-    data("unwatch", 1, Keys::None, |_, _| Ok(Reply::OK)),
-    Spec { name: "eval", arity: -3, kind: Kind::Script },
-    Spec { name: "evalsha", arity: -3, kind: Kind::Script },
+    read("unwatch", 1, Keys::None, |_, _| Ok(Reply::OK)),
+    script("eval", false),
+    script("evalsha", false),
+    script("eval_ro", true),
+    script("evalsha_ro", true),
     other("multi", 1),
     other("exec", 1),
     other("discard", 1),
@@ -129,6 +151,7 @@ impl Command {
         let (keys, step) = match self.spec.kind {
             Kind::Data(Keys::None, _) | Kind::Other => (&[][..], 1),
             Kind::Data(Keys::First, _) => (&self.args[1..2], 1),
+            Kind::Data(Keys::FirstTwo, _) => (&self.args[1..3], 1),
             Kind::Data(Keys::All, _) => (&self.args[1..], 1),
             Kind::Data(Keys::Alternate, _) => (&self.args[1..], 2),
             Kind::Script => (self.script_args().map_or(&[][..], |(keys, _)| keys), 1),

@@ -1,4 +1,4 @@
-//! A job: one data command, one script or one `MULTI` block, which takes effect atomically.
+//! A job: one data command, one script or one `MULTI` block, which takes effect atomically unless it is large.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use crate::commands::{Command, Kind};
-use crate::limits::{KEY_BYTES, REPLY_BYTES};
+use crate::limits::{KEY_BYTES, LARGE_REPLY_BYTES, REPLY_BYTES};
 use crate::reply::{Outcome, Reply};
 use crate::script::{Budget, Scripts};
 use crate::view::{View, stored_key};
@@ -19,7 +19,7 @@ pub type Watched = BTreeMap<Bytes, Revision>;
 
 #[derive(Debug)]
 pub struct Job {
-    db: u8,
+    pub db: u8,
     pub commands: Vec<Command>,
     /// `Some` for a `MULTI` block.
     pub watched: Option<Watched>,
@@ -29,8 +29,23 @@ pub struct Job {
     pub script_threads: Option<Arc<Semaphore>>,
 }
 
-/// Returns the stored names of `keys` and of the watched keys, sorted and distinct.
+/// Returns the stored names of `keys` and of the watched keys, sorted and distinct, if one transaction can hold them.
 pub fn stored_keys<'a>(
+    db: u8,
+    keys: impl Iterator<Item = &'a Bytes>,
+    watched: Option<&Watched>,
+) -> Outcome<Vec<Bytes>> {
+    let stored = all_stored_keys(db, keys, watched)?;
+    if stored.len() > TXN_KEYS {
+        return Err(format!(
+            "ERR a command or transaction may use at most {TXN_KEYS} keys, got {}; split it, or pipeline without MULTI",
+            stored.len()
+        ));
+    }
+    Ok(stored)
+}
+
+fn all_stored_keys<'a>(
     db: u8,
     keys: impl Iterator<Item = &'a Bytes>,
     watched: Option<&Watched>,
@@ -47,12 +62,6 @@ pub fn stored_keys<'a>(
     }
     stored.sort_unstable();
     stored.dedup();
-    if stored.len() > TXN_KEYS {
-        return Err(format!(
-            "ERR a command or transaction may use at most {TXN_KEYS} keys, got {}; split it, or pipeline without MULTI",
-            stored.len()
-        ));
-    }
     Ok(stored)
 }
 
@@ -63,7 +72,15 @@ impl Job {
         watched: Option<Watched>,
         threads: &Arc<Semaphore>,
     ) -> Outcome<Self> {
-        let keys = stored_keys(db, commands.iter().flat_map(Command::keys), watched.as_ref())?;
+        let is_divisible = |command: &Command| {
+            matches!(command.spec.name, "mget" | "exists" | "touch" | "del" | "unlink")
+        };
+        let names = commands.iter().flat_map(Command::keys);
+        let keys = if watched.is_none() && commands.first().is_some_and(is_divisible) {
+            all_stored_keys(db, names, None)?
+        } else {
+            stored_keys(db, names, watched.as_ref())?
+        };
         let has_script = commands.iter().any(|command| matches!(command.spec.kind, Kind::Script));
         Ok(Self {
             db,
@@ -81,13 +98,22 @@ impl Job {
             .map_or("exec", |command| command.spec.name)
     }
 
+    /// Whether the job has more keys than a transaction. Only `keyspace::large` can execute it.
+    pub fn is_large(&self) -> bool {
+        self.keys.len() > TXN_KEYS
+    }
+
     /// The memory that the commands and the stored keys take.
     pub fn size(&self) -> usize {
         let keys = self.keys.iter().map(|key| size_of::<Bytes>() + key.len());
         self.commands.iter().map(Command::size).chain(keys).sum()
     }
 
+    /// The room to reserve for the reply. Only an `MGET` can exceed it, which is too rare to slow down all others.
     pub fn max_reply_bytes(&self) -> usize {
+        if self.is_large() && self.name() == "mget" {
+            return LARGE_REPLY_BYTES;
+        }
         let has_one_key = self.plain_command().is_some_and(|it| it.keys().count() == 1);
         if has_one_key { VALUE_BYTES } else { REPLY_BYTES }
     }
@@ -112,15 +138,16 @@ impl Job {
         view.db = self.db;
         let (before, budget) = (view.clone(), Budget::new());
         let (mut replies, mut bytes) = (Vec::new(), 0);
+        let limit = if self.name() == "mget" { LARGE_REPLY_BYTES } else { REPLY_BYTES };
         for command in &self.commands {
             let mut reply = Reply::from(match command.spec.kind {
                 Kind::Data(_, run) => run(view, &command.args),
                 Kind::Script | Kind::Other => scripts.run(command, view, &budget),
             });
             bytes += reply.size();
-            if bytes > REPLY_BYTES {
+            if bytes > limit {
                 reply = view
-                    .exceed(format!("a reply may have at most {REPLY_BYTES} bytes; ask for less"))
+                    .exceed(format!("a reply may have at most {limit} bytes; ask for less"))
                     .into();
             }
             if let Some(problem) = view.exceeded.take() {

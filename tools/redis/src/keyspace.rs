@@ -1,25 +1,20 @@
-//! The commands that act on a whole database.
-//!
-//! A `SCAN` cursor must be a small integer that any gateway understands. It is a *position*: a micro-slice, followed by
-//! 32 bits of a hash of the key. A call returns all keys from its cursor up to the next one.
+//! The commands that act on a whole database, or on more keys than a transaction holds.
 
-use std::collections::BTreeSet;
+mod divided;
+mod listing;
 
 use annulus_client::{Client, KeyRange, Scan};
-use annulus_types::limits::TXN_KEYS;
-use annulus_types::token::{MICRO_SLICES, token_of};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use ring::digest::{SHA256, digest};
 
+pub use self::divided::large;
+pub use self::listing::Listings;
 use crate::args::{SYNTAX, integer, keyword, shown};
+use crate::gateway::Gateway;
 use crate::glob;
-use crate::limits::{GLOB_BYTES, KEYS_REPLY_BYTES};
+use crate::limits::{GLOB_BYTES, LARGE_REPLY_BYTES};
 use crate::reply::{Outcome, Reply, failure};
 use crate::view::{ALL_DATABASES, stored_key};
-
-/// A `SCAN` that finds few matches returns once it has read this many keys.
-const MAX_SCANNED_KEYS: usize = 10_000;
 
 pub async fn dbsize(client: &Client, db: u8) -> Outcome {
     Ok(Reply::count(
@@ -44,6 +39,7 @@ pub async fn flush(client: &Client, db: Option<u8>, options: &[Bytes]) -> Outcom
 struct Search<'a> {
     candidates: Scan,
     pattern: &'a [u8],
+    db: u8,
     db_prefix_bytes: usize,
 }
 
@@ -54,7 +50,7 @@ impl<'a> Search<'a> {
         }
         let range = KeyRange::prefix(stored_key(db, &glob::literal_prefix(pattern)));
         let candidates = client.scan(range).keys_only().unordered();
-        Ok(Self { candidates, pattern, db_prefix_bytes: stored_key(db, b"").len() })
+        Ok(Self { candidates, pattern, db, db_prefix_bytes: stored_key(db, b"").len() })
     }
 
     async fn name_if_match(&self, stored_key: &[u8]) -> Option<Bytes> {
@@ -74,22 +70,17 @@ pub async fn keys(client: &Client, db: u8, pattern: &[u8]) -> Outcome {
     while let Some(entry) = entries.try_next().await.map_err(failure)? {
         let Some(name) = search.name_if_match(&entry.key).await.map(Reply::Bulk) else { continue };
         bytes += name.size();
-        if bytes > KEYS_REPLY_BYTES {
-            return Err(format!("ERR a reply may have at most {KEYS_REPLY_BYTES} bytes; use SCAN"));
+        if bytes > LARGE_REPLY_BYTES {
+            return Err(format!(
+                "ERR a reply may have at most {LARGE_REPLY_BYTES} bytes; use SCAN"
+            ));
         }
         names.push(name);
     }
     Ok(Reply::Array(names))
 }
 
-fn position(stored_key: &[u8]) -> u64 {
-    let slice = u64::from(token_of(stored_key).micro_slice());
-    digest(&SHA256, stored_key).as_ref()[..4]
-        .iter()
-        .fold(slice, |all, byte| all << 8 | u64::from(*byte))
-}
-
-pub async fn scan(client: &Client, db: u8, args: &[Bytes]) -> Outcome {
+pub async fn scan(gateway: &Gateway, client: &Client, db: u8, args: &[Bytes]) -> Outcome {
     let cursor: u64 = str::from_utf8(&args[0])
         .ok()
         .and_then(|text| text.parse().ok())
@@ -113,32 +104,10 @@ pub async fn scan(client: &Client, db: u8, args: &[Bytes]) -> Outcome {
         }
     }
     let search = Search::new(client, db, pattern)?;
-    let (next, names) =
-        if wants_strings { page(&search, cursor, count).await? } else { (0, Vec::new()) };
-    Ok(Reply::Array(vec![Reply::bulk(next.to_string()), Reply::Array(names)]))
-}
-
-/// Reads ever more slices, until they have `count` matches. Returns few enough for one `MGET` or `DEL`.
-async fn page(search: &Search<'_>, cursor: u64, count: usize) -> Outcome<(u64, Vec<Reply>)> {
-    let (mut found, mut scanned) = (BTreeSet::new(), 0);
-    let (mut slice, mut step) = ((cursor >> 32) as u32, 1);
-    while slice < MICRO_SLICES && found.len() < count.min(TXN_KEYS) && scanned < MAX_SCANNED_KEYS {
-        let mut entries = search.candidates.clone().slices(slice..slice + step).stream();
-        while let Some(entry) = entries.try_next().await.map_err(failure)? {
-            scanned += 1;
-            if let Some(name) = search.name_if_match(&entry.key).await {
-                found.extend(Some((position(&entry.key), name)).filter(|(at, _)| *at >= cursor));
-            }
-            if found.len() > TXN_KEYS + 1 {
-                found.pop_last();
-            }
-        }
-        (slice, step) = (slice + step, step * 2);
-    }
-    let end = match found.last() {
-        Some((first_omitted, _)) if found.len() > TXN_KEYS => *first_omitted,
-        _ => u64::from(slice) << 32,
+    let (next, names) = if wants_strings {
+        listing::page(gateway, &search, cursor, count).await?
+    } else {
+        (0, Vec::new())
     };
-    let names = found.into_iter().filter(|(at, _)| *at < end).map(|(_, name)| Reply::Bulk(name));
-    Ok((if end >> 32 < u64::from(MICRO_SLICES) { end } else { 0 }, names.collect()))
+    Ok(Reply::Array(vec![Reply::bulk(next.to_string()), Reply::Array(names)]))
 }

@@ -14,7 +14,13 @@ pub const SMALL_REQUEST_BYTES: usize = 64 * KIB;
 pub const REQUEST_ARGS: usize = 100_000;
 /// Of a job, which can read 3 MiB.
 pub const REPLY_BYTES: usize = 4 * MIB;
-pub const KEYS_REPLY_BYTES: usize = 16 * MIB;
+/// Of `KEYS`, and of `MGET` outside a block or script.
+pub const LARGE_REPLY_BYTES: usize = 16 * MIB;
+/// The reads beyond the limits of one atomic read that run at a time.
+pub const LARGE_READS: usize = 8;
+/// The keys that one `SCAN` reads ahead, and those that the gateway keeps for all unfinished iterations.
+pub const LISTING_BYTES: usize = 8 * MIB;
+pub const KEPT_LISTING_BYTES: usize = 32 * MIB;
 pub const QUEUED_COMMANDS: usize = 10_000;
 /// The room that a connection has for the replies of its running commands.
 pub const RUNNING_REPLY_BYTES: usize = 128 * MIB;

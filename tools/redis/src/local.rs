@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::args::{SYNTAX, integer, keyword, shown, unsupported, wrong_arity};
+use crate::args::{SYNTAX, database, integer, keyword, shown, unsupported, wrong_arity};
 use crate::commands::{COMMANDS, Command};
 use crate::keyspace;
-use crate::limits::{CLIENT_NAME_BYTES, DATABASES};
+use crate::limits::CLIENT_NAME_BYTES;
 use crate::reply::{Outcome, Reply, failure};
 use crate::session::Session;
+use crate::view::ALL_DATABASES;
 
 /// Libraries choose commands by this version. It is the first that has all supported ones.
 const REDIS_VERSION: &str = "7.0.0";
@@ -31,7 +32,7 @@ pub async fn execute(session: &mut Session, command: &Command) -> Outcome {
         "command" => commands(args),
         "watch" => session.watch(args).await,
         "script" => script(session, args).await,
-        "scan" => keyspace::scan(&executor?.client, db, args).await,
+        "scan" => keyspace::scan(&session.gateway, &executor?.client, db, args).await,
         "keys" => keyspace::keys(&executor?.client, db, &args[0]).await,
         "dbsize" => keyspace::dbsize(&executor?.client, db).await,
         "flushdb" => keyspace::flush(&executor?.client, Some(db), args).await,
@@ -90,12 +91,7 @@ async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
 }
 
 fn select(session: &mut Session, index: &[u8]) -> Outcome {
-    let index = i32::try_from(integer(index)?)
-        .map_err(|_| "ERR value is out of range, value must between -2147483648 and 2147483647")?;
-    session.db = u8::try_from(index)
-        .ok()
-        .filter(|db| i64::from(*db) < DATABASES)
-        .ok_or("ERR DB index is out of range")?;
+    session.db = database(index)?;
     Ok(Reply::OK)
 }
 
@@ -172,6 +168,20 @@ fn commands(args: &[Bytes]) -> Outcome {
     }
 }
 
+/// All users share the script cache, and no node sees a flush, so the gateway checks the caller's grants itself.
+async fn check_may_write(session: &Session) -> Outcome<()> {
+    let Some(executor) = &session.logged_in else { return session.executor().map(drop) };
+    let identity = executor.client.who_am_i().await.map_err(failure)?;
+    let databases = ALL_DATABASES.as_bytes();
+    let may_write = identity.grants.iter().any(|grant| {
+        grant.write && (grant.prefix.starts_with(databases) || databases.starts_with(&grant.prefix))
+    });
+    if may_write || !identity.enabled {
+        return Ok(());
+    }
+    Err(format!("NOPERM SCRIPT FLUSH needs write access to a prefix under {ALL_DATABASES}"))
+}
+
 async fn script(session: &Session, args: &[Bytes]) -> Outcome {
     let scripts = &session.gateway.scripts;
     match (keyword(&args[0]).as_str(), &args[1..]) {
@@ -185,6 +195,7 @@ async fn script(session: &Session, args: &[Bytes]) -> Outcome {
             shas.iter().map(|sha| Reply::Integer(scripts.get(sha).is_some().into())).collect(),
         )),
         ("flush", options) if keyspace::is_flush_mode(options) => {
+            check_may_write(session).await?;
             scripts.flush();
             Ok(Reply::OK)
         }

@@ -16,11 +16,14 @@ use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+use crate::keyspace::Listings;
 use crate::limits::SMALL_HOLDING_BYTES;
 
 #[derive(Debug)]
 pub struct Memory {
     pub limit_bytes: usize,
+    /// Belongs to no connection, and has a bound of its own.
+    pub listings: Listings,
     held_bytes: IntGauge,
     load_bytes: AtomicUsize,
     relieved: Notify,
@@ -42,6 +45,7 @@ impl Memory {
         let limit_bytes = limit_bytes.min(Semaphore::MAX_PERMITS);
         Self {
             limit_bytes,
+            listings: Listings::default(),
             held_bytes,
             load_bytes: AtomicUsize::new(0),
             relieved: Notify::new(),

@@ -74,11 +74,11 @@ impl Scripts {
     /// the runs do not.
     pub fn resolve(&self, command: &mut Command) {
         command.script = match command.spec.name {
-            "eval" if command.script_args().is_ok() => {
+            "eval" | "eval_ro" if command.script_args().is_ok() => {
                 self.insert(&command.args[1]);
                 Some(command.args[1].clone())
             }
-            "evalsha" => self.get(&command.args[1]),
+            "evalsha" | "evalsha_ro" => self.get(&command.args[1]),
             _ => None,
         };
     }
@@ -86,16 +86,24 @@ impl Scripts {
     /// Runs a resolved `EVAL` or `EVALSHA`. Blocks.
     pub fn run(&self, command: &Command, view: &mut View, budget: &Budget) -> Outcome {
         let missing = "NOSCRIPT No matching script.";
-        if command.spec.name == "evalsha" && command.args[1].len() != SHA_DIGITS {
+        let is_by_sha = command.spec.name.starts_with("evalsha");
+        if is_by_sha && command.args[1].len() != SHA_DIGITS {
             return Err(missing.to_owned());
         }
         let (keys, argv) = command.script_args()?;
         let source = command.script.as_ref().ok_or(missing)?;
         let script = sandbox::compile(source).map_err(|problem| {
             self.cache.lock().remove(&sha1_hex(source));
-            if command.spec.name == "eval" { problem } else { missing.to_owned() }
+            if is_by_sha { missing.to_owned() } else { problem }
         })?;
-        script.run(keys, argv, view, budget, self.env.random.u64() as i32)
+        script.run(
+            keys,
+            argv,
+            command.spec.is_read_only,
+            view,
+            budget,
+            self.env.random.u64() as i32,
+        )
     }
 
     /// Runs `work` on a thread of its own, once the connection's `share` and the gateway have one to spare.

@@ -1,11 +1,20 @@
 //! The meaning of each data command. `args` starts with the command's name, and has a length that the table allows.
 
+mod float;
+#[cfg(test)]
+mod tests;
+
 use annulus_types::counter::parse_number;
 use bytes::Bytes;
 
-use crate::args::{NOT_AN_INTEGER, OVERFLOW, SYNTAX, integer, keyword, shown, wrong_arity};
+use crate::args::{
+    NOT_AN_INTEGER, OVERFLOW, SYNTAX, database, integer, keyword, shown, wrong_arity,
+};
 use crate::reply::{Outcome, Reply};
-use crate::view::View;
+use crate::view::{Entry, View};
+
+/// Redis's limit for a value, beyond which `SETRANGE` gets Redis's error.
+const REDIS_VALUE_BYTES: usize = 512 << 20;
 
 pub fn ping(_: &mut View, args: &[Bytes]) -> Outcome {
     match args {
@@ -28,6 +37,7 @@ pub fn mget(view: &mut View, args: &[Bytes]) -> Outcome {
     Ok(Reply::Array(args[1..].iter().map(|key| Reply::value(view.get(key).value)).collect()))
 }
 
+/// Also `TOUCH`, because nothing is evicted.
 pub fn exists(view: &mut View, args: &[Bytes]) -> Outcome {
     Ok(Reply::count(args[1..].iter().filter(|key| view.exists(key)).count()))
 }
@@ -40,12 +50,58 @@ pub fn strlen(view: &mut View, args: &[Bytes]) -> Outcome {
     Ok(Reply::count(view.get(&args[1]).value.map_or(0, |value| value.len())))
 }
 
+pub fn getrange(view: &mut View, args: &[Bytes]) -> Outcome {
+    let (start, end) = (integer(&args[2])?, integer(&args[3])?);
+    let value = view.get(&args[1]).value.unwrap_or_default();
+    let offset = |index: i64| {
+        let distance = usize::try_from(index.unsigned_abs()).unwrap_or(usize::MAX);
+        if index < 0 { value.len().saturating_sub(distance) } else { distance }
+    };
+    let range = offset(start)..offset(end).saturating_add(1).min(value.len());
+    let is_empty = range.is_empty() || (start < 0 && start > end);
+    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+}
+
+pub fn setrange(view: &mut View, args: &[Bytes]) -> Outcome {
+    let start = usize::try_from(integer(&args[2])?).map_err(|_| "ERR offset is out of range")?;
+    let end = start.saturating_add(args[3].len());
+    if args[3].is_empty() {
+        return strlen(view, args);
+    }
+    if end > REDIS_VALUE_BYTES {
+        return Err("ERR string exceeds maximum allowed size (proto-max-bulk-len)".to_owned());
+    }
+    view.check_value_size(end)?;
+    let mut value = view.get(&args[1]).value.unwrap_or_default().to_vec();
+    let length = value.len().max(end);
+    value.resize(length, 0);
+    value[start..end].copy_from_slice(&args[3]);
+    view.set_keeping_ttl(&args[1], value.into()).map(|()| Reply::count(length))
+}
+
+pub fn append(view: &mut View, args: &[Bytes]) -> Outcome {
+    let old = view.get(&args[1]).value.unwrap_or_default();
+    let value = [&old[..], &args[2][..]].concat();
+    let length = value.len();
+    view.set_keeping_ttl(&args[1], value.into()).map(|()| Reply::count(length))
+}
+
 pub fn ttl(view: &mut View, args: &[Bytes], unit_ms: u64) -> Outcome {
+    expiry_time(view, args, 0, unit_ms)
+}
+
+pub fn expiretime(view: &mut View, args: &[Bytes], unit_ms: u64) -> Outcome {
+    let now_ms = view.wall_ms.cast_unsigned();
+    expiry_time(view, args, now_ms, unit_ms)
+}
+
+/// When the key expires, on a clock that now shows `now_ms`.
+fn expiry_time(view: &mut View, args: &[Bytes], now_ms: u64, unit_ms: u64) -> Outcome {
     let entry = view.get(&args[1]);
     Ok(match (entry.value, entry.ttl_ms) {
         (None, _) => Reply::Integer(-2),
         (_, None) => Reply::Integer(-1),
-        (_, Some(ttl_ms)) => Reply::count((ttl_ms + unit_ms / 2) / unit_ms),
+        (_, Some(ttl_ms)) => Reply::count((now_ms + ttl_ms + unit_ms / 2) / unit_ms),
     })
 }
 
@@ -196,9 +252,42 @@ pub fn rename(view: &mut View, args: &[Bytes]) -> Outcome {
     let value = entry.value.ok_or("ERR no such key")?;
     if args[1] != args[2] {
         view.delete(&args[1])?;
-        view.set(&args[2], value, entry.ttl_ms.map(|ttl_ms| ttl_ms.max(1).cast_signed()))?;
+        view.set(&args[2], value, inherited(entry.ttl_ms))?;
     }
     Ok(Reply::OK)
+}
+
+pub fn renamenx(view: &mut View, args: &[Bytes]) -> Outcome {
+    if [&args[1], &args[2]].map(|key| view.exists(key)) == [true, true] {
+        return Ok(Reply::Integer(0));
+    }
+    rename(view, args).map(|_| Reply::Integer(1))
+}
+
+pub fn copy(view: &mut View, args: &[Bytes]) -> Outcome {
+    let (mut options, mut replaces, mut db) = (args[3..].iter(), false, view.db);
+    while let Some(option) = options.next() {
+        match keyword(option).as_str() {
+            "replace" => replaces = true,
+            "db" => db = database(options.next().ok_or(SYNTAX)?)?,
+            _ => return Err(SYNTAX.to_owned()),
+        }
+    }
+    if db != view.db {
+        return view.exceed("COPY to another database is unsupported; use GET and SET".to_owned());
+    }
+    if args[1] == args[2] {
+        return Err("ERR source and destination objects are the same".to_owned());
+    }
+    let is_refused = !replaces && view.exists(&args[2]);
+    let Entry { value, ttl_ms, .. } = view.get(&args[1]);
+    let Some(value) = value.filter(|_| !is_refused) else { return Ok(Reply::Integer(0)) };
+    view.set(&args[2], value, inherited(ttl_ms)).map(|()| Reply::Integer(1))
+}
+
+/// The TTL that a key passes on to another. It is positive, because an overdue key still exists.
+fn inherited(ttl_ms: Option<u64>) -> Option<i64> {
+    ttl_ms.map(|ttl_ms| ttl_ms.max(1).cast_signed())
 }
 
 /// The amount that `INCR`, `INCRBY`, `DECR` or `DECRBY` adds.
@@ -214,6 +303,12 @@ pub fn incr(view: &mut View, args: &[Bytes]) -> Outcome {
     let old = view.get(&args[1]).value.map_or(Some(0), |value| parse_number(&value));
     let sum = old.ok_or(NOT_AN_INTEGER)?.checked_add(delta).ok_or(OVERFLOW)?;
     view.set_keeping_ttl(&args[1], sum.to_string().into()).map(|()| Reply::Integer(sum))
+}
+
+pub fn incrbyfloat(view: &mut View, args: &[Bytes]) -> Outcome {
+    let old = view.get(&args[1]).value.unwrap_or(Bytes::from_static(b"0"));
+    let sum = Bytes::from(float::add(&old, &args[2])?);
+    view.set_keeping_ttl(&args[1], sum.clone()).map(|()| Reply::Bulk(sum))
 }
 
 pub fn expire(view: &mut View, args: &[Bytes], expiry: Expiry) -> Outcome {

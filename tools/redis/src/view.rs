@@ -96,14 +96,20 @@ impl View {
         Err(self.exceeded.get_or_insert(format!("ERR {problem}")).clone())
     }
 
-    fn write(&mut self, key: &[u8], entry: Entry) -> Outcome<()> {
-        let size = |entry: &Entry| entry.value.as_ref().map_or(0, Bytes::len);
-        let bytes = size(&entry);
+    /// Fails the job if a value of this size cannot be stored.
+    pub fn check_value_size(&mut self, bytes: usize) -> Outcome<()> {
         if bytes > VALUE_BYTES {
             return self.exceed(format!(
                 "a value may have at most {VALUE_BYTES} bytes, got {bytes}; compress or split it"
             ));
         }
+        Ok(())
+    }
+
+    fn write(&mut self, key: &[u8], entry: Entry) -> Outcome<()> {
+        let size = |entry: &Entry| entry.value.as_ref().map_or(0, Bytes::len);
+        let bytes = size(&entry);
+        self.check_value_size(bytes)?;
         if entry.ttl_ms > Some(MAX_TTL_MS) && !entry.keeps_ttl {
             return self.exceed(
                 "a TTL may be at most 100 years; omit it to keep the key forever".to_owned(),

@@ -60,6 +60,7 @@ impl Script {
         self,
         keys: &[Bytes],
         argv: &[Bytes],
+        is_read_only: bool,
         view: &mut View,
         budget: &Budget,
         seed: i32,
@@ -69,7 +70,7 @@ impl Script {
         let dispatch = |lua: &Lua, values: &MultiValue, raises: bool| {
             budget.spend(0).map_err(mlua::Error::runtime)?;
             let view = &mut **view.borrow_mut();
-            match to_args(values, view).and_then(|args| call(args, keys, view)) {
+            match to_args(values, view).and_then(|args| call(args, keys, is_read_only, view)) {
                 _ if view.exceeded.is_some() => {
                     Err(mlua::Error::runtime("a command reached a limit"))
                 }
@@ -129,7 +130,7 @@ impl Script {
 }
 
 /// Runs a command for `redis.call`.
-fn call(args: Vec<Bytes>, declared: &[Bytes], view: &mut View) -> Outcome {
+fn call(args: Vec<Bytes>, declared: &[Bytes], is_read_only: bool, view: &mut View) -> Outcome {
     let name = args.first().ok_or("ERR Please specify at least one argument for this call")?;
     let run = match Spec::find(name) {
         Some(Spec { name, kind: Kind::Data(_, run), .. }) if *name != "unwatch" => run,
@@ -142,6 +143,9 @@ fn call(args: Vec<Bytes>, declared: &[Bytes], view: &mut View) -> Outcome {
     };
     let command =
         Command::parse(args).map_err(|_| "ERR Wrong number of args calling command from script")?;
+    if is_read_only && !command.spec.is_read_only {
+        return Err("ERR Write commands are not allowed from read-only scripts.".to_owned());
+    }
     if let Some(key) = command.keys().find(|key| !declared.contains(key)) {
         return view.exceed(format!(
             "a script must declare the key '{}' in KEYS; nothing was changed",
