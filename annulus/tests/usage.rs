@@ -10,6 +10,9 @@ mod leader_election;
 #[path = "../../client/examples/rate_limiter.rs"]
 mod rate_limiter;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
+#[path = "../../client/examples/room_booking.rs"]
+mod room_booking;
+#[expect(dead_code, reason = "the test calls `run` instead of `main`")]
 #[path = "../../client/examples/service_discovery.rs"]
 mod service_discovery;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
@@ -40,6 +43,7 @@ async fn examples_produce_the_results_that_they_assert() {
             Box::pin(job_queue::run(&client)),
             Box::pin(leader_election::run(&client)),
             Box::pin(rate_limiter::run(&client)),
+            Box::pin(room_booking::run(&client)),
             Box::pin(service_discovery::run(&client)),
             Box::pin(ticket_sale::run(&client)),
         )

@@ -327,7 +327,10 @@ macro_rules! calls {
             /// The key hash that selects the shard. A batch uses its first key.
             #[must_use]
             pub fn token(&self) -> Token {
-                match self { $(Self::$call(request) => request.$first.token()),+ }
+                match self {
+                    Self::Txn(txn) if txn.items.is_empty() => txn.guards.token(),
+                    $(Self::$call(request) => request.$first.token()),+
+                }
             }
         }
     };

@@ -8,6 +8,8 @@
 //! - The keys of an intent do not change, expire or lose their lease until it is finished (T1).
 //! - A finished intent stays in memory until its entry is visible. Readers therefore wait for its writes (T4), and no
 //!   later operation of that entry overtakes those that wait for the token.
+//! - A token has one exclusive intent or only shared ones. Once an operation has met the shared ones, the token is
+//!   *closed*: nobody joins until all have left, so guards cannot starve a writer (T3).
 
 mod rows;
 
@@ -17,34 +19,44 @@ use std::sync::Arc;
 use annulus_engine::key::{self, Prefix, Table};
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_types::{Token, token_of};
-use bytes::Buf as _;
+use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use tokio::sync::watch;
 
-pub(crate) use self::rows::Intent;
 pub use self::rows::{Attempt, CommitRecord, Part};
+pub(crate) use self::rows::{Intent, guarded_range};
 use crate::stored::for_each_table_row;
 
 /// The first state machine version with transactions.
 pub const MIN_VERSION: u16 = 4;
+/// The first state machine version with shared intents, range guards and transactions without items.
+pub const SHARING_VERSION: u16 = 5;
+/// Changing this requires a new state machine version (W8).
+const MAX_SHARERS: usize = 256;
 /// The memory that an intent counts as for each of its keys, besides its encoding.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct InProgress {
-    pub(crate) intents: BTreeMap<Token, Arc<Intent>>,
+    /// By token, and then by attempt id if the intent is shared, or else 0.
+    pub(crate) intents: BTreeMap<(Token, u64), Arc<Intent>>,
     /// By attempt id.
     pub(crate) records: BTreeMap<u64, CommitRecord>,
 }
 
 impl InProgress {
     /// The intent that writes `key`, with its token.
-    pub(crate) fn writer_of(&self, key: &[u8]) -> Option<(&Token, &Arc<Intent>)> {
+    pub(crate) fn writer_of(&self, key: &[u8]) -> Option<(Token, &Arc<Intent>)> {
         if self.intents.is_empty() {
             return None;
         }
-        let found = self.intents.get_key_value(&token_of(key));
-        found.filter(|(_, intent)| intent.part.items.iter().any(|item| item.key == key))
+        let token = token_of(key);
+        let intent = self.intents.get(&(token, 0))?;
+        intent.part.items.iter().any(|item| item.key == key).then_some((token, intent))
+    }
+
+    pub(crate) fn holders(&self, token: Token) -> impl Iterator<Item = &Arc<Intent>> {
+        self.intents.range((token, 0)..=(token, u64::MAX)).map(|(_, intent)| intent)
     }
 }
 
@@ -57,6 +69,7 @@ pub(crate) struct IntentTable {
     shared: watch::Sender<InProgress>,
     /// The tokens that are locked only until the end of the current entry.
     releasing: BTreeSet<Token>,
+    closed: BTreeSet<Token>,
     bytes: usize,
 }
 
@@ -64,11 +77,31 @@ fn size_of(intent: &Intent) -> usize {
     intent.encoded_len() + KEY_OVERHEAD_BYTES * intent.part.keys().count()
 }
 
+fn sharer_of(intent: &Intent) -> u64 {
+    if intent.is_shared { intent.attempt.id } else { 0 }
+}
+
+fn row_of(prefix: Prefix, token: Token, intent: &Intent) -> Bytes {
+    let id = intent.attempt.id.to_be_bytes();
+    let name = [&token.0.to_be_bytes()[..], if intent.is_shared { &id } else { &[] }].concat();
+    key::table_row(prefix, Table::Intents, &name)
+}
+
+fn closing_row(prefix: Prefix, token: Token) -> Bytes {
+    key::table_row(prefix, Table::Intents, &[&token.0.to_be_bytes()[..], &[0]].concat())
+}
+
 impl IntentTable {
     pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
-        let mut stored = InProgress::default();
+        let (mut stored, mut closed) = (InProgress::default(), BTreeSet::new());
         for_each_table_row(engine, prefix, Table::Intents, |mut name, row| {
-            stored.intents.insert(Token(name.try_get_u32()?), Arc::new(rows::decode(row)?));
+            let token = Token(name.try_get_u32()?);
+            if name.remaining() == 1 {
+                closed.insert(token);
+                return rows::decode(row);
+            }
+            let intent: Intent = rows::decode(row)?;
+            stored.intents.insert((token, sharer_of(&intent)), Arc::new(intent));
             Ok(())
         })?;
         for_each_table_row(engine, prefix, Table::CommitRecords, |mut name, row| {
@@ -76,7 +109,7 @@ impl IntentTable {
             Ok(())
         })?;
         let bytes = stored.intents.values().map(|intent| size_of(intent)).sum();
-        Ok(Self { shared: watch::Sender::new(stored), releasing: BTreeSet::new(), bytes })
+        Ok(Self { shared: watch::Sender::new(stored), releasing: BTreeSet::new(), closed, bytes })
     }
 
     pub(crate) fn feed(&self) -> IntentFeed {
@@ -90,25 +123,44 @@ impl IntentTable {
 
     pub(crate) fn is_locked(&self, token: Token) -> bool {
         self.releasing.contains(&token)
-            || (self.bytes > 0 && self.shared.borrow().intents.contains_key(&token))
+            || (self.bytes > 0 && self.shared.borrow().holders(token).next().is_some())
     }
 
-    /// The unfinished intent on `token`.
-    pub(crate) fn get(&self, token: Token) -> Option<Arc<Intent>> {
-        self.shared
-            .borrow()
-            .intents
-            .get(&token)
-            .filter(|_| !self.releasing.contains(&token))
-            .cloned()
+    /// Whether `token` has shared intents, and one more may join them.
+    pub(crate) fn admits_sharer(&self, token: Token) -> bool {
+        let is_open = !self.releasing.contains(&token) && !self.closed.contains(&token);
+        let sharers = self.shared.borrow().holders(token).filter(|it| it.is_shared).count();
+        is_open && (1..MAX_SHARERS).contains(&sharers)
     }
 
-    /// The unfinished intent on `token`, if it belongs to this attempt.
+    /// The unfinished intents on `token`.
+    pub(crate) fn holders(&self, token: Token) -> Vec<Arc<Intent>> {
+        let in_progress = self.shared.borrow();
+        in_progress.holders(token).filter(|it| self.is_unfinished(token, it)).cloned().collect()
+    }
+
+    /// The unfinished intent on `token` that belongs to this attempt.
     pub(crate) fn held_by(&self, token: Token, attempt: u64) -> Option<Arc<Intent>> {
-        self.get(token).filter(|intent| intent.attempt.id == attempt)
+        let intents = &self.shared.borrow().intents;
+        let intent = intents.get(&(token, attempt)).or_else(|| intents.get(&(token, 0)))?;
+        (intent.attempt.id == attempt && self.is_unfinished(token, intent))
+            .then(|| Arc::clone(intent))
     }
 
-    /// Stores an intent on a token that is not locked.
+    /// A shared intent has no writes that readers could wait for, so it leaves memory as soon as it is finished.
+    fn is_unfinished(&self, token: Token, intent: &Intent) -> bool {
+        intent.is_shared || !self.releasing.contains(&token)
+    }
+
+    /// Lets no further intent join the shared ones on `token`, if there are any.
+    pub(crate) fn close(&mut self, prefix: Prefix, token: Token, batch: &mut Batch) {
+        let is_shared = self.shared.borrow().holders(token).next().is_some_and(|it| it.is_shared);
+        if is_shared && self.closed.insert(token) {
+            batch.put(closing_row(prefix, token), rows::encode(&()));
+        }
+    }
+
+    /// Stores an intent on a token that is not locked, or that admits it as a sharer.
     pub(crate) fn lock(
         &mut self,
         prefix: Prefix,
@@ -119,19 +171,38 @@ impl IntentTable {
         let row = rows::encode(intent);
         // The original shares the buffer of the whole log entry.
         let copy = rows::decode(row.clone()).expect("the row was just encoded");
-        batch.put(key::table_row(prefix, Table::Intents, &token.0.to_be_bytes()), row);
+        batch.put(row_of(prefix, token, intent), row);
         self.bytes += size_of(intent);
-        self.shared.send_if_modified(|it| it.intents.insert(token, Arc::new(copy)).is_some());
+        let name = (token, sharer_of(intent));
+        self.shared.send_if_modified(|it| it.intents.insert(name, Arc::new(copy)).is_some());
     }
 
-    pub(crate) fn unlock(&mut self, prefix: Prefix, token: Token, batch: &mut Batch) {
-        batch.delete(key::table_row(prefix, Table::Intents, &token.0.to_be_bytes()));
-        self.lock_for_entry(token);
-    }
-
-    /// Defers the remaining operations of this entry on a token without an unfinished intent.
-    pub(crate) fn lock_for_entry(&mut self, token: Token) {
+    pub(crate) fn unlock(
+        &mut self,
+        prefix: Prefix,
+        token: Token,
+        intent: &Intent,
+        batch: &mut Batch,
+    ) {
+        batch.delete(row_of(prefix, token, intent));
+        if intent.is_shared {
+            self.bytes -= size_of(intent);
+            self.shared.send_modify(|it| drop(it.intents.remove(&(token, intent.attempt.id))));
+            // An open token has no waiting operation that a later one could overtake.
+            if self.shared.borrow().holders(token).next().is_some() || !self.closed.remove(&token) {
+                return;
+            }
+            batch.delete(closing_row(prefix, token));
+        }
         self.releasing.insert(token);
+    }
+
+    /// Defers the remaining operations of this entry on `token`.
+    pub(crate) fn lock_for_entry(&mut self, token: Token) {
+        // An exclusive intent does that already, and must outlast the entry.
+        if !self.shared.borrow().intents.contains_key(&(token, 0)) {
+            self.releasing.insert(token);
+        }
     }
 
     /// Frees the tokens that the entry has unlocked. Call this once its batch is visible.
@@ -141,7 +212,8 @@ impl IntentTable {
         }
         self.shared.send_modify(|shared| {
             for token in std::mem::take(&mut self.releasing) {
-                self.bytes -= shared.intents.remove(&token).map_or(0, |intent| size_of(&intent));
+                self.bytes -=
+                    shared.intents.remove(&(token, 0)).map_or(0, |intent| size_of(&intent));
             }
         });
     }

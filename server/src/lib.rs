@@ -32,7 +32,9 @@ pub mod writers;
 
 mod expiry;
 mod forwarding;
+mod removals;
 mod serving;
+mod turns;
 mod txn;
 mod weaken;
 

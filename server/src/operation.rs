@@ -67,6 +67,7 @@ pub use self::batch::{Guard, Item};
 pub use self::decide::Decision;
 pub use self::fields::Expect;
 pub(crate) use self::plan::{Plan, Vote};
+use crate::intents::{Part, SHARING_VERSION};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
 use crate::txn::{RowKey, Txn};
@@ -140,7 +141,7 @@ macro_rules! operations {
 
             pub(crate) fn min_version(&self) -> u16 {
                 let own = match self { $(Self::$name(_) => <stored!($name $(in $holder)?)>::MIN_VERSION),+ };
-                if let Self::Fenced(fenced) = self { own.max(fenced.op.min_version()) } else { own }
+                own.max(self.min_version_of_contents())
             }
 
             pub(crate) fn scope(&self) -> Scope<'_> {
@@ -249,6 +250,25 @@ impl Op {
             Self::Decide(decide) => decide.op.unfenced(),
             Self::Fenced(fenced) => &fenced.op,
             _ => self,
+        }
+    }
+
+    /// The guards and items of a transaction or a `Prepare`.
+    pub(crate) fn part(&self) -> Option<&Part> {
+        match self.unfenced() {
+            Self::Transact(transact) => Some(&transact.part),
+            Self::Prepare(prepare) => Some(&prepare.part),
+            _ => None,
+        }
+    }
+
+    fn min_version_of_contents(&self) -> u16 {
+        match self {
+            Self::Fenced(fenced) => fenced.op.min_version(),
+            Self::Decide(decide) => decide.op.min_version(),
+            Self::Transact(transact) if transact.part.items.is_empty() => SHARING_VERSION,
+            _ if self.part().is_some_and(|part| part.ranges().next().is_some()) => SHARING_VERSION,
+            _ => 1,
         }
     }
 

@@ -20,7 +20,7 @@
 //!             15 u8: the writer table is full, and no writer is idle
 //!             16 u8: the stored outcomes are at their limit, and no writer is idle
 //!             17 u8: transacted | point | message Report
-//!             18 u8: blocked | takes lock u8 | token u32
+//!             18 u8: blocked | flags u8 (2: takes a lock, 1: holds locks) | token u32
 //!             19 u8: conflict | point
 //!             20 u8: the transaction has committed, but is not finished
 //!             21 u8: the intents are at their limit
@@ -63,7 +63,7 @@ impl From<prost::DecodeError> for Undecodable {
 }
 
 /// The state of a shard right after an operation, as reported in the receipt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Point {
     /// The shard's revision, including the operation's own change.
     pub revision: Revision,
@@ -153,8 +153,8 @@ pub enum Outcome {
     /// A transaction or a `Prepare` was evaluated.
     Transacted { report: Arc<Report>, at: Point },
     /// The token is locked, and the leader proposes the operation again once it is free. Operations that would lock it
-    /// again go last.
-    Blocked { takes_lock: bool, token: Token },
+    /// again go last. One that holds locks gets this outcome instead if the lock is slow (T3).
+    Blocked { takes_lock: bool, holds_locks: bool, token: Token },
     /// The token is locked by an attempt with a higher priority (T3).
     Conflict { at: Point },
     /// The transaction has committed, but a participant may not have its writes yet (T4).
@@ -355,8 +355,8 @@ impl Outcome {
                 at.encode_into(out);
                 report.encode_length_delimited(out).expect("the buffer grows as needed");
             }
-            Self::Blocked { takes_lock, token } => {
-                out.put_slice(&[BLOCKED, takes_lock.into()]);
+            Self::Blocked { takes_lock, holds_locks, token } => {
+                out.put_slice(&[BLOCKED, 2 * u8::from(takes_lock) + u8::from(holds_locks)]);
                 out.put_u32(token.0);
             }
             Self::Conflict { at } => {
@@ -415,10 +415,10 @@ impl Outcome {
                 at: Point::take(&mut bytes)?,
                 report: Arc::new(Report::decode_length_delimited(&mut bytes)?),
             },
-            BLOCKED => Self::Blocked {
-                takes_lock: bytes.try_get_u8()? == 1,
-                token: Token(bytes.try_get_u32()?),
-            },
+            BLOCKED => {
+                let (flags, token) = (bytes.try_get_u8()?, Token(bytes.try_get_u32()?));
+                Self::Blocked { takes_lock: flags & 2 != 0, holds_locks: flags & 1 != 0, token }
+            }
             CONFLICT => Self::Conflict { at: Point::take(&mut bytes)? },
             COUNTED => {
                 let number = bytes.try_get_i64()?;

@@ -29,6 +29,7 @@ mod key_cache;
 mod leased_keys;
 mod live;
 mod load;
+mod phantoms;
 mod records;
 mod scan;
 mod scan_pacer;
@@ -37,7 +38,7 @@ pub(crate) mod snapshot;
 mod split;
 mod state;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -60,7 +61,8 @@ use self::scan_pacer::ScanPacer;
 use self::state::ShardState;
 pub use crate::history::HistoryRead;
 pub use crate::lease_table::ShardLeases;
-use crate::outcome::{BLOCKED, Outcome};
+use crate::outcome::BLOCKED;
+use crate::removals::Removals;
 use crate::stored::{ShardHead, Value, unreadable};
 use crate::weaken::{Weaken, Weakened};
 
@@ -153,6 +155,9 @@ pub struct Shards {
     pub(crate) scan_pacer: ScanPacer,
     /// How often a read or write has waited for a transaction.
     pub(crate) lock_waits: AtomicU64,
+    /// The token and revision of each intent whose coordinator is not responding.
+    pub(crate) slow_intents: Mutex<BTreeSet<(Token, u64)>>,
+    pub(crate) removals: Removals,
     weakened: Weakened,
 }
 
@@ -201,6 +206,8 @@ impl Shards {
             deletions,
             scan_pacer: ScanPacer::default(),
             lock_waits: AtomicU64::new(0),
+            slow_intents: Mutex::default(),
+            removals: Removals::default(),
             weakened,
         }))
     }
@@ -508,17 +515,15 @@ impl Machine for ShardMachine {
     }
 
     fn parks(&self, reply: &[u8]) -> bool {
-        let is_blocked = reply.first() == Some(&BLOCKED);
-        if is_blocked {
-            self.shards.lock_waits.fetch_add(1, Ordering::Relaxed);
+        if reply.first() != Some(&BLOCKED) {
+            return false;
         }
-        is_blocked
+        self.shards.lock_waits.fetch_add(1, Ordering::Relaxed);
+        self.shards.awaited_token(Bytes::copy_from_slice(reply)).is_some()
     }
 
     fn still_blocks(&self, shard: ShardId, reply: &Bytes) -> bool {
-        let Ok(Outcome::Blocked { token, .. }) = Outcome::decode(reply.clone()) else {
-            return false;
-        };
+        let Some(token) = self.shards.awaited_token(reply.clone()) else { return false };
         self.applied.lock().states.get(&shard).is_some_and(|state| state.intents.is_locked(token))
     }
 

@@ -4,8 +4,8 @@
 //! ended explicitly and not on drop: a coordinator that is cancelled by a shutdown leaves it active.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use annulus_types::{Error, GroupId, Limit, ShardId, Token};
@@ -15,11 +15,12 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::forwarding::Forward;
 use crate::shards::Shards;
+use crate::turns::Turns;
 
 /// The memory that a coordinator counts as for each participant.
 const PARTICIPANT_KIB: usize = 4;
-/// How many attempts with one participant wait at its leader. Each release of the lock logs all of them again.
-const TURNS_PER_TOKEN: usize = 2;
+/// A token that nobody has found stuck for this long is forgotten.
+const STUCK_MEMORY: Duration = Duration::from_secs(10);
 const RETRY_AFTER_MS: u32 = 20;
 
 /// The counters start with the process. The other fields describe the shards that this node leads.
@@ -83,7 +84,9 @@ pub struct Transactions {
     pub(crate) stats: Mutex<TransactionStats>,
     /// The groups that did not answer their last `Prepare`.
     pub(crate) unavailable: Mutex<BTreeSet<GroupId>>,
-    turns: Mutex<BTreeMap<Token, Weak<Semaphore>>>,
+    /// The participants whose last `Prepare` met a slow intent, and when.
+    pub(crate) stuck: Mutex<BTreeMap<Token, Instant>>,
+    pub(crate) turns: Turns,
     shards: Arc<Shards>,
     /// One permit is 1 KiB.
     memory: Arc<Semaphore>,
@@ -113,7 +116,8 @@ impl Transactions {
             unlocking: forwarder(),
             stats: Mutex::default(),
             unavailable: Mutex::default(),
-            turns: Mutex::default(),
+            stuck: Mutex::default(),
+            turns: Turns::default(),
             shards,
             memory: Arc::new(Semaphore::new(max_bytes / 1_024)),
             max_kib: max_bytes / 1_024,
@@ -140,19 +144,9 @@ impl Transactions {
         Arc::clone(&self.memory).try_acquire_many_owned(kib as u32).map_err(|_| too_many())
     }
 
-    /// The queue of this node's attempts whose only participant is `token`.
-    pub(crate) fn turns(&self, token: Token) -> Arc<Semaphore> {
-        let mut turns = self.turns.lock();
-        let known = turns.entry(token).or_default();
-        known.upgrade().unwrap_or_else(|| {
-            let new = Arc::new(Semaphore::new(TURNS_PER_TOKEN));
-            *known = Arc::downgrade(&new);
-            new
-        })
-    }
-
-    pub(crate) fn drop_unused_turns(&self) {
-        self.turns.lock().retain(|_, turns| turns.strong_count() > 0);
+    pub(crate) fn tick(&self) {
+        self.turns.end_lapsed();
+        self.stuck.lock().retain(|_, seen| seen.elapsed() < STUCK_MEMORY);
     }
 
     pub(crate) fn begin(&self, attempt: u64) {

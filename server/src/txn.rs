@@ -22,6 +22,7 @@ use crate::history::{Change, History, LEASED_PUT_VERSION};
 use crate::intents::{Attempt, IntentTable};
 use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
+use crate::removals::Removals;
 use crate::stored::{LeaseKey, ShardHead, Value};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
@@ -58,6 +59,9 @@ pub(crate) struct Txn<'a> {
     pub(crate) intents: &'a mut IntentTable,
     /// The stored value of the key whose TTL the operation changes.
     pub(crate) old_value: Option<Value>,
+    /// The position of a range guard of the operation that does not hold.
+    pub(crate) phantom: Option<usize>,
+    pub(crate) removals: &'a Removals,
     /// The current state of every key that the log entry touches; `None` if the key does not exist.
     pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
     pub(crate) batch: &'a mut Batch,
@@ -126,19 +130,28 @@ impl Txn<'_> {
     }
 
     /// The outcome of an operation that cannot run because `token` is locked. An attempt that `holds` other locks waits
-    /// only for a lower priority (T3).
+    /// only for lower priorities (T3).
     pub(crate) fn obstacle(
-        &self,
+        &mut self,
         token: Token,
         holds: Option<Attempt>,
         takes_lock: bool,
     ) -> Option<Outcome> {
-        self.intents.is_locked(token).then(|| match (holds, self.intents.get(token)) {
-            (Some(own), Some(other)) if own < other.attempt => {
-                Outcome::Conflict { at: self.point() }
-            }
-            _ => Outcome::Blocked { takes_lock, token },
+        if !self.intents.is_locked(token) {
+            return None;
+        }
+        self.intents.close(self.head.prefix, token, self.batch);
+        let is_outranked = |own| self.intents.holders(token).iter().any(|it| own < it.attempt);
+        Some(if holds.is_some_and(is_outranked) {
+            Outcome::Conflict { at: self.point() }
+        } else {
+            Outcome::Blocked { takes_lock, holds_locks: holds.is_some(), token }
         })
+    }
+
+    /// Whether the key's TTL has passed, although it has not been removed.
+    pub(crate) fn is_overdue(&self, key: &RowKey) -> bool {
+        self.get(key).is_some_and(|state| (1..=self.shard_time_ms).contains(&state.deadline_ms))
     }
 
     /// The stored outcome of a mutation, unless it is a transaction that has yet to reach all participants (T4).
@@ -149,7 +162,11 @@ impl Txn<'_> {
     }
 
     /// Suspends or resumes the expiry of keys, which keep their deadlines (T1).
-    pub(crate) fn set_expiring(&mut self, keys: &[RowKey], expires: bool) {
+    pub(crate) fn set_expiring<'k>(
+        &mut self,
+        keys: impl IntoIterator<Item = &'k RowKey>,
+        expires: bool,
+    ) {
         for key in keys {
             let Some(state) = self.get(key).filter(|state| state.deadline_ms != 0) else {
                 continue;
@@ -234,6 +251,7 @@ impl Txn<'_> {
             self.batch,
         );
         self.history.record(&row_key[DATA_HEADER..], self.shard_time_ms, || change);
+        self.removals.record(&row_key[DATA_HEADER..], self.head.revision);
         self.batch.delete(row_key.clone());
         self.states.insert(row_key, None);
     }

@@ -18,6 +18,8 @@ pub(crate) enum Weaken {
     SkipHistoryRow,
     /// A fenced mutation is applied whatever the version of its lock.
     IgnoreFence,
+    /// A range guard holds whatever keys its range has.
+    IgnoreRangeGuard,
     /// A new leader ends the leases that it inherits, instead of giving them a full TTL.
     ExpireInheritedLeases,
 }

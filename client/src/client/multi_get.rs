@@ -121,7 +121,7 @@ impl Client {
                     }
                     (Some(value), version, deadline_ms, receipt)
                 }
-                Item::Absent { receipt } => (None, Revision(0), 0, receipt),
+                Item::Absent { receipt, .. } => (None, Revision(0), 0, receipt),
                 Item::Failed { .. } | Item::LeftOut => unreachable!("no key has failed, so all were read"),
             };
             let receipt = receipts[receipt].clone();

@@ -16,6 +16,7 @@
 //! | 2 | the manager does not admit a node that lacks support for the entry's version |
 //! | 3 | the `Purge`, `Advance` and `Append` operations; leases, fences, owners and the access policy |
 //! | 4 | a full writer table uses places that its group shares, and then evicts idle writers |
+//! | 5 | guards share their locks; range guards; transactions without items |
 //!
 //! A node that advertises nothing runs release 0.1.1, which has version 1 and no features.
 
@@ -26,7 +27,7 @@ use annulus_proto::v1;
 /// The oldest state machine version that this release can apply.
 pub const MIN_MACHINE_VERSION: u16 = 1;
 /// The newest state machine version that this release can apply. Must be below 2^12. New clusters start with it.
-pub const MAX_MACHINE_VERSION: u16 = 4;
+pub const MAX_MACHINE_VERSION: u16 = 5;
 /// An existing cluster upgrades to this version automatically once all its nodes support it. Higher versions require
 /// `kvctl upgrade finish`.
 pub const DEFAULT_MACHINE_VERSION: u16 = 1;

@@ -109,6 +109,11 @@ impl Group {
         self.batcher.propose(shard, body, limit).await
     }
 
+    /// Asks the state machine again whether the parked operations must wait. This also happens after every entry.
+    pub fn review_parked(&self) {
+        self.batcher.wake();
+    }
+
     /// Proposes operations in order. Each gets its own result, as in [`Group::propose`].
     pub fn propose_all(&self, proposals: Vec<Proposal>) {
         match self.check_alive() {

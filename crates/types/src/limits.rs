@@ -30,6 +30,8 @@ pub const BATCH_ITEMS: usize = 1_000;
 pub const BATCH_BYTES: usize = 8 * 1024 * 1024;
 /// The maximum number of items in a transaction, and also of its guards and of the keys in an atomic read.
 pub const TXN_KEYS: usize = 1_000;
+/// The maximum number of range guards in a transaction.
+pub const TXN_RANGES: usize = 16;
 /// The maximum total size of the keys and values in a transaction, including its guards.
 pub const TXN_BYTES: usize = 4 * 1024 * 1024;
 /// The maximum number of increments in a transaction that asks for results.

@@ -29,6 +29,8 @@ pub enum Item {
     Absent {
         /// Index into [`Items::receipts`].
         receipt: usize,
+        /// The key has not existed from this revision of its shard to that of the receipt.
+        since: Revision,
     },
     /// The key's shard could not be read.
     Failed {
@@ -86,7 +88,7 @@ impl Items {
     pub fn copy(&mut self, position: usize, source: &Self, index: usize) {
         let mut item = source.items[index].clone();
         match &mut item {
-            Item::Found { receipt, .. } | Item::Absent { receipt } => {
+            Item::Found { receipt, .. } | Item::Absent { receipt, .. } => {
                 *receipt = intern(&mut self.receipts, &source.receipts[*receipt]);
             }
             Item::Failed { error } => *error = intern(&mut self.errors, &source.errors[*error]),
@@ -148,13 +150,18 @@ impl From<Items> for v1::MultiGetReply {
             errors: answer.errors.iter().map(v1::ErrorDetail::from).collect(),
             ..Self::default()
         };
+        if answer.items.iter().any(|item| matches!(item, Item::Absent { .. })) {
+            let since =
+                |item: &Item| if let Item::Absent { since, .. } = item { since.0 } else { 0 };
+            wire.absent_since = answer.items.iter().map(since).collect();
+        }
         for item in answer.items {
             let nothing = (Bytes::new(), 0, 0, 0);
             let (result, index, (value, version, crc, deadline_ms)) = match item {
                 Item::Found { receipt, version, crc, value, deadline_ms } => {
                     (v1::KeyResult::Found, receipt, (value, version.0, crc, deadline_ms))
                 }
-                Item::Absent { receipt } => (v1::KeyResult::Absent, receipt, nothing),
+                Item::Absent { receipt, .. } => (v1::KeyResult::Absent, receipt, nothing),
                 Item::Failed { error } => (v1::KeyResult::Failed, error, nothing),
                 Item::LeftOut => (v1::KeyResult::LeftOut, 0, nothing),
             };
@@ -180,6 +187,10 @@ impl TryFrom<v1::MultiGetReply> for Items {
             ("versions", wire.versions.len()),
             ("value_crc32s", wire.value_crc32s.len()),
             ("deadlines_ms", wire.deadlines_ms.len()),
+            (
+                "absent_since",
+                if wire.absent_since.is_empty() { count } else { wire.absent_since.len() },
+            ),
         ] {
             if length != count {
                 let problem = format!("must have one element per result ({count}), has {length}");
@@ -204,7 +215,9 @@ impl TryFrom<v1::MultiGetReply> for Items {
                     deadline_ms,
                 },
                 Ok(v1::KeyResult::Absent) => {
-                    Item::Absent { receipt: checked_index(index, receipts.len())? }
+                    let receipt = checked_index(index, receipts.len())?;
+                    let since = wire.absent_since.get(items.len()).copied().map(Revision);
+                    Item::Absent { receipt, since: since.unwrap_or(receipts[receipt].revision) }
                 }
                 Ok(v1::KeyResult::Failed) => {
                     Item::Failed { error: checked_index(index, errors.len())? }

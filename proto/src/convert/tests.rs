@@ -485,7 +485,7 @@ fn many() -> Items {
             value: Bytes::from_static(b"value"),
             deadline_ms: 8,
         },
-        Item::Absent { .. } => Item::Absent { receipt: 0 },
+        Item::Absent { .. } => Item::Absent { receipt: 0, since: Revision(3) },
         Item::Failed { .. } => Item::Failed { error: 0 },
         Item::LeftOut => Item::LeftOut,
     });

@@ -1,14 +1,16 @@
 //! The stored state of transactions. A row is a version byte and one of these protobuf messages:
 //!
 //! ```text
-//! Table::Intents        token u32       version u8 = 1 | Intent
-//! Table::CommitRecords  attempt id u64  version u8 = 1 | CommitRecord
+//! Table::Intents        token u32                   version u8 = 1 | Intent, exclusive
+//!                       token u32 | attempt id u64  version u8 = 1 | Intent, shared
+//!                       token u32 | 0 u8            version u8 = 1: the token admits no more shared intents
+//! Table::CommitRecords  attempt id u64              version u8 = 1 | CommitRecord
 //! ```
 //!
 //! The operations in the log use the same messages, so a new field needs a new state machine version (W8).
 
 use annulus_proto::v1;
-use annulus_types::{Token, token_of};
+use annulus_types::{KeyRange, Token, token_of};
 use bytes::{Buf as _, Bytes};
 use prost::Message;
 
@@ -47,12 +49,23 @@ impl Part {
         self.guards.iter().map(|guard| &guard.key).chain(self.items.iter().map(|item| &item.key))
     }
 
+    /// The range guards, with their positions among the guards.
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = (usize, &v1::TxnGuard)> {
+        self.guards.iter().enumerate().filter(|(_, it)| it.kind() == v1::GuardKind::NoOtherKeys)
+    }
+
     pub(crate) fn token(&self) -> Token {
         self.keys().next().map(|key| token_of(key)).unwrap_or_default()
     }
 }
 
-/// An attempt's exclusive lock on a token, with the writes that a commit will apply.
+/// The keys that a range guard covers.
+pub(crate) fn guarded_range(guard: &v1::TxnGuard) -> KeyRange {
+    let range = KeyRange::prefix(guard.key.clone()).from(guard.from.clone());
+    if guard.to.is_empty() { range } else { range.to(guard.to.clone()) }
+}
+
+/// An attempt's lock on a token, with the writes that a commit will apply.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Intent {
     #[prost(message, required, tag = "1")]
@@ -64,6 +77,9 @@ pub(crate) struct Intent {
     pub(crate) part: Part,
     #[prost(message, required, tag = "4")]
     pub(crate) report: Report,
+    /// Whether other intents without writes may hold the token too.
+    #[prost(bool, tag = "5")]
+    pub(crate) is_shared: bool,
 }
 
 /// Proves that an attempt has committed, until all its writes are applied.

@@ -16,6 +16,8 @@ use annulus_proto::v1::pipeline_call::Call;
 use annulus_types::Error;
 use bytes::Bytes;
 
+use crate::intents::guarded_range;
+
 /// A request that names the rights that it needs.
 pub(super) trait Restricted: KvRequest {
     fn authorize(&self, caller: &Caller) -> Result<(), Error>;
@@ -47,7 +49,12 @@ impl Restricted for Call {
                 keys(Access::Read, &batch.guard_keys)
             }
             Self::Txn(txn) => {
-                txn.guards.iter().try_for_each(|guard| key(Access::Read, &guard.key))?;
+                txn.guards.iter().try_for_each(|guard| match guard.kind() {
+                    v1::GuardKind::NoOtherKeys => {
+                        caller.check_range(name, Access::Read, &guarded_range(guard))
+                    }
+                    _ => key(Access::Read, &guard.key),
+                })?;
                 txn.items.iter().try_for_each(|item| {
                     let reads = txn.results || item.kind() == v1::TxnKind::Incr;
                     key(if reads { Access::ReadWrite } else { Access::Write }, &item.key)

@@ -132,7 +132,7 @@ impl Write {
             shard: None,
             grows: op.grows(),
             lease: None,
-            version: spec.min_machine_version,
+            version: spec.min_machine_version.max(op.min_version()),
             claimant: None,
             notable: None,
             resolves: if let Op::Resolve(resolve) = op { Some(resolve.attempt.id) } else { None },
@@ -204,7 +204,7 @@ pub(super) fn admit(
             let token = token.expect("the call spec and the operation agree on `is_mutation`");
             let plan = Plan::of(&op, token);
             let (body, version) = match plan {
-                Some(_) => (Bytes::new(), intents::MIN_VERSION),
+                Some(_) => (Bytes::new(), intents::MIN_VERSION.max(op.min_version())),
                 None => op.encode_for(id, token, owner),
             };
             let claimant = owner.map(|_| context.caller.clone());

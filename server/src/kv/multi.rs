@@ -104,6 +104,11 @@ impl KvService {
                 Err(error) => positions.iter().for_each(|it| builder.0.fail(*it, &error)),
             }
         }
+        for (item, key) in builder.0.items.iter_mut().zip(&request.keys) {
+            if let Item::Absent { since, .. } = item {
+                *since = serving.shards.removals.absent_since(key, *since);
+            }
+        }
         builder.0
     }
 
@@ -360,14 +365,14 @@ impl ItemsBuilder {
         if values.is_empty() {
             return;
         }
-        let here = self.0.receipts.len();
+        let (here, since) = (self.0.receipts.len(), receipt.revision);
         self.0.receipts.push(receipt);
         for (position, value) in positions.iter().zip(values) {
             let item = match value {
                 Some(Value { revision: version, deadline_ms, crc, value, .. }) => {
                     Item::Found { receipt: here, version, crc, value, deadline_ms }
                 }
-                None => Item::Absent { receipt: here },
+                None => Item::Absent { receipt: here, since },
             };
             self.set(*position, item);
         }

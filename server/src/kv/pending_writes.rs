@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use annulus_types::{Error, Token};
+use annulus_types::{Error, Token, token_of};
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
@@ -25,7 +25,7 @@ impl Serving {
     ) -> Result<(), Error> {
         let select = |in_progress: &InProgress| {
             let writers = keys.iter().filter_map(|key| in_progress.writer_of(key));
-            writers.map(|(token, intent)| (*token, intent.revision)).collect()
+            writers.map(|(token, intent)| (token, intent.revision)).collect()
         };
         self.wait_for(shard, select, deadline).await
     }
@@ -38,13 +38,31 @@ impl Serving {
     ) -> Result<(), Error> {
         let first = scan.token.micro_slice();
         let select = |in_progress: &InProgress| {
-            let writers = in_progress.intents.iter().filter(|(token, intent)| {
+            let writers = in_progress.intents.iter().filter(|((token, _), intent)| {
                 (scan.slices == 0 || (first..first + scan.slices).contains(&token.micro_slice()))
                     && intent.part.items.iter().any(|item| scan.range.contains(&item.key))
             });
-            writers.map(|(token, intent)| (*token, intent.revision)).collect()
+            writers.map(|((token, _), intent)| (*token, intent.revision)).collect()
         };
         self.wait_for(shard, select, deadline).await
+    }
+
+    /// Waits for the current holders of a token on this node.
+    pub(super) async fn wait_for_token(
+        &self,
+        token: Token,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let select = |now: &InProgress| now.holders(token).map(|it| (token, it.revision)).collect();
+        self.wait_for(&self.locate(token)?.0, select, deadline).await
+    }
+
+    /// Fails if one of the keys whose TTL has passed may be kept alive by a stuck transaction (T1).
+    pub(super) fn check_overdue<'a>(
+        &self,
+        mut keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Result<(), Error> {
+        if keys.any(|key| self.shards.is_slow(token_of(key))) { Err(locked_key()) } else { Ok(()) }
     }
 
     /// Waits until the intents with the selected tokens and revisions are finished.
@@ -61,9 +79,8 @@ impl Serving {
         let Some((mut feed, mut awaited)) = found.ok_or_else(stale_route)? else { return Ok(()) };
         self.shards.lock_waits.fetch_add(1, Ordering::Relaxed);
         let are_finished = |now: &InProgress| {
-            awaited.retain(|(token, revision)| {
-                now.intents.get(token).is_some_and(|it| it.revision == *revision)
-            });
+            awaited
+                .retain(|(token, revision)| now.holders(*token).any(|it| it.revision == *revision));
             awaited.is_empty()
         };
         let waited = Box::pin(timeout_at(deadline, feed.wait_for(are_finished))).await;

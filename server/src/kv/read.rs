@@ -400,6 +400,13 @@ impl ReadScope<'_> {
             shard_time_ms: shard_time_ms.max(head.shard_time_ms(group.estimated_time_ms())),
             table_version: self.serving.tables.version(),
         };
+        if mode == Mode::Linearizable {
+            let is_overdue =
+                |value: &Value| (1..=receipt.shard_time_ms).contains(&value.deadline_ms);
+            let read = shard_keys.keys.iter().zip(&values);
+            let overdue = read.filter(|(_, value)| value.as_ref().is_some_and(is_overdue));
+            self.serving.check_overdue(overdue.map(|(key, _)| key))?;
+        }
         let stages = fetch_us.map(|fetch_us| ReadStages { confirm_us: proof.confirm_us, fetch_us });
         Ok(ShardValues { receipt, values, stages })
     }

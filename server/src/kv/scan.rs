@@ -98,6 +98,10 @@ impl KvService {
         })?;
         let Scanned { head, shard_time_ms, reply } =
             scanned.ok_or_else(stale_route)?.at(group.estimated_time_ms());
+        if is_linearizable {
+            let overdue = reply.entries.iter().filter(|entry| entry.expires_in_ms == 1);
+            serving.check_overdue(overdue.map(|entry| &entry.key))?;
+        }
         let reply_bytes = reply.size();
         if yields && reply_bytes >= MIN_LARGE_BYTES {
             pacer.note_large_scan(job_started);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::admit::Write;
 use super::audit;
 use crate::operation::BuildAnswer;
-use crate::outcome::Outcome;
+use crate::outcome::{Outcome, Point};
 use crate::serving::{Serving, stale_route};
 use crate::transactions::{locked_key, too_many};
 
@@ -139,7 +139,11 @@ impl PendingWrite {
     fn into_answer(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
         let outcome = Outcome::decode(applied.reply)
             .map_err(|error| serving.internal_error("cannot decode a write's outcome", &error))?;
-        let Some(at) = outcome.point() else { return Err(self.rejection(serving, outcome)) };
+        // A `Prepare` that will not wait for a slow lock gets a reply, because an error would be retried.
+        let is_slow = matches!(outcome, Outcome::Blocked { takes_lock: true, .. });
+        let Some(at) = outcome.point().or(is_slow.then(Point::default)) else {
+            return Err(self.rejection(serving, outcome));
+        };
         let receipt = Receipt {
             mode: Mode::Write,
             shard: self.shard,

@@ -128,7 +128,7 @@ fn guards_of(request: &v1::BatchRequest) -> Result<Vec<Guard>, Error> {
             Ok(v1::GuardKind::Absent) => Expect::Absent,
             Ok(v1::GuardKind::Present) => Expect::Present,
             Ok(v1::GuardKind::Version) => Expect::Version(Revision(*version)),
-            Ok(v1::GuardKind::Unspecified) | Err(_) => {
+            Ok(v1::GuardKind::Unspecified | v1::GuardKind::NoOtherKeys) | Err(_) => {
                 return Err(Error::bad_request("guard_kinds", format!("unknown kind {kind}")));
             }
         };

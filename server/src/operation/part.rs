@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 
 use annulus_proto::v1::{self, GuardKind, TxnFailureKind, TxnKind};
 use annulus_types::counter::{check_bounds, sum_within};
-use annulus_types::limits::TXN_BYTES;
-use annulus_types::{Error, ErrorKind, Revision};
+use annulus_types::limits::{KEY_BYTES, TXN_BYTES, TXN_RANGES};
+use annulus_types::{Error, ErrorKind, KeyRange, Revision};
 use bytes::Bytes;
 
 use super::fields::{Expect, check_ttl, check_value};
@@ -68,9 +68,46 @@ impl Part {
         })
     }
 
-    /// The total size of the keys and values.
+    /// Checks the fields that only range guards have.
+    pub(super) fn check_ranges(&self) -> Result<(), Error> {
+        let ranges = self.ranges().count();
+        if ranges > TXN_RANGES {
+            let message = format!(
+                "must have at most {TXN_RANGES} ranges, got {ranges}; guard fewer, wider ones"
+            );
+            return Err(Error::bad_request("guards", message));
+        }
+        for (index, guard) in self.guards.iter().enumerate() {
+            let is_range = guard.kind() == GuardKind::NoOtherKeys;
+            let (field, length) = if guard.to.len() > guard.from.len() {
+                ("to", guard.to.len())
+            } else {
+                ("from", guard.from.len())
+            };
+            let (field, message) = match length {
+                1.. if !is_range => {
+                    (field, "is only allowed with GUARD_KIND_NO_OTHER_KEYS".to_owned())
+                }
+                _ if length > KEY_BYTES + 1 => {
+                    (field, format!("must have at most {} bytes, has {length}", KEY_BYTES + 1))
+                }
+                _ if is_range && KeyRange::prefix(guard.key.clone()).token().is_none() => (
+                    "key",
+                    "must contain a complete {tag}, because a range guard covers one tag"
+                        .to_owned(),
+                ),
+                _ => continue,
+            };
+            return Err(Error::bad_request(&format!("guards[{index}].{field}"), message));
+        }
+        Ok(())
+    }
+
+    /// The total size of the keys, values and bounds.
     pub(super) fn bytes(&self) -> usize {
-        self.keys().chain(self.items.iter().map(|item| &item.value)).map(Bytes::len).sum()
+        let values = self.items.iter().map(|item| &item.value);
+        let bounds = self.guards.iter().flat_map(|guard| [&guard.from, &guard.to]);
+        self.keys().chain(values).chain(bounds).map(Bytes::len).sum()
     }
 
     pub(super) fn check_size(&self) -> Result<(), Error> {
@@ -95,7 +132,8 @@ impl Part {
     /// Checks the guards and computes the sums, without changing anything. `keys` correspond to [`Part::keys`].
     pub(super) fn evaluate(&self, txn: &Txn<'_>, keys: &[RowKey]) -> Report {
         let failed = |kind: TxnFailureKind, index: usize, key: &RowKey, value| {
-            let version = txn.get(key).map_or(0, |state| state.version.0);
+            let is_range = kind == TxnFailureKind::Guard && txn.phantom == Some(index);
+            let version = txn.get(key).filter(|_| !is_range).map_or(0, |state| state.version.0);
             let failure = v1::TxnFailure {
                 kind: kind.into(),
                 key: Bytes::new(),
@@ -107,12 +145,12 @@ impl Part {
         };
         for (index, (guard, key)) in self.guards.iter().zip(keys).enumerate() {
             let expect = match guard.kind() {
-                GuardKind::Unspecified => Expect::Anything,
+                GuardKind::Unspecified | GuardKind::NoOtherKeys => Expect::Anything,
                 GuardKind::Absent => Expect::Absent,
                 GuardKind::Present => Expect::Present,
                 GuardKind::Version => Expect::Version(Revision(guard.version)),
             };
-            if expect.violation(txn.get(key)).is_some() {
+            if expect.violation(txn.get(key)).is_some() || txn.phantom == Some(index) {
                 return failed(TxnFailureKind::Guard, index, key, 0);
             }
         }

@@ -47,7 +47,12 @@ impl Plan {
         let empty = || Part { namespace: namespace.0, ..Part::default() };
         if let Some(fence) = fence.as_ref().filter(|fence| token_of(&fence.key) != home) {
             let kind = v1::GuardKind::Version.into();
-            let guard = v1::TxnGuard { key: fence.key.clone(), kind, version: fence.token.0 };
+            let guard = v1::TxnGuard {
+                key: fence.key.clone(),
+                kind,
+                version: fence.token.0,
+                ..Default::default()
+            };
             parts.insert(token_of(&fence.key), Part { guards: vec![guard], ..empty() });
         }
         if let Op::Transact(transact) = &mut op {

@@ -352,7 +352,10 @@ fn outcomes_round_trip_and_their_encoding_is_stable() {
         (Outcome::WritersActive, b"\x0f".to_vec()),
         (Outcome::ResultsFull, b"\x10".to_vec()),
         (Outcome::Transacted { report: report.into(), at }, with_point(b"\x11", reported)),
-        (Outcome::Blocked { takes_lock: true, token: Token(5) }, b"\x12\x01\0\0\0\x05".to_vec()),
+        (
+            Outcome::Blocked { takes_lock: true, holds_locks: false, token: Token(5) },
+            b"\x12\x02\0\0\0\x05".to_vec(),
+        ),
         (Outcome::Conflict { at }, with_point(b"\x13", b"")),
         (Outcome::Unfinished, b"\x14".to_vec()),
         (Outcome::IntentsFull, b"\x15".to_vec()),

@@ -36,7 +36,7 @@ pub(super) fn validate(
     Origin { namespace, .. }: Origin,
 ) -> Result<Work, Error> {
     let v1::TxnRequest { items, guards, results, .. } = request;
-    check_count("items", items.len(), 1..=TXN_KEYS)?;
+    check_count("items", items.len(), usize::from(guards.is_empty())..=TXN_KEYS)?;
     check_count("guards", guards.len(), 0..=TXN_KEYS)?;
     for (index, guard) in guards.iter().enumerate() {
         let (field, message) = match (guard.kind(), guard.version) {
@@ -51,6 +51,7 @@ pub(super) fn validate(
         return Err(Error::bad_request(&format!("guards[{index}].{field}"), message));
     }
     let mut part = Part { namespace: namespace.0, guards, items };
+    part.check_ranges()?;
     part.check_size()?;
     part.check_items()?;
     if results && part.increments() > TXN_SUMS {
@@ -93,10 +94,10 @@ impl Layout {
             let failure = Some(v1::TxnFailure { key: key.clone(), index, ..*failure });
             return Some(v1::TxnReply { receipt, failure, ..Default::default() });
         }
-        let home = token_of(&self.items[0]);
+        let home = self.items.first().map(|key| token_of(key));
         let mut order: Vec<usize> = (0..report.existed.len()).collect();
         order.sort_by_cached_key(|index| {
-            Some(token_of(&self.items[*index])).filter(|it| *it != home)
+            Some(token_of(&self.items[*index])).filter(|it| Some(*it) != home)
         });
         let (mut results, mut sums) =
             (vec![v1::TxnResult::default(); order.len()], report.sums.iter());

@@ -4,6 +4,7 @@
 //! kind u8 | message Prepare, Finish, Resolve or Forget
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_proto::v1;
@@ -13,7 +14,7 @@ use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
 
 use super::fields::message_codec;
 use super::{Op, Operation, Origin, Scope, Work};
-use crate::intents::{Attempt, Intent, MIN_VERSION, Part};
+use crate::intents::{Attempt, Intent, MIN_VERSION, Part, SHARING_VERSION};
 use crate::outcome::{Outcome, Point};
 use crate::txn::{RowKey, Txn};
 
@@ -31,7 +32,7 @@ pub struct Prepare {
     pub attempt: Attempt,
     #[prost(message, required, tag = "2")]
     pub part: Part,
-    /// Whether the attempt may have other intents, so that waiting could deadlock (T3).
+    /// Whether the attempt may have other intents or a turn, so that waiting could deadlock (T3).
     #[prost(bool, tag = "3")]
     pub holds_locks: bool,
 }
@@ -107,6 +108,7 @@ pub(super) fn validate(
         (Op::decode(request.operation).map_err(|_| invalid())?, Token(request.token));
     if let Op::Prepare(Prepare { part, .. }) = &mut op {
         part.check_items()?;
+        part.check_ranges()?;
         let are_own =
             part.keys().all(|key| (1..=KEY_BYTES).contains(&key.len()) && token_of(key) == token);
         // The key of a fence does not count towards the size of a transaction.
@@ -119,7 +121,11 @@ pub(super) fn validate(
 }
 
 pub(crate) fn answer(outcome: Outcome, receipt: v1::Receipt) -> Option<Answer> {
-    Some(Answer::TxnStepped(v1::TxnStepReply { receipt: Some(receipt), outcome: outcome.encode() }))
+    let is_slow = matches!(outcome, Outcome::Blocked { .. });
+    // Release 0.1.4 retries after a conflict, and could not decode the other outcome.
+    let outcome =
+        if is_slow { Outcome::Conflict { at: Point::default() } } else { outcome }.encode();
+    Some(Answer::TxnStepped(v1::TxnStepReply { receipt: Some(receipt), outcome, is_slow }))
 }
 
 impl Operation for Prepare {
@@ -145,12 +151,19 @@ impl Operation for Prepare {
             let at = Point { revision: Revision(intent.revision), ..txn.point() };
             return Outcome::Transacted { report: Arc::new(intent.report.clone()), at };
         }
-        if let Some(obstacle) = txn.obstacle(token, holds_locks.then_some(attempt), true) {
+        let is_shared = txn.version >= SHARING_VERSION && part.items.is_empty() && attempt.id != 0;
+        // Overlapping guards would keep an overdue key for ever.
+        let joins = is_shared
+            && txn.intents.admits_sharer(token)
+            && !keys.iter().any(|key| txn.is_overdue(key));
+        if !joins && let Some(obstacle) = txn.obstacle(token, holds_locks.then_some(attempt), true)
+        {
             return obstacle;
         }
         let mut report = part.evaluate(txn, keys);
         if !report.has_failed_guard() {
-            let intent = Intent { attempt, revision: txn.advance_revision().0, part, report };
+            let revision = txn.advance_revision().0;
+            let intent = Intent { attempt, revision, part, report, is_shared };
             txn.intents.lock(txn.head.prefix, token, &intent, txn.batch);
             txn.set_expiring(keys, false);
             report = intent.report;
@@ -176,9 +189,19 @@ impl Operation for Finish {
         let Some(intent) = txn.intents.held_by(Token(self.token), self.attempt) else {
             return txn.done(Revision(0));
         };
-        txn.intents.unlock(txn.head.prefix, Token(self.token), txn.batch);
+        txn.intents.unlock(txn.head.prefix, Token(self.token), &intent, txn.batch);
+        let has_ttl = |key: &RowKey| txn.get(key).is_some_and(|state| state.deadline_ms != 0);
+        let mut freed: BTreeMap<_, _> =
+            intent.part.keys().zip(keys).filter(|(_, key)| has_ttl(key)).collect();
+        if !freed.is_empty() {
+            for other in txn.intents.holders(Token(self.token)) {
+                for key in other.part.keys() {
+                    freed.remove(key);
+                }
+            }
+        }
         // This precedes the writes, which remove the deadlines that they replace.
-        txn.set_expiring(keys, true);
+        txn.set_expiring(freed.into_values(), true);
         if intent.revision == self.committed {
             intent.part.write(&intent.report, txn, keys);
         }

@@ -24,6 +24,7 @@ use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
 use super::load::row_keys;
+use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
 use super::state::{Entry, MutationId};
 use super::{MachineState, ShardMachine, ShardState, records, shard_of};
 use crate::history::Allowance;
@@ -104,6 +105,7 @@ impl ShardMachine {
             expiries_left,
             leased_keys_left: MAX_LEASED_KEYS_PER_ENTRY,
             rewritten_bytes_left: MAX_REWRITTEN_BYTES_PER_ENTRY,
+            scanned_rows_left: MAX_SCANNED_ROWS_PER_ENTRY,
             key_states,
             sorted_keys: None,
             batch: &mut *batch,

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{EngineError, Reader};
 use annulus_raft::machine::{group_time_of, state_key};
-use annulus_types::{GroupId, Revision};
+use annulus_types::{GroupId, Revision, Token};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -23,6 +23,7 @@ use super::{Shard, ShardState, Shards, records};
 use crate::history::{self, Commit, HistoryRead};
 use crate::intents::IntentFeed;
 use crate::lease_table::ShardLeases;
+use crate::outcome::Outcome;
 use crate::stored::{ShardHead, unreadable};
 
 /// The size limit of a shard's commits in memory.
@@ -113,6 +114,7 @@ impl Shards {
         let mut shards = self.live.shards.write();
         shards.retain(|_, shard| shard.tail.strong_count() > 0);
         for ShardState { head, tail, leases, intents, .. } in states {
+            self.removals.record_all(head);
             let shard = LiveShard {
                 tail: Arc::downgrade(tail),
                 leases: leases.reader(head),
@@ -166,6 +168,24 @@ impl Shards {
         let shards = self.live.shards.read();
         let live = shards.get(&(shard.group, shard.prefix))?;
         (live.tail.strong_count() > 0).then(|| read(&live.intents))
+    }
+
+    /// Whether `token` is locked by an intent whose coordinator is not responding. Only its leader knows.
+    pub(crate) fn is_slow(&self, token: Token) -> bool {
+        let slow: Vec<u64> =
+            self.slow_intents.lock().range((token, 0)..=(token, u64::MAX)).map(|it| it.1).collect();
+        let is_held =
+            |feed: &IntentFeed| feed.borrow().holders(token).any(|it| slow.contains(&it.revision));
+        !slow.is_empty()
+            && self.find(token).and_then(|shard| self.with_intents(&shard, is_held)) == Some(true)
+    }
+
+    /// The token that an operation with this reply waits for. A lock holder does not wait for a slow intent (T3).
+    pub(super) fn awaited_token(&self, reply: Bytes) -> Option<Token> {
+        let Ok(Outcome::Blocked { token, holds_locks, .. }) = Outcome::decode(reply) else {
+            return None;
+        };
+        (!(holds_locks && self.is_slow(token))).then_some(token)
     }
 
     fn tail(&self, shard: &Shard) -> Option<Arc<TailSender>> {

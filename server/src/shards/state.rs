@@ -58,8 +58,10 @@ pub(super) struct Entry<'a> {
     pub(super) leased_keys_left: usize,
     /// How many more bytes of values may be read and rewritten to change their TTLs.
     pub(super) rewritten_bytes_left: u64,
+    /// How many more rows may be scanned for range guards.
+    pub(super) scanned_rows_left: usize,
     pub(super) key_states: HashMap<Bytes, Option<KeyState>>,
-    /// The keys that may exist according to `key_states`, in order. Built only if an append searches them.
+    /// The keys that may exist according to `key_states`, in order. Built only for appends and range guards.
     pub(super) sorted_keys: Option<BTreeSet<Bytes>>,
     pub(super) batch: &'a mut Batch,
 }
@@ -145,6 +147,8 @@ impl ShardState {
             leases: &mut self.leases,
             intents: &mut self.intents,
             old_value: None,
+            phantom: None,
+            removals: &entry.shards.removals,
             states: &mut entry.key_states,
             batch: &mut *entry.batch,
             shard_time_ms,
@@ -161,11 +165,12 @@ impl ShardState {
         keys: &[RowKey],
         old_value: Option<Value>,
         entry: &mut Entry<'_>,
-    ) -> Outcome {
-        let mut txn = Txn { old_value, ..self.txn(entry) };
+    ) -> Result<Outcome, EngineError> {
+        let phantom = self.find_phantom(&op, entry)?;
+        let mut txn = Txn { old_value, phantom, ..self.txn(entry) };
         let outcome = op.apply(&mut txn, keys);
         txn.finish();
-        outcome
+        Ok(outcome)
     }
 
     pub(super) fn point(&self, group_time_ms: u64) -> Point {
@@ -187,11 +192,14 @@ impl ShardState {
             Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
             Scope::Shard(token) if self.head.owns(token) => {
                 let keys = match &op {
-                    Op::Prepare(_) => keys,
+                    Op::Prepare(_) => {
+                        self.defer_ranges(&op, entry);
+                        keys
+                    }
                     Op::Finish(finish) => self.load_intent_keys(finish, entry)?,
                     _ => self.load_leased_keys(&op, entry)?,
                 };
-                Ok(self.run(op, &keys, None, entry))
+                self.run(op, &keys, None, entry)
             }
             Scope::Shard(_) | Scope::None => Ok(Outcome::NotHere),
         }
@@ -232,12 +240,10 @@ impl ShardState {
             }
             holds = decide.decision.holds_locks.then_some(decide.decision.attempt);
         }
-        if entry.rewritten_bytes_left == 0
-            && matches!(op.unfenced(), Op::Expire(_))
-            && !self.intents.is_locked(keys[0].token)
-        {
+        if entry.rewritten_bytes_left == 0 && matches!(op.unfenced(), Op::Expire(_)) {
             self.intents.lock_for_entry(keys[0].token);
         }
+        self.defer_ranges(op, entry);
         let locked = keys.iter().find(|key| self.intents.is_locked(key.token))?;
         self.txn(entry).obstacle(locked.token, holds, false)
     }
@@ -283,7 +289,7 @@ impl ShardState {
             sorted.extend(keys.iter().map(|key| key.bytes.clone()));
         }
         let old_value = entry.load_rewritten(&op, &keys)?;
-        let outcome = self.run(op, &keys, old_value, entry);
+        let outcome = self.run(op, &keys, old_value, entry)?;
         if let Some(mutation) = &mutation {
             self.writers.record(&mutation.id, mutation.hash, outcome.clone());
         }

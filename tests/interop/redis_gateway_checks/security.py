@@ -52,6 +52,8 @@ def check_roles(app: Connection, reader: Connection, owner: Connection) -> None:
     expect("a read with a read-only role", b"$4\r\nkept", reader.call("GET", "other"))
     expect("a script that reads with a read-only role", b"$4\r\nkept", reader.call(*script))
     check_refused_writes(reader, "with a read-only role", "app:k")
+    expect("SCRIPT FLUSH with a read-only role", b"-NOPERM", reader.call("SCRIPT", "FLUSH"))
+    expect("SCRIPT FLUSH with write access", b"+OK", app.call("SCRIPT", "FLUSH"))
     expect("refused writes change nothing", b"*2\r\n" + b"$4\r\nkept\r\n" * 2, owner.call("MGET", "app:k", "other"))
     expect("another database", b"-NOPERM", owner.pipeline([command("SELECT", 1), command("GET", "other")])[1])
 

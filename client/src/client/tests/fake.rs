@@ -420,7 +420,7 @@ impl Kv for Node {
                     value,
                     deadline_ms: 0,
                 },
-                None => Item::Absent { receipt },
+                None => Item::Absent { receipt, since: Revision(0) },
             });
         }
         Ok(Response::new(answer.into()))

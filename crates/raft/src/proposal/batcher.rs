@@ -158,6 +158,10 @@ impl Batcher {
         }
     }
 
+    pub(crate) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
     /// Fails the queued operations whose deadline has passed. They will never be proposed.
     fn reject_expired(&self) {
         let (late, parked) = self.queue.lock().take_expired(self.replica.clock.monotonic_us());

@@ -46,7 +46,7 @@ fn each_result_refers_to_the_receipt_of_its_shard() {
     let Items { receipts, errors, items } = builder.0;
     let shards: Vec<ShardId> = receipts.iter().map(|receipt| receipt.shard).collect();
     assert_eq!((shards, errors), (vec![ShardId(8), ShardId(6)], vec![]));
-    let absent = Item::Absent { receipt: 0 };
+    let absent = Item::Absent { receipt: 0, since: Revision(9) };
     assert_eq!(items, [found(1, "zero"), found(0, "one"), Item::LeftOut, found(1, ""), absent]);
 }
 

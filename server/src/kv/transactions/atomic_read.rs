@@ -1,9 +1,10 @@
 //! Executes `TxnGet`.
 //!
-//! If two linearizable reads in succession find the same versions, all keys had them at the instant in between. That
-//! needs no log entry. Otherwise the keys are read under locks.
+//! If two linearizable reads in succession find the same state, all keys had it at the instant in between. That needs
+//! no log entry. One token that keeps changing is read *at* that instant, between two reads of the others. If several
+//! keep changing, they are locked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use annulus_proto::convert::{Item, Items};
@@ -24,9 +25,80 @@ use crate::serving::Serving;
 use crate::stored::Value;
 use crate::transactions::locked_key;
 
-/// Identifies the state of a key. A missing key may have come and gone, unless its whole shard is unchanged.
-fn state_of(read: &v1::GetReply) -> (u64, Option<u64>) {
-    (read.version, read.receipt.filter(|_| !read.found).map(|receipt| receipt.revision))
+/// How often the keys are compared before any is locked.
+const ROUNDS: usize = 3;
+
+/// A key's reply, and the revision since which it is known to have been in that state.
+type Read = (v1::GetReply, u64);
+
+/// Reads by position in the request.
+type Reads = BTreeMap<usize, Read>;
+
+/// The revision of its shard at which each key was read, by position.
+type Seen = BTreeMap<usize, u64>;
+
+fn seen(reads: &Reads) -> Seen {
+    let revision = |reply: &v1::GetReply| reply.receipt.map_or(0, |receipt| receipt.revision);
+    reads.iter().map(|(position, (reply, _))| (*position, revision(reply))).collect()
+}
+
+struct Request {
+    header: v1::RequestHeader,
+    keys: Vec<(Bytes, Token)>,
+}
+
+impl Request {
+    /// The tokens whose keys may have changed between two reads. A missing key may have come and gone.
+    fn changed(&self, before: &Seen, now: &Reads) -> BTreeSet<Token> {
+        let changed = before.iter().filter(|(position, at)| now[position].1 > **at);
+        changed.map(|(position, _)| self.keys[*position].1).collect()
+    }
+
+    /// Reads the keys of the `selected` tokens linearizably, with the node's own rights.
+    async fn read(
+        &self,
+        serving: &Serving,
+        selected: impl Fn(&Token) -> bool,
+        deadline: Instant,
+        count: CountValues<'_>,
+    ) -> Result<Reads, Error> {
+        let keys = self.keys.iter().enumerate().filter(|(_, (_, token))| selected(token));
+        let (positions, keys): (Vec<_>, Vec<_>) =
+            keys.map(|(at, (key, _))| (at, key.clone())).unzip();
+        if keys.is_empty() {
+            return Ok(Reads::new());
+        }
+        let header = Some(self.header.clone());
+        let request = v1::MultiGetRequest { header, keys, max_reply_bytes: TXN_BYTES as u32 };
+        let read = serving.forward.multi_get(request, until(deadline), count).await;
+        Ok(positions.into_iter().zip(replies_of(read.map_err(aborted_by)?)?).collect())
+    }
+
+    fn parts(&self, tokens: &BTreeSet<Token>) -> BTreeMap<Token, Part> {
+        let mut parts = BTreeMap::new();
+        for (key, token) in self.keys.iter().filter(|(_, token)| tokens.contains(token)) {
+            let empty = || Part { namespace: self.header.namespace, ..Part::default() };
+            let guard = v1::TxnGuard { key: key.clone(), ..Default::default() };
+            parts.entry(*token).or_insert_with(empty).guards.push(guard);
+        }
+        parts
+    }
+}
+
+fn value_bytes(reads: &Reads) -> usize {
+    reads.values().map(|(reply, _)| reply.value.len()).sum()
+}
+
+fn into_replies(reads: Reads) -> Result<Vec<v1::GetReply>, Error> {
+    if value_bytes(&reads) > TXN_GET_BYTES {
+        return Err(too_large());
+    }
+    Ok(reads.into_values().map(|(reply, _)| reply).collect())
+}
+
+fn too_large() -> Error {
+    let message = format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
+    Error::bad_request("keys", message)
 }
 
 impl Serving {
@@ -48,63 +120,56 @@ impl Serving {
         group.read_grant(false, context.remaining()).await?;
         let header =
             v1::RequestHeader { namespace, strict: context.header.strict, ..Default::default() };
-        let request =
-            v1::MultiGetRequest { header: Some(header), keys, max_reply_bytes: TXN_BYTES as u32 };
+        let keys = keys.into_iter().map(|key| (key.clone(), token_of(&key))).collect();
+        let request = Request { header, keys };
+        let tokens: BTreeSet<Token> = request.keys.iter().map(|(_, token)| *token).collect();
 
-        let count = |bytes| charge.add(bytes);
-        let first = self.read_all(&request, context.deadline, &count).await?;
-        if first.len() == 1 {
-            return Ok(first);
+        let (deadline, count) = (context.deadline, |bytes| charge.add(bytes));
+        let mut reads = request.read(self, |_| true, deadline, &count).await?;
+        // One shard would not be enough: it can be read between the commit point and the `Finish` of another token.
+        if tokens.len() == 1 {
+            return into_replies(reads);
         }
-        let states: Vec<_> = first.into_iter().map(|read| state_of(&read)).collect();
-        charge.restart();
-        let second = self.read_all(&request, context.deadline, &count).await?;
-        if second.iter().map(state_of).eq(states) {
-            return Ok(second);
+        let mut hot = BTreeSet::new();
+        for _ in 0..ROUNDS {
+            let only = hot.first().copied().filter(|_| hot.len() == 1);
+            let mut before = seen(&std::mem::take(&mut reads));
+            before.retain(|position, _| Some(request.keys[*position].1) != only);
+            charge.restart();
+            let mut now = request.read(self, |it| Some(*it) == only, deadline, &count).await?;
+            now.extend(request.read(self, |it| Some(*it) != only, deadline, &count).await?);
+            hot = request.changed(&before, &now);
+            if hot.is_empty() {
+                return into_replies(now);
+            }
+            hot.extend(only);
+            reads = now;
         }
-        let values = second.into_iter().map(|read| read.value.len());
-        let bytes = values.chain(request.keys.iter().map(Bytes::len)).sum();
 
-        let mut parts = BTreeMap::new();
-        for key in &request.keys {
-            let part =
-                parts.entry(token_of(key)).or_insert_with(|| Part { namespace, ..Part::default() });
-            part.guards.push(v1::TxnGuard { key: key.clone(), ..Default::default() });
-        }
-        let memory = self.transactions.reserve(bytes, parts.len())?;
+        let key_bytes: usize = request.keys.iter().map(|(key, _)| key.len()).sum();
+        let memory = self.transactions.reserve(value_bytes(&reads) + key_bytes, tokens.len())?;
+        drop(reads);
         let work = |mut coordinator: Coordinator| async move {
             loop {
                 coordinator.begin().await?;
-                let result = coordinator.try_read(&parts, &request).await;
+                let result = coordinator.try_read(&request, &hot).await;
+                if result.as_ref().is_ok_and(Option::is_none) {
+                    (hot, coordinator.turn) = (tokens.clone(), None);
+                }
+                let result = result.and_then(|reads| reads.ok_or_else(locked_key));
                 if let Some(result) = coordinator.end(result).await {
-                    return result;
+                    return into_replies(result?);
                 }
             }
         };
-        Coordinator::new(self, group, home, context.deadline, memory)
+        Coordinator::new(self, group, home, deadline, memory)
             .detach(work)
             .await
             .map_err(|error| Error { may_have_applied: MayHaveApplied::No, ..error })
     }
-
-    /// Reads every key linearizably, with the node's own rights.
-    async fn read_all(
-        &self,
-        request: &v1::MultiGetRequest,
-        deadline: Instant,
-        count: CountValues<'_>,
-    ) -> Result<Vec<v1::GetReply>, Error> {
-        let read = self.forward.multi_get(request.clone(), until(deadline), count);
-        replies_of(read.await.map_err(aborted_by)?)
-    }
 }
 
-fn replies_of(read: Items) -> Result<Vec<v1::GetReply>, Error> {
-    let too_large = || {
-        let message =
-            format!("the values must total at most {TXN_GET_BYTES} bytes; read fewer keys");
-        Error::bad_request("keys", message)
-    };
+fn replies_of(read: Items) -> Result<Vec<Read>, Error> {
     if read.value_bytes() > TXN_GET_BYTES {
         return Err(too_large());
     }
@@ -117,25 +182,32 @@ fn replies_of(read: Items) -> Result<Vec<v1::GetReply>, Error> {
     let reply = |item| match item {
         Item::Found { receipt, version, crc, value, deadline_ms } => {
             let value = Value { revision: version, deadline_ms, lease: None, crc, value };
-            Ok(get::reply(&receipts[receipt], Some(value)))
+            Ok((get::reply(&receipts[receipt], Some(value)), version.0))
         }
-        Item::Absent { receipt } => Ok(get::reply(&receipts[receipt], None)),
+        Item::Absent { receipt, since } => Ok((get::reply(&receipts[receipt], None), since.0)),
         Item::Failed { .. } | Item::LeftOut => Err(failure.clone().unwrap_or_else(too_large)),
     };
     items.into_iter().map(reply).collect()
 }
 
 impl Coordinator {
+    /// Reads all keys with the `locked` tokens locked. Returns `None` if another token changes meanwhile.
     async fn try_read(
         &mut self,
-        parts: &BTreeMap<Token, Part>,
-        request: &v1::MultiGetRequest,
-    ) -> Result<Vec<v1::GetReply>, Error> {
-        self.prepare(parts).await?;
+        request: &Request,
+        locked: &BTreeSet<Token>,
+    ) -> Result<Option<Reads>, Error> {
+        self.prepare(&request.parts(locked)).await?;
         // The coordinator's own reservation covers the values.
-        let read = self.serving.read_all(request, self.step_deadline(), &|_| Ok(())).await?;
+        let (serving, deadline, count) = (&*self.serving, self.step_deadline(), |_| Ok(()));
+        let before =
+            seen(&request.read(serving, |it| !locked.contains(it), deadline, &count).await?);
+        let reads = request.read(serving, |_| true, deadline, &count).await?;
+        if !request.changed(&before, &reads).is_empty() {
+            return Ok(None);
+        }
         // After a leader change at the home, the resolver may have freed a key before it was read.
-        if self.release().await { Ok(read) } else { Err(locked_key()) }
+        if self.release().await { Ok(Some(reads)) } else { Err(locked_key()) }
     }
 }
 

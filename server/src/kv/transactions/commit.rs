@@ -66,6 +66,7 @@ impl Serving {
 impl Coordinator {
     async fn commit(&mut self, shard: ShardId, mutation: &Distributed) -> Result<Decided, Error> {
         self.attempt.retries = RETRIES_PER_RESEND * u32::from(mutation.resends);
+        self.decides_at = Some(Token(self.attempt.home));
         loop {
             // A follower redirects the caller at once.
             if self.group.role().0 == Role::Leader {
@@ -108,7 +109,7 @@ impl Coordinator {
             self.votes.clear();
         }
         let (outcome, decided) = decided?;
-        if matches!(outcome, Outcome::Conflict { .. }) {
+        if matches!(outcome, Outcome::Conflict { .. } | Outcome::Blocked { .. }) {
             return Err(locked_key());
         }
         let Some(committed_by) = outcome.committed_by() else { return Ok((decided, Vec::new())) };

@@ -1,13 +1,14 @@
 //! Begins, locks, aborts and retries the attempts of one call.
 //!
 //! An attempt that meets a lock waits only for a lower priority, and otherwise aborts (T3). Each retry raises its
-//! priority, so a call eventually outranks all newer ones.
+//! priority, so a call eventually outranks all newer ones. A call first waits for its [turn](crate::turns), and before
+//! that for any participant that is known to be unavailable or stuck.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_raft::Group;
+use annulus_raft::{Group, ReadGrant};
 use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
 use futures_util::future::join_all;
@@ -15,16 +16,15 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::until;
-use crate::intents::{Attempt, Part};
+use crate::intents::{Attempt, Part, SHARING_VERSION};
 use crate::operation::{Finish, Op, Prepare, Vote};
 use crate::outcome::Outcome;
 use crate::serving::Serving;
 use crate::transactions::locked_key;
+use crate::turns::{Claim, Turn};
 
 /// Bounds how long a locked, slow or unavailable participant keeps the others locked.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// A call that keeps failing then lets the others of its participant go first.
-const MAX_TURN: Duration = Duration::from_secs(1);
 const MIN_BACKOFF_US: u64 = 1_000;
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 /// A retry with less time would probably end with an unknown outcome.
@@ -39,8 +39,10 @@ pub(super) struct Coordinator {
     pub(super) attempt: Attempt,
     /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
     pub(super) votes: BTreeMap<Token, Vote>,
-    /// The turn at the only participant, and when it began. Retries keep it, so that a call queues once.
-    turn: Option<(OwnedSemaphorePermit, Instant)>,
+    /// The home, if the call changes or guards it.
+    pub(super) decides_at: Option<Token>,
+    /// Retries after a conflict keep the turn, so that a call queues once.
+    pub(super) turn: Option<Turn>,
     memory: OwnedSemaphorePermit,
 }
 
@@ -59,6 +61,7 @@ impl Coordinator {
             deadline,
             attempt,
             votes: BTreeMap::new(),
+            decides_at: None,
             turn: None,
             memory,
         }
@@ -84,13 +87,17 @@ impl Coordinator {
 
     /// Begins an attempt under a valid leader lease, and returns the term. [`Self::end`] must follow.
     pub(super) async fn begin(&mut self) -> Result<u64, Error> {
-        let grant = match self.group.read_grant_now() {
-            Some(grant) => grant,
-            None => Box::pin(self.group.read_grant(false, until(self.deadline))).await?,
-        };
+        let grant = self.grant().await?;
         self.attempt.id = self.serving.env.random.u64().max(1);
         self.serving.transactions.begin(self.attempt.id);
         Ok(grant.term)
+    }
+
+    async fn grant(&self) -> Result<ReadGrant, Error> {
+        match self.group.read_grant_now() {
+            Some(grant) => Ok(grant),
+            None => Box::pin(self.group.read_grant(false, until(self.deadline))).await,
+        }
     }
 
     /// The deadline of a step, which leaves as much time for the later ones. A large transaction gets 1 s more per MiB.
@@ -99,34 +106,91 @@ impl Coordinator {
         Instant::now() + limit.min(until(self.deadline) / 2)
     }
 
-    /// Waits for the participants in groups that were unavailable, so that the others are not locked in vain.
-    async fn probe(&self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
-        let unavailable = &self.serving.transactions.unavailable;
-        for token in parts.keys() {
-            if let Some(group) =
-                self.serving.group_of(*token).filter(|group| unavailable.lock().contains(group))
-            {
-                let nothing = Finish { token: token.0, attempt: 0, committed: 0 };
-                self.serving.finish(nothing, self.step_deadline()).await.map_err(aborted_by)?;
-                unavailable.lock().remove(&group);
+    /// A token that the call needs, and that is known to be unavailable or to have a slow lock.
+    fn obstacle(&self, parts: &BTreeMap<Token, Part>) -> Option<Token> {
+        let (serving, transactions) = (&self.serving, &self.serving.transactions);
+        let home = self.decides_at.filter(|home| serving.shards.is_slow(*home));
+        let (unavailable, stuck) = (transactions.unavailable.lock(), transactions.stuck.lock());
+        let is_unavailable = |token| {
+            !unavailable.is_empty()
+                && serving.group_of(token).is_some_and(|group| unavailable.contains(&group))
+        };
+        home.or_else(|| {
+            parts.keys().copied().find(|it| stuck.contains_key(it) || is_unavailable(*it))
+        })
+    }
+
+    /// Waits, without holding anything else, until `token` is no obstacle any more.
+    async fn wait_for(&self, token: Token, part: Option<&Part>) -> Result<(), Error> {
+        let (serving, transactions) = (&self.serving, &self.serving.transactions);
+        let Some(part) = part else {
+            return serving.wait_for_token(token, self.step_deadline()).await;
+        };
+        if let Some(group) =
+            serving.group_of(token).filter(|it| transactions.unavailable.lock().contains(it))
+        {
+            let nothing = Finish { token: token.0, attempt: 0, committed: 0 };
+            serving.finish(nothing, self.step_deadline()).await.map_err(aborted_by)?;
+            transactions.unavailable.lock().remove(&group);
+            return Ok(());
+        }
+        // One call waits at the lock on behalf of the others.
+        let _turn = self.take_turn([(token, Claim::Exclusive)].into()).await?;
+        if transactions.stuck.lock().get_mut(&token).map(|seen| *seen = Instant::now()).is_none() {
+            return Ok(());
+        }
+        // A delayed duplicate of this abort must not remove an intent of the real attempt.
+        let attempt = Attempt { id: serving.env.random.u64().max(1), ..self.attempt };
+        let prepare = Prepare { attempt, part: part.clone(), holds_locks: false };
+        serving
+            .step(token, Op::Prepare(prepare), self.step_deadline())
+            .await
+            .map_err(aborted_by)?;
+        transactions.stuck.lock().remove(&token);
+        let abort = Finish { token: token.0, attempt: attempt.id, committed: 0 };
+        serving.finish(abort, self.step_deadline()).await.map(drop).map_err(aborted_by)
+    }
+
+    async fn take_turn(&self, claims: BTreeMap<Token, Claim>) -> Result<Turn, Error> {
+        let turn = self.serving.transactions.turns.take(self.attempt.retries, claims);
+        timeout(until(self.deadline) * 3 / 4, turn).await.map_err(|_| locked_key())
+    }
+
+    /// Returns once the call has its turn, and no participant is known to be in the way.
+    async fn queue(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
+        self.turn.take_if(|turn| turn.has_lapsed());
+        loop {
+            if let Some(token) = self.obstacle(parts) {
+                self.turn = None;
+                Box::pin(self.wait_for(token, parts.get(&token))).await?;
+            } else if self.turn.is_some() {
+                return Ok(());
+            } else {
+                let can_share = self.group.machine_version() >= SHARING_VERSION;
+                let claims = parts.iter().map(|(token, part)| {
+                    (
+                        *token,
+                        if can_share && part.items.is_empty() {
+                            Claim::Shared
+                        } else {
+                            Claim::Exclusive
+                        },
+                    )
+                });
+                let home = self.decides_at.map(|home| (home, Claim::Home));
+                self.turn = Some(self.take_turn(claims.chain(home).collect()).await?);
             }
         }
-        Ok(())
     }
 
     /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
     pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
-        Box::pin(self.probe(parts)).await?;
-        let holds_locks = parts.len() > 1;
-        if let (Some(only), false, None) = (parts.keys().next(), holds_locks, &self.turn) {
-            let turn = self.serving.transactions.turns(*only).acquire_owned();
-            let turn =
-                timeout(until(self.deadline) * 3 / 4, turn).await.map_err(|_| locked_key())?;
-            self.turn = turn.ok().map(|turn| (turn, Instant::now()));
-        }
+        self.queue(parts).await?;
+        // A coordinator that was deposed meanwhile would lock in vain.
+        self.grant().await?;
         let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
-            let prepare = Prepare { attempt, part: part.clone(), holds_locks };
+            let prepare = Prepare { attempt, part: part.clone(), holds_locks: true };
             self.serving.step(*token, Op::Prepare(prepare), deadline)
         });
         let mut result = Ok(());
@@ -187,7 +251,7 @@ impl Coordinator {
             return Some(result);
         }
         self.attempt.retries += 1;
-        self.turn.take_if(|(_, since)| since.elapsed() > MAX_TURN);
+        self.turn.take_if(|_| !is_conflict);
         sleep(backoff).await;
         None
     }

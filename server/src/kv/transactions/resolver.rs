@@ -3,13 +3,15 @@
 //! A leader acts on whatever it sees on two ticks in a row. It asks the home about an intent, and finishes the
 //! participants of a record. No timeout decides an outcome (T2), so acting early is safe, and a job that fails is
 //! started again on the next tick.
+//!
+//! An intent is *slow* while its home does not answer. Nobody waits for it while holding a lock or a turn (T3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_raft::Group;
-use annulus_types::{Role, ShardId, Token};
+use annulus_types::{ErrorKind, Role, ShardId, Token};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -24,6 +26,7 @@ use crate::shards::Shard;
 use crate::transactions::Unfinished;
 
 const TICK: Duration = Duration::from_millis(250);
+const SLOW_AFTER: Duration = Duration::from_millis(500);
 /// Applies to each group that jobs wait for, so that an unavailable one does not delay the others.
 const MAX_JOBS: usize = 4_096;
 
@@ -37,6 +40,8 @@ enum Leftover {
 
 struct Sighting {
     since: Instant,
+    /// When a job last had an answer.
+    answered: Instant,
     shard: ShardId,
     waits_for: Token,
 }
@@ -51,14 +56,15 @@ pub async fn resolve_transactions(serving: Arc<Serving>) {
             biased;
             Some((id, result)) = jobs.next() => {
                 running.remove(&id);
+                serving.transactions.stats.lock().resolved += u64::from(result == Ok(true));
                 match (result, seen.get_mut(&id)) {
-                    (Ok(is_resolved), _) => serving.transactions.stats.lock().resolved += u64::from(is_resolved),
+                    (Ok(_), Some(sighting)) => sighting.answered = Instant::now(),
                     (Err(token), Some(sighting)) => sighting.waits_for = token,
-                    (Err(_), None) => {}
+                    (_, None) => {}
                 }
             }
             _ = ticks.tick() => {
-                serving.transactions.drop_unused_turns();
+                serving.transactions.tick();
                 let due = serving.survey(&mut seen).into_iter().filter(|(id, _)| running.insert(*id));
                 jobs.extend(due.map(|(id, leftover)| serving.resolve(id, leftover)));
             }
@@ -96,6 +102,8 @@ impl Serving {
     fn survey(&self, seen: &mut BTreeMap<LeftoverId, Sighting>) -> Vec<(LeftoverId, Leftover)> {
         let (mut before, now) = (std::mem::take(seen), Instant::now());
         let (mut due, mut per_group) = (Vec::new(), BTreeMap::new());
+        let (mut slow, mut stalled) = (BTreeSet::new(), BTreeMap::new());
+        let patience = SLOW_AFTER + self.host.round_trip() * 2;
         for (shard, group, feed) in self.led_shards() {
             let mut note = |id, waits_for, leftover: &dyn Fn() -> Leftover| {
                 let known = before.remove(&id);
@@ -104,17 +112,17 @@ impl Serving {
                     *jobs += 1;
                     due.extend((*jobs <= MAX_JOBS).then(|| (id, leftover())));
                 }
-                seen.insert(
-                    id,
-                    known.unwrap_or(Sighting { since: now, shard: shard.id, waits_for }),
-                );
+                let new = Sighting { since: now, answered: now, shard: shard.id, waits_for };
+                now - seen.entry(id).or_insert(known.unwrap_or(new)).answered
             };
             let in_progress = feed.borrow();
-            for (token, intent) in &in_progress.intents {
+            for (&(token, _), intent) in &in_progress.intents {
                 let attempt = intent.attempt;
-                note((attempt.id, Some(*token)), Token(attempt.home), &|| {
-                    Leftover::Intent(*token, attempt)
-                });
+                let leftover = || Leftover::Intent(token, attempt);
+                if note((attempt.id, Some(token)), Token(attempt.home), &leftover) >= patience {
+                    slow.insert((token, intent.revision));
+                    stalled.insert(group.id(), Arc::clone(&group));
+                }
             }
             for (attempt, record) in &in_progress.records {
                 let first = Token(record.intents.keys().next().copied().unwrap_or(0));
@@ -123,6 +131,8 @@ impl Serving {
                 });
             }
         }
+        *self.shards.slow_intents.lock() = slow;
+        stalled.values().for_each(|group| group.review_parked());
         let mut stats = self.transactions.stats.lock();
         stats.locks = seen.keys().filter(|(_, token)| token.is_some()).count();
         let oldest = seen.values().min_by_key(|sighting| sighting.since);
@@ -155,7 +165,12 @@ impl Serving {
     async fn resolve_intent(&self, token: Token, attempt: Attempt) -> Option<bool> {
         let resolve = Op::Resolve(Resolve { attempt, participant: token.0 });
         let resolved = self.step(Token(attempt.home), resolve, Instant::now() + STEP_TIMEOUT).await;
-        let Ok((Outcome::Done { version, .. }, _)) = resolved else { return None };
+        let version = match resolved.map_err(|error| error.kind) {
+            Ok((Outcome::Done { version, .. }, _)) => version,
+            // The attempt is still active.
+            Err(ErrorKind::PreconditionFailed { .. }) => return Some(false),
+            _ => return None,
+        };
         let finish = Finish { token: token.0, attempt: attempt.id, committed: version.0 };
         Some(self.finish(finish, Instant::now() + STEP_TIMEOUT).await.ok()?.0 != 0)
     }

@@ -47,10 +47,14 @@ impl Serving {
             Some(result) => result?,
             None => via.forward(Call::TxnStep(request), until(deadline)).await?,
         };
-        let Answer::TxnStepped(v1::TxnStepReply { receipt: Some(receipt), outcome }) = answer
+        let Answer::TxnStepped(v1::TxnStepReply { receipt: Some(receipt), outcome, is_slow }) =
+            answer
         else {
             return Err(self.invalid_step());
         };
+        if is_slow {
+            self.transactions.stuck.lock().insert(token, Instant::now());
+        }
         Ok((Outcome::decode(outcome).map_err(|_| self.invalid_step())?, receipt))
     }
 

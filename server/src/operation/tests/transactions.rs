@@ -22,7 +22,12 @@ fn item(kind: TxnKind, key: impl Into<Bytes>, value: Bytes) -> v1::TxnItem {
 
 /// A validated request that uses every field.
 fn transaction() -> Op {
-    let guards = vec![v1::TxnGuard { key: key(), kind: v1::GuardKind::Version.into(), version: 4 }];
+    let guards = vec![v1::TxnGuard {
+        key: key(),
+        kind: v1::GuardKind::Version.into(),
+        version: 4,
+        ..Default::default()
+    }];
     let items = vec![
         v1::TxnItem { ttl_ms: Some(5), ..item(TxnKind::Put, "k", value()) },
         v1::TxnItem { keep_ttl: true, ..item(TxnKind::Put, "v", value()) },

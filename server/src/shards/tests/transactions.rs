@@ -2,6 +2,8 @@
 
 mod interleavings;
 mod items;
+mod ranges;
+mod sharing;
 
 use annulus_proto::calls::Pipelined as _;
 use annulus_proto::convert::Header;
@@ -31,7 +33,7 @@ fn add(name: &str, delta: i64) -> v1::TxnItem {
 }
 
 fn guard(name: &str, kind: GuardKind) -> v1::TxnGuard {
-    v1::TxnGuard { key: name.to_owned().into(), kind: kind.into(), version: 0 }
+    v1::TxnGuard { key: name.to_owned().into(), kind: kind.into(), ..Default::default() }
 }
 
 fn request(guards: &[v1::TxnGuard], items: &[v1::TxnItem]) -> v1::TxnRequest {
@@ -47,7 +49,22 @@ fn validated(request: &v1::TxnRequest, fence: Option<Fence>) -> (Op, BuildAnswer
 }
 
 pub(super) fn blocked(name: &str, takes_lock: bool) -> Outcome {
-    Outcome::Blocked { takes_lock, token: token_of(name.as_bytes()) }
+    Outcome::Blocked { takes_lock, holds_locks: false, token: token_of(name.as_bytes()) }
+}
+
+fn blocked_with_locks(name: &str, takes_lock: bool) -> Outcome {
+    Outcome::Blocked { takes_lock, holds_locks: true, token: token_of(name.as_bytes()) }
+}
+
+fn reopened(old: Fixture) -> Fixture {
+    Fixture { version: old.version, ..old.restarted() }
+}
+
+fn from_snapshot(old: Fixture) -> Fixture {
+    let target = Fixture { index: old.index, version: old.version, ..Fixture::new() };
+    install(&target, files_of(&old));
+    assert_eq!(files_of(&target), files_of(&old));
+    target
 }
 
 /// The coordinator's side of one attempt. Its priority is its id.
@@ -59,7 +76,7 @@ struct Run {
 
 impl Run {
     fn new(id: u64, request: &v1::TxnRequest, fence: Option<Fence>) -> Self {
-        let home = token_of(&request.items[0].key);
+        let home = request.clone().into_call().token();
         let plan = Plan::of(&validated(request, fence).0, home).unwrap();
         Self { plan, attempt: Attempt { retries: 0, id, home: home.0 }, votes: BTreeMap::new() }
     }
@@ -113,6 +130,10 @@ impl Run {
 impl Fixture {
     pub(super) fn with_transactions() -> Self {
         Self { version: crate::intents::MIN_VERSION, ..Self::new() }
+    }
+
+    fn with_sharing() -> Self {
+        Self { version: crate::intents::SHARING_VERSION, ..Self::new() }
     }
 
     fn prepare(&mut self, id: u64, request: &v1::TxnRequest) -> Run {

@@ -1,6 +1,7 @@
 //! Transactions whose coordinator is deposed, delayed, abandoned or killed, and the calls that wait for their locks.
 
 mod bank;
+mod contention;
 mod splittable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,7 +198,7 @@ async fn stream_of_fenced_transactions_does_not_keep_an_expired_lock() {
         commits
     });
     let commits = timeout(TTL * 2, join_all(workers)).await.unwrap();
-    assert!(bank.waits(3).await >= commits.iter().sum(), "the lock's key must always have a queue");
+    assert!(commits.iter().all(|count| *count > 10), "{commits:?}");
     assert_eq!(client.get(lock).await.unwrap().value, None);
 }
 

@@ -92,7 +92,7 @@ fn lower_priority_aborts_when_two_transactions_lock_each_others_home() {
     let low = fixture.prepare(1, &transfer());
     let high = fixture.prepare(2, &request(&[], &[add("b", -5), add("a", 5)]));
     let waiting = with_id(writer, 2, 1, &high.decide());
-    assert_eq!(fixture.one(waiting.clone()), blocked("b", false));
+    assert_eq!(fixture.one(waiting.clone()), blocked_with_locks("b", false));
     let lost = fixture.one(with_id(writer, 1, 1, &low.decide()));
     assert!(matches!(lost, Outcome::Conflict { .. }), "{lost:?}");
     low.settle(&mut fixture);
@@ -114,7 +114,8 @@ fn prepare_waits_unless_it_has_other_locks_and_a_lower_priority() {
         let outcome =
             fixture.one(Op::Prepare(op::Prepare { attempt, part: part.clone(), holds_locks }));
         let aborts = matches!(outcome, Outcome::Conflict { .. });
-        assert_eq!((outcome == blocked("b", true), aborts), (waits, !waits), "{attempt:?}");
+        let waiting = Outcome::Blocked { takes_lock: true, holds_locks, token: token_of(b"b") };
+        assert_eq!((outcome == waiting, aborts), (waits, !waits), "{attempt:?}");
     }
 }
 
@@ -129,17 +130,6 @@ fn prepare_in_the_entry_of_a_finish_does_not_overtake_a_parked_put() {
     assert_eq!(next, blocked("b", true));
     assert!(!fixture.machine.still_blocks(SHARD, &parked));
     assert!(parked < next.encode(), "the queue releases operations in the order of their replies");
-}
-
-fn reopened(old: Fixture) -> Fixture {
-    Fixture { version: old.version, ..old.restarted() }
-}
-
-fn from_snapshot(old: Fixture) -> Fixture {
-    let target = Fixture { index: old.index, ..Fixture::with_transactions() };
-    install(&target, files_of(&old));
-    assert_eq!(files_of(&target), files_of(&old));
-    target
 }
 
 fn split_off(mut old: Fixture) -> Fixture {
@@ -212,4 +202,41 @@ fn purge_of_an_ended_lease_waits_for_one_transaction_and_fences_the_next() {
     let second = fenced(2).prepared(&mut fixture);
     assert_eq!(fixture.one(second.decide()), Outcome::Fenced);
     assert_eq!(fixture.values(["lock", "a"]), ["-", "1"]);
+}
+
+#[test]
+fn lock_holder_does_not_wait_for_a_slow_intent() {
+    let (mut fixture, _) = bank();
+    let stuck = fixture.prepare(1, &transfer());
+    let (token, replies) = (token_of(b"b"), [blocked("b", true), blocked_with_locks("b", true)]);
+    let waits = |fixture: &Fixture| {
+        let machine = &fixture.machine;
+        replies
+            .clone()
+            .map(|it| machine.parks(&it.encode()) && machine.still_blocks(SHARD, &it.encode()))
+    };
+    assert_eq!(waits(&fixture), [true, true]);
+    fixture.shards.slow_intents.lock().insert((token, stuck.votes[&token].intent.unwrap()));
+    assert_eq!(waits(&fixture), [true, false]);
+    stuck.settle(&mut fixture);
+    fixture.prepare(2, &transfer());
+    assert_eq!(waits(&fixture), [true, true], "the next intent is not slow");
+}
+
+#[test]
+fn missing_key_is_known_to_be_unchanged_unless_it_may_have_come_and_gone() {
+    let since = |fixture: &Fixture| {
+        fixture.shards.removals.absent_since(b"missing", Revision(fixture.revision())).0
+    };
+    let (mut fixture, _) = bank();
+    fixture.all([delete("a"), with_ttl(put("c", ""), 1)]);
+    fixture.idle_for(10);
+    assert_eq!(since(&fixture), 0);
+    let disruptions: [fn(Fixture) -> Fixture; 4] = [|it| it, reopened, from_snapshot, split_off];
+    for disrupt in disruptions {
+        let before = fixture.revision();
+        fixture.all([put("missing", ""), delete("missing")]);
+        fixture = disrupt(fixture);
+        assert!(since(&fixture) > before);
+    }
 }

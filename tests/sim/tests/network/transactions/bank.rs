@@ -120,7 +120,7 @@ impl Bank {
     }
 
     /// Sums the series of the counter `name` at `node` that contain `label`.
-    async fn counter(&self, node: u8, name: &str, label: &str) -> usize {
+    pub async fn counter(&self, node: u8, name: &str, label: &str) -> usize {
         let (network, mut page) = (self.cluster.env(CLIENT).network, String::new());
         let mut stream = network.connect(&format!("{}:7402", host(node))).await.unwrap();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
@@ -168,11 +168,16 @@ impl Bank {
 
     /// Locks a key of group 1 for an abandoned attempt with the lowest priority. The lock stays while group 3 is held.
     pub async fn lock(&self, key: &str) {
+        self.abandon(Part { items: vec![incr(key, 100)], ..Part::default() }).await;
+    }
+
+    /// Like [`Self::lock`], for any guards and items on one token.
+    pub async fn abandon(&self, part: Part) {
         let attempt = Attempt { retries: 0, id: 1, home: self.token(3).0 };
-        let part = Part { items: vec![incr(key, 100)], ..Part::default() };
+        let key = part.items.first().map_or_else(|| &part.guards[0].key, |item| &item.key);
+        let token = token_of(key).0;
         let operation = Op::Prepare(Prepare { attempt, part, holds_locks: false }).encode();
-        let step =
-            v1::TxnStepRequest { header: None, token: token_of(key.as_bytes()).0, operation };
+        let step = v1::TxnStepRequest { header: None, token, operation };
         KvClient::new(self.connect(1).await).txn_step(step).await.unwrap();
     }
 
