@@ -271,7 +271,8 @@ impl<'a> Runs<'a> {
         let took = Duration::from_micros(env.clock.monotonic_us() - self.started_us);
         let step = took.saturating_mul(self.conflicts).min(left / BACKOFFS_PER_DEADLINE);
         tokio::time::sleep(step * (env.random.u64() % 1_024) as u32 / 1_024).await;
-        if self.turn.is_none() && self.snapshot.is_empty() {
+        // A turn on no keys would keep later runs from queueing for theirs.
+        if self.turn.is_none() && self.snapshot.is_empty() && !self.updated.is_empty() {
             self.take_turn().await?;
         }
         // A commit just before the deadline would probably end with an unknown outcome.

@@ -2,7 +2,7 @@
 
 use annulus_proto::convert::ConvertError;
 use annulus_proto::v1;
-use annulus_types::{ErrorKind, MayHaveApplied, Revision, routing_key};
+use annulus_types::{ErrorKind, MayHaveApplied, Revision};
 use bytes::Bytes;
 
 use super::batch::display_key;
@@ -15,7 +15,7 @@ use crate::error::Error;
 #[non_exhaustive]
 pub enum TxnError {
     /// A guard does not hold. Nothing was changed.
-    #[error("the guard on {} failed: {}", display_key(.key), guard_problem(.key, *.version))]
+    #[error("the guard on {} failed: {}", display_key(.key), mismatch(*.version))]
     #[non_exhaustive]
     Guard {
         /// The guarded key, or the prefix of a guarded range.
@@ -93,14 +93,6 @@ impl TxnError {
 
 fn mismatch(version: Revision) -> ErrorKind {
     ErrorKind::PreconditionFailed { current: (version.0 != 0).then_some(version) }
-}
-
-/// The failure of a range guard looks like that of a missing key with a `{tag}`.
-fn guard_problem(key: &[u8], version: Revision) -> String {
-    let may_be_range = version.0 == 0 && routing_key(key).len() < key.len();
-    let other =
-        if may_be_range { ", or a range with this prefix has an unexpected key" } else { "" };
-    format!("{}{other}", mismatch(version))
 }
 
 impl From<TxnError> for Error {

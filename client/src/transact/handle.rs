@@ -72,7 +72,8 @@ impl Transaction {
     /// key of the range has been created, changed or deleted since. The range's prefix must contain a complete `{tag}`.
     ///
     /// A run can scan 16 separate ranges. Each of them, and each stored key in it, counts as one of its 1,000 reads.
-    /// Until `kvctl upgrade finish` has enabled range guards, the transaction fails with [`ErrorKind::Unimplemented`].
+    /// Until `kvctl upgrade finish` has enabled range guards, the transaction fails with [`ErrorKind::Unimplemented`],
+    /// unless it writes nothing and all its reads come from one reply.
     ///
     /// ```no_run
     /// # use annulus_client::{Client, KeyRange, TxnError};

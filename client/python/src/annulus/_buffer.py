@@ -6,7 +6,7 @@ computed: later writes queue behind it until the key has been read, so that ever
 Every stored key of a known range is among the reads, even if a buffered write hides it. Any other key of that range is
 absent for the rest of the run, and one guard per range checks that.
 
-After an error, only `conflict`, `ranges`, `versions`, `guards` and `updated` may be used.
+After an error, only `ranges`, `versions`, `guards` and `updated` may be used.
 """
 
 import re
@@ -32,8 +32,6 @@ class Buffer:
         self._read_bytes = self._write_bytes = self._write_count = 0
         self.ranges: list[Range] = []
         """The known ranges."""
-        self.conflict: PreconditionFailed | None = None
-        """Set if a scan has contradicted an earlier read."""
 
     def unknown(self, keys: list[bytes]) -> list[bytes]:
         """The keys that must be read before `entry` can return them."""
@@ -58,10 +56,9 @@ class Buffer:
         return entries, rest
 
     def add_range(self, keys: Range, entries: list[Entry]) -> None:
-        """Records all stored keys of a range."""
-        self.conflict = self._contradiction(keys, {it.key: it.version for it in entries})
-        if self.conflict:
-            raise self.conflict
+        """Records all stored keys of a range. Raises `PreconditionFailed` if they contradict an earlier read."""
+        if conflict := self._contradiction(keys, {it.key: it.version for it in entries}):
+            raise conflict
         for entry in entries:
             self.add_read(entry.key, entry)
         if len(ranges := keys.added_to(self.ranges)) > _MAX_RANGES:

@@ -222,8 +222,8 @@ class Runs:
 
     async def _validate(self, tx: Transaction) -> PreconditionFailed | None:
         """Checks that the reads of a run without a commit were all current at one instant, under the fence."""
-        if tx._buffer.conflict:
-            return tx._buffer.conflict
+        if isinstance(tx._failure, PreconditionFailed):
+            return tx._failure
         if tx._fetches + tx._has_used_snapshot > 1 and (conflict := await self._compare(tx)):
             return conflict
         if self._fence:
@@ -255,7 +255,8 @@ class Runs:
         if now() >= self._last_start:
             message = f"the transaction timed out after conflict number {self._conflicts}; {conflict}"
             raise PreconditionFailed(message, conflict.version, conflict.key)
-        if not self._turn and not self._snapshot:
+        # A turn on no keys would keep later runs from queueing for theirs.
+        if updated and not self._turn and not self._snapshot:
             await self._take_turn(updated)
 
     async def _take_turn(self, keys: set[bytes]) -> None:

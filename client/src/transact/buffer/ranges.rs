@@ -144,7 +144,8 @@ impl Buffer {
 
     /// Ranges with one prefix that touch become one. Others stay apart, because access is granted by prefix.
     fn add_range(&mut self, mut range: KeyRange) -> Result<(), Error> {
-        self.ranges.retain(|known| {
+        let mut ranges = self.ranges.clone();
+        ranges.retain(|known| {
             let touches = known.key_prefix() == range.key_prefix()
                 && *known.start() <= end(&range)
                 && *range.start() <= end(known);
@@ -155,14 +156,17 @@ impl Buffer {
             }
             !touches
         });
-        self.ranges.push(range);
-        if self.ranges.len() > TXN_RANGES {
+        ranges.push(range);
+        if ranges.len() > TXN_RANGES {
             let message = format!(
                 "a transaction may scan at most {TXN_RANGES} separate ranges; scan fewer and wider ones"
             );
             return Err(Error::bad_request("ranges", message));
         }
-        check_size("reads", self.reads.len() + self.ranges.len(), self.read_bytes, TXN_GET_BYTES)
+        check_size("reads", self.reads.len() + ranges.len(), self.read_bytes, TXN_GET_BYTES)?;
+        // The guards of a failed run are still checked, so they must stay within the limits.
+        self.ranges = ranges;
+        Ok(())
     }
 }
 
@@ -321,6 +325,7 @@ mod tests {
             let fits = (0..=TXN_RANGES as u32)
                 .all(|it| scan(&mut buffer, &Store::new(), &query(2 * it, 2 * it + width)).is_ok());
             assert_eq!(fits, is_allowed);
+            assert!(buffer.ranges.len() <= TXN_RANGES);
         }
     }
 }

@@ -8,7 +8,8 @@
 //!   It follows the cancellation, if the booking existed before the scan began. Otherwise both orders are possible.
 //!
 //! Two bookings that miss each other therefore form a cycle, even if both are cancelled before anyone sees the overlap.
-//! An insert with an unknown outcome (W4) counts as committed if anyone saw its booking.
+//! An insert with an unknown outcome (W4) counts as committed if anyone saw its booking. So does a booking's only
+//! cancellation, if a scan that began after the insert committed misses the booking.
 
 #[cfg(test)]
 mod tests;
@@ -123,6 +124,7 @@ struct Life {
     committed_us: Option<u64>,
     /// The acknowledged cancellations. More than one form a cycle.
     cancellations: Vec<usize>,
+    unknown_cancellations: Vec<usize>,
     /// The start of the first cancellation that may have committed.
     cancelled_from_us: u64,
 }
@@ -142,13 +144,21 @@ fn lives(history: &[Operation]) -> Lives {
         match operation.call.action {
             Action::Read => {}
             Action::Book(booking) => {
-                let (cancellations, cancelled_from_us) = (Vec::new(), u64::MAX);
-                let life = Life { insert: index, committed_us, cancellations, cancelled_from_us };
+                let life = Life {
+                    insert: index,
+                    committed_us,
+                    cancellations: Vec::new(),
+                    unknown_cancellations: Vec::new(),
+                    cancelled_from_us: u64::MAX,
+                };
                 lives.insert(booking, life);
             }
             Action::Cancel(booking) => {
                 let Some(life) = lives.get_mut(&booking) else { continue };
-                life.cancellations.extend(committed_us.map(|_| index));
+                match committed_us {
+                    Some(_) => life.cancellations.push(index),
+                    None => life.unknown_cancellations.push(index),
+                }
                 life.cancelled_from_us = life.cancelled_from_us.min(operation.invoked_us);
             }
         }
@@ -164,6 +174,16 @@ fn lives(history: &[Operation]) -> Lives {
 }
 
 impl Life {
+    /// The operations that deleted the booking, if it is gone. An unknown one precedes only the scans that prove the
+    /// deletion, so it is in no cycle unless it has committed.
+    fn deletions(&self) -> &[usize] {
+        if self.cancellations.is_empty() && self.unknown_cancellations.len() == 1 {
+            &self.unknown_cancellations
+        } else {
+            &self.cancellations
+        }
+    }
+
     /// Orders an operation that missed this booking, and took effect between the two times.
     fn add_miss(&self, id: u64, reader: usize, times_us: (u64, u64), graph: &mut Dependencies) {
         let Some(committed_us) = self.committed_us.filter(|_| reader != self.insert) else {
@@ -172,7 +192,7 @@ impl Life {
         if times_us.1 < self.cancelled_from_us {
             graph.add(reader, self.insert, Edge::ReadWrite(id));
         } else if committed_us < times_us.0 {
-            for cancellation in self.cancellations.iter().filter(|it| **it != reader) {
+            for cancellation in self.deletions().iter().filter(|it| **it != reader) {
                 graph.add(*cancellation, reader, Edge::WriteRead(id));
             }
         }
@@ -207,7 +227,7 @@ fn add_edges(
                 continue;
             };
             graph.add(life.insert, index, Edge::WriteRead(booking.id));
-            for cancellation in life.cancellations.iter().filter(|it| **it != index) {
+            for cancellation in life.deletions().iter().filter(|it| **it != index) {
                 graph.add(index, *cancellation, Edge::ReadWrite(booking.id));
             }
         }

@@ -66,6 +66,10 @@ fn serializable_histories_pass() {
         read(&[]),
     ]))
     .unwrap();
+    // An unknown cancellation can apply late, or never.
+    for last in [read(&[]), read(&[A])] {
+        check(&in_sequence([book(A, &[]), unknown(cancel(A, &[A])), read(&[A]), last])).unwrap();
+    }
     // The first insert can follow the cancellation.
     check(&concurrent_until(2, [book(B, &[]), book(A, &[]), cancel(A, &[A]), read(&[B])])).unwrap();
     assert_fails(&in_sequence([book(A, &[])]), "proves nothing");
@@ -92,6 +96,7 @@ fn each_wrong_result_is_a_violation() {
     for (steps, expected) in [
         (vec![book(A, &[]), read(&[])], "Read 1 -(rw on key 1)->"),
         (vec![book(A, &[]), cancel(A, &[A]), read(&[A])], "Read 2 -(rw on key 1)->"),
+        (vec![book(A, &[]), unknown(cancel(A, &[A])), read(&[]), read(&[A])], "dependency cycle"),
         (vec![book(A, &[]), cancel(A, &[A]), cancel(A, &[A])], "dependency cycle"),
         (vec![book(A, &[]), book(C, &[A]), read_last(A)], "Read 2 -(rw on key 3)->"),
         (vec![book(A, &[]), book(B, &[]), read(&[A, B])], "overlapping bookings"),
