@@ -126,11 +126,17 @@ impl IntentTable {
             || (self.bytes > 0 && self.shared.borrow().holders(token).next().is_some())
     }
 
+    /// Whether `token` is locked, but only by shared intents.
+    pub(crate) fn is_only_shared(&self, token: Token) -> bool {
+        !self.releasing.contains(&token)
+            && self.shared.borrow().holders(token).next().is_some_and(|it| it.is_shared)
+    }
+
     /// Whether `token` has shared intents, and one more may join them.
     pub(crate) fn admits_sharer(&self, token: Token) -> bool {
-        let is_open = !self.releasing.contains(&token) && !self.closed.contains(&token);
-        let sharers = self.shared.borrow().holders(token).filter(|it| it.is_shared).count();
-        is_open && (1..MAX_SHARERS).contains(&sharers)
+        self.is_only_shared(token)
+            && !self.closed.contains(&token)
+            && self.shared.borrow().holders(token).count() < MAX_SHARERS
     }
 
     /// The unfinished intents on `token`.

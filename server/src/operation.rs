@@ -262,11 +262,16 @@ impl Op {
         }
     }
 
+    /// Whether this is a transaction without items.
+    pub(crate) fn only_checks(&self) -> bool {
+        matches!(self.unfenced(), Self::Transact(transact) if transact.part.items.is_empty())
+    }
+
     fn min_version_of_contents(&self) -> u16 {
         match self {
             Self::Fenced(fenced) => fenced.op.min_version(),
             Self::Decide(decide) => decide.op.min_version(),
-            Self::Transact(transact) if transact.part.items.is_empty() => SHARING_VERSION,
+            _ if self.only_checks() => SHARING_VERSION,
             _ if self.part().is_some_and(|part| part.ranges().next().is_some()) => SHARING_VERSION,
             _ => 1,
         }

@@ -19,7 +19,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const MAX_MOVES: u8 = 8;
-/// A turn lapses after this time, so that a call that is held up does not hold up the others.
+/// A turn lapses after this time, and so do the tokens that a waiter keeps,
+/// so that a call that is held up does not hold up the others.
 const MAX_TURN: Duration = Duration::from_secs(1);
 const EXTRA_PER_TOKEN: Duration = Duration::from_millis(2);
 
@@ -89,6 +90,7 @@ impl Queue {
         }
         call.taken = taken;
         if let Some(index) = busy {
+            call.lapses_at = call.lapses_at.or((taken > 0).then(|| Instant::now() + MAX_TURN));
             (call.waits_at, call.moves) = (index, call.moves.saturating_add(1));
             self.slots.entry(call.claims[index].0).or_default().waiting.insert(ticket);
         } else if let Some(granted) = call.granted.take() {
@@ -151,7 +153,7 @@ impl Turns {
             queue.advance(ticket);
             Turn(self.clone(), ticket)
         };
-        // The sender lives until it has sent, or the turn is dropped.
+        // A call whose first tokens have lapsed goes ahead without a turn.
         let _ = is_granted.await;
         turn
     }

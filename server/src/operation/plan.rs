@@ -66,6 +66,10 @@ impl Plan {
         Some(Box::new(Self { hash, op, fence, parts, bytes }))
     }
 
+    pub(crate) fn only_checks(&self) -> bool {
+        self.op.only_checks()
+    }
+
     pub(crate) fn writes(&self, participant: Token) -> bool {
         !self.parts[&participant].items.is_empty()
     }

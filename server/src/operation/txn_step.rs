@@ -200,6 +200,10 @@ impl Operation for Finish {
                 }
             }
         }
+        if freed.values().any(|key| txn.is_overdue(key)) {
+            // The next entry expires the key before another guard can keep it.
+            txn.intents.lock_for_entry(Token(self.token));
+        }
         // This precedes the writes, which remove the deadlines that they replace.
         txn.set_expiring(freed.into_values(), true);
         if intent.revision == self.committed {

@@ -40,7 +40,7 @@ impl ShardState {
         }
     }
 
-    /// The position of a range guard of `op` that does not hold. Scans nothing if a lock keeps `op` from running.
+    /// The position of a range guard of `op` that does not hold. Scans nothing if a writer keeps `op` from running.
     pub(super) fn find_phantom(
         &self,
         op: &Op,
@@ -48,7 +48,7 @@ impl ShardState {
     ) -> Result<Option<usize>, EngineError> {
         let Some(part) = part_with_ranges(op) else { return Ok(None) };
         let (token, namespace) = (part.token(), NamespaceId(part.namespace));
-        if (self.intents.is_locked(token) && !self.intents.admits_sharer(token))
+        if (self.intents.is_locked(token) && !self.intents.is_only_shared(token))
             || entry.shards.weakened().is(Weaken::IgnoreRangeGuard)
         {
             return Ok(None);

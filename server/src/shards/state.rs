@@ -244,6 +244,9 @@ impl ShardState {
             self.intents.lock_for_entry(keys[0].token);
         }
         self.defer_ranges(op, entry);
+        if op.only_checks() && self.intents.is_only_shared(keys[0].token) {
+            return None;
+        }
         let locked = keys.iter().find(|key| self.intents.is_locked(key.token))?;
         self.txn(entry).obstacle(locked.token, holds, false)
     }

@@ -141,6 +141,10 @@ impl Connection {
             if has_ended || is_broken {
                 self.order.end_input();
             }
+            // Replies that nobody will read must not keep the remaining requests from starting.
+            if is_broken {
+                self.output = Output::default();
+            }
             let needs_input = self.start_requests().await;
             self.is_closing |= (needs_input && has_ended) || gateway.env.tasks.is_stopping();
             if is_broken {

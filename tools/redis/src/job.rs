@@ -132,6 +132,7 @@ impl Job {
 
     /// Applies the job to `view`. One that reaches a limit leaves no writes. Blocks if it has a script.
     pub fn run(&self, view: &mut View, scripts: &Scripts) -> Reply {
+        view.was_undone = false;
         if !self.watched.iter().flatten().all(|(key, version)| view.is_unchanged(key, *version)) {
             return Reply::NullArray;
         }
@@ -152,7 +153,7 @@ impl Job {
             }
             if let Some(problem) = view.exceeded.take() {
                 let wanted = std::mem::replace(view, before).wanted;
-                view.wanted = wanted;
+                (view.wanted, view.was_undone) = (wanted, true);
                 return Reply::Error(problem);
             }
             if self.watched.is_none() {

@@ -42,8 +42,14 @@ pub struct Executor {
     queue: Mutex<Queue<Waiter>>,
 }
 
-/// A job, and the time after which it must not start another run.
-type Timed = (Arc<Job>, Instant);
+#[derive(Clone, Debug)]
+struct Timed {
+    job: Arc<Job>,
+    /// The job must not start another run after this time, which starts again when a predecessor finishes.
+    deadline: Instant,
+    has_predecessor: bool,
+}
+
 type Waiter = (Timed, oneshot::Sender<Reply>);
 
 /// Whether a job goes straight to the queue. Other commands only read, or rarely conflict, and so try alone first.
@@ -85,20 +91,22 @@ impl Executor {
         deadline: Instant,
     ) -> oneshot::Receiver<Reply> {
         let (sender, reply) = oneshot::channel();
-        let (waiter, bytes) = (((Arc::clone(job), deadline), sender), job.size());
+        let timed = Timed { job: Arc::clone(job), deadline, has_predecessor: false };
+        let (waiter, bytes) = ((timed, sender), job.size());
         self.change(|queue| queue.push(waiter, connection, &job.keys, bytes, Instant::now()));
         reply
     }
 
     async fn run(self: &Arc<Self>, job: &Arc<Job>, connection: i64) -> Reply {
         let deadline = Instant::now() + RETRY_TIME;
-        let error = match self.attempt(vec![(Arc::clone(job), deadline)], None).await {
+        let batch = vec![Timed { job: Arc::clone(job), deadline, has_predecessor: false }];
+        let error = match self.attempt(batch, None).await {
             Ok(mut replies) => return replies.swap_remove(0),
-            Err(TxnError::Guard { .. }) => {
+            Err((TxnError::Guard { .. }, _)) => {
                 self.conflicts.inc();
                 return receive(self.enqueue(job, connection, deadline)).await;
             }
-            Err(error) => Error::from(error),
+            Err((error, _)) => Error::from(error),
         };
         // The keys are valid, so their values exceed the limit of an atomic read.
         if matches!(job.name(), "mget" | "exists" | "touch")
@@ -128,7 +136,7 @@ impl Executor {
         let slow_at = Instant::now() + SLOW_TIME;
         let replies = loop {
             let batch = self.gather(&mut ids, Instant::now() < slow_at);
-            let is_mixed = batch.iter().any(|(job, _)| job.keys != batch[0].0.keys);
+            let is_mixed = batch.iter().any(|it| it.job.keys != batch[0].job.keys);
             let mut attempt = pin!(self.attempt(batch, is_mixed.then_some(slow_at)));
             let result = match timeout_at(slow_at, attempt.as_mut()).await {
                 Ok(result) => result,
@@ -137,7 +145,7 @@ impl Executor {
                     attempt.await
                 }
             };
-            let error = match result {
+            let (error, failed) = match result {
                 Ok(replies) => break replies,
                 Err(error) => error,
             };
@@ -150,22 +158,21 @@ impl Executor {
                 }) if is_unapplied && ids.len() > 1 => {
                     return self.change(|queue| queue.split(&ids));
                 }
-                _ if is_unapplied && is_mixed && Instant::now() >= slow_at => {
-                    return self.change(|queue| separate(queue, &ids));
-                }
-                TxnError::Guard { .. } => {
+                TxnError::Guard { .. } if !is_mixed || Instant::now() < slow_at => {
                     self.conflicts.inc_by(ids.len() as u64);
                     conflicts += 1;
                     // Without jitter, this batch would stay one step behind the writer that beat it.
                     let pause_us = self.env.random.below(2_000 * conflicts.min(8));
                     sleep(Duration::from_micros(pause_us)).await;
                 }
-                error => break vec![Reply::Error(failure(error)); ids.len()],
+                _ if is_unapplied && is_mixed => return self.change(|queue| separate(queue, &ids)),
+                error => break vec![Reply::Error(failure(error)); failed],
             }
         };
         self.change(|queue| {
             queue.put_back(&ids[replies.len()..]);
             for (id, reply) in ids.iter().zip(replies) {
+                renew(queue, &queue.successors(*id));
                 if let Some((_, sender)) = queue.remove(*id) {
                     // The connection may be gone.
                     let _ = sender.send(reply);
@@ -180,61 +187,65 @@ impl Executor {
         if may_grow {
             queue.gather(ids);
         }
-        ids.iter().filter_map(|id| queue.item(*id).map(|(timed, _)| timed.clone())).collect()
+        let timed = |id: &JobId| {
+            let has_predecessor = queue.has_predecessor(*id);
+            queue.item(*id).map(|(timed, _)| Timed { has_predecessor, ..timed.clone() })
+        };
+        ids.iter().filter_map(timed).collect()
     }
 
-    /// Runs the jobs in order and commits them together. Returns one reply for each.
-    ///
-    /// A mixed batch has `mixed_until`, when its reads give up. It may commit only its first jobs, but at least one.
+    /// Runs the jobs in order, and commits the first ones together, at least one. Returns their replies, or an error
+    /// and the number of jobs that it concerns. A mixed batch has `mixed_until`, when its reads give up.
     async fn attempt(
         &self,
-        mut batch: Vec<Timed>,
+        batch: Vec<Timed>,
         mixed_until: Option<Instant>,
-    ) -> Result<Vec<Reply>, TxnError> {
-        let live =
-            || batch.iter().filter(|(_, deadline)| Instant::now() < *deadline).map(|(job, _)| job);
+    ) -> Result<Vec<Reply>, (TxnError, usize)> {
+        let live = || batch.iter().filter(|it| Instant::now() < it.deadline).map(|it| &it.job);
         let mut wanted: BTreeSet<Bytes> =
             live().flat_map(|job| job.prefetched()).cloned().collect();
         let threads = live().find_map(|job| job.script_threads.clone());
+        let for_all = |error: Error| (TxnError::from(error), batch.len());
         loop {
             let reads = match mixed_until {
                 Some(until) => timeout_at(until, self.fetch(&wanted))
                     .await
-                    .map_err(|_| Error::refused(ErrorKind::Overloaded))??,
-                None => self.fetch(&wanted).await?,
+                    .unwrap_or_else(|_| Err(Error::refused(ErrorKind::Overloaded))),
+                None => self.fetch(&wanted).await,
             };
+            let reads = reads.map_err(for_all)?;
             let (jobs, scripts) = (batch.clone(), Arc::clone(&self.scripts));
             let (clock, mut view) = (self.env.clock.clone(), View::new(Arc::clone(&reads)));
             let run = move || {
-                let (mut replies, mut doubtful) = (Vec::new(), None);
-                for (job, deadline) in &jobs {
+                let mut replies = Vec::new();
+                for Timed { job, deadline, has_predecessor } in &jobs {
                     if Instant::now() >= *deadline {
+                        if *has_predecessor && !replies.is_empty() {
+                            break;
+                        }
                         replies.push(Reply::Error(TOO_BUSY.to_owned()));
                         continue;
                     }
                     view.wall_ms = clock.wall_ms().cast_signed();
-                    let follows_writes = !view.writes.is_empty();
                     let reply = job.run(&mut view, &scripts);
-                    if follows_writes && matches!(reply, Reply::Error(_)) {
-                        doubtful = doubtful.or(Some(replies.len()));
+                    // The writes of the other jobs may have taken this one over a limit, so it leads the next batch.
+                    if view.was_undone && !view.writes.is_empty() {
+                        break;
                     }
                     replies.push(reply);
                 }
-                (replies, doubtful, view)
+                (replies, view)
             };
-            let (replies, doubtful, mut view) = match &threads {
-                Some(threads) => self.scripts.on_thread(threads, run).await?,
+            let (replies, mut view) = match &threads {
+                Some(threads) => self.scripts.on_thread(threads, run).await.map_err(for_all)?,
                 None => run(),
             };
-            if !view.wanted.is_empty() {
-                wanted.append(&mut view.wanted);
-            } else if let Some(index) = doubtful.filter(|_| mixed_until.is_some()) {
-                // The writes of the other jobs may have taken this one over a limit, so it leads the next batch.
-                batch.truncate(index);
-            } else {
-                self.commit(&batch, &reads, view).await?;
+            if view.wanted.is_empty() {
+                let committed = self.commit(&batch[..replies.len()], &reads, view).await;
+                committed.map_err(|error| (error, replies.len()))?;
                 return Ok(replies);
             }
+            wanted.append(&mut view.wanted);
         }
     }
 
@@ -255,7 +266,7 @@ impl Executor {
         // The first key of a transaction is never locked, so the most shared one goes there.
         let mut writes = Vec::from_iter(view.writes);
         writes.sort_by_cached_key(|(key, _)| {
-            batch.iter().filter(|(job, _)| job.keys.binary_search(key).is_err()).count()
+            batch.iter().filter(|it| it.job.keys.binary_search(key).is_err()).count()
         });
         let txn = writes.into_iter().fold(self.client.txn(), |txn, (key, entry)| match entry {
             Entry { value: None, .. } => txn.delete(key),
@@ -273,14 +284,17 @@ impl Executor {
     }
 }
 
-/// Puts back a slow, mixed batch. Its jobs get new deadlines, because most of them have only waited for the others.
+/// Puts back a slow or failed mixed batch. Its jobs get new deadlines, because most of them have only waited for the others.
 fn separate(queue: &mut Queue<Waiter>, ids: &[JobId]) {
-    let now = Instant::now();
+    renew(queue, ids);
+    queue.suspect(ids, Instant::now());
+    queue.put_back(ids);
+}
+
+fn renew(queue: &mut Queue<Waiter>, ids: &[JobId]) {
     for id in ids {
-        if let Some(((_, deadline), _)) = queue.item(*id) {
-            *deadline = now + RETRY_TIME;
+        if let Some((timed, _)) = queue.item(*id) {
+            timed.deadline = Instant::now() + RETRY_TIME;
         }
     }
-    queue.suspect(ids, now);
-    queue.put_back(ids);
 }

@@ -150,6 +150,16 @@ impl<T> Queue<T> {
         }
     }
 
+    /// Whether an earlier job of the same connection and key has yet to finish.
+    pub fn has_predecessor(&self, id: JobId) -> bool {
+        self.jobs[&id].own_lines.iter().any(|line| self.ahead(*line, id).is_some())
+    }
+
+    /// The next job of the same connection on each key of a job.
+    pub fn successors(&self, id: JobId) -> Vec<JobId> {
+        self.jobs[&id].own_lines.iter().filter_map(|line| self.behind(*line, id)).collect()
+    }
+
     /// Removes a job that has its reply.
     pub fn remove(&mut self, id: JobId) -> Option<T> {
         self.take(id).map(|job| job.item)
@@ -232,10 +242,11 @@ impl<T> Queue<T> {
     /// The next job in each line of a job.
     fn followers(&self, id: JobId) -> Vec<JobId> {
         let Some(job) = self.jobs.get(&id) else { return Vec::new() };
-        job.lines()
-            .filter_map(|line| self.lines.range((line, id + 1)..=(line, JobId::MAX)).next())
-            .map(|(_, other)| *other)
-            .collect()
+        job.lines().filter_map(|line| self.behind(line, id)).collect()
+    }
+
+    fn behind(&self, line: Line, id: JobId) -> Option<JobId> {
+        self.lines.range((line, id + 1)..=(line, JobId::MAX)).next().map(|(_, other)| *other)
     }
 
     fn set_running(&mut self, id: JobId, is_running: bool) {

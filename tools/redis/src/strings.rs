@@ -59,7 +59,8 @@ pub fn getrange(view: &mut View, args: &[Bytes]) -> Outcome {
     };
     let range = offset(start)..offset(end).saturating_add(1).min(value.len());
     let is_empty = range.is_empty() || (start < 0 && start > end);
-    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+    // A slice would keep the whole value in memory, uncounted.
+    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { Bytes::copy_from_slice(&value[range]) }))
 }
 
 pub fn setrange(view: &mut View, args: &[Bytes]) -> Outcome {
@@ -74,6 +75,7 @@ pub fn setrange(view: &mut View, args: &[Bytes]) -> Outcome {
     view.check_value_size(end)?;
     let mut value = view.get(&args[1]).value.unwrap_or_default().to_vec();
     let length = value.len().max(end);
+    view.count_copy(length)?;
     value.resize(length, 0);
     value[start..end].copy_from_slice(&args[3]);
     view.set_keeping_ttl(&args[1], value.into()).map(|()| Reply::count(length))
@@ -83,6 +85,7 @@ pub fn append(view: &mut View, args: &[Bytes]) -> Outcome {
     let old = view.get(&args[1]).value.unwrap_or_default();
     let value = [&old[..], &args[2][..]].concat();
     let length = value.len();
+    view.count_copy(length)?;
     view.set_keeping_ttl(&args[1], value.into()).map(|()| Reply::count(length))
 }
 

@@ -12,6 +12,8 @@ use bytes::Bytes;
 
 use crate::reply::Outcome;
 
+/// Bounds the time for which `APPEND` and `SETRANGE` can occupy a thread.
+const MAX_COPIED_BYTES: usize = 64 * VALUE_BYTES;
 pub const ALL_DATABASES: &str = "redis/";
 
 /// The key under which the cluster stores `key` of database `db`.
@@ -38,6 +40,9 @@ pub struct View {
     reads: Reads,
     pub writes: BTreeMap<Bytes, Entry>,
     written_bytes: usize,
+    copied_bytes: usize,
+    /// Whether the last job was undone because it reached a limit.
+    pub was_undone: bool,
     pub wanted: BTreeSet<Bytes>,
     /// A limit that was reached. It fails the whole job, because Redis would not have skipped the command.
     pub exceeded: Option<String>,
@@ -94,6 +99,18 @@ impl View {
     /// Fails the job.
     pub fn exceed<T>(&mut self, problem: String) -> Outcome<T> {
         Err(self.exceeded.get_or_insert(format!("ERR {problem}")).clone())
+    }
+
+    /// Counts a value that a command has rebuilt.
+    pub fn count_copy(&mut self, bytes: usize) -> Outcome<()> {
+        self.copied_bytes += bytes;
+        if self.copied_bytes > MAX_COPIED_BYTES {
+            return self.exceed(format!(
+                "the values that APPEND and SETRANGE rewrite may total at most {MAX_COPIED_BYTES} bytes in one \
+                 transaction; split it"
+            ));
+        }
+        Ok(())
     }
 
     /// Fails the job if a value of this size cannot be stored.

@@ -2,7 +2,7 @@
 //!
 //! If two linearizable reads in succession find the same state, all keys had it at the instant in between. That needs
 //! no log entry. One token that keeps changing is read *at* that instant, between two reads of the others. If several
-//! keep changing, they are locked.
+//! keep changing, all are locked: a lock holder that waited for the writer of an unlocked key could deadlock (T3).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -74,9 +74,9 @@ impl Request {
         Ok(positions.into_iter().zip(replies_of(read.map_err(aborted_by)?)?).collect())
     }
 
-    fn parts(&self, tokens: &BTreeSet<Token>) -> BTreeMap<Token, Part> {
+    fn parts(&self) -> BTreeMap<Token, Part> {
         let mut parts = BTreeMap::new();
-        for (key, token) in self.keys.iter().filter(|(_, token)| tokens.contains(token)) {
+        for (key, token) in &self.keys {
             let empty = || Part { namespace: self.header.namespace, ..Part::default() };
             let guard = v1::TxnGuard { key: key.clone(), ..Default::default() };
             parts.entry(*token).or_insert_with(empty).guards.push(guard);
@@ -152,11 +152,7 @@ impl Serving {
         let work = |mut coordinator: Coordinator| async move {
             loop {
                 coordinator.begin().await?;
-                let result = coordinator.try_read(&request, &hot).await;
-                if result.as_ref().is_ok_and(Option::is_none) {
-                    (hot, coordinator.turn) = (tokens.clone(), None);
-                }
-                let result = result.and_then(|reads| reads.ok_or_else(locked_key));
+                let result = coordinator.try_read(&request).await;
                 if let Some(result) = coordinator.end(result).await {
                     return into_replies(result?);
                 }
@@ -191,23 +187,13 @@ fn replies_of(read: Items) -> Result<Vec<Read>, Error> {
 }
 
 impl Coordinator {
-    /// Reads all keys with the `locked` tokens locked. Returns `None` if another token changes meanwhile.
-    async fn try_read(
-        &mut self,
-        request: &Request,
-        locked: &BTreeSet<Token>,
-    ) -> Result<Option<Reads>, Error> {
-        self.prepare(&request.parts(locked)).await?;
+    async fn try_read(&mut self, request: &Request) -> Result<Reads, Error> {
+        self.prepare(&request.parts()).await?;
         // The coordinator's own reservation covers the values.
-        let (serving, deadline, count) = (&*self.serving, self.step_deadline(), |_| Ok(()));
-        let before =
-            seen(&request.read(serving, |it| !locked.contains(it), deadline, &count).await?);
-        let reads = request.read(serving, |_| true, deadline, &count).await?;
-        if !request.changed(&before, &reads).is_empty() {
-            return Ok(None);
-        }
+        let reads =
+            request.read(&self.serving, |_| true, self.step_deadline(), &|_| Ok(())).await?;
         // After a leader change at the home, the resolver may have freed a key before it was read.
-        if self.release().await { Ok(Some(reads)) } else { Err(locked_key()) }
+        if self.release().await { Ok(reads) } else { Err(locked_key()) }
     }
 }
 

@@ -25,6 +25,7 @@ use crate::operation::{Decision, Finish, Forget, Op, Plan};
 use crate::outcome::Outcome;
 use crate::serving::Serving;
 use crate::transactions::locked_key;
+use crate::turns::Claim;
 
 /// The priority that a call gains each time its client sends it again, so that it does not start over.
 const RETRIES_PER_RESEND: u32 = 4;
@@ -66,7 +67,8 @@ impl Serving {
 impl Coordinator {
     async fn commit(&mut self, shard: ShardId, mutation: &Distributed) -> Result<Decided, Error> {
         self.attempt.retries = RETRIES_PER_RESEND * u32::from(mutation.resends);
-        self.decides_at = Some(Token(self.attempt.home));
+        let claim = if mutation.plan.only_checks() { Claim::Shared } else { Claim::Home };
+        self.decides_at = Some((Token(self.attempt.home), claim));
         loop {
             // A follower redirects the caller at once.
             if self.group.role().0 == Role::Leader {

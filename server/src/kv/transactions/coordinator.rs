@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_proto::v1;
 use annulus_raft::{Group, ReadGrant};
 use annulus_runtime::OnEnd;
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -40,9 +42,9 @@ pub(super) struct Coordinator {
     /// The votes that the current attempt has yet to act on. Their intents are aborted when it ends.
     pub(super) votes: BTreeMap<Token, Vote>,
     /// The home, if the call changes or guards it.
-    pub(super) decides_at: Option<Token>,
+    pub(super) decides_at: Option<(Token, Claim)>,
     /// Retries after a conflict keep the turn, so that a call queues once.
-    pub(super) turn: Option<Turn>,
+    turn: Option<Turn>,
     memory: OwnedSemaphorePermit,
 }
 
@@ -109,7 +111,8 @@ impl Coordinator {
     /// A token that the call needs, and that is known to be unavailable or to have a slow lock.
     fn obstacle(&self, parts: &BTreeMap<Token, Part>) -> Option<Token> {
         let (serving, transactions) = (&self.serving, &self.serving.transactions);
-        let home = self.decides_at.filter(|home| serving.shards.is_slow(*home));
+        let home =
+            self.decides_at.map(|(home, _)| home).filter(|home| serving.shards.is_slow(*home));
         let (unavailable, stuck) = (transactions.unavailable.lock(), transactions.stuck.lock());
         let is_unavailable = |token| {
             !unavailable.is_empty()
@@ -141,7 +144,10 @@ impl Coordinator {
         }
         // A delayed duplicate of this abort must not remove an intent of the real attempt.
         let attempt = Attempt { id: serving.env.random.u64().max(1), ..self.attempt };
-        let prepare = Prepare { attempt, part: part.clone(), holds_locks: false };
+        let guard = |key: &Bytes| v1::TxnGuard { key: key.clone(), ..Default::default() };
+        let guards = part.keys().take(1).map(guard).collect();
+        let part = Part { namespace: part.namespace, guards, items: Vec::new() };
+        let prepare = Prepare { attempt, part, holds_locks: false };
         serving
             .step(token, Op::Prepare(prepare), self.step_deadline())
             .await
@@ -177,8 +183,7 @@ impl Coordinator {
                         },
                     )
                 });
-                let home = self.decides_at.map(|home| (home, Claim::Home));
-                self.turn = Some(self.take_turn(claims.chain(home).collect()).await?);
+                self.turn = Some(self.take_turn(claims.chain(self.decides_at).collect()).await?);
             }
         }
     }

@@ -75,9 +75,9 @@ async fn parked_decide_keeps_its_locks_and_commits_after_the_caller_disconnects(
         lock
     });
     result.unwrap_err();
-    // Each of the two participants sends one `Resolve` per round.
-    let two_rounds = bank.steps(1).await + 4;
-    until("the participants ask the home", async || bank.steps(1).await >= two_rounds).await;
+    // Each of the two participants sends one `Resolve` per round. A round later, the lock would count as slow.
+    let one_round = bank.steps(1).await + 2;
+    until("the participants ask the home", async || bank.steps(1).await >= one_round).await;
     assert_eq!((bank.rows(Intents), bank.rows(CommitRecords)), (3, 0));
     drop(lock);
     assert_eq!(bank.balances().await, PAID);

@@ -44,3 +44,10 @@ fn a_limit_or_an_unsupported_option_fails_the_whole_job() {
         assert!(view.exceeded.is_some(), "{command}");
     }
 }
+
+#[test]
+fn one_job_rewrites_only_a_bounded_amount() {
+    let mut view = View::default();
+    let replies: Vec<_> = (0..65).map(|_| run(&mut view, "setrange k 1048575 v")).collect();
+    assert!(replies[63] == ":1048576" && view.exceeded.is_some(), "{}", replies[64]);
+}

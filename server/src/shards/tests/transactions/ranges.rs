@@ -65,6 +65,8 @@ fn prepared_range_admits_no_insert_and_loses_no_key() {
     fixture.idle_for(1_000);
     assert_eq!(fixture.one(put("{r}/c", "")), blocked("{r}", false));
     assert_eq!(fixture.values(["{r}/b"]), ["1"]);
+    let checks = fixture.all([check(&scanned()), check(&[range("", "")])]);
+    assert_eq!([0, 1].map(|at| failed_guard(&checks[at])), [None, Some(0)], "checks do not wait");
     assert_eq!(fixture.one(run.decide()).committed_by(), Some(1));
     run.settle(&mut fixture);
     fixture.idle_for(0);

@@ -62,7 +62,8 @@ fn key_expires_after_its_last_sharer_and_admits_no_more_once_it_is_overdue() {
     fixture.idle_for(1_000);
     assert_eq!(fixture.values(["g"]), ["1"]);
     assert_eq!(next_guard(&mut fixture), blocked("g", true));
-    runs[1].settle(&mut fixture);
+    let entry = [runs[1].resolve(&mut fixture), Run::new(9, &guarded("c"), None).prepares()];
+    assert_eq!(fixture.all(entry.concat())[1], blocked("g", true));
     fixture.idle_for(0);
     assert_eq!(fixture.values(["g"]), ["-"]);
 }
@@ -106,4 +107,13 @@ fn writer_waits_only_if_it_outranks_every_sharer() {
     assert!(fixture.all(loser.prepares()).iter().any(conflicts));
     loser.settle(&mut fixture);
     assert!(fixture.all(writer(6).prepares()).contains(&blocked_with_locks("g", true)));
+}
+
+#[test]
+fn guard_after_the_last_finish_of_an_entry_does_not_keep_an_overdue_key() {
+    let mut fixture = with_key(with_ttl(put("g", "1"), 100));
+    let run = fixture.prepare(1, &guarded("a"));
+    fixture.idle_for(1_000);
+    let entry = [run.resolve(&mut fixture), Run::new(9, &guarded("c"), None).prepares()];
+    assert_eq!(fixture.all(entry.concat())[1], blocked("g", true));
 }
