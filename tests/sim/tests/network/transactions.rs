@@ -77,7 +77,12 @@ async fn parked_decide_keeps_its_locks_and_commits_after_the_caller_disconnects(
     result.unwrap_err();
     // Each of the two participants sends one `Resolve` per round. A round later, the lock would count as slow.
     let one_round = bank.steps(1).await + 2;
-    until("the participants ask the home", async || bank.steps(1).await >= one_round).await;
+    let asked = async {
+        while bank.steps(1).await < one_round {
+            sleep(ms(20)).await;
+        }
+    };
+    timeout(RESOLVER_ROUNDS, asked).await.unwrap();
     assert_eq!((bank.rows(Intents), bank.rows(CommitRecords)), (3, 0));
     drop(lock);
     assert_eq!(bank.balances().await, PAID);
