@@ -3,8 +3,9 @@
 //! Jobs that share keys would only make each other fail. They therefore wait in a `queue`, which forms batches. A task
 //! runs all jobs of a batch against one view, and commits once.
 //!
-//! A batch is *mixed* if its jobs differ in their keys. If a mixed batch is slow, its jobs run again apart once it is
-//! certain that nothing was changed. A commit is never cut short for that, because its outcome would be unknown.
+//! A batch is *mixed* if its jobs differ in their keys. If an attempt is slow, its keys are probed, and its jobs go
+//! back to the queue once it is certain that nothing was changed. A commit is never cut short for that, because its
+//! outcome would be unknown.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -14,10 +15,12 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind, MayHaveApplied, TxnError};
 use annulus_runtime::{Env, OnEnd};
 use bytes::Bytes;
+use futures_util::future::join;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::job::Job;
 use crate::limits::RETRY_TIME;
@@ -27,8 +30,13 @@ use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
 use crate::{keyspace, native};
 
-/// A batch that takes this long no longer holds up jobs with other keys.
+/// An attempt that takes this long no longer holds up other jobs.
 const SLOW_TIME: Duration = Duration::from_secs(2);
+/// A key that cannot be read within this time is suspect.
+const PROBE_TIME: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_PROBES: usize = 64;
+/// A batch that has lost this often is halved with each further conflict, until it is quicker than its rival.
+const MAX_CONFLICTS_AT_FULL_SIZE: u64 = 4;
 const TOO_BUSY: &str =
     "TRYAGAIN the keys or the script threads stayed busy for 5 s; nothing was changed";
 
@@ -133,16 +141,17 @@ impl Executor {
     /// Repeats a batch until its jobs have their replies, or are back in the queue.
     async fn run_batch(self: Arc<Self>, first: JobId) {
         let (mut ids, mut conflicts) = (vec![first], 0_u64);
-        let slow_at = Instant::now() + SLOW_TIME;
         let replies = loop {
-            let batch = self.gather(&mut ids, Instant::now() < slow_at);
+            let batch = self.gather(&mut ids, conflicts < MAX_CONFLICTS_AT_FULL_SIZE);
             let is_mixed = batch.iter().any(|it| it.job.keys != batch[0].job.keys);
-            let mut attempt = pin!(self.attempt(batch, is_mixed.then_some(slow_at)));
-            let result = match timeout_at(slow_at, attempt.as_mut()).await {
-                Ok(result) => result,
+            let jobs = Vec::from_iter(batch.iter().map(|it| Arc::clone(&it.job)));
+            let slow_at = Instant::now() + SLOW_TIME;
+            let mut attempt = pin!(self.attempt(batch, is_mixed.then_some(slow_at + PROBE_TIME)));
+            let (result, has_stuck_key) = match timeout_at(slow_at, attempt.as_mut()).await {
+                Ok(result) => (result, None),
                 Err(_) => {
-                    self.change(|queue| queue.suspect(&ids, Instant::now()));
-                    attempt.await
+                    self.change(|queue| queue.set_apart(&ids, true, Instant::now()));
+                    join(attempt, Box::pin(self.probe(&jobs)).map(Some)).await
                 }
             };
             let (error, failed) = match result {
@@ -158,20 +167,38 @@ impl Executor {
                 }) if is_unapplied && ids.len() > 1 => {
                     return self.change(|queue| queue.split(&ids));
                 }
-                TxnError::Guard { .. } if !is_mixed || Instant::now() < slow_at => {
+                TxnError::Guard { .. } if has_stuck_key.is_some() => {
+                    self.conflicts.inc_by(ids.len() as u64);
+                    return self.change(|queue| requeue(queue, &ids, false));
+                }
+                TxnError::Guard { .. } => {
                     self.conflicts.inc_by(ids.len() as u64);
                     conflicts += 1;
+                    if conflicts > MAX_CONFLICTS_AT_FULL_SIZE {
+                        let rest = ids.split_off(ids.len().div_ceil(2));
+                        self.change(|queue| queue.put_back(&rest));
+                    }
                     // Without jitter, this batch would stay one step behind the writer that beat it.
                     let pause_us = self.env.random.below(2_000 * conflicts.min(8));
                     sleep(Duration::from_micros(pause_us)).await;
                 }
-                _ if is_unapplied && is_mixed => return self.change(|queue| separate(queue, &ids)),
+                // Unless the probe has found the jobs that are at fault, each must find out by itself.
+                _ if is_unapplied && is_mixed => {
+                    return self.change(|queue| {
+                        // Most of them have only waited for the others.
+                        renew(queue, &ids);
+                        requeue(queue, &ids, has_stuck_key != Some(true));
+                    });
+                }
                 error => break vec![Reply::Error(failure(error)); failed],
             }
         };
         self.change(|queue| {
             queue.put_back(&ids[replies.len()..]);
             for (id, reply) in ids.iter().zip(replies) {
+                if !matches!(reply, Reply::Error(_)) {
+                    queue.trust(*id);
+                }
                 renew(queue, &queue.successors(*id));
                 if let Some((_, sender)) = queue.remove(*id) {
                     // The connection may be gone.
@@ -179,6 +206,22 @@ impl Executor {
                 }
             }
         });
+    }
+
+    /// Makes the keys of `jobs` suspect that cannot be read in time. Returns whether there are any.
+    async fn probe(self: &Arc<Self>, jobs: &[Arc<Job>]) -> bool {
+        let keys: BTreeSet<Bytes> = jobs.iter().flat_map(|job| job.keys.iter().cloned()).collect();
+        let silent = Mutex::new(keys.clone());
+        let (client, unread) = (&self.client, &silent);
+        let reads =
+            stream::iter(keys).for_each_concurrent(MAX_CONCURRENT_PROBES, |key| async move {
+                // The client retries until its own deadline, so even an error is an answer.
+                drop(client.get(key.clone()).await);
+                unread.lock().remove(&key);
+            });
+        let is_late = timeout(PROBE_TIME, reads).await.is_err();
+        self.change(|queue| queue.suspect(&silent.into_inner(), Instant::now()));
+        is_late
     }
 
     /// Returns the jobs of a batch, after adding waiting ones if it `may_grow`.
@@ -284,10 +327,8 @@ impl Executor {
     }
 }
 
-/// Puts back a slow or failed mixed batch. Its jobs get new deadlines, because most of them have only waited for the others.
-fn separate(queue: &mut Queue<Waiter>, ids: &[JobId]) {
-    renew(queue, ids);
-    queue.suspect(ids, Instant::now());
+fn requeue(queue: &mut Queue<Waiter>, ids: &[JobId], is_apart: bool) {
+    queue.set_apart(ids, is_apart, Instant::now());
     queue.put_back(ids);
 }
 

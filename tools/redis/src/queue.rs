@@ -3,8 +3,9 @@
 //! Jobs that share a key would only make each other fail. A job therefore stands in one *line* per key, oldest first.
 //! A job that leads all its lines starts a *batch*, which takes along the jobs that stand directly behind it.
 //!
-//! A slow batch may have a stuck key. Its keys become *suspect*, and jobs with such a key are *isolated*: they leave
-//! the lines of their keys, and queue only with jobs that have exactly the same keys.
+//! The jobs of a slow batch, and those with a *suspect* key that seems to be stuck, are *isolated*: they leave the lines
+//! of their keys, and queue only with jobs that have exactly the same keys. Isolated jobs conflict with each other, so
+//! mere slowness never makes a key suspect.
 //!
 //! Invariants:
 //! - Guards make a commit safe, so the lines that connections share affect only the speed.
@@ -54,6 +55,8 @@ struct Queued<T> {
     /// The size of the largest batch that this job may start.
     max_batch_jobs: usize,
     is_running: bool,
+    /// Whether the job is isolated even if none of its keys is suspect.
+    is_apart: bool,
     /// The line that replaces those of the keys, and the end of the suspicion that caused it.
     isolation: Option<(Line, Instant)>,
 }
@@ -103,6 +106,7 @@ impl<T> Queue<T> {
             bytes,
             max_batch_jobs: MAX_BATCH_JOBS,
             is_running: false,
+            is_apart: false,
             isolation: None,
         };
         self.insert(id, job, now);
@@ -181,11 +185,38 @@ impl<T> Queue<T> {
         self.put_back(batch);
     }
 
-    /// Makes the keys of a slow batch suspect, and isolates the jobs that wait for them. The batch keeps running.
-    pub fn suspect(&mut self, batch: &[JobId], now: Instant) {
-        let keys = batch.iter().flat_map(|id| &self.jobs[id].keys);
-        self.suspects.extend(keys.map(|key| (*key, now + SUSPECT_TIME)));
-        let mut affected: BTreeSet<JobId> = batch.iter().copied().collect();
+    /// Isolates the jobs of a batch, which keeps running, or ends that.
+    pub fn set_apart(&mut self, batch: &[JobId], is_apart: bool, now: Instant) {
+        for id in batch {
+            if let Some(job) = self.jobs.get_mut(id) {
+                job.is_apart = is_apart;
+            }
+        }
+        self.review(batch.iter().copied().collect(), now);
+    }
+
+    /// Isolates all jobs with these keys, until one of them succeeds or the suspicion ends.
+    pub fn suspect(&mut self, keys: &BTreeSet<Bytes>, now: Instant) {
+        let mut affected = BTreeSet::new();
+        for key in keys {
+            let line = self.hasher.hash_one((0_u8, key));
+            self.suspects.insert(line, now + SUSPECT_TIME);
+            affected.extend(self.lines.range((line, 0)..=(line, JobId::MAX)).map(|(_, id)| *id));
+        }
+        self.review(affected, now);
+    }
+
+    /// Ends the suspicion of the keys of a job that has succeeded.
+    pub fn trust(&mut self, id: JobId) {
+        if !self.suspects.is_empty() {
+            for key in &self.jobs[&id].keys {
+                self.suspects.remove(key);
+            }
+        }
+    }
+
+    /// Decides again whether jobs are isolated, and then those behind the ones that change.
+    fn review(&mut self, mut affected: BTreeSet<JobId>, now: Instant) {
         while let Some(id) = affected.pop_first() {
             let (followers, old_line) = (self.followers(id), self.jobs[&id].isolated_line());
             let Some(job) = self.take(id) else { continue };
@@ -221,7 +252,8 @@ impl<T> Queue<T> {
             .filter(|(_, until)| now < *until)
             .collect();
         let of_keys = job.keys.iter().filter_map(|key| self.suspects.get(key));
-        let until = *of_keys.chain(earlier.iter().map(|(_, until)| until)).max()?;
+        let own = job.is_apart.then(|| now + SUSPECT_TIME);
+        let until = *of_keys.chain(earlier.iter().map(|(_, until)| until)).chain(&own).max()?;
         let (shared, private) =
             (self.hasher.hash_one((2_u8, &job.keys)), self.hasher.hash_one((3_u8, &job.own_lines)));
         // A job that waits for a stuck job of its own connection must not make other connections wait too.
@@ -320,17 +352,32 @@ mod tests {
         assert_eq!(start(&mut queue), [[0]]);
         push(&mut queue, &[(1, "ab"), (1, "b"), (2, "ab"), (3, "b"), (4, "as")], now);
         assert!(start(&mut queue).is_empty());
-        queue.suspect(&[0], now);
-        assert_eq!(start(&mut queue), [[3], [4]]);
+        queue.set_apart(&[0], true, now);
+        queue.suspect(&[Bytes::from("s")].into(), now);
+        assert_eq!(start(&mut queue), [[3, 4]]);
         finish(&mut queue, &[3, 4, 0]);
         assert_eq!(start(&mut queue), [[1], [5]]);
+        queue.trust(5);
         finish(&mut queue, &[1, 5]);
         assert_eq!(start(&mut queue), [[2]]);
         finish(&mut queue, &[2]);
 
-        push(&mut queue, &[(1, "as"), (2, "ab")], now + SUSPECT_TIME);
+        push(&mut queue, &[(1, "as"), (2, "ab")], now);
         assert_eq!(start(&mut queue), [[6, 7]]);
-        assert!(queue.suspects.is_empty());
+    }
+
+    #[test]
+    fn jobs_merge_again_after_a_batch_that_was_only_slow() {
+        let (mut queue, now) = (Queue::new(), Instant::now());
+        push(&mut queue, &[(1, "at"), (2, "bt")], now);
+        assert_eq!(start(&mut queue), [[0, 1]]);
+        queue.set_apart(&[0, 1], true, now);
+        push(&mut queue, &[(3, "ct"), (4, "dt")], now);
+        assert_eq!(start(&mut queue), [[2, 3]]);
+        finish(&mut queue, &[2, 3]);
+        queue.set_apart(&[0, 1], false, now);
+        queue.put_back(&[0, 1]);
+        assert_eq!(start(&mut queue), [[0, 1]]);
     }
 
     #[test]
@@ -349,8 +396,11 @@ mod tests {
                 } else {
                     assert!(!running.is_empty(), "seed {seed}: the queue is stuck");
                     let index = random.usize(..running.len());
-                    match random.u8(..6) {
-                        0 => queue.suspect(&running[index], now),
+                    match random.u8(..7) {
+                        0 => queue.set_apart(&running[index], random.bool(), now),
+                        3 => {
+                            queue.suspect(&[Bytes::from(vec![random.u8(b'a'..=b'd')])].into(), now)
+                        }
                         1 => queue.gather(&mut running[index]),
                         2 => queue.split(&running.swap_remove(index)),
                         _ => {

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from . import _pb as pb
 from . import _txn
 from ._cluster import Cluster, Reply
-from ._errors import BadRequest, OutcomeUnknown, Unavailable, from_detail, invalid, needs_upgrade
+from ._errors import BadRequest, OutcomeUnknown, Unavailable, Unimplemented, from_detail, invalid, needs_upgrade
 from ._ranges import Range
 from ._session import Revisions
 from ._transact import Runs, Transaction
@@ -378,8 +378,8 @@ class Keys:
         needs_reply = request.results or needs_receipts
         try:
             reply = await self._write("Kv/Txn", request, pb.TxnReply, key, fence, timeout, needs_reply)
-        except BadRequest as error:
-            if _txn.needs_newer_node(request, error.field):
+        except (BadRequest, Unimplemented) as error:
+            if _txn.needs_upgrade(request, error):
                 raise needs_upgrade("a transaction with a range or without changes") from error
             raise
         if not reply.committed:

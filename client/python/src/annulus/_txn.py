@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Iterable
 
 from . import _pb as pb
-from ._errors import Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
+from ._errors import BadRequest, Error, NotANumber, OutOfBounds, PreconditionFailed, invalid
 from ._ranges import Range
 from ._types import Delete, Exists, Expect, Incr, NoOtherKeys, Put, to_bytes, ttl_ms
 
@@ -67,14 +67,15 @@ def is_range(guard: pb.TxnGuard) -> bool:
     return guard.kind == pb.GUARD_KIND_NO_OTHER_KEYS
 
 
-def needs_newer_node(request: pb.TxnRequest, field: str) -> bool:
-    """Whether a `BadRequest` for `field` comes from a node that knows neither range guards nor bare checks."""
-    kinds = [f"guards[{n}].kind" for n, it in enumerate(request.guards) if is_range(it)]
-    return field in kinds or (field == "items" and not request.items)
+def needs_upgrade(request: pb.TxnRequest, error: Error) -> bool:
+    """Whether `error` refuses a range guard or a bare check. A node that knows neither calls it a `BadRequest`."""
+    fields = [f"guards[{n}].kind" for n, it in enumerate(request.guards) if is_range(it)]
+    fields += [] if request.items else ["items"]
+    return error.field in fields if isinstance(error, BadRequest) else bool(fields)
 
 
 def no_changes() -> Error:
-    return invalid("items", "must include at least one change, such as a Put or Delete")
+    return invalid("items", "must include at least one change or condition, such as a Put or Exists")
 
 
 def out_of_bounds(key: bytes, value: int) -> OutOfBounds:
