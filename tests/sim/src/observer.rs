@@ -127,10 +127,9 @@ fn check_shard(
     let mut violations = Vec::new();
     violations.extend(seen.revisions.observed(status.replica, process.boot.count, shard, revision));
     violations.extend(seen.owners.observed(status.group, shard, epoch, revision));
-    // Followers may apply a split before the leader does. Reads at the leader then wait for that entry (R2).
-    let awaits_split =
-        status.applied_index < status.last_index && seen.owners.is_superseded(shard, epoch);
-    if status.lease_valid && !awaits_split {
+    // Followers may apply an entry that the leader holds back or fails to apply. The leader then grants no read (R2).
+    let group = process.host().and_then(|host| host.group(status.group));
+    if group.is_some_and(|group| group.read_grant_now().is_some()) {
         let acknowledged = seen.revisions.min_revision(shard);
         violations.extend(fresh_lease::check(process.id, shard, revision, acknowledged));
     }

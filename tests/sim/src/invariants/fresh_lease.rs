@@ -1,4 +1,4 @@
-//! R1 b: a leader with a valid lease has applied every acknowledged write.
+//! R1 b: a leader that grants reads under its lease has applied every write that a client has seen.
 //!
 //! A new leader's lease becomes valid only after it has applied an entry of its own term, and so all earlier entries.
 
@@ -8,7 +8,7 @@ use super::Violation;
 
 const RULE: &str = "R1 the lease holder is up to date";
 
-/// Checks a shard on a leader with a valid lease. `held` is the revision that the leader has applied, and
+/// Checks a shard on a leader that grants reads. `held` is the revision that the leader has applied, and
 /// `acknowledged` is the highest revision returned to any client.
 pub(crate) fn check(
     node: NodeId,

@@ -55,12 +55,6 @@ impl Owners {
         Some(Violation::new(RULE, detail))
     }
 
-    /// Whether any replica has had the shard at a higher epoch.
-    pub(crate) fn is_superseded(&self, shard: ShardId, epoch: Epoch) -> bool {
-        let newest = self.shards.get(&shard).and_then(|epochs| epochs.keys().next_back());
-        newest.is_some_and(|newest| *newest > epoch)
-    }
-
     /// The data groups seen so far, sorted by id.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.groups.iter().copied().collect()
