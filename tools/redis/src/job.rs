@@ -98,7 +98,7 @@ impl Job {
             .map_or("exec", |command| command.spec.name)
     }
 
-    /// Whether the job has more keys than a transaction. Only `keyspace::large` can execute it.
+    /// Whether the job has more keys than a transaction. Only `divided::large` can execute it.
     pub fn is_large(&self) -> bool {
         self.keys.len() > TXN_KEYS
     }

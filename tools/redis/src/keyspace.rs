@@ -1,13 +1,11 @@
 //! The commands that act on a whole database, or on more keys than a transaction holds.
 
-mod divided;
 mod listing;
 
 use annulus_client::{Client, KeyRange, Scan};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 
-pub use self::divided::large;
 pub use self::listing::Listings;
 use crate::args::{SYNTAX, integer, keyword, shown};
 use crate::gateway::Gateway;

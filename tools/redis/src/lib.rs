@@ -16,6 +16,7 @@ mod args;
 mod buffers;
 mod commands;
 mod connection;
+mod divided;
 #[cfg(test)]
 mod fuzz;
 mod gateway;

@@ -28,7 +28,7 @@ use crate::queue::{JobId, Queue};
 use crate::reply::{Reply, UNKNOWN_OUTCOME, failure};
 use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
-use crate::{keyspace, native};
+use crate::{divided, native};
 
 /// An attempt that takes this long no longer holds up other jobs.
 const SLOW_TIME: Duration = Duration::from_secs(2);
@@ -37,6 +37,8 @@ const PROBE_TIME: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_PROBES: usize = 64;
 /// A batch that has lost this often is halved with each further conflict, until it is quicker than its rival.
 const MAX_CONFLICTS_AT_FULL_SIZE: u64 = 4;
+/// A batch starts no further job after running for this long, so that slow scripts do not make it look stuck.
+const MAX_RUN_TIME: Duration = Duration::from_millis(500);
 const TOO_BUSY: &str =
     "TRYAGAIN the keys or the script threads stayed busy for 5 s; nothing was changed";
 
@@ -81,7 +83,7 @@ impl Executor {
     /// Executes a job by itself. It enters the queue only after a conflict.
     pub async fn execute(self: &Arc<Self>, job: &Arc<Job>, connection: i64) -> Reply {
         if job.is_large()
-            && let Some(reply) = Box::pin(keyspace::large(&self.client, job)).await
+            && let Some(reply) = Box::pin(divided::large(&self.client, job)).await
         {
             return reply;
         }
@@ -119,7 +121,7 @@ impl Executor {
         // The keys are valid, so their values exceed the limit of an atomic read.
         if matches!(job.name(), "mget" | "exists" | "touch")
             && matches!(&error.kind, ErrorKind::BadRequest { field, .. } if *field == "keys")
-            && let Some(reply) = Box::pin(keyspace::large(&self.client, job)).await
+            && let Some(reply) = Box::pin(divided::large(&self.client, job)).await
         {
             return reply;
         }
@@ -151,7 +153,7 @@ impl Executor {
                 Ok(result) => (result, None),
                 Err(_) => {
                     self.change(|queue| queue.set_apart(&ids, true, Instant::now()));
-                    join(attempt, Box::pin(self.probe(&jobs)).map(Some)).await
+                    join(attempt, Box::pin(self.probe(&ids, &jobs)).map(Some)).await
                 }
             };
             let (error, failed) = match result {
@@ -209,18 +211,19 @@ impl Executor {
     }
 
     /// Makes the keys of `jobs` suspect that cannot be read in time. Returns whether there are any.
-    async fn probe(self: &Arc<Self>, jobs: &[Arc<Job>]) -> bool {
+    async fn probe(self: &Arc<Self>, ids: &[JobId], jobs: &[Arc<Job>]) -> bool {
         let keys: BTreeSet<Bytes> = jobs.iter().flat_map(|job| job.keys.iter().cloned()).collect();
-        let silent = Mutex::new(keys.clone());
+        let silent = Mutex::new(BTreeSet::new());
         let (client, unread) = (&self.client, &silent);
         let reads =
             stream::iter(keys).for_each_concurrent(MAX_CONCURRENT_PROBES, |key| async move {
+                unread.lock().insert(key.clone());
                 // The client retries until its own deadline, so even an error is an answer.
                 drop(client.get(key.clone()).await);
                 unread.lock().remove(&key);
             });
         let is_late = timeout(PROBE_TIME, reads).await.is_err();
-        self.change(|queue| queue.suspect(&silent.into_inner(), Instant::now()));
+        self.change(|queue| queue.suspect(ids, &silent.into_inner(), Instant::now()));
         is_late
     }
 
@@ -260,8 +263,11 @@ impl Executor {
             let (jobs, scripts) = (batch.clone(), Arc::clone(&self.scripts));
             let (clock, mut view) = (self.env.clock.clone(), View::new(Arc::clone(&reads)));
             let run = move || {
-                let mut replies = Vec::new();
+                let (mut replies, began) = (Vec::new(), Instant::now());
                 for Timed { job, deadline, has_predecessor } in &jobs {
+                    if !replies.is_empty() && began.elapsed() >= MAX_RUN_TIME {
+                        break;
+                    }
                     if Instant::now() >= *deadline {
                         if *has_predecessor && !replies.is_empty() {
                             break;

@@ -40,7 +40,7 @@ pub struct Queue<T> {
     lines: BTreeSet<(Line, JobId)>,
     /// The jobs that may have reached the front of their lines.
     candidates: BTreeSet<JobId>,
-    /// The time until which each key is suspect.
+    /// The time until which each key or connection is suspect.
     suspects: HashMap<Line, Instant>,
     next_sweep: Option<Instant>,
 }
@@ -49,6 +49,8 @@ pub struct Queue<T> {
 struct Queued<T> {
     item: T,
     keys: Vec<Line>,
+    /// Stands for the connection among the suspects.
+    connection: Line,
     /// The connection's own line for each key.
     own_lines: Vec<Line>,
     bytes: usize,
@@ -103,6 +105,7 @@ impl<T> Queue<T> {
                 .iter()
                 .map(|key| self.hasher.hash_one((1_u8, connection, key)))
                 .collect(),
+            connection: self.hasher.hash_one((4_u8, connection)),
             bytes,
             max_batch_jobs: MAX_BATCH_JOBS,
             is_running: false,
@@ -195,14 +198,17 @@ impl<T> Queue<T> {
         self.review(batch.iter().copied().collect(), now);
     }
 
-    /// Isolates all jobs with these keys, until one of them succeeds or the suspicion ends.
-    pub fn suspect(&mut self, keys: &BTreeSet<Bytes>, now: Instant) {
-        let mut affected = BTreeSet::new();
-        for key in keys {
-            let line = self.hasher.hash_one((0_u8, key));
-            self.suspects.insert(line, now + SUSPECT_TIME);
-            affected.extend(self.lines.range((line, 0)..=(line, JobId::MAX)).map(|(_, id)| *id));
-        }
+    /// Isolates all jobs with these keys of `batch`, until one of them succeeds or the suspicion ends. Also isolates
+    /// the connections that have sent them, whose next jobs may have other keys of the same unavailable shards.
+    pub fn suspect(&mut self, batch: &[JobId], keys: &BTreeSet<Bytes>, now: Instant) {
+        let lines: HashSet<Line> =
+            keys.iter().map(|key| self.hasher.hash_one((0_u8, key))).collect();
+        let jobs = batch.iter().map(|id| &self.jobs[id]);
+        let senders = jobs.filter(|job| job.keys.iter().any(|key| lines.contains(key)));
+        let suspects = senders.map(|job| job.connection).chain(lines.iter().copied());
+        self.suspects.extend(suspects.map(|line| (line, now + SUSPECT_TIME)));
+        let waiting = lines.iter().flat_map(|it| self.lines.range((*it, 0)..=(*it, JobId::MAX)));
+        let affected = waiting.map(|(_, id)| *id).collect();
         self.review(affected, now);
     }
 
@@ -251,7 +257,8 @@ impl<T> Queue<T> {
             .filter_map(|line| self.jobs[&self.ahead(*line, id)?].isolation)
             .filter(|(_, until)| now < *until)
             .collect();
-        let of_keys = job.keys.iter().filter_map(|key| self.suspects.get(key));
+        let of_keys =
+            job.keys.iter().chain([&job.connection]).filter_map(|key| self.suspects.get(key));
         let own = job.is_apart.then(|| now + SUSPECT_TIME);
         let until = *of_keys.chain(earlier.iter().map(|(_, until)| until)).chain(&own).max()?;
         let (shared, private) =
@@ -353,7 +360,7 @@ mod tests {
         push(&mut queue, &[(1, "ab"), (1, "b"), (2, "ab"), (3, "b"), (4, "as")], now);
         assert!(start(&mut queue).is_empty());
         queue.set_apart(&[0], true, now);
-        queue.suspect(&[Bytes::from("s")].into(), now);
+        queue.suspect(&[0], &[Bytes::from("s")].into(), now);
         assert_eq!(start(&mut queue), [[3, 4]]);
         finish(&mut queue, &[3, 4, 0]);
         assert_eq!(start(&mut queue), [[1], [5]]);
@@ -362,8 +369,8 @@ mod tests {
         assert_eq!(start(&mut queue), [[2]]);
         finish(&mut queue, &[2]);
 
-        push(&mut queue, &[(1, "as"), (2, "ab")], now);
-        assert_eq!(start(&mut queue), [[6, 7]]);
+        push(&mut queue, &[(1, "ax"), (2, "as"), (3, "ab")], now);
+        assert_eq!(start(&mut queue), [vec![6], vec![7, 8]]);
     }
 
     #[test]
@@ -399,7 +406,8 @@ mod tests {
                     match random.u8(..7) {
                         0 => queue.set_apart(&running[index], random.bool(), now),
                         3 => {
-                            queue.suspect(&[Bytes::from(vec![random.u8(b'a'..=b'd')])].into(), now)
+                            let key = Bytes::from(vec![random.u8(b'a'..=b'd')]);
+                            queue.suspect(&running[index], &[key].into(), now);
                         }
                         1 => queue.gather(&mut running[index]),
                         2 => queue.split(&running.swap_remove(index)),
