@@ -8,11 +8,14 @@ use anyhow::{Context as _, Result};
 use super::Cluster;
 use crate::metrics;
 
+/// The resident code of a release build. A debug build has twice as much, which says nothing about a node's needs.
+const RELEASE_CODE_MIB: u64 = 32;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gauges {
     pub(crate) cpu_us: u64,
     pub(crate) resident_mib: u64,
-    /// Peak resident memory since the process started.
+    /// Peak resident memory since the process started, with no more code than a release build has.
     pub(crate) peak_mib: u64,
     /// Data written to files and sockets since the process started.
     pub(crate) written_mib: u64,
@@ -33,17 +36,18 @@ impl Cluster {
         // The process name may contain spaces, so count fields from its closing parenthesis.
         let fields = stat.rsplit_once(')').context("/proc/stat")?.1.split_whitespace();
         let ticks: Result<u64, _> = fields.skip(11).take(2).map(str::parse::<u64>).sum();
+        let debug_code_mib = (number("status", "RssFile:")? >> 10).saturating_sub(RELEASE_CODE_MIB);
         Ok(Gauges {
             // A tick is 10 ms on every Linux that Rust supports.
             cpu_us: ticks? * 10_000,
             resident_mib: number("status", "VmRSS:")? >> 10,
-            peak_mib: number("status", "VmHWM:")? >> 10,
+            peak_mib: (number("status", "VmHWM:")? >> 10).saturating_sub(debug_code_mib),
             written_mib: number("io", "wchar:")? >> 20,
             open_files: RealDisk.list(&dir.join("fd"))?.len(),
         })
     }
 
-    /// The peak resident memory of a running node, in MiB. Linux only.
+    /// The peak resident memory of a running node, in MiB, without the extra code of a debug build. Linux only.
     pub fn peak_mib(&self, node: u16) -> Result<u64> {
         Ok(self.gauges(node)?.peak_mib)
     }
