@@ -7,7 +7,9 @@
 //! here.
 
 mod error;
-mod multi;
+mod items;
+#[doc(hidden)]
+pub mod multi;
 mod op;
 mod range;
 mod receipt;
@@ -29,7 +31,7 @@ use annulus_types::{
 use bytes::Bytes;
 
 pub use error::{MAX_DETAIL_BYTES, error_of, standard_status_of, status_of};
-pub use multi::{Item, Items};
+pub use items::{Item, Items};
 pub use op::{IncrResult, OpId, OpState, incr_result_of, number_of, op_of, op_state_of, writer_of};
 pub use range::range_of;
 pub use receipt::{mode_of, role_of, served_by_of};

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_proto::convert::Items;
+use annulus_proto::convert::multi::Items;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{iter, mem};
 
-use annulus_proto::convert::{Item, Items};
+use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::v1;
 use annulus_types::{
     Error as AttemptError, ErrorKind, GroupId, NodeId, Receipt, Revision, Token, limits,

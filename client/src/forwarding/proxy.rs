@@ -6,7 +6,8 @@ mod watch;
 use std::time::Duration;
 
 use annulus_proto::calls::KvRequest as _;
-use annulus_proto::convert::{ConvertError, Header, Items, op_for, shared_header_of};
+use annulus_proto::convert::multi::Items;
+use annulus_proto::convert::{ConvertError, Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;

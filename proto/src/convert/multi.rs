@@ -1,6 +1,8 @@
 //! Conversion of multi-get replies. On the wire, items are parallel arrays with indexes into shared lists of receipts
 //! and errors. A reply with mismatched lengths or an index out of range is rejected as a whole, because it could return
 //! the value of the wrong key.
+//!
+//! Our client and server share these types. They are not part of the stable interface, so they can gain fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,8 +54,6 @@ pub struct Items {
     pub items: Vec<Item>,
 }
 
-// These methods are shared by our client and server. They are not part of the stable interface.
-#[doc(hidden)]
 impl Item {
     #[must_use]
     pub const fn is_read(&self) -> bool {
@@ -66,7 +66,6 @@ impl Item {
     }
 }
 
-#[doc(hidden)]
 impl Items {
     /// A reply in which all `keys` are left out.
     #[must_use]

@@ -11,6 +11,7 @@ use annulus_types::{
 use prost::Message;
 use tonic::{Code, Status};
 
+use super::multi::{Item, Items};
 use super::*;
 
 /// Builds one sample per variant from lines of `pattern => sample`. A missing variant does not compile, and a sample
@@ -503,6 +504,15 @@ fn multi_get_replies_round_trip() {
         let wire = round_trip(&v1::MultiGetReply::from(answer.clone()));
         assert_eq!(Items::try_from(wire), Ok(answer));
     }
+}
+
+#[test]
+fn stable_multi_get_reply_omits_only_since_when_a_key_is_absent() {
+    let wire = v1::MultiGetReply::from(many());
+    let stable = super::Items::try_from(wire.clone()).unwrap();
+    assert_eq!(stable.items[1], super::Item::Absent { receipt: 0 });
+    let expected = v1::MultiGetReply { absent_since: Vec::new(), ..wire };
+    assert_eq!(v1::MultiGetReply::from(stable), expected);
 }
 
 #[test]

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
-use annulus_proto::convert::{Item, Items, TraceContext, range_of, standard_status_of, status_of};
+use annulus_proto::convert::multi::{Item, Items};
+use annulus_proto::convert::{TraceContext, range_of, standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;

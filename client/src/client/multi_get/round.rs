@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::time::Duration;
 
-use annulus_proto::convert::{Item, Items};
+use annulus_proto::convert::multi::{Item, Items};
 use annulus_types::token_of;
 
 use super::{FailedKey, PendingKey, RoutedKey, without_routes};

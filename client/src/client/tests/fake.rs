@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use annulus_proto::convert::{Item, Items, header_of, status_of};
+use annulus_proto::convert::multi::{Item, Items};
+use annulus_proto::convert::{header_of, status_of};
 use annulus_proto::v1::kv_server::Kv;
 use annulus_proto::v1::routes_server::Routes;
 use annulus_types::{

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use annulus_proto::convert::{Item, Items};
+use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::v1;
 use annulus_types::limits::{TXN_BYTES, TXN_GET_BYTES};
 use annulus_types::{Consistency, Error, MayHaveApplied, Token, token_of};
