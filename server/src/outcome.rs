@@ -153,7 +153,7 @@ pub enum Outcome {
     /// A transaction or a `Prepare` was evaluated.
     Transacted { report: Arc<Report>, at: Point },
     /// The token is locked, and the leader proposes the operation again once it is free. Operations that would lock it
-    /// again go last. One that holds locks gets this outcome instead if the lock is slow (T3).
+    /// again go last. An attempt that holds other locks does not wait for a slow lock, and gets this as its reply (T3).
     Blocked { takes_lock: bool, holds_locks: bool, token: Token },
     /// The token is locked by an attempt with a higher priority (T3).
     Conflict { at: Point },
