@@ -3,6 +3,7 @@
 mod bank;
 mod contention;
 mod splittable;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -86,6 +87,8 @@ async fn parked_decide_keeps_its_locks_and_commits_after_the_caller_disconnects(
     assert_eq!((bank.rows(Intents), bank.rows(CommitRecords)), (3, 0));
     drop(lock);
     assert_eq!(bank.balances().await, PAID);
+    // The balances would also be right if the decision had given up its locks, and a second attempt had committed.
+    assert_eq!(bank.conflicts().await, 0, "the parked decision itself must commit");
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,6 +190,7 @@ async fn stream_of_fenced_transactions_does_not_keep_an_expired_lock() {
     let bank = Bank::open(Cluster::default()).await;
     let (client, lock) = (&bank.client, bank.key(3));
     bank.cluster.world.set_latency(ms(10)..=ms(10));
+    let began = Instant::now();
     let lease = client.grant_lease(TTL).near(&lock).await.unwrap().id;
     let token = client.put(lock.clone(), "holder").lease(lease).await.unwrap().version;
     let workers = (0..4).map(async |worker| {
@@ -202,8 +206,15 @@ async fn stream_of_fenced_transactions_does_not_keep_an_expired_lock() {
         assert_eq!(client.get(key).await.unwrap().value.unwrap(), commits.to_string());
         commits
     });
-    let commits = timeout(TTL * 2, join_all(workers)).await.unwrap();
-    assert!(commits.iter().all(|count| *count > 10), "{commits:?}");
+    // The workers alone may leave a gap, in which the key could be purged without waiting in line.
+    let overlap = async {
+        Box::pin(bank.share_until_closed(3)).await;
+        assert!(began.elapsed() >= TTL, "only the expiry may close the lock");
+    };
+    let (commits, ended) = join!(timeout(TTL * 2, join_all(workers)), timeout(TTL * 2, overlap));
+    ended.unwrap();
+    let commits = commits.unwrap();
+    assert!(commits.iter().all(|count| *count > 5), "{commits:?}");
     assert_eq!(client.get(lock).await.unwrap().value, None);
 }
 

@@ -14,8 +14,9 @@ use annulus_proto::v1::kv_client::KvClient;
 use annulus_raft::Group;
 use annulus_raft::cut::Hold;
 use annulus_server::intents::{Attempt, Part};
-use annulus_server::operation::{Op, Prepare};
+use annulus_server::operation::{Finish, Op, Prepare};
 use annulus_types::{Error, NodeId, Token, token_of};
+use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep};
 use tonic::Request;
@@ -42,6 +43,15 @@ pub fn within<T>(limit_ms: u64, message: T) -> Request<T> {
 fn incr(key: &str, delta: i64) -> v1::TxnItem {
     let (key, kind) = (key.to_owned().into(), v1::TxnKind::Incr.into());
     v1::TxnItem { key, kind, delta, ..Default::default() }
+}
+
+async fn step(node: Channel, token: Token, op: Op) {
+    let request = v1::TxnStepRequest { header: None, token: token.0, operation: op.encode() };
+    KvClient::new(node).txn_step(request).await.unwrap();
+}
+
+fn abort(token: Token, attempt: u64) -> Op {
+    Op::Finish(Finish { token: token.0, attempt, committed: 0 })
 }
 
 pub struct Bank {
@@ -103,6 +113,17 @@ impl Bank {
         newest.values().map(|(.., count)| count).sum()
     }
 
+    /// The attempts that share the lock of an account, as its first leader sees them.
+    pub fn sharers(&self, account: u8) -> Vec<u64> {
+        let (node, token) = (self.cluster.node(account), self.token(account));
+        let head = node.shards().head(&node.shards().find(token).unwrap()).unwrap().unwrap();
+        let range = key::table_range(head.prefix, Table::Intents, &token.0.to_be_bytes());
+        let id_offset = range.start.len();
+        let rows = node.engine().rows(range, 1 << 10).unwrap();
+        let ids = rows.iter().filter_map(|(name, _)| <[u8; 8]>::try_from(&name[id_offset..]).ok());
+        ids.map(u64::from_be_bytes).collect()
+    }
+
     pub async fn reach_rows(&self, table: Table, count: usize) {
         reach(&format!("{count} {table:?}"), || self.rows(table) == count).await;
     }
@@ -132,6 +153,12 @@ impl Bank {
     /// How many operations have waited for a lock at `node`.
     pub async fn waits(&self, node: u8) -> usize {
         self.counter(node, "annulus_txn_waits_total", "").await
+    }
+
+    /// How many attempts have given up because of a lock, or of a turn that did not come. All nodes must be running.
+    pub async fn conflicts(&self) -> usize {
+        let counts = [1, 2, 3].map(|node| self.counter(node, "annulus_txn_conflicts_total", ""));
+        join_all(counts).await.into_iter().sum()
     }
 
     /// How many steps of transactions `node` has received from other hosts.
@@ -175,10 +202,41 @@ impl Bank {
     pub async fn abandon(&self, part: Part) {
         let attempt = Attempt { retries: 0, id: 1, home: self.token(3).0 };
         let key = part.items.first().map_or_else(|| &part.guards[0].key, |item| &item.key);
-        let token = token_of(key).0;
-        let operation = Op::Prepare(Prepare { attempt, part, holds_locks: false }).encode();
-        let step = v1::TxnStepRequest { header: None, token, operation };
-        KvClient::new(self.connect(1).await).txn_step(step).await.unwrap();
+        let token = token_of(key);
+        let prepare = Op::Prepare(Prepare { attempt, part, holds_locks: false });
+        Box::pin(step(self.connect(1).await, token, prepare)).await;
+    }
+
+    /// Ends a [`Self::lock`].
+    pub async fn unlock(&self, key: &str) {
+        let token = token_of(key.as_bytes());
+        Box::pin(step(self.connect(1).await, token, abort(token, 1))).await;
+    }
+
+    /// Shares the lock of an account without a gap: each intent is aborted only once the next is stored. Returns when
+    /// the lock admits no further one, because an operation waits for it.
+    pub async fn share_until_closed(&self, account: u8) {
+        const FIRST: u64 = 200;
+        let (node, token) = (self.connect(account).await, self.token(account));
+        let send = |op| Box::pin(step(node.clone(), token, op));
+        let share = |id| {
+            let guard = v1::TxnGuard { key: self.key(account).into(), ..Default::default() };
+            let part = Part { guards: vec![guard], ..Part::default() };
+            let attempt = Attempt { retries: 0, id, home: token.0 };
+            Op::Prepare(Prepare { attempt, part, holds_locks: true })
+        };
+        send(share(FIRST)).await;
+        // The priorities fall, so a closed lock refuses an attempt instead of making it wait.
+        for id in (1..FIRST).rev() {
+            send(share(id)).await;
+            let sharers = self.sharers(account);
+            assert!(sharers.contains(&(id + 1)), "the lock had a gap before attempt {id}");
+            send(abort(token, id + 1)).await;
+            if !sharers.contains(&id) {
+                return;
+            }
+        }
+        panic!("the lock still admits sharers");
     }
 
     /// Lets a starting transfer commit, and holds its `Finish` at account 2.
