@@ -16,7 +16,7 @@
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Compactions are
 //! throttled so that they do not delay WAL syncs (`throttle`). The space of deleted keys is reclaimed in the background
-//! (`reclaim`).
+//! (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -31,6 +31,7 @@ mod cancel;
 mod check;
 mod control;
 mod damage;
+mod gaps;
 mod garbage;
 mod journal;
 mod layout;
@@ -220,6 +221,7 @@ impl FjallEngine {
                 latest: RwLock::new(Latest {
                     buffer: Buffer::default(),
                     tree: Arc::new(tree),
+                    gaps: Arc::default(),
                     resident: None,
                 }),
                 rows: RowCache::new(options.row_cache_bytes),
@@ -534,7 +536,7 @@ fn stored(
     let mut has_failed = false;
     rows.into_iter().flatten().map(move |row| {
         if has_failed {
-            return Err(EngineError::failed(READ, "an earlier row is unreadable"));
+            return Err(after_unreadable_row());
         }
         let (key, value) = row.into_inner().map_err(|error| {
             has_failed = true;
@@ -542,6 +544,10 @@ fn stored(
         })?;
         Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
     })
+}
+
+fn after_unreadable_row() -> EngineError {
+    EngineError::failed(READ, "an earlier row is unreadable")
 }
 
 fn is_environmental(error: &::fjall::Error) -> bool {

@@ -7,6 +7,7 @@ use ::fjall::Snapshot;
 use bytes::Bytes;
 
 use super::buffer::merge;
+use super::gaps::{Gaps, SLOW_STEP};
 use super::writer::Shared;
 use super::{stored, value_of};
 use crate::common::{LastChanges, directed, ordered};
@@ -15,6 +16,7 @@ use crate::{EngineError, Reader, Rows};
 pub(super) struct FjallReader<'a> {
     shared: &'a Shared,
     tree: Arc<Snapshot>,
+    gaps: Arc<Gaps>,
     changes: LastChanges,
 }
 
@@ -25,7 +27,7 @@ impl<'a> FjallReader<'a> {
             latest.buffer.overlay(&ordered(range.clone()), usize::MAX).changes
         };
         let changes = ranges.iter().flat_map(overlay).collect();
-        Self { shared, tree: Arc::clone(&latest.tree), changes }
+        Self { shared, tree: Arc::clone(&latest.tree), gaps: Arc::clone(&latest.gaps), changes }
     }
 }
 
@@ -41,7 +43,8 @@ impl Reader for FjallReader<'_> {
         let range = ordered(range);
         let changes = self.changes.range::<Bytes, _>(range.clone());
         let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
-        let stored = stored(self.shared, &self.tree, range);
-        Box::new(merge(directed(stored, reverse), directed(changes, reverse), reverse))
+        let open = |part| stored(self.shared, &self.tree, part);
+        let stored = Arc::clone(&self.gaps).rows(range, reverse, SLOW_STEP, open);
+        Box::new(merge(stored, directed(changes, reverse), reverse))
     }
 }

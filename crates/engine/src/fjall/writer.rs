@@ -23,6 +23,7 @@ use parking_lot::RwLock;
 use super::buffer::{Buffer, Generation};
 use super::control::WriterControl;
 use super::damage::Findings;
+use super::gaps::Gaps;
 use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
@@ -41,6 +42,7 @@ pub(super) struct Latest {
     pub(super) buffer: Buffer,
     /// A snapshot of the tree, which excludes the buffered changes.
     pub(super) tree: Arc<Snapshot>,
+    pub(super) gaps: Arc<Gaps>,
     /// The memtables and filters of `tree`, if they are known.
     pub(super) resident: Option<Arc<Resident>>,
 }
@@ -214,7 +216,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, closing: &Generation, mark: MemtableMark) -> ::fjall::Result<()> {
+    fn write(&mut self, closing: &Arc<Generation>, mark: MemtableMark) -> ::fjall::Result<()> {
         let shared = &self.shared;
         let mut batch = shared.database.batch();
         for (key, value) in closing.changes() {
@@ -241,10 +243,15 @@ impl Writer {
         });
         // The cache may be updated before the snapshot, because the write buffer still overrides these rows.
         shared.rows.update(closing.changes());
+        let gaps = Arc::clone(&shared.latest.read().gaps).after(closing);
         let previous = {
             let mut latest = shared.latest.write();
             latest.buffer.mark_written();
-            (mem::replace(&mut latest.tree, next), mem::replace(&mut latest.resident, resident))
+            (
+                mem::replace(&mut latest.tree, next),
+                mem::replace(&mut latest.gaps, gaps),
+                mem::replace(&mut latest.resident, resident),
+            )
         };
         // Dropping a snapshot may run fjall's bookkeeping, so do it outside the lock that readers take.
         drop(previous);
