@@ -12,6 +12,7 @@ pub struct Error {
     /// The cause, taken from the last informative attempt.
     pub kind: ErrorKind,
     /// Whether the call may have changed anything. [`MayHaveApplied::No`] is a guarantee that covers all attempts.
+    /// For [`Client::op_status`](crate::Client::op_status), it describes the mutation that was looked up.
     pub may_have_applied: MayHaveApplied,
     /// How long to wait before retrying, in milliseconds. 0 means no delay.
     pub retry_after_ms: u32,
@@ -77,6 +78,10 @@ impl fmt::Display for Error {
         match Limit::describe(&self.kind, self.retry_after_ms) {
             Some((_, text)) => f.write_str(&text)?,
             None => self.kind.fmt(f)?,
+        }
+        let is_in_doubt = self.op.is_some() && self.may_have_applied == MayHaveApplied::Unknown;
+        if is_in_doubt && self.kind != ErrorKind::OutcomeUnknown {
+            f.write_str("; the outcome is still unknown")?;
         }
         match &self.op {
             Some(op) => write!(f, " (operation {op})"),

@@ -69,6 +69,8 @@ def test_an_unknown_outcome_can_be_looked_up_later(cluster: Cluster, proxy: Prox
     with pytest.raises(annulus.OutcomeUnknown) as unknown:
         proxied.incr("unknown")
     op_id = pickle.loads(pickle.dumps(unknown.value)).op_id
+    with pytest.raises(annulus.Unavailable, match="the write's outcome is still unknown"):
+        proxied.op_status(op_id)
     proxy.rules = {}
     assert proxied.incr("unknown") == 3
     status = proxied.op_status(op_id)
@@ -78,8 +80,9 @@ def test_an_unknown_outcome_can_be_looked_up_later(cluster: Cluster, proxy: Prox
     rng = random.Random(1)
     for at in range(len(op_id)):
         typo = op_id[:at] + rng.choice([it for it in ["", *"019af-+"] if it != op_id[at]]) + op_id[at + 1 :]
-        with pytest.raises(annulus.BadRequest):
+        with pytest.raises(annulus.BadRequest, match="still unknown") as refused:
             proxied.op_status(typo)
+        assert refused.value.field == "op_id"
 
 
 def test_an_expired_writer_is_replaced_only_if_no_attempt_is_in_doubt(proxy: Proxy, proxied: Client) -> None:

@@ -6,16 +6,20 @@ use annulus_proto::convert::{ConvertError, Header, OpState, op_state_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
-use annulus_types::{Receipt, Revision};
+use annulus_types::{MayHaveApplied, Receipt, Revision};
 use futures_util::future::BoxFuture;
 
 use super::{Call, receipt, unexpected_answer};
 use crate::client::Client;
+use crate::error::Error;
 use crate::op_id::OpIdText;
 
 impl Client {
-    /// Looks up the outcome of a mutation by the id in [`Error::op`](crate::Error::op). The result is final: if the
-    /// mutation has not been applied, the shard rejects it from then on.
+    /// Looks up the outcome of a mutation by the id in [`Error::op`]. The result is final: if the mutation has not been
+    /// applied, the shard rejects it from then on.
+    ///
+    /// If the lookup fails, the mutation's outcome is still unknown, so the error has [`MayHaveApplied::Unknown`] and
+    /// `id`, whatever its cause. The lookup is safe to repeat, but the mutation is not.
     pub fn op_status(&self, id: OpIdText) -> OpStatus {
         OpStatus { client: self.clone(), deadline: None, query: StatusQuery { id } }
     }
@@ -57,11 +61,15 @@ impl OpStatus {
 }
 
 impl IntoFuture for OpStatus {
-    type Output = Result<OpReport, crate::Error>;
-    type IntoFuture = BoxFuture<'static, Result<OpReport, crate::Error>>;
+    type Output = Result<OpReport, Error>;
+    type IntoFuture = BoxFuture<'static, Result<OpReport, Error>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.client.run(&self.query, self.deadline).await })
+        let (may_have_applied, op) = (MayHaveApplied::Unknown, Some(self.query.id));
+        Box::pin(async move {
+            let report = self.client.run(&self.query, self.deadline).await;
+            report.map_err(|error| Error { may_have_applied, op, ..error })
+        })
     }
 }
 

@@ -5,6 +5,7 @@
 
 use annulus_client::{Error, OpIdText, OpReport, OpState};
 use annulus_text::table::pairs;
+use annulus_types::MayHaveApplied;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -62,7 +63,13 @@ struct OpView {
 pub async fn op(context: &Context, args: &Op) -> Result<Answer, Error> {
     let OpCommand::Status(args) = &args.command;
     let client = context.connect().await?;
-    let report = client.op_status(args.id).deadline(context.budget()).await?;
+    let report = client.op_status(args.id).deadline(context.budget()).await;
+    // The caller recognizes a missing role or certificate by the plain refusal, and then marks it as in doubt again.
+    let report = report.map_err(|error| Error {
+        may_have_applied: MayHaveApplied::No,
+        op: None,
+        ..error
+    })?;
     Ok(status_answer(context.format, &args.id, &report))
 }
 

@@ -11,7 +11,10 @@ from . import _pb as pb
 
 
 class Error(Exception):
-    """Base class. A write was not applied and never will be, unless the error is `OutcomeUnknown`."""
+    """Base class. A write was not applied and never will be, unless the error is `OutcomeUnknown`.
+
+    An error of `op_status` says nothing about the write that was looked up.
+    """
 
     retry_after: float = 0.0
     """The seconds that the cluster asked to wait before a retry."""

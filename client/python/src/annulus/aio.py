@@ -5,13 +5,14 @@ async with annulus.aio.connect("localhost:7400") as client:
 """
 
 from collections.abc import Iterable
+from copy import copy
 from typing import Any
 
 from . import _pb as pb
 from ._channel import File
 from ._cluster import Cluster, Token, credentials, parse_endpoints
 from ._election import Election, Observer
-from ._errors import Forbidden
+from ._errors import Error, Forbidden
 from ._keys import Keys
 from ._lease import Lease, lease_call
 from ._lock import Lock, PendingLock
@@ -88,11 +89,18 @@ class Client(Keys):
         """Resolves an `OutcomeUnknown`. A write that has not been applied then never will be.
 
         An id resolves for ten minutes, or for at least one minute in a shard with more than 8,192 writers.
+        An error describes only the lookup. The write may still have been applied, so repeat the lookup, not the write.
         """
-        retry = self._cluster.retry(timeout)
-        await self._cluster.check_role(retry)
-        query = parse_op_id(self._cluster.id, op_id)
-        reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, retry)
+        try:
+            retry = self._cluster.retry(timeout)
+            await self._cluster.check_role(retry)
+            query = parse_op_id(self._cluster.id, op_id)
+            reply = await self._cluster.call("Kv/OpStatus", query, pb.OpStatusReply, retry)
+        except Error as error:
+            # The class stays, because callers decide by it whether to repeat the lookup.
+            failure = copy(error)
+            failure.args = (f"the lookup failed, so the write's outcome is still unknown: {error}",)
+            raise failure from error.__cause__
         return OpStatus(_OP_STATES[reply.state], reply.version, reply.value if reply.HasField("value") else None)
 
     def watch(

@@ -157,6 +157,17 @@ async fn unknown_outcome_carries_an_id_for_a_later_status_request() {
     assert!(error.to_string().ends_with(&format!("(operation {id})")), "{error}");
     assert_eq!(id.to_string().parse(), Ok(id));
 
+    // A failed lookup says nothing about the mutation, even if the node refuses it outright.
+    cluster.clear_scripts();
+    let refusal = Action::Reject(NodeError::refused(ErrorKind::Forbidden));
+    for node in 1..=3 {
+        cluster.script_writer_calls(node, std::iter::repeat_n(refusal.clone(), 10));
+    }
+    let failed = client.op_status(id).await.unwrap_err();
+    assert_eq!((failed.may_have_applied, failed.op), (MayHaveApplied::Unknown, Some(id)));
+    let text = format!("permission denied; the outcome is still unknown (operation {id})");
+    assert_eq!(failed.to_string(), text);
+
     // The shard keeps the result despite later mutations and `close`.
     cluster.clear_scripts();
     for _ in 0..3 {
