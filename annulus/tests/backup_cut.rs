@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Duration;
 
 use annulus_client::{Backup, BackupEntry, Client, Error, ErrorKind};
@@ -14,7 +15,7 @@ use annulus_runtime::{Disk as _, Open, RealDisk};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
-use crate::support::{channel, start_with_shards};
+use crate::support::{KVCTL, channel, read_until, start_with_shards};
 
 const SHARDS: u32 = 16;
 
@@ -212,6 +213,16 @@ async fn single_node_backs_up_values_versions_and_ttls_on_every_engine() {
     }
 }
 
+/// Runs `kvctl` with `line` at node 3, until it says on standard error that it is waiting for a cut.
+async fn says_that_it_waits(cluster: &Cluster, line: &str) {
+    let mut command = tokio::process::Command::new(KVCTL);
+    command.args(["--endpoints", &cluster.endpoint(3)]).args(line.split(' '));
+    command.current_dir(cluster.path()).stdout(Stdio::null()).stderr(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn().unwrap();
+    read_until(child.stderr.take().unwrap(), &["cannot take a consistent cut yet: "]).await;
+    child.kill().await.unwrap();
+}
+
 #[tokio::test]
 async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_missing_nodes() {
     let unused = PortBlock::reserve(1).unwrap();
@@ -235,7 +246,12 @@ async fn backup_needs_neither_advertised_addresses_nor_the_manager_and_names_mis
     assert_eq!(read_all(&second, None).await.unwrap().len(), 20);
 
     cluster.kill(2).unwrap();
-    let (read, taken) = tokio::join!(read_all(&first, None), impatient.backup());
+    let (read, taken, (), ()) = tokio::join!(
+        read_all(&first, None),
+        impatient.backup(),
+        Box::pin(says_that_it_waits(&cluster, "backup waiting")),
+        Box::pin(says_that_it_waits(&cluster, "export waiting.jsonl --snapshot")),
+    );
     let error = read.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("from node"), "{error}");
     let ErrorKind::NotReady { reason } = taken.unwrap_err().kind else {

@@ -89,7 +89,18 @@ impl Client {
     /// `NotReady` if the last attempt fails; the reason names the slow, missing or full nodes. `BadRequest` if a node
     /// runs a release without backups.
     pub async fn backup(&self) -> Result<Backup, Error> {
-        let (reply, attempts) = Box::pin(nodes::take(self)).await?;
+        self.backup_reporting(|_| {}).await
+    }
+
+    /// Like [`Self::backup`], and calls `on_retry` with the reason for each failed attempt that is repeated.
+    ///
+    /// # Errors
+    /// See [`Self::backup`].
+    pub async fn backup_reporting(
+        &self,
+        mut on_retry: impl FnMut(&str) + Send,
+    ) -> Result<Backup, Error> {
+        let (reply, attempts) = Box::pin(nodes::take(self, &mut on_retry)).await?;
         let cluster = cluster_of(&reply.cluster_id)
             .map_err(|problem| invalid(format!("invalid reply to a backup: {problem}")))?;
         let shard = |shard: &v1::BackupShard| BackupShard {

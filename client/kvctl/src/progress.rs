@@ -20,6 +20,16 @@ pub fn observer() -> Arc<dyn Observer> {
     Arc::new(Terminal { handles_signals: true })
 }
 
+/// An observer that prints only notices, for a command whose output shares the terminal.
+#[derive(Debug)]
+pub struct NoticesOnly;
+
+impl Observer for NoticesOnly {
+    fn notice(&self, line: &str) {
+        notice(line);
+    }
+}
+
 #[derive(Debug)]
 struct Terminal {
     handles_signals: bool,

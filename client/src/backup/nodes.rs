@@ -40,7 +40,10 @@ fn patience(client: &Client) -> Duration {
 }
 
 /// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
-pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), Error> {
+pub(super) async fn take(
+    client: &Client,
+    on_retry: &mut (dyn FnMut(&str) + Send),
+) -> Result<(v1::TakeBackupReply, u32), Error> {
     let (mut hold_ms, mut pause, started) = (DEFAULT_HOLD_MS, MIN_PAUSE, Instant::now());
     let routes = client.cached_routes(None).await.ok();
     let coordinators = Addresses::new(client, None);
@@ -78,6 +81,7 @@ pub(super) async fn take(client: &Client) -> Result<(v1::TakeBackupReply, u32), 
         if attempt >= ATTEMPTS && (lapses >= ATTEMPTS || started.elapsed() >= patience(client)) {
             return Err(not_ready(format!("the backup failed {attempt} times: {reason}")));
         }
+        on_retry(&reason);
         sleep(pause).await;
         pause = (pause * 2).min(MAX_PAUSE);
         // The coordinator may be the node that is slow or isolated.

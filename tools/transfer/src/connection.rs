@@ -4,8 +4,14 @@
 
 use std::time::Duration;
 
-use annulus_client::Client;
+use annulus_client::{Backup, Client, Error};
 use annulus_proto::v1::{PrefixGrant, WhoAmIReply};
+use tokio::time::Instant;
+
+use crate::observer::Observer;
+
+/// Most failovers end within this time, and need no notice.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
 
 /// A connected client. The caller closes it after the operation.
 #[derive(Clone, Debug)]
@@ -28,6 +34,20 @@ impl Connection {
     pub(crate) async fn caller(&self) -> Option<WhoAmIReply> {
         if self.uses_tls { self.client.who_am_i().await.ok() } else { None }
     }
+}
+
+/// Takes a cut. If its attempts keep failing, tells `observer` the reason once.
+pub async fn take_cut(client: &Client, observer: &dyn Observer) -> Result<Backup, Error> {
+    let (started, mut has_told) = (Instant::now(), false);
+    let on_retry = |reason: &str| {
+        if !has_told && started.elapsed() >= QUIET_WAIT {
+            has_told = true;
+            let reason = reason.replace(char::is_control, " ");
+            observer
+                .notice(&format!("warning: cannot take a consistent cut yet: {reason}; retrying"));
+        }
+    };
+    Box::pin(client.backup_reporting(on_retry)).await
 }
 
 pub fn may_read(grants: &[PrefixGrant], key: &[u8]) -> bool {

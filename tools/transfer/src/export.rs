@@ -241,7 +241,7 @@ async fn copy(
         write_pages(target, progress, pages, removed_bytes, &*shown)
     });
     // A dry run does not pause the cluster's writes for a cut.
-    let start = if is_snapshot && !dry_run { Start::Cut } else { Start::Scan(token) };
+    let start = if is_snapshot && !dry_run { Start::Cut(observer) } else { Start::Scan(token) };
     // A stream has nothing to clean up, and its writer may be blocked, so it cannot be cancelled.
     let canceller: &dyn Observer = if work.is_some() { observer } else { &Silent };
     let range = KeyRange::prefix(prefix.clone());

@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use annulus_client::{Error, ErrorKind};
-use annulus_transfer::Silent;
 use annulus_transfer::export::{self as library, Options};
 use clap::{Args, ValueEnum};
 
 use crate::context::Context;
 use crate::errors;
 use crate::output::Answer;
-use crate::progress::observer;
+use crate::progress::{NoticesOnly, observer};
 use crate::transfer::{connect, failed, summary_line, with_notes};
 
 pub const HELP: &str = "\
@@ -95,7 +94,7 @@ pub async fn export(context: &Context, args: &Export) -> Result<Answer, Error> {
     let export = library::Export::new(args.options(context)?)?;
     let connection = connect(context).await.inspect_err(|_| export.abandon())?;
     let shares_terminal = export.is_stream() && std::io::stdout().is_terminal();
-    let observer = if shares_terminal { Arc::new(Silent) } else { observer() };
+    let observer = if shares_terminal { Arc::new(NoticesOnly) } else { observer() };
     let view = match library::run(&connection, &export, &*observer).await {
         Ok(report) => report,
         Err(error) if args.snapshot && error.cause.kind == ErrorKind::Forbidden => {

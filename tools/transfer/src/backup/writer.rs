@@ -23,7 +23,7 @@ use super::manifest::{
 use super::packing::Packing;
 use super::record::Contents;
 use super::{prune, reader};
-use crate::connection::Connection;
+use crate::connection::{Connection, take_cut};
 use crate::errors::StorageFailure;
 use crate::mirror::incomplete_note;
 
@@ -132,7 +132,7 @@ impl Writer<'_> {
         let configuration = self.files.store(CONFIGURATION.to_owned(), configuration).await?;
         let (mut fruitless, mut furthest) = (0, 0);
         loop {
-            let cut = self.cut.insert(client.backup().await?);
+            let cut = self.cut.insert(take_cut(client, self.dest.observer()).await?);
             let keys: u64 = cut.shards().iter().map(|shard| shard.keys).sum();
             let empty = describe(cut, self.id, &self.options.packing, &configuration);
             let error = match self.copy_and_check(empty).await {

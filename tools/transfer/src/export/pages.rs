@@ -6,15 +6,16 @@ use annulus_client::{Backup, Client, Error, ErrorKind, KeyRange};
 use futures_util::TryStreamExt as _;
 use tokio::sync::mpsc;
 
+use crate::connection::take_cut;
 use crate::observer::{Meter, Observer};
 use crate::record::Record;
 
 /// Where the pages come from.
-pub enum Start {
+pub enum Start<'a> {
     /// A scan, which continues at the page token if there is one.
     Scan(Option<Vec<u8>>),
-    /// A new cut.
-    Cut,
+    /// A new cut. The observer is told if that takes long.
+    Cut(&'a dyn Observer),
 }
 
 #[derive(Default)]
@@ -31,7 +32,7 @@ pub struct Page {
 pub async fn send_pages(
     client: &Client,
     range: KeyRange,
-    start: Start,
+    start: Start<'_>,
     sender: mpsc::Sender<Page>,
     meter: &dyn Meter,
     canceller: &dyn Observer,
@@ -46,8 +47,8 @@ pub async fn send_pages(
         }
         match start {
             Start::Scan(token) => Box::pin(scan(client, range.clone(), token, &sender)).await,
-            Start::Cut => {
-                let taken = Box::pin(client.backup()).await?;
+            Start::Cut(observer) => {
+                let taken = take_cut(client, observer).await?;
                 Box::pin(read_cut(cut.insert(taken), &range, &sender)).await
             }
         }
