@@ -183,7 +183,11 @@ impl Dest {
         let changes = entries.iter().filter(|entry| is_own(entry)).map(|file| file.modified_ms);
         let changed_ms = match changes.max() {
             Some(changed_ms) => changed_ms,
-            None => dir.modified_ms().await?,
+            None => match dir.modified_ms().await? {
+                // Another process has just deleted the backup.
+                0 => return Ok(false),
+                changed_ms => changed_ms,
+            },
         };
         let idle_ms = Clock::real().wall_ms().saturating_sub(changed_ms);
         Ok(writer == Writer::Gone || idle_ms >= ABANDONED_AFTER_MS)

@@ -124,7 +124,7 @@ impl Place {
         self.on_disk("read", |path| Ok(path.is_symlink())).await
     }
 
-    /// When a directory last changed, or 0 in a bucket.
+    /// When a directory last changed, or 0 if it is missing or in a bucket.
     pub async fn modified_ms(&self) -> Result<u64, Error> {
         self.on_disk("read", |path| Ok(path.metadata().map_or(0, |it| local::modified_ms(&it))))
             .await

@@ -80,6 +80,7 @@ async fn backup_is_abandoned_once_its_lock_is_free_or_it_is_six_hours_old() {
     assert_eq!(dest.is_abandoned(&id).await, Ok(false), "the writer has finished");
 
     dest.remove_rest(&id).await.unwrap();
+    assert_eq!(dest.is_abandoned(&id).await, Ok(false), "another process has deleted it");
     fs::create_dir(&dir).unwrap();
     assert_eq!(dest.is_abandoned(&id).await, Ok(false), "the writer is about to write its marker");
 }
