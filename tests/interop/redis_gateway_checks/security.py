@@ -58,6 +58,18 @@ def check_roles(app: Connection, reader: Connection, owner: Connection) -> None:
     expect("another database", b"-NOPERM", owner.pipeline([command("SELECT", 1), command("GET", "other")])[1])
 
 
+def check_partial_delete(app: Connection, owner: Connection) -> None:
+    """Keys that share a tag take so few calls that all of them start before the forbidden one fails."""
+    allowed, forbidden = ([f"{prefix}{{tag}}{n}" for n in range(1001)] for prefix in ["app:", "other:"])
+    expect("writes before a large DEL", b"+OK", app.call("MSET", allowed[0], 1, allowed[-1], 1))
+    expect("a large DEL that changes nothing", b"-NOPERM", app.call("DEL", *forbidden))
+    partly = b"-ERR partly applied: at least 2 keys were deleted"
+    expect("a large DEL that fails for one key", partly, app.call("DEL", *allowed, "other"))
+    owner.call("SELECT", 0)
+    expect("its allowed keys are deleted", b":0\r\n", owner.call("EXISTS", *allowed))
+    expect("its forbidden key remains", b"$4\r\nkept", owner.call("GET", "other"))
+
+
 def check_listen_address(gateway: list[str]) -> None:
     # The port is taken, so a gateway that tried to bind first would report that instead, and would never be exposed.
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -102,6 +114,7 @@ def check(annulus: str, cleanup: ExitStack) -> None:
     for user, connection in [("reader", reader), ("owner", owner)]:
         expect(f"AUTH as {user}", b"+OK", connection.call("AUTH", tokens[user]["token"]))
     check_roles(app, reader, owner)
+    check_partial_delete(app, owner)
 
     # kvctl returns once every node enforces the change.
     auth(f"token revoke {tokens['app']['id']}")

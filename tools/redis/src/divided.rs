@@ -1,6 +1,7 @@
 //! `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` beyond the limits of one call to the cluster.
 //!
-//! With more than 1,000 keys they are divided into calls, and are atomic only per key.
+//! With more than 1,000 keys they are divided into calls, and are atomic only per key. Each call has its own
+//! deadline, and none starts after [`LARGE_COMMAND_TIME`].
 //!
 //! A read of up to 1,000 keys stays atomic, however large the values are. After reading all keys in chunks, it reads
 //! the *unstable* ones in one atomic read, which is the instant of the result. It then reads the others again: an
@@ -16,10 +17,10 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::job::Job;
-use crate::limits::{LARGE_READS, LARGE_REPLY_BYTES, RETRY_TIME};
+use crate::limits::{LARGE_COMMAND_TIME, LARGE_READS, LARGE_REPLY_BYTES, RETRY_TIME};
 use crate::reply::{Outcome, Reply, failure};
 use crate::view::stored_key;
 
@@ -31,18 +32,27 @@ static READ_PERMITS: Semaphore = Semaphore::const_new(LARGE_READS);
 /// Executes a large job, or a read whose values exceed one atomic read. Returns `None` for any other command.
 pub async fn large(client: &Client, job: &Job) -> Option<Reply> {
     let command = job.plain_command()?;
+    let deadline = Instant::now() + LARGE_COMMAND_TIME;
     let outcome = match command.spec.name {
-        "mget" | "exists" | "touch" => Box::pin(read(client, job, &command.args[1..])).await,
-        "del" | "unlink" if job.is_large() => Box::pin(delete(client, &job.keys)).await,
+        "mget" | "exists" | "touch" => {
+            Box::pin(read(client, job, &command.args[1..], deadline)).await
+        }
+        "del" | "unlink" if job.is_large() => Box::pin(delete(client, &job.keys, deadline)).await,
         _ => return None,
     };
     Some(outcome.into())
 }
 
-async fn read(client: &Client, job: &Job, names: &[Bytes]) -> Outcome {
-    let _permit = READ_PERMITS.acquire().await;
+fn too_slow() -> String {
+    format!("the command did not finish in {LARGE_COMMAND_TIME:?}; send fewer keys at a time")
+}
+
+async fn read(client: &Client, job: &Job, names: &[Bytes], deadline: Instant) -> Outcome {
+    let permit = timeout_at(deadline, READ_PERMITS.acquire()).await;
+    let _permit = permit.map_err(|_| format!("TRYAGAIN {}", too_slow()))?;
     let mut reader = Reader {
         client,
+        deadline,
         keys: &job.keys,
         keeps_values: job.name() == "mget",
         seen: vec![(Revision(0), None); job.keys.len()],
@@ -77,6 +87,7 @@ fn check_reply_size(bytes: usize) -> Outcome<()> {
 /// Reads `keys`, which its methods identify by their indexes.
 struct Reader<'a> {
     client: &'a Client,
+    deadline: Instant,
     keys: &'a [Bytes],
     keeps_values: bool,
     /// The latest version and value of each key. Values are empty unless they are kept.
@@ -88,8 +99,8 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     async fn read_atomically(&mut self) -> Outcome<()> {
-        let deadline = Instant::now() + RETRY_TIME;
-        while Instant::now() < deadline {
+        let retry_until = Instant::now() + RETRY_TIME;
+        while Instant::now() < retry_until {
             self.read_except(&BTreeSet::new()).await?;
             let mut unstable: BTreeSet<usize> =
                 (0..self.keys.len()).filter(|index| self.seen[*index].1.is_none()).collect();
@@ -100,7 +111,7 @@ impl Reader<'_> {
                 let changed = self.read_except(&unstable).await?;
                 if changed.is_empty() {
                     return Ok(());
-                } else if Instant::now() >= deadline {
+                } else if Instant::now() >= retry_until {
                     break;
                 }
                 unstable.extend(changed);
@@ -135,6 +146,9 @@ impl Reader<'_> {
         if indexes.is_empty() {
             return Ok(Some(Vec::new()));
         }
+        if Instant::now() >= self.deadline {
+            return Err(format!("TRYAGAIN {}", too_slow()));
+        }
         let keys = Vec::from_iter(indexes.iter().map(|index| self.keys[*index].clone()));
         match self.client.txn_get(keys).await {
             Err(Error { kind: ErrorKind::BadRequest { field, .. }, .. })
@@ -167,14 +181,18 @@ impl Reader<'_> {
     }
 }
 
-/// After a failure it starts no more calls, but waits for the running ones, so that they cannot undo a later write.
-async fn delete(client: &Client, keys: &[Bytes]) -> Outcome {
+/// After a failure or the deadline it starts no more calls, but waits for the running ones, so that they cannot undo a
+/// later write.
+async fn delete(client: &Client, keys: &[Bytes], deadline: Instant) -> Outcome {
     let mut waiting = Vec::from_iter(keys.iter().map(|key| (token_of(key), key.clone())));
     waiting.sort_unstable();
     let mut running = FuturesUnordered::new();
     let (mut deleted, mut is_unknown, mut first_error) = (0, false, None::<Error>);
     loop {
-        while first_error.is_none() && running.len() < MAX_CONCURRENT_DELETES {
+        while first_error.is_none()
+            && running.len() < MAX_CONCURRENT_DELETES
+            && Instant::now() < deadline
+        {
             let Some(txn) = next_deletion(client, &mut waiting) else { break };
             running.push(txn.into_future());
         }
@@ -187,13 +205,15 @@ async fn delete(client: &Client, keys: &[Bytes]) -> Outcome {
             }
         }
     }
-    match first_error {
-        None => Ok(Reply::count(deleted)),
-        Some(error) if deleted == 0 && !is_unknown => Err(failure(error)),
-        Some(error) => Err(format!(
-            "ERR partly applied: at least {deleted} keys were deleted, and others may remain: {error}"
-        )),
-    }
+    let cause = match first_error {
+        None if waiting.is_empty() => return Ok(Reply::count(deleted)),
+        None => too_slow(),
+        Some(error) if deleted == 0 && !is_unknown => return Err(failure(error)),
+        Some(error) => error.to_string(),
+    };
+    Err(format!(
+        "ERR partly applied: at least {deleted} keys were deleted, and others may remain: {cause}"
+    ))
 }
 
 /// Takes the last keys that have the same token, because deleting them together needs no locks.
@@ -202,4 +222,28 @@ fn next_deletion(client: &Client, sorted: &mut Vec<(Token, Bytes)>) -> Option<Tx
     let count = sorted.iter().rev().take(TXN_KEYS).take_while(|(it, _)| *it == token).count();
     let keys = sorted.split_off(sorted.len() - count);
     Some(keys.into_iter().fold(client.txn().results(), |txn, (_, key)| txn.delete(key)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::commands::Command;
+
+    #[tokio::test]
+    async fn no_call_starts_after_the_deadline() {
+        // This node never answers, so a call would end with another error.
+        let node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = node.local_addr().unwrap().to_string();
+        let client = Client::builder().endpoints([endpoint]).connect_lazily().unwrap();
+        let args = vec![Bytes::from("mget"), Bytes::from("k")];
+        let commands = vec![Command::parse(args.clone()).unwrap()];
+        let job = Job::new(0, commands, None, &Arc::new(Semaphore::new(1))).unwrap();
+
+        let error = Box::pin(read(&client, &job, &args[1..], Instant::now())).await.unwrap_err();
+        assert_eq!(error, format!("TRYAGAIN {}", too_slow()));
+        let error = Box::pin(delete(&client, &job.keys, Instant::now())).await.unwrap_err();
+        assert!(error.starts_with("ERR partly applied") && error.ends_with(&too_slow()), "{error}");
+    }
 }

@@ -18,6 +18,8 @@ pub const REPLY_BYTES: usize = 4 * MIB;
 pub const LARGE_REPLY_BYTES: usize = 16 * MIB;
 /// The reads beyond the limits of one atomic read that run at a time.
 pub const LARGE_READS: usize = 8;
+/// After this time, a command that is divided into calls starts no more of them.
+pub const LARGE_COMMAND_TIME: Duration = Duration::from_secs(30);
 /// The keys that one `SCAN` reads ahead, and those that the gateway keeps for all unfinished iterations.
 pub const LISTING_BYTES: usize = 8 * MIB;
 pub const KEPT_LISTING_BYTES: usize = 32 * MIB;
