@@ -22,6 +22,13 @@ GLOB = [b"*", b"*", b"*", b"?", b"a", b"b", b"[", b"]", b"^", b"-", b"\\", b"[a-
 # "Counters also accept a stored value with a plus sign or leading zeros", so these are only ever arguments.
 BAD_INTEGERS = ["", "x", "1.5", " 1", "+5", "007", "-0", MAX + 1, -MAX - 2]
 VALUES = [0, 1, -1, 41, MAX, -MAX - 1, MAX + 1, "", "text", "1.5", " 1", "1 ", b"\0\xff\r\n", "v" * 20_000]
+# These have no digits, so `APPEND` and `SETRANGE` cannot produce such a counter, or a number too long to be exact.
+FRAGMENTS = ["", "z", "text", " ", b"\0\xff\r\n", "w" * 5_000]
+# "The last digits can differ from Redis's binary result", but not if a whole number is added to any of the values, or
+# one binary fraction to another.
+WHOLE_FLOATS = [0, 1, -41, "+5", "007", "-0", "3.0", "5.", "1e2", "-2.5E1", "100e-2"]
+FRACTIONS = ["0.5", "-.5", "-0.25", "1.125", "-1.5", "625e-4", "1024.0009765625", "-0.0"]
+BAD_FLOATS = ["", "x", " 1", "1 ", ".", "1e", "1,5", b"1\0", "nan", "inf", "-Infinity", "1e99999", "1" * 6_000]
 JUNK = b"junk"
 
 # Each word in lower case names a method of `Generator` that returns arguments.
@@ -33,8 +40,11 @@ DATA = [
     *["DEL keys", "UNLINK keys", "EXISTS keys", "TYPE key", "RENAME key key", "PERSIST key"],
     *["EXPIRE key ex conditions", "PEXPIRE key px conditions"],
     *["EXPIREAT key exat conditions", "PEXPIREAT key pxat conditions"],
+    *["GETRANGE key index index", "SETRANGE key offset fragment", "APPEND key fragment", "INCRBYFLOAT key increment"],
+    *["TOUCH keys", "COPY key key copy_options", "RENAMENX key key"],
 ]
 QUEUEABLE = [*DATA, *["TTL key", "PTTL key", "EVAL script", "EVALSHA sha_script", "EVAL wrapped"] * 3]
+QUEUEABLE += ["EXPIRETIME key", "PEXPIRETIME key", "EVAL_RO script", "EVALSHA_RO sha_script", "EVAL_RO wrapped"] * 2
 QUEUEABLE += ["PING", "ECHO value", "TIME", "UNWATCH", "NOSUCH key"]
 # "MULTI and scripts allow no commands of the groups databases and connection, and no SCRIPT."
 UNQUEUEABLE = [
@@ -71,12 +81,15 @@ class Generator:
         for _ in range(self.pick(1, 10, 60)):
             [forms] = self.random.choices([QUEUEABLE, UNQUEUEABLE, FLUSHES, None], [85, 10, 1, 4])
             commands += [self.make(*forms)] if forms else self.transaction()
+        if self.chance(0.3):
+            key = self.key()
+            commands += [command(name, key, self.pick(*FRACTIONS)) for name in ["SET", "INCRBYFLOAT", "INCRBYFLOAT"]]
         yield connection, commands
 
     def transaction(self) -> list[Command]:
         body = [self.make(*QUEUEABLE, "MULTI", "WATCH key") for _ in range(self.random.randrange(6))]
         # "It can also hold a script of a MULTI block that WATCH aborted."
-        scripts = [words[1] for words in body if words[0].upper() == b"EVAL" and words[1:]]
+        scripts = [words[1] for words in body if words[0].upper() in [b"EVAL", b"EVAL_RO"] and words[1:]]
         end = self.pick(*[[b"EXEC"]] * 10, [b"DISCARD"], [b"EXEC", JUNK])
         return [command("MULTI"), *body, end, *(command("SCRIPT", "LOAD", it) for it in scripts)]
 
@@ -130,6 +143,26 @@ class Generator:
 
     def integer(self):
         return self.pick(*BAD_INTEGERS, 0, MAX, -MAX, -MAX - 1) if self.chance(0.3) else self.random.randint(-99, 99)
+
+    def index(self) -> object:
+        return self.integer() if self.chance(0.3) else self.random.randint(-5, 5)
+
+    def offset(self) -> object:
+        # Valkey accepts offsets between the limit "value: 1 MiB" and its own of 512 MiB.
+        return self.pick(*BAD_INTEGERS, -1, 2**29, MAX) if self.chance(0.2) else self.pick(0, 0, 1, 2, 4, 50, 30_000)
+
+    def fragment(self) -> object:
+        return self.pick(*FRAGMENTS)
+
+    def increment(self) -> object:
+        return self.pick(*BAD_FLOATS if self.chance(0.3) else WHOLE_FLOATS)
+
+    def copy_options(self) -> Command:
+        return self.some(2, "REPLACE", "REPLACE", "REPLACE", "DB bad_database")
+
+    def bad_database(self) -> object:
+        # COPY works only "within one database".
+        return self.pick(16, -1, "x", "01", MAX)
 
     def expiry(self, unit: int, start: int, *extremes: int):
         if self.chance(0.2):

@@ -54,10 +54,10 @@ def is_tolerated(words: Command, expected: Reply, actual: Reply, margin_s: float
         return False
     if expected.startswith(b":"):
         numbers = int(expected[1:]), int(actual[1:])
-        if name in [b"TTL", b"PTTL"]:
+        if name in [b"TTL", b"PTTL", b"EXPIRETIME", b"PEXPIRETIME"]:
             # "A TTL counts from the commit", and the two servers do not run a command at the same moment.
-            return min(numbers) > 0 and abs(numbers[0] - numbers[1]) <= margin_s * (1000 if name == b"PTTL" else 1)
-        if name in [b"EVAL", b"EVALSHA"]:
+            return min(numbers) > 0 and abs(numbers[0] - numbers[1]) <= margin_s * (1000 if name[:1] == b"P" else 1)
+        if name.startswith(b"EVAL"):
             # "A number beyond 64 bits is clamped". In Valkey, the result depends on the processor.
             return numbers == (-(2**63), 2**63 - 1)
         # Ids belong to a server, and the count is that of the supported commands.

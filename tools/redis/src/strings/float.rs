@@ -28,8 +28,12 @@ pub fn add(left: &[u8], right: &[u8]) -> Outcome<String> {
 /// Returns the number as a decimal if it fits, and as a float.
 fn parse(text: &[u8]) -> Outcome<(Option<i128>, f64)> {
     let text = str::from_utf8(text).ok().filter(|text| text.len() < TOO_LONG_BYTES).unwrap_or("");
+    // Redis accepts the word for infinity, but not a number that overflows to it.
+    let is_word = !text.bytes().any(|byte| byte.is_ascii_digit());
     match text.parse::<f64>() {
-        Ok(float) if !float.is_nan() => Ok((decimal(text), float)),
+        Ok(float) if float.is_finite() || (float.is_infinite() && is_word) => {
+            Ok((decimal(text), float))
+        }
         _ => Err("ERR value is not a valid float".to_owned()),
     }
 }
