@@ -133,6 +133,7 @@ impl Job {
     /// Applies the job to `view`. One that reaches a limit leaves no writes. Blocks if it has a script.
     pub fn run(&self, view: &mut View, scripts: &Scripts) -> Reply {
         view.was_undone = false;
+        view.own_writes.clear();
         if !self.watched.iter().flatten().all(|(key, version)| view.is_unchanged(key, *version)) {
             return Reply::NullArray;
         }

@@ -39,6 +39,8 @@ pub struct View {
     pub wall_ms: i64,
     reads: Reads,
     pub writes: BTreeMap<Bytes, Entry>,
+    /// The keys that the running job has written.
+    pub own_writes: BTreeSet<Bytes>,
     written_bytes: usize,
     copied_bytes: usize,
     /// Whether the last job was undone because it reached a limit.
@@ -56,6 +58,10 @@ impl View {
     pub fn get(&mut self, key: &[u8]) -> Entry {
         let key = stored_key(self.db, key);
         if let Some(written) = self.writes.get(&key) {
+            // Only a fetch proves that the token may read what another job of the batch has written.
+            if !self.own_writes.contains(&key) && !self.reads.contains_key(&key) {
+                self.wanted.insert(key);
+            }
             return written.clone();
         }
         let Some(found) = self.reads.get(&key) else {
@@ -132,7 +138,9 @@ impl View {
                 "a TTL may be at most 100 years; omit it to keep the key forever".to_owned(),
             );
         }
-        let replaced = self.writes.insert(stored_key(self.db, key), entry);
+        let key = stored_key(self.db, key);
+        self.own_writes.insert(key.clone());
+        let replaced = self.writes.insert(key, entry);
         self.written_bytes = self.written_bytes + bytes - replaced.as_ref().map_or(0, size);
         if self.written_bytes > TXN_BYTES {
             return self.exceed(format!(
@@ -140,5 +148,19 @@ impl View {
             ));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_the_write_of_another_job_needs_a_fetch() {
+        let mut view = View::default();
+        view.set(b"k", "secret".into(), None).unwrap();
+        assert!(view.exists(b"k") && view.wanted.is_empty());
+        view.own_writes.clear();
+        assert!(view.exists(b"k") && view.wanted.contains(&stored_key(0, b"k")));
     }
 }
