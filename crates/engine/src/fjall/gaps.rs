@@ -17,6 +17,8 @@ use crate::common::directed;
 use crate::{EngineError, Row, key};
 
 const MAX_GAPS: usize = 256;
+/// A new gap passes on at most this many parts to each later snapshot.
+const MAX_PARTS: usize = 8;
 /// fjall does not count the tombstones that it skips. A step of this length has skipped about 1,000, or was delayed.
 pub(super) const SLOW_STEP: Duration = Duration::from_micros(500);
 
@@ -74,13 +76,16 @@ impl Gaps {
 
     /// Adds a gap to this snapshot, and what remains of it to the later ones.
     fn add(self: &Arc<Self>, gap: Range<Bytes>) {
-        let mut pending = vec![(Arc::clone(self), gap)];
-        while let Some((gaps, gap)) = pending.pop() {
-            let mut state = gaps.0.lock();
-            if let Some((batch, next)) = &state.next {
-                pending.extend(cut(&gap, batch).map(|part| (Arc::clone(next), part)));
-            }
-            state.add(gap);
+        let (mut gaps, mut parts) = (Arc::clone(self), vec![gap]);
+        loop {
+            let next = {
+                let mut state = gaps.0.lock();
+                parts.iter().for_each(|part| state.add(part.clone()));
+                state.next.clone()
+            };
+            let Some((batch, next)) = next else { return };
+            parts = parts.iter().flat_map(|part| cut(part, &batch)).take(MAX_PARTS).collect();
+            gaps = next;
         }
     }
 

@@ -243,7 +243,8 @@ impl Writer {
         });
         // The cache may be updated before the snapshot, because the write buffer still overrides these rows.
         shared.rows.update(closing.changes());
-        let gaps = Arc::clone(&shared.latest.read().gaps).after(closing);
+        let gaps = Arc::clone(&shared.latest.read().gaps);
+        let gaps = gaps.after(closing);
         let previous = {
             let mut latest = shared.latest.write();
             latest.buffer.mark_written();
