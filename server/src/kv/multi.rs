@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::convert::Header;
+use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::v1;
 use annulus_raft::Group;
 use annulus_types::limits::{MULTI_GET_BYTES, VALUE_BYTES};
