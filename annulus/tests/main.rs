@@ -37,6 +37,7 @@ mod leases;
 mod libraries;
 mod lock_admin;
 mod logging;
+mod majority;
 mod metrics;
 mod mirror;
 mod once;
