@@ -21,6 +21,7 @@
 //! - Only applied entries expire keys (W5). Reads never check the time, so a key past its deadline stays visible until
 //!   the same entry on every replica.
 
+mod agenda;
 mod apply;
 pub mod damage;
 mod gc;
@@ -51,6 +52,7 @@ use annulus_types::{Epoch, GroupId, NamespaceId, Revision, ShardId, Token, token
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
+use self::agenda::Agenda;
 use self::gc::PendingDeletions;
 use self::head_cache::HeadCache;
 use self::key_cache::KeyCache;
@@ -442,6 +444,7 @@ pub struct ShardMachine {
 
 struct MachineState {
     states: BTreeMap<ShardId, ShardState>,
+    agenda: Agenda,
     /// The shards that the pending engine batch creates.
     created: Vec<Shard>,
     /// The shard metadata that the pending engine batch changes.
@@ -467,8 +470,8 @@ impl ShardMachine {
             old.invalidate();
         }
         let (created, changed, dropped) = (Vec::new(), Vec::new(), Vec::new());
-        let min_expiry_limit = MAX_EXPIRIES_PER_ENTRY;
-        let applied = MachineState { states, created, changed, dropped, min_expiry_limit };
+        let (agenda, min_expiry_limit) = (Agenda::of(&states), MAX_EXPIRIES_PER_ENTRY);
+        let applied = MachineState { states, agenda, created, changed, dropped, min_expiry_limit };
         Ok(Arc::new(Self { group, shards, cache, applied: Mutex::new(applied) }))
     }
 }
@@ -505,7 +508,8 @@ impl Machine for ShardMachine {
             for shard in applied.dropped.drain(..) {
                 self.shards.deletions.add(shard.prefix, Arc::downgrade(&shard));
             }
-            self.shards.publish(applied.states.values_mut(), group_time_ms);
+            let MachineState { states, agenda, .. } = &mut *applied;
+            self.shards.publish(states, agenda.take_news(), group_time_ms);
             (std::mem::take(&mut applied.created), std::mem::take(&mut applied.changed))
         };
         self.cache.publish(group_time_ms, changed);
@@ -541,11 +545,12 @@ impl Machine for ShardMachine {
 
     fn next_expiry_ms(&self) -> Option<u64> {
         let applied = self.applied.lock();
-        let expiries = applied.states.values().filter_map(|shard_state| {
-            let expiry_ms = shard_state.next_expiry_ms()?;
-            Some(shard_state.head.group_time_ms(expiry_ms))
-        });
-        expiries.min()
+        let next_ms = applied.agenda.next_expiry_ms();
+        debug_assert_eq!(
+            next_ms,
+            applied.states.values().filter_map(ShardState::next_group_expiry_ms).min()
+        );
+        next_ms
     }
 
     fn files(&self) -> Vec<FileSpec> {
@@ -568,6 +573,7 @@ impl Machine for ShardMachine {
     fn destroy(&self, _batch: &mut Batch) {
         let mut applied = self.applied.lock();
         applied.states.clear();
+        applied.agenda = Agenda::default();
         applied.created.clear();
         applied.changed.clear();
         self.cache.replace([]);

@@ -86,8 +86,9 @@ impl ShardMachine {
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
         let mut applied = self.applied.lock();
-        let MachineState { states: shards, created, changed: heads, min_expiry_limit, .. } =
-            &mut *applied;
+        let MachineState {
+            states: shards, agenda, created, changed: heads, min_expiry_limit, ..
+        } = &mut *applied;
         let decode = |operation| DecodedOp::decode(operation, at.version);
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
         let key_states = self.load_keys(shards, &mut steps)?;
@@ -111,8 +112,9 @@ impl ShardMachine {
             batch: &mut *batch,
         };
         let engine = self.shards.engine.as_ref();
-        clean_up(engine, shards, full_limit, &mut entry)?;
-        let mut changed = expire_due(engine, shards, &mut entry)?;
+        let visited = agenda.to_visit(named_shards(shards, &steps), at.group_time_ms);
+        clean_up(engine, shards, &visited, full_limit, &mut entry)?;
+        let mut changed = expire_due(engine, shards, &visited, &mut entry)?;
         let mut replies = Vec::with_capacity(steps.len());
         for DecodedOp { shard, caller, mutation, op, keys } in steps {
             entry.caller = caller;
@@ -144,7 +146,8 @@ impl ShardMachine {
             };
             replies.push(outcome.encode());
         }
-        self.store(shards, &changed, entry.batch);
+        self.store(shards, &visited, &changed, entry.batch);
+        agenda.file(shards, visited);
         for (row_key, state) in entry.key_states {
             self.shards.keys.set(&row_key, state);
         }
@@ -178,10 +181,12 @@ impl ShardMachine {
     fn store(
         &self,
         shards: &mut BTreeMap<ShardId, ShardState>,
+        visited: &[ShardId],
         changed: &BTreeSet<ShardId>,
         batch: &mut Batch,
     ) {
-        for (shard, state) in shards {
+        for shard in visited {
+            let Some(state) = shards.get_mut(shard) else { continue };
             if changed.contains(shard) {
                 batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
@@ -195,6 +200,16 @@ impl ShardMachine {
             }
         }
     }
+}
+
+/// The shards that `steps` can change. An entry without operations refreshes the expiry bounds of all shards, and a new
+/// writer may evict one from any shard.
+fn named_shards(shards: &BTreeMap<ShardId, ShardState>, steps: &[DecodedOp]) -> Vec<ShardId> {
+    let mut named: Vec<ShardId> = steps.iter().map(|step| step.shard).collect();
+    if steps.is_empty() || steps.iter().any(|step| matches!(step.op, Some(Op::OpenWriter(_)))) {
+        named.extend(shards.keys());
+    }
+    named
 }
 
 /// The maximum number of expired keys and writers that one log entry removes: at least twice as many as it can add, so
@@ -255,12 +270,16 @@ fn make_writer_room(
 fn clean_up(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
+    visited: &[ShardId],
     max_expiries: usize,
     entry: &mut Entry<'_>,
 ) -> Result<(), EngineError> {
     // Expiries add up to `max_expiries` history rows, and mutations up to half as many, so a backlog shrinks.
     let mut allowance = Allowance { rows: 2 * max_expiries, bytes: MAX_TRIMMED_BYTES_PER_ENTRY };
-    for ShardState { head, history, leases, .. } in shards.values_mut() {
+    for shard in visited {
+        let Some(ShardState { head, history, leases, .. }) = shards.get_mut(shard) else {
+            continue;
+        };
         let now_ms = head.shard_time_ms(entry.group_time_ms);
         allowance.rows -= leases.expire(head.prefix, now_ms, allowance.rows, entry.batch);
         history.expire(engine, head, now_ms, &mut allowance, entry.batch)?;
@@ -273,10 +292,12 @@ fn clean_up(
 fn expire_due(
     engine: &dyn Engine,
     shards: &mut BTreeMap<ShardId, ShardState>,
+    visited: &[ShardId],
     entry: &mut Entry<'_>,
 ) -> Result<BTreeSet<ShardId>, EngineError> {
     let mut due: Vec<(Reverse<u64>, ShardId)> = Vec::new();
-    for (shard, state) in shards.iter_mut() {
+    for shard in visited {
+        let Some(state) = shards.get_mut(shard) else { continue };
         let now_ms = state.head.shard_time_ms(entry.group_time_ms);
         state.deadlines.refresh(engine, state.head.prefix, now_ms, entry.is_idle)?;
         if let Some(expiry_ms) = state.next_expiry_ms()

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{EngineError, Reader};
 use annulus_raft::machine::{group_time_of, state_key};
-use annulus_types::{GroupId, Revision, Token};
+use annulus_types::{GroupId, Revision, ShardId, Token};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -124,14 +124,16 @@ impl Shards {
         }
     }
 
-    /// Tells readers about an entry whose batch is visible.
-    pub(super) fn publish<'a>(
+    /// Tells the readers of `shards` about an entry whose batch is visible.
+    pub(super) fn publish(
         &self,
-        states: impl Iterator<Item = &'a mut ShardState>,
+        states: &mut BTreeMap<ShardId, ShardState>,
+        shards: impl Iterator<Item = ShardId>,
         group_time_ms: u64,
     ) {
         let mut have_leases_changed = false;
-        for state in states {
+        for shard in shards {
+            let Some(state) = states.get_mut(&shard) else { continue };
             have_leases_changed |= state.leases.take_news();
             state.intents.publish();
             publish_history(state, group_time_ms);

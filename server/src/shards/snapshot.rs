@@ -189,6 +189,7 @@ impl Import for SnapshotImport {
         self.machine.shards.register(group, states.values());
         {
             let mut applied = self.machine.applied.lock();
+            applied.agenda = super::Agenda::of(&states);
             applied.states = states;
             applied.created.clear();
             applied.changed.clear();

@@ -71,6 +71,7 @@ impl ShardMachine {
         let mut applied = self.applied.lock();
         let removed: Vec<_> =
             shards.iter().filter_map(|id| applied.states.remove_entry(id)).collect();
+        applied.agenda = super::Agenda::of(&applied.states);
         for (shard, state) in &removed {
             batch.delete(records::head_key(self.group, *shard));
             for (writer, _) in state.writers.rows() {

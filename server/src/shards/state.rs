@@ -115,6 +115,11 @@ impl ShardState {
         expiries.into_iter().flatten().min()
     }
 
+    /// Like [`Self::next_expiry_ms`], on the group's replicated clock.
+    pub(super) fn next_group_expiry_ms(&self) -> Option<u64> {
+        self.next_expiry_ms().map(|expiry_ms| self.head.group_time_ms(expiry_ms))
+    }
+
     /// Removes this shard's expired keys and writers, earliest first, up to the log entry's limit.
     pub(super) fn expire_due(
         &mut self,

@@ -294,6 +294,7 @@ fn expiry_times_follow_the_clock_of_the_shard_not_that_of_its_group() {
     let shift = |fixture: &Fixture, offset_ms| {
         let mut applied = fixture.machine.applied.lock();
         applied.states.get_mut(&SHARD).unwrap().head.time_offset_ms = offset_ms;
+        applied.agenda = crate::shards::Agenda::of(&applied.states);
     };
     shift(&fixture, 5_000);
     go_to(&mut fixture, 100);
