@@ -1,5 +1,6 @@
 //! Communication between replicas: Raft messages over the peer links, and snapshot transfers.
 
+mod appends;
 pub(crate) mod client;
 pub(crate) mod requests;
 mod seed;

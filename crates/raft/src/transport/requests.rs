@@ -2,7 +2,6 @@
 //!
 //! # Invariants
 //!
-//! - Appends of one replication stream reach openraft in the order in which they were sent.
 //! - An append never reaches openraft with the commit index of a later leadership than its own (L10).
 //! - For one lease after a restart no vote or pre-vote is granted, except for a leadership transfer (N3).
 //! - Leader contact is recorded, and a promise sent, only after openraft has accepted the frame. Unlike the reply, the
@@ -17,90 +16,20 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_proto::v1::append_reply::Result as WireAppend;
 use annulus_proto::v1::envelope::Body;
-use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use openraft::raft::{AppendError, VoteRequest};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 
 use crate::group::Group;
 use crate::types::{
-    AppendRequest, Seeded, TypeConfig, append_from_wire, has_later_commit, log_id_from_wire,
+    AppendRequest, TypeConfig, append_from_wire, has_later_commit, log_id_from_wire,
     log_id_to_wire, vote_from_wire, vote_to_wire, wal_vote,
 };
 use crate::weaken::Weaken;
 
-pub(super) const STREAM_BUFFER: usize = 64;
-
 pub(super) type Replies = mpsc::Sender<v1::Envelope>;
-
-/// Feeds one replication stream to openraft and replies in request order.
-pub(super) async fn run_stream(
-    group: Arc<Group>,
-    mut requests: mpsc::Receiver<(AppendRequest, v1::Envelope)>,
-    replies: Replies,
-    seed: u64,
-) {
-    let (to_raft, from_us) = mpsc::channel(STREAM_BUFFER);
-    let requested = ReceiverStream::new(from_us);
-    let results = Seeded::scope(seed, async { group.raft.stream_append(requested) }).await;
-    let mut results = std::pin::pin!(results);
-    // The envelope, leader's term and id, and last log id of each request that awaits a result.
-    let mut waiting = std::collections::VecDeque::new();
-    loop {
-        tokio::select! {
-            biased;
-            result = results.next(), if !waiting.is_empty() => {
-                let Some((envelope, vote, last)) = waiting.pop_front() else { break };
-                let ends = !matches!(result, Some(Ok(Ok(_))));
-                let body = match result {
-                    Some(Ok(Ok(id))) => {
-                        group.replica.promises.record_leader_contact(vote);
-                        append_reply(if id == last {
-                            WireAppend::Ok(v1::Plain {})
-                        } else {
-                            match id {
-                                Some(id) => WireAppend::Partial(log_id_to_wire(&id)),
-                                None => WireAppend::Failed("no entries were accepted".into()),
-                            }
-                        })
-                    }
-                    Some(Ok(Err(AppendError::Conflict { .. }))) => {
-                        group.replica.promises.record_leader_contact(vote);
-                        append_reply(WireAppend::Conflict(v1::Plain {}))
-                    }
-                    Some(Ok(Err(AppendError::HigherVote(vote)))) => {
-                        append_reply(WireAppend::HigherVote(vote_to_wire(&vote)))
-                    }
-                    Some(Err(_)) | None => failed("the replica has stopped"),
-                };
-                reply(&replies, envelope, body).await;
-                if ends {
-                    break;
-                }
-            }
-            request = requests.recv() => {
-                let Some((request, envelope)) = request else { break };
-                let vote = wal_vote(&request.vote);
-                let last = request.entries.last().map(|e| e.log_id).or(request.prev_log_id);
-                waiting.push_back((envelope, vote, last));
-                if to_raft.send(request).await.is_err() {
-                    break;
-                }
-            }
-        }
-    }
-    // Fail all remaining requests, so that each gets a reply.
-    requests.close();
-    for (envelope, _, _) in waiting {
-        reply(&replies, envelope, failed("the replication stream has ended")).await;
-    }
-    while let Some((_, envelope)) = requests.recv().await {
-        reply(&replies, envelope, failed("the replication stream has ended")).await;
-    }
-}
 
 pub(super) async fn reply(replies: &Replies, to: v1::Envelope, body: Body) {
     let envelope =
@@ -122,7 +51,7 @@ pub(super) fn decode_append(
     Ok(request)
 }
 
-fn append_reply(result: WireAppend) -> Body {
+pub(super) fn append_reply(result: WireAppend) -> Body {
     Body::AppendReply(v1::AppendReply { result: Some(result) })
 }
 

@@ -11,7 +11,6 @@
 //! - Messages are rejected if the membership places the sender on another node, or if the sender belongs to a previous
 //!   manager (H6).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_peers::frames::{Assembler, FrameEncoder};
@@ -27,17 +26,13 @@ use tonic::{Status, Streaming};
 use crate::group::Group;
 use crate::host::polls::Poller;
 use crate::registry::Registry;
-use crate::transport::requests::{
-    Replies, STREAM_BUFFER, answer, answer_heartbeat, decode_append, failed, reply, run_stream,
-    undeliverable,
-};
-use crate::types::{AppendRequest, Malformed};
+use crate::transport::appends::Appends;
+use crate::transport::requests::{Replies, answer, reply, undeliverable};
+use crate::types::Malformed;
 use crate::weaken::{Weaken, Weakened};
 
 /// The reply queue capacity of one link. The peer's limits on in-flight requests keep the queue far shorter.
 const MAX_QUEUED_REPLIES: usize = 8192;
-
-type Feeder = mpsc::Sender<(AppendRequest, v1::Envelope)>;
 
 pub type FrameStream = futures_util::stream::BoxStream<'static, Result<v1::Frame, Status>>;
 
@@ -55,8 +50,8 @@ impl PeerServer {
         let (replies, control) = mpsc::channel(MAX_QUEUED_REPLIES);
         let (_, bulk) = mpsc::channel(1);
         let encoder = FrameEncoder::new(self.links.options().sender(), control, bulk);
-        let streams = BTreeMap::new();
-        let inbound = Inbound { server: Arc::clone(self), replies, peer: None, streams };
+        let appends = Appends::default();
+        let inbound = Inbound { server: Arc::clone(self), replies, peer: None, appends };
         self.env.tasks.spawn("inbound link", OnEnd::Ignore, inbound.run(frames));
         futures_util::stream::unfold(encoder, |mut encoder| async move {
             encoder.next().await.map(|frame| (Ok(frame), encoder))
@@ -71,8 +66,7 @@ struct Inbound {
     replies: Replies,
     /// The peer's node id and data directory id, set once its ping is accepted (N1).
     peer: Option<(NodeId, u64)>,
-    /// The active replication stream of each group and sender.
-    streams: BTreeMap<(GroupId, ReplicaId), (u64, Feeder)>,
+    appends: Appends,
 }
 
 impl Inbound {
@@ -86,6 +80,10 @@ impl Inbound {
                 biased;
                 // On shutdown, closing the link is a clearer signal than per-request errors.
                 _ = &mut stopping => return,
+                Some((envelope, body)) = self.appends.next() => {
+                    reply(&self.replies, envelope, body).await;
+                    continue;
+                }
                 next = frames.message() => next,
             };
             let Ok(Some(frame)) = next else { return };
@@ -152,20 +150,15 @@ impl Inbound {
         };
         match body {
             Some(Body::Append(request)) if request.stream != 0 => {
-                self.feed(group, envelope, request).await;
+                self.appends.add(group, envelope, request);
+            }
+            Some(Body::Append(request)) if request.wants_promise => {
+                self.appends.add_heartbeat(group, envelope, request, self.replies.clone());
             }
             Some(body) => {
                 let replies = self.replies.clone();
                 self.server.env.tasks.spawn("peer request", OnEnd::Ignore, async move {
-                    let body = match body {
-                        Body::Append(request) if request.wants_promise => {
-                            let promise =
-                                reply(&replies, envelope.clone(), Body::Promise(v1::Plain {}));
-                            answer_heartbeat(&group, request, promise).await
-                        }
-                        body => answer(&group, body).await,
-                    };
-                    reply(&replies, envelope, body).await;
+                    reply(&replies, envelope, answer(&group, body).await).await;
                 });
             }
             None => reply(&self.replies, envelope, undeliverable("empty")).await,
@@ -248,37 +241,5 @@ impl Inbound {
             return Err("the sending replica is a member on a different node");
         }
         Ok(group)
-    }
-
-    /// Forwards a request to the task of its replication stream, spawning the task for a new stream.
-    async fn feed(&mut self, group: Arc<Group>, envelope: v1::Envelope, wire: v1::AppendRequest) {
-        let id = wire.stream;
-        if group.replica.disk_limits.rejects_entries() && !wire.entries.is_empty() {
-            return reply(&self.replies, envelope, failed("the disk is full")).await;
-        }
-        let request = match decode_append(&group, wire) {
-            Ok(request) => request,
-            Err(why) => return reply(&self.replies, envelope, failed(why)).await,
-        };
-        let key = (group.id(), ReplicaId(envelope.from));
-        let current = self.streams.get(&key).filter(|(stream, _)| *stream == id);
-        let feeder = match current {
-            Some((_, feeder)) => feeder.clone(),
-            None => {
-                let (feeder, requests) = mpsc::channel(STREAM_BUFFER);
-                let replies = self.replies.clone();
-                self.server.env.tasks.spawn(
-                    "replication stream",
-                    OnEnd::Ignore,
-                    run_stream(group, requests, replies, self.server.env.random.u64()),
-                );
-                self.streams.insert(key, (id, feeder.clone()));
-                feeder
-            }
-        };
-        if let Err(mpsc::error::SendError((_, envelope))) = feeder.send((request, envelope)).await {
-            // The stream ended after a rejected request, which invalidates all later ones.
-            reply(&self.replies, envelope, failed("the replication stream has ended")).await;
-        }
     }
 }

@@ -1,0 +1,122 @@
+//! Passes the appends and heartbeats of one link to openraft, and collects their replies.
+//!
+//! They run inside the link's task, because a task of their own would cost three more wake-ups per append.
+//!
+//! # Invariants
+//!
+//! - Appends reach openraft in the order in which they were sent, unless its queue is full.
+//! - An append that may have overtaken an earlier one of its stream never reports a conflict. The leader would conclude
+//!   that this replica has lost entries that it has acknowledged.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use annulus_proto::v1;
+use annulus_proto::v1::append_reply::Result as WireAppend;
+use annulus_proto::v1::envelope::Body;
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use openraft::raft::AppendError;
+use tokio::task::unconstrained;
+
+use crate::group::Group;
+use crate::transport::requests::{
+    Replies, answer_heartbeat, append_reply, decode_append, failed, reply,
+};
+use crate::types::{AppendRequest, log_id_to_wire, vote_to_wire, wal_vote};
+
+/// Twice what a leader keeps in flight.
+const MAX_APPENDS_PER_STREAM: usize = 64;
+
+/// The group, the sending replica and the number of its replication stream.
+type StreamId = (u64, u64, u64);
+
+/// The stream of an append, its envelope, and the reply.
+type Answered = (Option<StreamId>, v1::Envelope, Body);
+
+#[derive(Default)]
+pub(super) struct Appends {
+    running: FuturesUnordered<BoxFuture<'static, Answered>>,
+    /// How many of them belong to each replication stream.
+    counts: BTreeMap<StreamId, usize>,
+}
+
+impl Appends {
+    /// Adds a request of a replication stream. [`Self::next`] runs it.
+    pub(super) fn add(
+        &mut self,
+        group: Arc<Group>,
+        envelope: v1::Envelope,
+        wire: v1::AppendRequest,
+    ) {
+        let stream = (envelope.group, envelope.from, wire.stream);
+        let count = self.counts.entry(stream).or_default();
+        let earlier = std::mem::replace(count, *count + 1);
+        let request = if earlier >= MAX_APPENDS_PER_STREAM {
+            Err("too many appends are waiting")
+        } else if group.replica.disk_limits.rejects_entries() && !wire.entries.is_empty() {
+            Err("the disk is full")
+        } else {
+            decode_append(&group, wire)
+        };
+        // tokio's budget would postpone some requests, and wake them in another order.
+        self.running.push(Box::pin(unconstrained(async move {
+            let body = match request {
+                Ok(request) => append(&group, request, earlier == 0).await,
+                Err(why) => failed(why),
+            };
+            (Some(stream), envelope, body)
+        })));
+    }
+
+    /// Adds a heartbeat that asks for a vote promise, which is sent to `replies`.
+    pub(super) fn add_heartbeat(
+        &mut self,
+        group: Arc<Group>,
+        envelope: v1::Envelope,
+        request: v1::AppendRequest,
+        replies: Replies,
+    ) {
+        self.running.push(Box::pin(async move {
+            let promise = reply(&replies, envelope.clone(), Body::Promise(v1::Plain {}));
+            let body = answer_heartbeat(&group, request, promise).await;
+            (None, envelope, body)
+        }));
+    }
+
+    /// Runs the requests until one has its reply. Returns `None` if there are none. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Option<(v1::Envelope, Body)> {
+        let (stream, envelope, body) = self.running.next().await?;
+        if let Some(stream) = stream
+            && let Some(count) = self.counts.get_mut(&stream)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.counts.remove(&stream);
+            }
+        }
+        Some((envelope, body))
+    }
+}
+
+/// `is_first` says that no earlier append of the stream is unanswered.
+async fn append(group: &Group, request: AppendRequest, is_first: bool) -> Body {
+    let vote = wal_vote(&request.vote);
+    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+    let result = match group.raft.append_entries(request).await {
+        Ok(Ok(id)) if id == last => WireAppend::Ok(v1::Plain {}),
+        Ok(Ok(Some(id))) => WireAppend::Partial(log_id_to_wire(&id)),
+        Ok(Ok(None)) => WireAppend::Failed("no entries were accepted".into()),
+        Ok(Err(AppendError::Conflict { .. })) if is_first => WireAppend::Conflict(v1::Plain {}),
+        Ok(Err(AppendError::Conflict { .. })) => {
+            WireAppend::Failed("an earlier append of the stream is missing".into())
+        }
+        Ok(Err(AppendError::HigherVote(vote))) => {
+            return append_reply(WireAppend::HigherVote(vote_to_wire(&vote)));
+        }
+        Err(_) => return failed("the replica has stopped"),
+    };
+    group.replica.promises.record_leader_contact(vote);
+    append_reply(result)
+}
