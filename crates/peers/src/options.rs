@@ -31,7 +31,7 @@ pub struct Timing {
     pub lease: Duration,
     /// The interval between pings on a link. A peer is suspected after three missed pings. Default 100 ms.
     pub ping: Duration,
-    /// The interval at which replicas poll their leader to bound their staleness (R4). Default 50 ms.
+    /// The interval at which replicas that serve stale reads poll their leader (R4). Default 50 ms.
     pub poll: Duration,
 }
 

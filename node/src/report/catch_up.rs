@@ -32,7 +32,7 @@ impl CatchUp {
     /// Checks the tracked replicas, and returns whether the node should wait for any of them.
     pub(super) fn is_pending(&mut self, host: &Host) -> bool {
         let timing = host.options().own.timing;
-        let max_staleness = MAX_APPLY_LAG + timing.poll + timing.lease;
+        let max_staleness = MAX_APPLY_LAG + timing.poll.max(timing.ping) + timing.lease;
         let is_stale = |age_us| Duration::from_micros(age_us) > max_staleness;
         self.behind.retain(|id| {
             host.group(*id).is_some_and(|group| group.staleness_bound_us().is_none_or(is_stale))

@@ -125,6 +125,16 @@ pub(super) struct ProvenKeys {
 #[error("the read returned no result for its key")]
 pub(super) struct MissingResult;
 
+/// Keeps the first bounded read from failing because the replica has polled at its idle rate. Most of the deadline is
+/// left for another replica.
+pub(super) async fn refresh_if_idle(group: &Group, context: &Context) {
+    if let Consistency::Bounded(limit) = context.header.consistency
+        && group.needs_refresh(limit)
+    {
+        Box::pin(group.refresh_staleness(context.remaining() / 4)).await;
+    }
+}
+
 impl GroupRead<'_> {
     /// Returns one result per shard, in order.
     pub(super) async fn run(&self, requests: &[Arc<ShardKeys>]) -> Vec<Result<ShardValues, Error>> {
@@ -171,6 +181,7 @@ impl GroupRead<'_> {
     ) -> Result<Vec<Result<ShardValues, Error>>, Error> {
         let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         let check_age = |age_us| freshness::bounded(limit_us, age_us, Weakened::default());
+        refresh_if_idle(&self.group, self.scope.context).await;
         let proof = self.local_proof()?;
         // Check the staleness before the fetch too, because it can only grow in the meantime.
         check_age(proof.age_us(&self.group))?;
@@ -257,6 +268,7 @@ impl GroupRead<'_> {
     /// Derives the replica's freshness from its own state, without contacting the leader.
     fn local_proof(&self) -> Result<Proof, Error> {
         self.group.check_caught_up()?;
+        self.group.demand_freshness();
         let since = self.group.current_as_of();
         let (role, term) = self.group.role();
         Ok(Proof { served_by: ServedBy::Local, role, term, since, confirm_us: 0 })

@@ -76,6 +76,8 @@ impl KvService {
         }
         let _turn = if yields { Box::pin(pacer.wait_turn(context.deadline)).await } else { None };
         let (shard, group) = serving.locate(scan.token)?;
+        // The time from `started` adds to the staleness.
+        super::read::refresh_if_idle(&group, context).await;
         let started = serving.env.clock.boot();
         let room = &Mutex::new(0);
         let scope = ReadScope { readers: &self.readers, serving, context, room, charge };

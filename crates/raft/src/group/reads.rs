@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use annulus_peers::Route;
+use annulus_peers::{Route, Timing};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::BootTime;
@@ -193,6 +193,38 @@ impl Group {
         // A sole voter's lease reports an infinite time, so cap it at the present.
         let own = self.replica.lease.current_as_of().map(|since| since.min(self.env.clock.boot()));
         own.max(self.replica.progress.freshness.reached())
+    }
+
+    /// Has the leader polled at the full rate for a while. Call this for every stale read.
+    pub fn demand_freshness(&self) {
+        self.replica.progress.freshness.demand(self.env.clock.boot());
+    }
+
+    /// Demands freshness, and returns whether a read with this `limit` could fail only because polls have been at their
+    /// idle rate. [`Group::refresh_staleness`] then helps.
+    #[must_use]
+    pub fn needs_refresh(&self, limit: Duration) -> bool {
+        let (freshness, now) = (&self.replica.progress.freshness, self.env.clock.boot());
+        freshness.demand(now);
+        let Timing { poll, ping, .. } = self.links.options().timing;
+        let is_close = |age: Duration| age > poll && age.abs_diff(limit) <= ping;
+        freshness.demanded_for(now) <= ping
+            && self.current_as_of().is_some_and(|at| is_close(now.since(at)))
+    }
+
+    /// Lowers the staleness bound by asking the leader now. Gives up after `patience`, or after one idle interval of
+    /// the polls. Cancel-safe.
+    pub async fn refresh_staleness(&self, patience: Duration) {
+        let (progress, asked_at) = (&self.replica.progress, self.env.clock.boot());
+        let refresh = async {
+            let index = self.fetch_read_index().await?;
+            progress.wait_applied(index).await;
+            Some(index)
+        };
+        let patience = patience.min(self.links.options().timing.ping);
+        if let Ok(Some(index)) = tokio::time::timeout(patience, refresh).await {
+            progress.record_read_index(index, asked_at);
+        }
     }
 
     /// The microseconds elapsed since a time returned by [`Group::current_as_of`].

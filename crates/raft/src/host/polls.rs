@@ -1,8 +1,10 @@
 //! Polls leaders to bound the staleness of each replica (R4).
 //!
-//! About every 50 ms a node asks each node that leads any of its groups for the read indexes of those groups, in one
-//! message. It notes its local time `p` before sending. A replica that has applied the returned index holds every
-//! write acknowledged before `p`, so its state is at most `now - p` old. A leader does not poll; it uses its lease
+//! A node asks each node that leads any of its groups for the read indexes of those groups, in one message. It does so
+//! every 50 ms while one of them serves stale reads, and otherwise with each ping, whose frame the poll then shares.
+//!
+//! The node notes its local time `p` before sending. A replica that has applied the returned index holds every write
+//! acknowledged before `p`, so its state is at most `now - p` old. A leader does not poll; it uses its lease
 //! horizon as `p` (`LeaderLease::current_as_of`).
 //!
 //! # Correctness
@@ -35,7 +37,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use annulus_peers::frames::Lane;
-use annulus_peers::{Link, LinkError, Links, Route};
+use annulus_peers::{Link, LinkError, Links, Route, Timing};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::{Clock, Tasks};
@@ -65,24 +67,34 @@ pub(crate) struct Poller {
 impl Poller {
     pub(super) fn spawn(self: &Arc<Self>, tasks: &Tasks) {
         let weak = Arc::downgrade(self);
-        let every = self.links.options().timing.poll;
+        let Timing { poll, ping, .. } = self.links.options().timing;
         let clock = self.clock.clone();
         tasks.spawn_until_stop("polls", async move {
-            let mut ticker = clock.interval(every);
-            let mut windows = Windows::default();
+            let (mut slow, mut fast) = (clock.interval(ping.max(poll)), clock.interval(poll));
+            let (mut windows, mut polled_at) = (Windows::default(), None);
             loop {
-                ticker.tick().await;
+                let (at, is_slow) = tokio::select! {
+                    biased;
+                    at = slow.tick() => (at, true),
+                    at = fast.tick() => (at, false),
+                };
                 let Some(poller) = weak.upgrade() else { return };
-                poller.poll_leaders(&mut windows);
+                // The two timers often fire together.
+                if polled_at.replace(at) != Some(at) || is_slow {
+                    poller.poll_leaders(&mut windows, is_slow);
+                }
             }
         });
     }
 
-    fn poll_leaders(&self, windows: &mut Windows) {
+    /// Polls for all replicas, or only for those that serve stale reads.
+    fn poll_leaders(&self, windows: &mut Windows, is_for_all: bool) {
+        let now = self.clock.boot();
         let mut polls: BTreeMap<NodeId, Vec<(Arc<ReplicaState>, ReplicaId)>> = BTreeMap::new();
         for group in self.registry.groups() {
             let replica = &group.replica;
-            if let Some((leader, node)) = replica.presumed_leader()
+            if (is_for_all || replica.progress.freshness.is_demanded(now))
+                && let Some((leader, node)) = replica.presumed_leader()
                 && leader != replica.me
             {
                 polls.entry(node).or_default().push((Arc::clone(replica), leader));

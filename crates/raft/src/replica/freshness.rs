@@ -18,6 +18,11 @@ mod tests;
 /// The maximum number of stored poll replies whose read index is not applied yet.
 const MAX_WAITING: usize = 16;
 
+/// A stale read keeps the polls at their full rate for about this long.
+const DEMAND: Duration = Duration::from_secs(10);
+/// Reads renew their demand only this often, so that they rarely write to shared memory.
+const DEMAND_STEP: Duration = Duration::from_secs(1);
+
 /// Poll replies whose index is not applied yet.
 #[derive(Debug, Default)]
 struct Pending {
@@ -80,9 +85,39 @@ pub(crate) struct Freshness {
     pending: Mutex<Pending>,
     /// [`Freshness::reached`] in microseconds; 0 if unknown.
     reached_us: AtomicU64,
+    /// When stale reads last asked for polls at the full rate, and since when they have done so; 0 if never.
+    demanded_us: AtomicU64,
+    demand_began_us: AtomicU64,
 }
 
 impl Freshness {
+    /// Asks for polls at the full rate.
+    pub(crate) fn demand(&self, now: BootTime) {
+        let age = self.demand_age(now);
+        if age >= DEMAND {
+            self.demand_began_us.store(now.0, Ordering::SeqCst);
+        }
+        if age >= DEMAND_STEP {
+            self.demanded_us.store(now.0, Ordering::SeqCst);
+        }
+    }
+
+    fn demand_age(&self, now: BootTime) -> Duration {
+        match self.demanded_us.load(Ordering::SeqCst) {
+            0 => Duration::MAX,
+            at_us => now.since(BootTime(at_us)),
+        }
+    }
+
+    pub(crate) fn is_demanded(&self, now: BootTime) -> bool {
+        self.demand_age(now) < DEMAND
+    }
+
+    /// For how long polls have had their full rate. Call this after [`Self::demand`].
+    pub(crate) fn demanded_for(&self, now: BootTime) -> Duration {
+        now.since(BootTime(self.demand_began_us.load(Ordering::SeqCst)))
+    }
+
     /// Records a poll reply. `applied` returns the replica's current applied index.
     pub(crate) fn record_reply(
         &self,

@@ -19,7 +19,7 @@ use crate::types::MemberNode;
 use crate::weaken::Weaken;
 use crate::weaken::Weakened;
 
-/// An upper bound on staleness in a healthy cluster: polls every 50 ms, heartbeats every 100 ms, up to 3 ms of latency.
+/// An upper bound on staleness in a healthy cluster: polls and heartbeats every 100 ms, up to 3 ms of latency.
 const FRESH: Duration = Duration::from_millis(200);
 
 /// The staleness bound that a node's replica reports.
@@ -104,6 +104,36 @@ async fn a_cluster_is_healthy() {
 #[tokio::test(start_paused = true)]
 async fn healthy_replicas_keep_a_low_staleness_bound_with_and_without_writes() {
     Box::pin(a_cluster_is_healthy()).await;
+}
+
+async fn the_first_bounded_read_arrives() {
+    let cluster = TestCluster::new(3, 98, Weakened::default()).await;
+    let (group, limit) = (cluster.group(3), ms(70));
+    until("node 3 is fresh", || is_fresh(&cluster, 3)).await;
+    let is_within = || age(&cluster, 3).is_some_and(|age| age <= limit);
+    for _ in 0..2 {
+        // Idle polls are too rare for this limit.
+        pass(ms(11_000)).await;
+        for _ in 0..100 {
+            pass(ms(1)).await;
+            if !is_within() {
+                break;
+            }
+        }
+        assert!(!is_within());
+        assert!(group.needs_refresh(limit));
+        group.refresh_staleness(TIMEOUT).await;
+        assert!(!group.needs_refresh(limit));
+        for _ in 0..1000 {
+            assert!(is_within(), "{:?}", age(&cluster, 3));
+            pass(ms(1)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_read_gets_a_fresh_bound_at_once_and_raises_the_rate_of_polls_for_a_while() {
+    Box::pin(the_first_bounded_read_arrives()).await;
 }
 
 async fn a_follower_is_cut_off() {
