@@ -8,7 +8,8 @@
 //!   history.
 //! - A key is visible until an entry expires it, and never expires before its TTL has passed (W5).
 
-use std::collections::HashMap;
+mod keys;
+
 use std::num::NonZeroU64;
 
 use annulus_engine::Batch;
@@ -17,6 +18,7 @@ use annulus_types::counter::parse_number;
 use annulus_types::{Owner, ReplicaId, Revision, Token};
 use bytes::Bytes;
 
+pub(crate) use self::keys::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 use crate::expiry::{DueKey, ExpiryIndex};
 use crate::history::{Change, History, LEASED_PUT_VERSION};
 use crate::intents::{Attempt, IntentTable};
@@ -26,24 +28,6 @@ use crate::removals::Removals;
 use crate::stored::{LeaseKey, ShardHead, Value};
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
-
-/// A user's key as the engine stores it.
-pub(crate) struct RowKey {
-    pub(crate) token: Token,
-    pub(crate) bytes: Bytes,
-}
-
-/// The metadata of an existing key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct KeyState {
-    pub(crate) version: Revision,
-    pub(crate) value_bytes: u64,
-    /// The value as a decimal number. A stored value is parsed only if an operation in the log entry needs it.
-    pub(crate) number: Option<i64>,
-    /// When the key expires on the shard's replicated clock, or 0 for never.
-    pub(crate) deadline_ms: u64,
-    pub(crate) lease: Option<LeaseKey>,
-}
 
 /// The length of the user's key within an engine key.
 fn key_bytes(row_key: &Bytes) -> u64 {
@@ -62,8 +46,7 @@ pub(crate) struct Txn<'a> {
     /// The position of a range guard of the operation that does not hold.
     pub(crate) phantom: Option<usize>,
     pub(crate) removals: &'a Removals,
-    /// The current state of every key that the log entry touches; `None` if the key does not exist.
-    pub(crate) states: &'a mut HashMap<Bytes, Option<KeyState>>,
+    pub(crate) states: &'a mut KeyStates,
     pub(crate) batch: &'a mut Batch,
     pub(crate) shard_time_ms: u64,
     /// The state machine version of the log entry.
@@ -77,7 +60,7 @@ pub(crate) struct Txn<'a> {
 
 impl Txn<'_> {
     pub(crate) fn get(&self, key: &RowKey) -> Option<KeyState> {
-        self.states.get(&key.bytes).copied().flatten()
+        self.states.get(key)
     }
 
     /// Increments the shard's revision. A mutation calls this once, before its first change.
@@ -122,11 +105,11 @@ impl Txn<'_> {
             KeyState { version, value_bytes, number: parse_number(&value), deadline_ms, lease };
         let stored = Value { revision: version, deadline_ms, lease, crc, value };
         self.batch.put(key.bytes.clone(), stored.encode());
-        self.states.insert(key.bytes.clone(), Some(state));
+        self.states.set(key, Some(state), StateSource::Change);
     }
 
     pub(crate) fn remove(&mut self, key: &RowKey) {
-        self.remove_row(key.bytes.clone(), self.get(key), Change::Delete);
+        self.remove_row(key, self.get(key), Change::Delete);
     }
 
     /// The outcome of an operation that cannot run because `token` is locked. An attempt that `holds` other locks waits
@@ -196,7 +179,7 @@ impl Txn<'_> {
                 if deleted == 0 {
                     self.advance_revision();
                 }
-                self.remove_row(key.bytes.clone(), state, Change::Expire);
+                self.remove_row(key, state, Change::Expire);
                 deleted += 1;
             }
         }
@@ -222,7 +205,7 @@ impl Txn<'_> {
             deadline_ms,
             lease: None,
         };
-        self.remove_row(row_key, Some(state), Change::Expire);
+        self.remove_row(&RowKey::indexed(row_key), Some(state), Change::Expire);
         self.finish();
     }
 
@@ -241,11 +224,12 @@ impl Txn<'_> {
         Outcome::done(version, self.point())
     }
 
-    fn remove_row(&mut self, row_key: Bytes, old: Option<KeyState>, change: Change) {
-        self.unindex(&row_key, old);
+    fn remove_row(&mut self, key: &RowKey, old: Option<KeyState>, change: Change) {
+        let row_key = &key.bytes;
+        self.unindex(row_key, old);
         self.leases.reattach(
             self.head.prefix,
-            &row_key,
+            row_key,
             old.and_then(|old| old.lease),
             None,
             self.batch,
@@ -253,7 +237,7 @@ impl Txn<'_> {
         self.history.record(&row_key[DATA_HEADER..], self.shard_time_ms, || change);
         self.removals.record(&row_key[DATA_HEADER..], self.head.revision);
         self.batch.delete(row_key.clone());
-        self.states.insert(row_key, None);
+        self.states.set(key, None, StateSource::Change);
     }
 
     /// Removes the old value of a key from the shard's key and byte counts and from its expiry index.

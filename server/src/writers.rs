@@ -309,10 +309,17 @@ impl Writers {
         Lookup::NotApplied
     }
 
-    /// Returns the rows that changed since the last call. `None` means that the writer was removed.
-    pub fn take_changed(&mut self) -> Vec<(Revision, Option<Bytes>)> {
-        let changed = std::mem::take(&mut self.changed).into_iter();
-        changed.map(|id| (id, self.writers.get(&id).map(Writer::encode))).collect()
+    /// Returns the next row that has changed since it was last returned. A row of `None` means that the writer was
+    /// removed.
+    pub fn pop_changed(&mut self) -> Option<(Revision, Option<Bytes>)> {
+        let id = self.changed.pop_first()?;
+        Some((id, self.writers.get(&id).map(Writer::encode)))
+    }
+
+    /// Returns all rows that have changed.
+    #[cfg(test)]
+    pub(crate) fn take_changed(&mut self) -> Vec<(Revision, Option<Bytes>)> {
+        std::iter::from_fn(|| self.pop_changed()).collect()
     }
 
     /// The encoded rows of all writers, ordered by id.

@@ -264,6 +264,7 @@ mod tests {
             group_time_ms,
             wall_ms: 0,
             has_split: false,
+            needs_replies: true,
         }
     }
 

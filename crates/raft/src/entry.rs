@@ -115,7 +115,9 @@ impl EntryBody {
         let group_time_ms = bytes.try_get_u64().map_err(short)?;
         let wall_ms = bytes.try_get_u64().map_err(short)?;
         let count = bytes.try_get_u32().map_err(short)?;
-        let mut operations = Vec::new();
+        // A corrupt count must not reserve more than the entry can hold.
+        let mut operations =
+            Vec::with_capacity((count as usize).min(bytes.len() / OPERATION_OVERHEAD));
         for _ in 0..count {
             let shard = ShardId(bytes.try_get_u64().map_err(short)?);
             let length = bytes.try_get_u32().map_err(short)? as usize;

@@ -26,6 +26,8 @@ pub struct ApplyContext {
     pub wall_ms: u64,
     /// Whether the group has ever given shards to another group (S7).
     pub has_split: bool,
+    /// Whether the entry's proposer waits for its replies on this replica. If not, the machine may return none.
+    pub needs_replies: bool,
 }
 
 /// The part of a machine's state that goes into one snapshot file (E2).

@@ -15,7 +15,8 @@
 //! error or a checksum mismatch stops the replica and never becomes an outcome.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
 
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
@@ -23,14 +24,14 @@ use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
-use super::load::row_keys;
+use super::load::add_row_keys;
 use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
 use super::state::{Entry, MutationId};
 use super::{MachineState, ShardMachine, ShardState, records, shard_of};
 use crate::history::Allowance;
 use crate::operation::{Create, Identified, Op, Operation as _, Owned};
 use crate::outcome::Outcome;
-use crate::txn::{KeyState, RowKey};
+use crate::txn::{KeyStates, RowKey};
 use crate::writers::{EVICTION_VERSION, RequestHash};
 
 /// The maximum number of keys that the operations of one entry delete because their leases have ended.
@@ -50,8 +51,9 @@ struct DecodedOp {
     /// `None` if the operation cannot be decoded or is newer than the entry's state machine version. Every replica
     /// rejects it in the same way, whichever release it runs (W8).
     op: Option<Op>,
-    /// The operation's engine keys. Empty if the shard did not exist before this log entry.
-    keys: Vec<RowKey>,
+    /// The positions of its engine keys among those of the log entry. Empty if the shard did not exist before this
+    /// entry.
+    keys: Range<usize>,
 }
 
 impl DecodedOp {
@@ -73,12 +75,12 @@ impl DecodedOp {
             decoded => (None, decoded.ok()),
         };
         let op = op.filter(|op| op.min_version() <= version);
-        Self { shard, caller, mutation, op, keys: Vec::new() }
+        Self { shard, caller, mutation, op, keys: 0..0 }
     }
 }
 
 impl ShardMachine {
-    /// Applies the operations of one log entry and returns an encoded outcome for each.
+    /// Applies the operations of one log entry and returns an encoded outcome for each, if a caller waits for them.
     pub(super) fn apply_entry(
         &self,
         at: &ApplyContext,
@@ -91,7 +93,8 @@ impl ShardMachine {
         } = &mut *applied;
         let decode = |operation| DecodedOp::decode(operation, at.version);
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
-        let key_states = self.load_keys(shards, &mut steps)?;
+        let (row_keys, key_states) = self.load_keys(shards, &mut steps)?;
+        batch.changes.reserve(row_keys.len());
         let is_light = at.version >= LIGHT_EXPIRY_VERSION && !steps.is_empty();
         let full_limit = expiry_limit(*min_expiry_limit, &steps);
         let expiries_left =
@@ -115,11 +118,12 @@ impl ShardMachine {
         let visited = agenda.to_visit(named_shards(shards, &steps), at.group_time_ms);
         clean_up(engine, shards, &visited, full_limit, &mut entry)?;
         let mut changed = expire_due(engine, shards, &visited, &mut entry)?;
-        let mut replies = Vec::with_capacity(steps.len());
+        let mut replies = Vec::with_capacity(if at.needs_replies { steps.len() } else { 0 });
+        let mut reply = |it: Outcome| replies.extend(at.needs_replies.then(|| it.encode()));
         for DecodedOp { shard, caller, mutation, op, keys } in steps {
             entry.caller = caller;
             if let Err(full) = make_room(shards, shard, op.as_ref(), at) {
-                replies.push(full.encode());
+                reply(full);
                 continue;
             }
             let outcome = match (op, shards.get_mut(&shard)) {
@@ -136,7 +140,7 @@ impl ShardMachine {
                 }
                 (Some(op), Some(state)) => {
                     let before = state.head.revision;
-                    let outcome = state.execute(mutation, op, keys, &mut entry)?;
+                    let outcome = state.execute(mutation, op, &row_keys[keys], &mut entry)?;
                     if state.head.revision != before {
                         changed.insert(shard);
                     }
@@ -144,37 +148,35 @@ impl ShardMachine {
                 }
                 _ => Outcome::NotHere,
             };
-            replies.push(outcome.encode());
+            reply(outcome);
         }
         self.store(shards, &visited, &changed, entry.batch);
         agenda.file(shards, visited);
-        for (row_key, state) in entry.key_states {
-            self.shards.keys.set(&row_key, state);
-        }
+        entry.key_states.into_uncached().for_each(|(key, state)| self.shards.keys.set(key, state));
         heads.extend(changed.iter().filter_map(|id| Some((*id, shards.get(id)?.head))));
         Ok(replies)
     }
 
-    /// Fills in the engine keys of `steps` and loads their current state.
+    /// Returns the engine keys of all `steps` with their current state, and tells each step where its keys are.
     fn load_keys(
         &self,
         shards: &BTreeMap<ShardId, ShardState>,
         steps: &mut [DecodedOp],
-    ) -> Result<HashMap<Bytes, Option<KeyState>>, EngineError> {
-        let mut keys: Vec<Bytes> = Vec::with_capacity(steps.len());
-        let mut numeric: HashSet<Bytes> = HashSet::new();
+    ) -> Result<(Vec<RowKey>, KeyStates), EngineError> {
+        let mut keys = Vec::with_capacity(steps.len());
+        let mut numeric = HashSet::new();
         for step in steps {
             let (Some(op), Some(state)) = (&step.op, shards.get(&step.shard)) else { continue };
-            step.keys = row_keys(op, state.head.prefix);
-            let step_keys = step.keys.iter().map(|key| key.bytes.clone());
+            let first = keys.len();
+            add_row_keys(op, state.head.prefix, &mut keys);
+            step.keys = first..keys.len();
             if op.reads_number() {
-                numeric.extend(step_keys.clone());
+                numeric.extend(keys[first..].iter().map(|key| key.fingerprint));
             }
-            keys.extend(step_keys);
         }
-        let mut key_states = HashMap::with_capacity(keys.len());
-        self.shards.load_states(keys, &numeric, &mut key_states)?;
-        Ok(key_states)
+        let mut key_states = KeyStates::with_capacity(keys.len());
+        self.shards.load_states(&keys, &numeric, &mut key_states)?;
+        Ok((keys, key_states))
     }
 
     /// Adds the changed shard metadata and writer rows to the engine batch.
@@ -191,7 +193,7 @@ impl ShardMachine {
                 batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
             state.history.store(state.head.prefix, batch);
-            for (writer, row) in state.writers.take_changed() {
+            while let Some((writer, row)) = state.writers.pop_changed() {
                 let record = records::writer_key(self.group, *shard, writer);
                 match row {
                     Some(row) => batch.put(record, row),

@@ -15,23 +15,21 @@
 //! - An engine key includes the shard's prefix, which is never reused. A snapshot or a destroyed replica therefore
 //!   needs no invalidation.
 
-use std::hash::{BuildHasher as _, RandomState};
-
 use annulus_types::Revision;
 use parking_lot::Mutex;
-use siphasher::sip128::SipHasher13;
 
-use crate::txn::KeyState;
+use crate::txn::{Fingerprint, KeyState};
 
 const STRIPES: usize = 256;
 const WAYS: usize = 8;
 const IS_NUMBER: u32 = 1 << 31;
 
-type Fingerprint = [u32; 3];
+/// The part of a fingerprint that a slot stores.
+type ShortFingerprint = [u32; 3];
 
 #[derive(Clone, Copy, Default)]
 struct Slot {
-    fingerprint: Fingerprint,
+    fingerprint: ShortFingerprint,
     /// Includes the flag [`IS_NUMBER`].
     value_bytes: u32,
     /// 0 in an empty slot. Versions start at 1.
@@ -43,35 +41,31 @@ struct Slot {
 type Bucket = [Slot; WAYS];
 
 pub(super) struct KeyCache {
-    hasher: SipHasher13,
     stripes: Vec<Mutex<Vec<Bucket>>>,
     max_buckets_per_stripe: usize,
 }
 
 /// The bucket of a fingerprint in a stripe. Doubling a stripe spreads each bucket over two.
-fn bucket_of(stripe: &mut [Bucket], fingerprint: Fingerprint) -> &mut Bucket {
+fn bucket_of(stripe: &mut [Bucket], fingerprint: ShortFingerprint) -> &mut Bucket {
     &mut stripe[((u64::from(fingerprint[1]) * stripe.len() as u64) >> 32) as usize]
 }
 
 impl KeyCache {
     pub(super) fn new(max_bytes: usize) -> Self {
-        let secret = RandomState::new();
         Self {
-            hasher: SipHasher13::new_with_keys(secret.hash_one(0), secret.hash_one(1)),
             stripes: (0..STRIPES).map(|_| Mutex::new(vec![Bucket::default()])).collect(),
             max_buckets_per_stripe: max_bytes / STRIPES / size_of::<Bucket>(),
         }
     }
 
-    fn locate(&self, row_key: &[u8]) -> (Fingerprint, &Mutex<Vec<Bucket>>) {
-        let hash = self.hasher.hash(row_key).as_u128();
+    fn locate(&self, Fingerprint(hash): Fingerprint) -> (ShortFingerprint, &Mutex<Vec<Bucket>>) {
         let fingerprint = [hash as u32, (hash >> 32) as u32, (hash >> 64) as u32];
         (fingerprint, &self.stripes[(hash >> 96) as usize % STRIPES])
     }
 
     /// The state of an existing key, with its number if that is known. `None` means that the engine must be asked.
-    pub(super) fn get(&self, row_key: &[u8]) -> Option<KeyState> {
-        let (fingerprint, stripe) = self.locate(row_key);
+    pub(super) fn get(&self, key: Fingerprint) -> Option<KeyState> {
+        let (fingerprint, stripe) = self.locate(key);
         let mut stripe = stripe.lock();
         let mut used = bucket_of(&mut stripe, fingerprint).iter().take_while(|it| it.version != 0);
         used.find(|slot| slot.fingerprint == fingerprint).map(|slot| {
@@ -87,8 +81,8 @@ impl KeyCache {
     }
 
     /// Stores the current state of a key, which is `None` if the key does not exist.
-    pub(super) fn set(&self, row_key: &[u8], state: Option<KeyState>) {
-        let (fingerprint, stripe) = self.locate(row_key);
+    pub(super) fn set(&self, key: Fingerprint, state: Option<KeyState>) {
+        let (fingerprint, stripe) = self.locate(key);
         let mut stripe = stripe.lock();
         let bucket = bucket_of(&mut stripe, fingerprint);
         if let Some(at) = bucket.iter().position(|slot| slot.fingerprint == fingerprint) {
@@ -135,9 +129,9 @@ mod tests {
     fn hit_rate(cache: &KeyCache, keys: u64) -> f64 {
         let (random, mut model) = (Random::seeded(1), HashMap::new());
         for step in 1..=4 * keys {
-            let key = random.below(keys).to_be_bytes();
+            let key = Fingerprint::of(&random.below(keys).to_be_bytes());
             let known = model.get(&key).copied().flatten();
-            assert!(cache.get(&key).is_none_or(|cached| Some(cached) == known), "step {step}");
+            assert!(cache.get(key).is_none_or(|cached| Some(cached) == known), "step {step}");
             let number = (random.below(2) == 0).then(|| random.u64().cast_signed());
             let deadline_ms = random.below(2) * random.u64();
             let state = KeyState {
@@ -148,14 +142,14 @@ mod tests {
                 lease: None,
             };
             let state = (random.below(5) > 0).then_some(state);
-            cache.set(&key, state);
+            cache.set(key, state);
             let number = number.filter(|_| deadline_ms == 0);
             let state = state.map(|state| KeyState { number, ..state });
-            assert_eq!(cache.get(&key), state);
+            assert_eq!(cache.get(key), state);
             model.insert(key, state);
         }
         model.retain(|_, state| state.is_some());
-        model.keys().filter(|key| cache.get(*key).is_some()).count() as f64 / model.len() as f64
+        model.keys().filter(|key| cache.get(**key).is_some()).count() as f64 / model.len() as f64
     }
 
     fn bytes(cache: &KeyCache) -> usize {

@@ -1,9 +1,9 @@
 //! Loads the metadata of the keys that a log entry touches.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use annulus_engine::key::{self, Prefix};
-use annulus_engine::{Batch, Change, EngineError};
+use annulus_engine::{Batch, Change, Engine, EngineError};
 use annulus_runtime::blocking::in_place;
 use annulus_types::counter::parse_number;
 use annulus_types::{NamespaceId, Revision, token_of};
@@ -13,59 +13,58 @@ use super::{Shards, decode_value};
 use crate::intents::Part;
 use crate::operation::{Op, Scope};
 use crate::stored::{Value, unreadable};
-use crate::txn::{KeyState, RowKey};
+use crate::txn::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 
 /// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
-const VALUES_PER_READ: usize = 32;
+pub(super) const VALUES_PER_READ: usize = 32;
 
 impl Shards {
     /// Adds the stored state of `keys` to `key_states`, unless it has them already. The values of the `numeric` keys
     /// are parsed as numbers.
-    pub(super) fn load_states(
+    pub(super) fn load_states<'k>(
         &self,
-        mut keys: Vec<Bytes>,
-        numeric: &HashSet<Bytes>,
-        key_states: &mut HashMap<Bytes, Option<KeyState>>,
+        keys: impl IntoIterator<Item = &'k RowKey>,
+        numeric: &HashSet<Fingerprint>,
+        key_states: &mut KeyStates,
     ) -> Result<(), EngineError> {
-        if !key_states.is_empty() {
-            keys.retain(|row_key| !key_states.contains_key(row_key));
+        let mut missing: Vec<&RowKey> = Vec::new();
+        for key in keys {
+            if key_states.source(key).is_some() {
+                continue;
+            }
+            match self.cached_state(key, numeric.contains(&key.fingerprint)) {
+                Some(state) => key_states.set(key, Some(state), StateSource::Cache),
+                None => missing.push(key),
+            }
         }
         // Sorted lookups have better locality in the engine.
-        keys.sort_unstable();
-        keys.dedup();
-        keys.retain(|row_key| {
-            // The state must be the one that the engine would give, because the caches of replicas differ.
-            let cached = match self.keys.get(row_key) {
-                cached if numeric.contains(row_key) => cached.filter(|it| it.number.is_some()),
-                cached => cached.map(|state| KeyState { number: None, ..state }),
-            };
-            key_states.extend(cached.map(|state| (row_key.clone(), Some(state))));
-            cached.is_none()
-        });
+        missing.sort_unstable_by(|one, other| one.bytes.cmp(&other.bytes));
+        missing.dedup_by_key(|key| key.fingerprint);
         // Only metadata is kept, so few values are in memory at a time.
-        let mut keep = |row_key: &Bytes, stored: Option<Bytes>| {
-            let state = stored.map(|stored| key_state_of(stored, numeric.contains(row_key)));
-            key_states.insert(row_key.clone(), state.transpose()?);
+        let mut keep = |key: &&RowKey, stored: Option<Bytes>| -> Result<(), EngineError> {
+            let state = key_state_of(stored, numeric.contains(&key.fingerprint))?;
+            key_states.set(key, state, StateSource::Engine);
             Ok(())
         };
-        let mut unknown = &keys[..];
-        while let [row_key, rest @ ..] = unknown
-            && let Some(stored) = self.engine.peek(&[row_key])?.pop().flatten()
-        {
-            keep(row_key, stored)?;
-            unknown = rest;
-        }
+        let engine = self.engine.as_ref();
+        let unknown = &missing[peek_rows(engine, &missing, &mut keep)?..];
         if unknown.is_empty() {
             return Ok(());
         }
         // A disk read may block while the engine syncs, so tell the runtime. Peeking would then only repeat work.
         in_place(|| {
-            unknown.chunks(VALUES_PER_READ).try_for_each(|keys| {
-                let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-                let mut found = keys.iter().zip(self.engine.get(&borrowed)?);
-                found.try_for_each(|(row_key, stored)| keep(row_key, stored))
-            })
+            unknown.chunks(VALUES_PER_READ).try_for_each(|keys| read_rows(engine, keys, &mut keep))
         })
+    }
+
+    /// The state from the key cache, exactly as the engine would give it, because the caches of replicas differ.
+    pub(super) fn cached_state(&self, key: &RowKey, is_numeric: bool) -> Option<KeyState> {
+        let state = self.keys.get(key.fingerprint)?;
+        if is_numeric {
+            state.number.is_some().then_some(state)
+        } else {
+            Some(KeyState { number: None, ..state })
+        }
     }
 
     /// Reads the given version of a key, which an earlier operation of the entry may have added to `batch`.
@@ -90,21 +89,48 @@ impl Shards {
     }
 }
 
+/// Passes the rows of `keys` to `keep` until one of them needs the disk. Returns the number of rows that it passed.
+pub(super) fn peek_rows<K: AsRef<[u8]>>(
+    engine: &dyn Engine,
+    keys: &[K],
+    mut keep: impl FnMut(&K, Option<Bytes>) -> Result<(), EngineError>,
+) -> Result<usize, EngineError> {
+    for (done, key) in keys.iter().enumerate() {
+        let Some(stored) = engine.peek(&[key.as_ref()])?.pop().flatten() else { return Ok(done) };
+        keep(key, stored)?;
+    }
+    Ok(keys.len())
+}
+
+/// Passes the rows of `keys` to `keep`. May block on the disk.
+pub(super) fn read_rows<K: AsRef<[u8]>>(
+    engine: &dyn Engine,
+    keys: &[K],
+    mut keep: impl FnMut(&K, Option<Bytes>) -> Result<(), EngineError>,
+) -> Result<(), EngineError> {
+    let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
+    keys.iter().zip(engine.get(&borrowed)?).try_for_each(|(key, stored)| keep(key, stored))
+}
+
 /// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would
 /// get a new checksum and hide the corruption.
-fn key_state_of(stored: Bytes, is_numeric: bool) -> Result<KeyState, EngineError> {
+pub(super) fn key_state_of(
+    stored: Option<Bytes>,
+    is_numeric: bool,
+) -> Result<Option<KeyState>, EngineError> {
+    let Some(stored) = stored else { return Ok(None) };
     let stored = Value::decode(stored).map_err(unreadable)?;
     let Value { revision: version, deadline_ms, lease, crc, value } = stored;
     if is_numeric && crc32fast::hash(&value) != crc {
         return Err(unreadable("a value does not match its checksum"));
     }
     let number = if is_numeric { parse_number(&value) } else { None };
-    Ok(KeyState { version, value_bytes: value.len() as u64, number, deadline_ms, lease })
+    Ok(Some(KeyState { version, value_bytes: value.len() as u64, number, deadline_ms, lease }))
 }
 
 pub(super) fn row_key(prefix: Prefix, namespace: NamespaceId, user_key: &[u8]) -> RowKey {
     let token = token_of(user_key);
-    RowKey { token, bytes: key::data(prefix, namespace, token, user_key) }
+    RowKey::new(token, key::data(prefix, namespace, token, user_key))
 }
 
 pub(super) fn part_keys(part: &Part, prefix: Prefix) -> Vec<RowKey> {
@@ -113,14 +139,21 @@ pub(super) fn part_keys(part: &Part, prefix: Prefix) -> Vec<RowKey> {
 
 /// The engine keys that an operation names.
 pub(super) fn row_keys(op: &Op, prefix: Prefix) -> Vec<RowKey> {
+    let mut keys = Vec::new();
+    add_row_keys(op, prefix, &mut keys);
+    keys
+}
+
+/// Appends the engine keys that an operation names to `out`.
+pub(super) fn add_row_keys(op: &Op, prefix: Prefix, out: &mut Vec<RowKey>) {
     if let Op::Prepare(prepare) = op {
-        return part_keys(&prepare.part, prefix);
+        return out.extend(part_keys(&prepare.part, prefix));
     }
     match op.scope() {
-        Scope::Key(namespace, key) => vec![row_key(prefix, namespace, key)],
+        Scope::Key(namespace, key) => out.push(row_key(prefix, namespace, key)),
         Scope::Keys(namespace, keys) => {
-            keys.iter().map(|key| row_key(prefix, namespace, key)).collect()
+            out.extend(keys.iter().map(|key| row_key(prefix, namespace, key)));
         }
-        Scope::Shard(_) | Scope::None => Vec::new(),
+        Scope::Shard(_) | Scope::None => {}
     }
 }

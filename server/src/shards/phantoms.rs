@@ -86,8 +86,8 @@ impl Entry<'_> {
     ) -> Result<bool, EngineError> {
         // The engine does not have the changes of this log entry yet.
         let states = &self.key_states;
-        let sorted = self.sorted_keys.get_or_insert_with(|| states.keys().cloned().collect());
-        let exists = |row: &Bytes| states.get(row).is_some_and(Option::is_some);
+        let sorted = self.sorted_keys.get_or_insert_with(|| states.sorted_keys());
+        let exists = |row: &Bytes| states.exists(row) == Some(true);
         if sorted.range(range.clone()).any(|row| exists(row) && wanted(row)) {
             return Ok(true);
         }
@@ -97,7 +97,7 @@ impl Entry<'_> {
                 let (row, value) = row?;
                 let cost = 1 + value.len() / BYTES_PER_ROW;
                 self.scanned_rows_left = self.scanned_rows_left.saturating_sub(cost);
-                if states.get(&row) != Some(&None) && wanted(&row) {
+                if states.exists(&row) != Some(false) && wanted(&row) {
                     return Ok(true);
                 }
             }

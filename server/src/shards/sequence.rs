@@ -10,6 +10,7 @@ use annulus_engine::EngineError;
 use annulus_runtime::blocking::in_place;
 use annulus_types::counter::parse_number;
 use annulus_types::limits::APPEND_DIGITS;
+use bytes::Bytes;
 
 use super::load::row_key;
 use super::state::{Entry, ShardState};
@@ -30,18 +31,18 @@ impl ShardState {
         entry: &mut Entry<'_>,
     ) -> Result<Option<RowKey>, EngineError> {
         let Op::Append(append) = op.unfenced() else { return Ok(None) };
-        let counter = keys.last().and_then(|counter| *entry.key_states.get(&counter.bytes)?);
+        let counter = keys.last().and_then(|counter| entry.key_states.get(counter));
         let last = counter.map_or(Some(0), |state| state.number);
         let Some(last) = last.filter(|last| (0..i64::MAX).contains(last)) else { return Ok(None) };
         let mut key = self.entry_key(append, last + 1);
-        entry.load(vec![key.bytes.clone()])?;
-        let is_taken = entry.key_states.get(&key.bytes).is_some_and(Option::is_some);
+        entry.load(std::slice::from_ref(&key))?;
+        let is_taken = entry.key_states.get(&key).is_some();
         if entry.version >= REPAIR_VERSION
             && (counter.is_none() || is_taken)
             && let Some(highest) = self.highest_entry(append, last + 1, entry)?
         {
             key = self.entry_key(append, highest + 1);
-            entry.load(vec![key.bytes.clone()])?;
+            entry.load(std::slice::from_ref(&key))?;
         }
         Ok(Some(key))
     }
@@ -63,14 +64,14 @@ impl ShardState {
         let number_of = |row: &[u8]| parse_number(row.get(digits.clone())?);
         // The engine does not have the changes of this log entry yet.
         let states = &entry.key_states;
-        let sorted = entry.sorted_keys.get_or_insert_with(|| states.keys().cloned().collect());
-        let exists = |row: &&_| states.get(*row).is_some_and(Option::is_some);
+        let sorted = entry.sorted_keys.get_or_insert_with(|| states.sorted_keys());
+        let exists = |row: &&Bytes| states.exists(row) == Some(true);
         let loaded =
             sorted.range(range.clone()).rev().filter(exists).find_map(|row| number_of(row));
         let stored = in_place(|| {
             let reader = entry.shards.engine.reader(std::slice::from_ref(&range));
             let rows = reader.rows(range.clone(), true).map(|row| row.map(|(row, _)| row));
-            rows.filter(|row| !row.as_ref().is_ok_and(|row| states.get(row) == Some(&None)))
+            rows.filter(|row| !row.as_ref().is_ok_and(|row| states.exists(row) == Some(false)))
                 .take(MAX_SEARCHED_ROWS)
                 .find_map(|row| row.map(|row| number_of(&row)).transpose())
                 .transpose()

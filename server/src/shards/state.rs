@@ -1,12 +1,12 @@
 //! The in-memory state of one shard, and how operations and expiries change it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
-use annulus_engine::key::DATA_HEADER;
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_types::limits::PURGE_KEYS;
-use annulus_types::{Owner, ReplicaId, Token, token_of};
+use annulus_types::{Owner, ReplicaId, Token};
 use bytes::Bytes;
 
 use super::Shards;
@@ -19,7 +19,7 @@ use crate::lease_table::LeaseTable;
 use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{ShardHead, Value};
-use crate::txn::{KeyState, RowKey, Txn};
+use crate::txn::{KeyStates, RowKey, Txn};
 use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
 
 /// The state of a shard after the last applied log entry.
@@ -60,7 +60,7 @@ pub(super) struct Entry<'a> {
     pub(super) rewritten_bytes_left: u64,
     /// How many more rows may be scanned for range guards.
     pub(super) scanned_rows_left: usize,
-    pub(super) key_states: HashMap<Bytes, Option<KeyState>>,
+    pub(super) key_states: KeyStates,
     /// The keys that may exist according to `key_states`, in order. Built only for appends and range guards.
     pub(super) sorted_keys: Option<BTreeSet<Bytes>>,
     pub(super) batch: &'a mut Batch,
@@ -68,14 +68,14 @@ pub(super) struct Entry<'a> {
 
 impl Entry<'_> {
     /// Loads keys that could not be known before the operations ran.
-    pub(super) fn load(&mut self, keys: Vec<Bytes>) -> Result<(), EngineError> {
+    pub(super) fn load(&mut self, keys: &[RowKey]) -> Result<(), EngineError> {
         self.shards.load_states(keys, &HashSet::new(), &mut self.key_states)
     }
 
     /// Loads the value whose TTL `op` changes, if any.
     fn load_rewritten(&mut self, op: &Op, keys: &[RowKey]) -> Result<Option<Value>, EngineError> {
         let (Op::Expire(_), Some(key)) = (op.unfenced(), keys.last()) else { return Ok(None) };
-        let Some(Some(state)) = self.key_states.get(&key.bytes) else { return Ok(None) };
+        let Some(state) = self.key_states.get(key) else { return Ok(None) };
         self.rewritten_bytes_left = self.rewritten_bytes_left.saturating_sub(state.value_bytes);
         self.shards.load_value(&key.bytes, state.version, self.batch).map(Some)
     }
@@ -188,21 +188,22 @@ impl ShardState {
         &mut self,
         mutation: Option<MutationId>,
         op: Op,
-        keys: Vec<RowKey>,
+        keys: &[RowKey],
         entry: &mut Entry<'_>,
     ) -> Result<Outcome, EngineError> {
         // The keys are not loaded yet if the shard was created earlier in this log entry.
-        let keys = if keys.is_empty() { row_keys(&op, self.head.prefix) } else { keys };
+        let keys: Cow<'_, [RowKey]> =
+            if keys.is_empty() { row_keys(&op, self.head.prefix).into() } else { keys.into() };
         match op.scope() {
-            Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, keys, entry),
+            Scope::Key(..) | Scope::Keys(..) => self.mutate(mutation, op, &keys, entry),
             Scope::Shard(token) if self.head.owns(token) => {
                 let keys = match &op {
                     Op::Prepare(_) => {
                         self.defer_ranges(&op, entry);
                         keys
                     }
-                    Op::Finish(finish) => self.load_intent_keys(finish, entry)?,
-                    _ => self.load_leased_keys(&op, entry)?,
+                    Op::Finish(finish) => Cow::Owned(self.load_intent_keys(finish, entry)?),
+                    _ => Cow::Owned(self.load_leased_keys(&op, entry)?),
                 };
                 self.run(op, &keys, None, entry)
             }
@@ -217,11 +218,9 @@ impl ShardState {
             (entry.shards.engine.as_ref(), entry.leased_keys_left.min(PURGE_KEYS));
         let keys = self.leases.attached(engine, self.head.prefix, lease, max_keys)?;
         entry.leased_keys_left -= keys.len();
-        entry.load(keys.clone())?;
-        Ok(keys
-            .into_iter()
-            .map(|bytes| RowKey { token: token_of(&bytes[DATA_HEADER..]), bytes })
-            .collect())
+        let keys: Vec<RowKey> = keys.into_iter().map(RowKey::indexed).collect();
+        entry.load(&keys)?;
+        Ok(keys)
     }
 
     fn load_intent_keys(
@@ -232,7 +231,7 @@ impl ShardState {
         let intent = self.intents.held_by(Token(finish.token), finish.attempt);
         let keys =
             intent.map(|intent| part_keys(&intent.part, self.head.prefix)).unwrap_or_default();
-        entry.load(keys.iter().map(|key| key.bytes.clone()).collect())?;
+        entry.load(&keys)?;
         Ok(keys)
     }
 
@@ -260,7 +259,7 @@ impl ShardState {
         &mut self,
         mutation: Option<MutationId>,
         op: Op,
-        mut keys: Vec<RowKey>,
+        keys: &[RowKey],
         entry: &mut Entry<'_>,
     ) -> Result<Outcome, EngineError> {
         // An operation id names the key hash of all keys, or for a purge that of the first key.
@@ -289,10 +288,13 @@ impl ShardState {
                 return Ok(Outcome::ResultsFull);
             }
         }
-        if let Some(obstacle) = self.obstacle(&op, &keys, entry) {
+        if let Some(obstacle) = self.obstacle(&op, keys, entry) {
             return Ok(obstacle);
         }
-        keys.extend(self.load_appended_key(&op, &keys, entry)?);
+        let mut keys = Cow::Borrowed(keys);
+        if let Some(appended) = self.load_appended_key(&op, &keys, entry)? {
+            keys.to_mut().push(appended);
+        }
         if let Some(sorted) = &mut entry.sorted_keys {
             sorted.extend(keys.iter().map(|key| key.bytes.clone()));
         }

@@ -79,6 +79,7 @@ impl Fixture {
             group_time_ms,
             wall_ms: 0,
             has_split: self.has_split,
+            needs_replies: true,
         }
     }
 

@@ -193,7 +193,13 @@ impl StateMachine {
         self.lag.as_ref().filter(|_| leads).map(ApplyLag::pause)
     }
 
-    fn operate(&mut self, id: LogId, body: EntryBody, batch: &mut Batch) -> io::Result<Vec<Bytes>> {
+    fn operate(
+        &mut self,
+        id: LogId,
+        body: EntryBody,
+        needs_replies: bool,
+        batch: &mut Batch,
+    ) -> io::Result<Vec<Bytes>> {
         self.state.group_time_ms = self.state.group_time_ms.max(body.group_time_ms);
         self.replica.note_group_time(self.state.group_time_ms);
         let at = ApplyContext {
@@ -203,6 +209,7 @@ impl StateMachine {
             group_time_ms: self.state.group_time_ms,
             wall_ms: body.wall_ms,
             has_split: !self.state.splits.is_empty(),
+            needs_replies,
         };
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }
@@ -235,18 +242,28 @@ impl StateMachine {
         self.store.run(wait).await
     }
 
-    async fn apply_decoded(&mut self, id: LogId, opened: DecodedPayload) -> io::Result<Reply> {
+    async fn apply_decoded(
+        &mut self,
+        id: LogId,
+        opened: DecodedPayload,
+        needs_replies: bool,
+    ) -> io::Result<Reply> {
         // With a backlog of expired keys, even an entry without operations deletes a thousand of them.
         let last = self.replica.progress.applied();
         let is_expiring = last.next_expiry_ms.is_some_and(|due_ms| due_ms <= last.group_time_ms);
         let long_work = self.long_work.clone().filter(|_| is_expiring || opened.is_long());
         match long_work {
-            Some(long_work) => long_work.run(|| self.apply_one(id, opened)).await,
-            None => self.apply_one(id, opened),
+            Some(long_work) => long_work.run(|| self.apply_one(id, opened, needs_replies)).await,
+            None => self.apply_one(id, opened, needs_replies),
         }
     }
 
-    fn apply_one(&mut self, id: LogId, opened: DecodedPayload) -> io::Result<Reply> {
+    fn apply_one(
+        &mut self,
+        id: LogId,
+        opened: DecodedPayload,
+        needs_replies: bool,
+    ) -> io::Result<Reply> {
         let mut batch = Batch::default();
         let mut replies = Vec::new();
         let mut takes_digest = false;
@@ -257,7 +274,7 @@ impl StateMachine {
                 self.state.membership = StoredMembership::new(Some(id), membership);
             }
             DecodedPayload::Ours(Decoded::Operations(body)) => {
-                replies = self.operate(id, body, &mut batch)?;
+                replies = self.operate(id, body, needs_replies, &mut batch)?;
             }
             DecodedPayload::Ours(Decoded::Digest(control)) => {
                 self.state.group_time_ms = self.state.group_time_ms.max(control.group_time_ms);
@@ -340,7 +357,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 bytes_since_yield += ENTRY_COST_BYTES + command.0.len();
             }
             let applied = match self.decode_entry(payload).await {
-                Ok(opened) => self.apply_decoded(id, opened).await,
+                Ok(opened) => self.apply_decoded(id, opened, responder.is_some()).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = &applied {

@@ -78,6 +78,7 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
         group_time_ms: 10,
         wall_ms: 0,
         has_split: false,
+        needs_replies: true,
     };
     let mut batch = Batch::default();
     machine.apply(&at, operations, &mut batch).unwrap();
