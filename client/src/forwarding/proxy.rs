@@ -12,6 +12,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call as Message;
 use annulus_types::Receipt;
+use futures_util::future::BoxFuture;
 
 use crate::calls::{Call, CountValues, is_mutation, receipt, selector_for, unexpected_answer};
 use crate::client::Client;
@@ -33,7 +34,18 @@ impl Client {
         let op = wire.and_then(|wire| wire.op);
         header.node_writer = op.is_none() && is_mutation(&call) && !header.on_behalf_of.is_empty();
         op_for(call.spec().effect, &header, op.as_ref())?;
-        Ok(self.run(&Forwarded { header, op, message: call }, Some(deadline)).await?.0)
+        self.run_forwarded(Forwarded { header, op, message: call }, deadline).await
+    }
+
+    /// Boxed because an `async fn` would compile the whole retry loop in the caller's crate, at that crate's
+    /// optimization level.
+    #[inline(never)]
+    fn run_forwarded(
+        &self,
+        call: Forwarded,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Answer, crate::Error>> {
+        Box::pin(async move { Ok(self.run(&call, Some(deadline)).await?.0) })
     }
 
     /// Reads keys for another caller, until their values reach `max_reply_bytes`. Each shard succeeds or fails by

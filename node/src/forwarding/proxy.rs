@@ -132,7 +132,8 @@ impl Forwarder {
                 .connect()
                 .await
         };
-        self.client.get_or_try_init(connect).await
+        // Boxed because every forwarded call would otherwise allocate and copy the state of a connect.
+        self.client.get_or_try_init(|| Box::pin(connect())).await
     }
 
     fn permits_for(&self, range: &Option<v1::KeyRange>) -> Option<&Semaphore> {
