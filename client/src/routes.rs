@@ -167,6 +167,13 @@ impl RouteCache {
             Selector::Leader => true,
             Selector::Any { .. } | Selector::Replica { .. } => false,
         };
+        if votes_only
+            && let Some(leader) = self.leader_of(group.id)
+            && self.is_usable(leader, now_us)
+            && (Some(leader) != last || self.is_bypassed(leader, now_us))
+        {
+            return at(leader);
+        }
         if let (Selector::Any { turn } | Selector::Replica { turn }, None) = (selector, last) {
             let replicas = group.members.iter().filter(|member| !self.avoids(member.node, now_us));
             let replicas = replicas.filter_map(|member| table.node(member.node)).collect();
@@ -195,10 +202,6 @@ impl RouteCache {
             };
             return at(in_turn(&order, start, is_skipped)?);
         }
-        let known = self
-            .leader_of(group.id)
-            .filter(|node| votes_only && self.is_usable(*node, now_us))
-            .filter(|node| Some(*node) != last || self.is_bypassed(*node, now_us));
         let start = match (last, selector) {
             (Some(last), _) => {
                 members.iter().position(|node| *node == last).map_or(0, |place| place + 1)
@@ -206,7 +209,7 @@ impl RouteCache {
             (None, Selector::Any { turn }) => turn,
             (None, _) => 0,
         };
-        let node = known.or_else(|| in_turn(&members, start, |node| self.avoids(node, now_us)))?;
+        let node = in_turn(&members, start, |node| self.avoids(node, now_us))?;
         if Some(node) == last && !votes_only {
             // The only directly reachable member has failed, so try one that is reachable by forwarding.
             return at(in_turn(&members, start, |node| !self.is_usable(node, now_us))?);
