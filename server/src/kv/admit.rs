@@ -169,6 +169,17 @@ pub(super) fn check(
     Ok(id.map(|id| OpId { writer: id.writer, seq: id.seq, lowest_unacked: id.lowest_unacked }))
 }
 
+/// Runs [`check`] and the operation's own validation for a call that another node will execute.
+pub(super) fn check_for_forwarding(
+    context: &Context,
+    cluster: ClusterId,
+    op: Option<&v1::OpId>,
+    call: Call,
+) -> Result<(), Error> {
+    check(context, op, &call)?;
+    operation::validate(call, &context.header, cluster).map(drop)
+}
+
 /// Runs [`check`] and the operation's own validation, and encodes a write for the log.
 pub(super) fn admit(
     context: &Context,

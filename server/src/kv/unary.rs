@@ -6,12 +6,12 @@ use std::time::Duration;
 use annulus_auth::Caller;
 use annulus_proto::calls::KvRequest;
 use annulus_proto::convert::multi::{Item, Items};
-use annulus_proto::convert::{TraceContext, range_of, standard_status_of, status_of};
+use annulus_proto::convert::{Header, TraceContext, range_of, standard_status_of, status_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::WriteStages;
-use annulus_types::{Error, ErrorKind};
+use annulus_types::{Consistency, Error, ErrorKind, Role};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -194,7 +194,13 @@ impl KvService {
     ) -> Result<Answer, Error> {
         let serving = self.serving.get(&context.header)?;
         let sample = self.observer.sample(&call, rpc.timer.started);
-        let admitted = admit::admit(context, serving.cluster(), op_of(&call).as_ref(), call)?;
+        let op = op_of(&call);
+        if !rpc.has_routes && is_for_another_leader(serving, &context.header, &call) {
+            admit::check_for_forwarding(context, serving.cluster(), op.as_ref(), call)?;
+            self.observer.record(sample, &context.header);
+            return Err(Error::refused(ErrorKind::NotLeader { leader: None }));
+        }
+        let admitted = admit::admit(context, serving.cluster(), op.as_ref(), call)?;
         self.observer.record(sample, &context.header);
         self.execute(serving, context, admitted, charge, &rpc.stages).await
     }
@@ -230,6 +236,18 @@ impl KvService {
         }
         Ok(response)
     }
+}
+
+/// Recognizes the common calls that only another node can execute. This is a shortcut: any other such call is rejected
+/// by its group, after it has been encoded or its read has been set up.
+fn is_for_another_leader(serving: &Serving, header: &Header, call: &Call) -> bool {
+    let needs_leader = match call {
+        Call::Get(_) => header.consistency == Consistency::Linearizable && !header.strict,
+        Call::Put(_) | Call::Delete(_) | Call::Cas(_) | Call::Incr(_) => header.fence.is_none(),
+        _ => false,
+    };
+    needs_leader
+        && serving.find(call.token()).is_none_or(|(_, group)| group.role().0 != Role::Leader)
 }
 
 /// Forwards a call for its caller, and counts any value that it returns against the reply memory budget.

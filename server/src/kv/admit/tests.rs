@@ -56,6 +56,17 @@ fn with_id(writer: u64, seq: u64, lowest_unacked: u64) -> Option<v1::RequestHead
 }
 
 #[test]
+fn invalid_call_is_rejected_before_it_is_forwarded() {
+    let forward = |key, value_crc32| {
+        let put = v1::PutRequest { key: text(key), value_crc32, ..Default::default() };
+        check_for_forwarding(&context(None)?, ClusterId([1; 16]), None, put.into_call())
+    };
+    assert_eq!(forward("k", None), Ok(()));
+    assert_eq!(field(forward("", None).unwrap_err()).0, "key");
+    assert_eq!(field(forward("k", Some(1)).unwrap_err()).0, "value_crc32");
+}
+
+#[test]
 fn deadline_is_capped_and_leaves_time_for_the_reply() {
     let now = Instant::now();
     for (timeout_ms, expected_ms) in [(None, 4_800), (Some(100), 90), (Some(u64::MAX), 59_800)] {
