@@ -496,8 +496,9 @@ impl Pipeline {
                 RemoteResult::Checked(writes) => self.release(writes),
             }
         }
-        let mut results = Vec::new();
-        for (ticket, result) in self.outbox.take(cx.waker()) {
+        let applied = self.outbox.take(cx.waker());
+        let mut results = Vec::with_capacity(applied.len());
+        for (ticket, result) in applied {
             let write = usize::try_from(ticket).ok().and_then(|key| self.writes.try_remove(key));
             if let (Some((mut open, pending)), Some(serving)) = (write, self.service.serving.peek())
             {

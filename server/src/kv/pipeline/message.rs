@@ -13,6 +13,8 @@ use crate::intake::wire::{
 
 /// The fields of a `PipelineCall` from this number on are the variants of its request.
 const FIRST_REQUEST_TAG: u64 = 10;
+/// The field of a `PipelineCall` that holds a put.
+const PUT_TAG: u64 = 10;
 /// The fields of a call up to this size are not worth counting.
 const SHORT_CALL_BYTES: usize = 256;
 
@@ -81,7 +83,7 @@ pub(super) fn peek(mut call: &[u8]) -> Result<(u64, u64), Status> {
 /// A call, and the memory that it takes.
 pub(super) struct Decoded {
     pub(super) call: v1::PipelineCall,
-    /// The buffer that its fields point into.
+    /// The buffer that it keeps while it waits.
     pub(super) buffer_bytes: usize,
     pub(super) list_bytes: usize,
 }
@@ -99,8 +101,35 @@ pub(super) fn decode(message: &Bytes, call: &[u8]) -> Result<Decoded, Status> {
     // A call that waits must not keep much more than itself in memory.
     let (call, buffer_bytes) = if 2 * call.len() > message.len() {
         (message.slice_ref(call), message.len())
+    } else if peek(call).is_ok_and(|(_, tag)| tag == PUT_TAG) {
+        // A put waits only in its encoded form, which admission copies out of the message.
+        (message.slice_ref(call), call.len())
     } else {
         (Bytes::copy_from_slice(call), call.len())
     };
     Ok(Decoded { call: decode_request(call)?, buffer_bytes, list_bytes: fields * FIELD_BYTES })
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_proto::v1::pipeline_call::Call;
+
+    use super::*;
+
+    /// Whether the decoded call points into a message of many calls.
+    fn shares_message(call: Call) -> bool {
+        let call = v1::PipelineCall { call: Some(call), ..Default::default() };
+        let message = Bytes::from(call.encode_to_vec().repeat(8));
+        let decoded = decode(&message, &message[..call.encoded_len()]).unwrap();
+        assert_eq!(decoded.call, call);
+        !message.is_unique()
+    }
+
+    #[test]
+    fn put_is_decoded_in_place_and_get_is_copied() {
+        let put = v1::PutRequest { key: "k".into(), ..Default::default() };
+        let get = v1::GetRequest { key: "k".into(), ..Default::default() };
+        assert!(shares_message(Call::Put(put)));
+        assert!(!shares_message(Call::Get(get)));
+    }
 }
