@@ -182,6 +182,8 @@ impl Servers {
             ReplyBudget::for_peers(reply_bytes),
             &self.peer_connections,
         );
+        let (view, open) = (Arc::clone(&self.view), self.peer_connections.clone());
+        let peers_in = peers_in.map(move |next| next.map(|it| it.divert_link(&view, &open)));
         let served = peers.serve_with_incoming_shutdown(peers_in, stopping(env));
         run_server(env, "peer server", served);
         let page = self.http.run(console_kv, acceptor(http, Port::Http));

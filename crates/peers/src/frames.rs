@@ -4,11 +4,18 @@
 //! order, but a control message can be sent between two pieces of a bulk message. The receiver reassembles each lane
 //! separately and rejects envelopes above the decode limit.
 
+use std::collections::VecDeque;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
+
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_types::limits::{DECODE_BYTES, PEER_PIECE_BYTES};
 use annulus_types::{ClusterId, NodeId};
 use bytes::{Bytes, BytesMut};
+use futures_util::task::AtomicWaker;
 use prost::Message as _;
 use tokio::sync::mpsc;
 
@@ -35,7 +42,7 @@ pub struct Sender {
     pub incarnation: u64,
 }
 
-/// Encodes the envelopes of the control and bulk queues into frames.
+/// Encodes the envelopes of the control and bulk queues into frames. It ends once both are closed and empty.
 #[derive(Debug)]
 pub struct FrameEncoder {
     sender: Sender,
@@ -43,6 +50,13 @@ pub struct FrameEncoder {
     bulk: mpsc::Receiver<v1::Envelope>,
     /// The unsent remainder of the large message that is being sent.
     rest: Bytes,
+    /// The message from the control queue that starts the next frame.
+    first: Option<v1::Envelope>,
+    /// The control messages of the task that polls the encoder, which a queue would wake needlessly.
+    pushed: VecDeque<v1::Envelope>,
+    pause: Option<Arc<Pause>>,
+    /// The number of frames encoded, for metrics.
+    pub(crate) frames: Arc<AtomicU64>,
 }
 
 impl FrameEncoder {
@@ -52,7 +66,25 @@ impl FrameEncoder {
         control: mpsc::Receiver<v1::Envelope>,
         bulk: mpsc::Receiver<v1::Envelope>,
     ) -> Self {
-        Self { sender, control, bulk, rest: Bytes::new() }
+        Self {
+            sender,
+            control,
+            bulk,
+            rest: Bytes::new(),
+            first: None,
+            pushed: VecDeque::new(),
+            pause: None,
+            frames: Arc::default(),
+        }
+    }
+
+    /// Queues a control message without waking the task that polls the encoder.
+    pub(crate) fn push(&mut self, envelope: v1::Envelope) {
+        self.pushed.push_back(envelope);
+    }
+
+    pub(crate) fn pushed(&self) -> usize {
+        self.pushed.len()
     }
 
     fn begin(encoded: Bytes, lane: Lane, pieces: &mut Vec<v1::Piece>) -> Bytes {
@@ -72,29 +104,34 @@ impl FrameEncoder {
         size
     }
 
-    /// Returns the next frame, or `None` once both queues are closed and empty. Not cancel-safe.
-    pub async fn next(&mut self) -> Option<v1::Frame> {
-        let mut pieces = Vec::new();
-        let mut size = 0;
-        if self.rest.is_empty() {
-            // Control first: a heartbeat never waits behind replication.
-            tokio::select! {
-                biased;
-                Some(envelope) = self.control.recv() => {
-                    size += Self::put_control(&envelope, &mut pieces);
-                    if is_periodic(&envelope) && self.bulk.is_empty() {
-                        // The node's other timers fired at the same instant. Let their messages join this frame.
-                        tokio::task::yield_now().await;
-                    }
-                }
-                Some(envelope) = self.bulk.recv() => {
-                    self.rest = Bytes::from(envelope.encode_to_vec());
-                }
-                else => return None,
+    /// Waits until there is a message to send. Returns `false` if there will be none.
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        // Control first: a heartbeat never waits behind replication.
+        let control = self.control.poll_recv(cx);
+        let is_closed = matches!(control, Poll::Ready(None));
+        if let Poll::Ready(Some(envelope)) = control {
+            self.first = Some(envelope);
+        } else if self.pushed.is_empty() {
+            match ready!(self.bulk.poll_recv(cx)) {
+                Some(envelope) => self.rest = Bytes::from(envelope.encode_to_vec()),
+                None if is_closed => return Poll::Ready(false),
+                None => return Poll::Pending,
             }
         }
+        Poll::Ready(true)
+    }
+
+    fn next_control(&mut self) -> Option<v1::Envelope> {
+        let queued = self.first.take().or_else(|| self.control.try_recv().ok());
+        queued.or_else(|| self.pushed.pop_front())
+    }
+
+    /// Takes as many queued messages as fit into a frame.
+    fn fill_frame(&mut self) -> v1::Frame {
+        let mut pieces = Vec::new();
+        let mut size = 0;
         while size < FRAME_BYTES {
-            if let Ok(envelope) = self.control.try_recv() {
+            if let Some(envelope) = self.next_control() {
                 size += Self::put_control(&envelope, &mut pieces);
             } else if !self.rest.is_empty() {
                 size += self.rest.len().min(PEER_PIECE_BYTES);
@@ -106,13 +143,66 @@ impl FrameEncoder {
                 break;
             }
         }
-        Some(v1::Frame {
+        self.frames.fetch_add(1, Ordering::Relaxed);
+        v1::Frame {
             cluster_id: Bytes::copy_from_slice(&self.sender.cluster.0),
             protocol: annulus_proto::PROTOCOL,
             node: self.sender.node.0,
             incarnation: self.sender.incarnation,
             pieces,
-        })
+        }
+    }
+}
+
+impl futures_util::Stream for FrameEncoder {
+    type Item = v1::Frame;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<v1::Frame>> {
+        let this = self.get_mut();
+        if this.pause.is_none() && this.rest.is_empty() {
+            if !ready!(this.poll_message(cx)) {
+                return Poll::Ready(None);
+            }
+            let first = this.first.as_ref().or(this.pushed.front());
+            if first.is_some_and(is_periodic) && this.bulk.is_empty() {
+                // The node's other timers fired at the same instant. Let their messages join this frame.
+                this.pause = Some(Pause::start());
+            }
+        }
+        if let Some(pause) = &this.pause {
+            pause.task.register(cx.waker());
+            if !pause.is_over.load(Ordering::Acquire) {
+                return Poll::Pending;
+            }
+            this.pause = None;
+        }
+        Poll::Ready(Some(this.fill_frame()))
+    }
+}
+
+/// Lasts until the runtime has run its other ready tasks. A bare `yield_now` would end at any wake-up of its task.
+#[derive(Debug, Default)]
+struct Pause {
+    is_over: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Pause {
+    fn start() -> Arc<Self> {
+        let pause = Arc::new(Self::default());
+        let waker = Waker::from(Arc::clone(&pause));
+        let yielding = pin!(tokio::task::yield_now());
+        if yielding.poll(&mut Context::from_waker(&waker)).is_ready() {
+            waker.wake_by_ref();
+        }
+        pause
+    }
+}
+
+impl Wake for Pause {
+    fn wake(self: Arc<Self>) {
+        self.is_over.store(true, Ordering::Release);
+        self.task.wake();
     }
 }
 
@@ -188,6 +278,8 @@ pub fn check_sender(cluster_id: &[u8], protocol: u32, cluster: ClusterId) -> Res
 
 #[cfg(test)]
 mod tests {
+    use futures_util::StreamExt as _;
+
     use super::*;
 
     fn envelope(call: u64, bytes: usize) -> v1::Envelope {

@@ -3,18 +3,20 @@
 //! This crate knows nothing about Raft. A link carries requests and replies for any caller. [`Options::ping`] builds
 //! the self-description that a node sends with every ping.
 //!
-//! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), [`Link`] and
-//! [`Links`], [`BootHistory`] (rejects rolled-back peers), [`ManagerEpoch`] (identifies the current manager),
-//! `versions` (the capabilities of each node).
+//! Reading order: [`Options`] and [`Timing`], [`AddressBook`], [`channel`], `frames` (the wire framing), `plain` and
+//! `connection` (the transports), [`Link`] and [`Links`], [`BootHistory`] (rejects rolled-back peers),
+//! [`ManagerEpoch`] (identifies the current manager), `versions` (the capabilities of each node).
 
 mod address_book;
 mod boot_history;
 mod connect;
+pub mod connection;
 pub mod frames;
 mod link;
 mod links;
 mod manager_epoch;
 mod options;
+pub mod plain;
 mod versions;
 
 pub use address_book::AddressBook;

@@ -1,4 +1,7 @@
-//! A link to one peer: a bidirectional gRPC stream that carries the requests of all groups and their replies (N2).
+//! A link to one peer: a connection that carries the requests of all groups and their replies (N2).
+//!
+//! Each connection tries the plain transport first, and falls back to gRPC at once if the peer declines it. Nothing is
+//! remembered, because the peer may restart with any release.
 //!
 //! Calls use callbacks instead of futures, so that a reply takes effect (such as confirming leadership, R1 a) even if
 //! the caller has given up. When a link breaks, all its pending calls fail. Nothing is resent.
@@ -25,23 +28,22 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
-use annulus_proto::v1::peer_client::PeerClient;
 use annulus_runtime::{BootTime, Env};
-use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{GroupId, NodeId, NodeInfo, ReplicaId};
 use annulus_wal::Wal;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tonic::transport::Channel;
 
 use crate::address_book::AddressBook;
 use crate::boot_history::{BootCheckError, BootHistory, BootReport, KnownBoot};
-use crate::connect;
+use crate::connection::{Dial, DialError, Incoming, Outgoing, Transport};
 use crate::frames::{self, Assembler, FrameEncoder, Lane};
 use crate::manager_epoch::ManagerEpoch;
 use crate::options::Options;
 use crate::versions::Capabilities;
 
+/// The transports that a link tries, in this order.
+const TRANSPORTS: &[Transport] = &[Transport::Plain, Transport::Grpc];
 /// The maximum number of requests in each of the two send queues (control and bulk).
 const QUEUE_CAPACITY: usize = 1024;
 const MAX_PENDING_CALLS: usize = 8192;
@@ -103,6 +105,7 @@ pub struct Route {
 /// Unanswered pings by call id, each with its send time and the peer's boot as known at that time.
 type PendingPings = BTreeMap<u64, (BootTime, Option<KnownBoot>)>;
 
+#[derive(Clone)]
 struct Queues {
     control: mpsc::Sender<v1::Envelope>,
     bulk: mpsc::Sender<v1::Envelope>,
@@ -291,8 +294,7 @@ impl Link {
         let mut wait = self.options.reconnect;
         let mut logged = None;
         while !self.env.tasks.is_stopping() {
-            if let Some(channel) = self.connect().await {
-                let close_reason = self.serve(channel).await;
+            if let Some(close_reason) = self.connect_and_serve().await {
                 let was_up = self.is_up();
                 self.disconnect();
                 let cause = match close_reason {
@@ -316,46 +318,53 @@ impl Link {
         }
     }
 
-    async fn connect(&self) -> Option<Channel> {
-        let info = self.book.find(self.peer)?;
-        let connecting = connect::channel(&self.env, &info.peer_addr);
-        match tokio::time::timeout(self.options.connect_timeout, connecting).await {
-            Ok(Ok(channel)) => Some(channel),
-            Ok(Err(_)) | Err(_) => {
-                self.broken.store(true, Ordering::Relaxed);
-                None
+    /// Runs one connection. Returns `None` if the peer is unreachable.
+    async fn connect_and_serve(&self) -> Option<CloseReason> {
+        let (env, limit) = (&self.env, self.options.connect_timeout);
+        let addr = self.book.find(self.peer)?.peer_addr;
+        let (mut transports, mut may_retry) = (TRANSPORTS, true);
+        while let Some((&transport, fallbacks)) = transports.split_first() {
+            let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
+            let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
+            let mut encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
+            encoder.frames = Arc::clone(&self.frames);
+            let mut pings = PendingPings::new();
+            let dial = Dial { env, addr: &addr, limit, encoder, control: control.clone() };
+            let opened = Box::pin(dial.open(transport, || self.ping(&mut pings))).await;
+            match opened {
+                Ok((incoming, outgoing)) => {
+                    tracing::debug!(peer = %self.peer, ?transport, "peer link connected");
+                    let queues = Queues { control, bulk };
+                    return Some(Box::pin(self.serve(incoming, outgoing, queues, pings)).await);
+                }
+                // A connection that merely broke must not leave the link on a slower transport.
+                Err(DialError::Closed) if may_retry => may_retry = false,
+                Err(DialError::Closed) => transports = fallbacks,
+                Err(DialError::Declined) => {
+                    // The peer has answered, so the time spent on this transport must not make it a suspect.
+                    self.last_pong.store(env.clock.boot().0, Ordering::Relaxed);
+                    transports = fallbacks;
+                }
+                Err(DialError::TimedOut) => {
+                    return Some(CloseReason::Broken("the handshake timed out"));
+                }
+                Err(DialError::Unreachable) => {
+                    self.broken.store(true, Ordering::Relaxed);
+                    return None;
+                }
             }
         }
+        Some(CloseReason::Broken("the peer refused the link"))
     }
 
     /// Drives one connection until it closes.
-    async fn serve(&self, channel: Channel) -> CloseReason {
-        let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
-        let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
-        let encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
-        let sent = Arc::clone(&self.frames);
-        let frames =
-            futures_util::stream::unfold((encoder, sent), |(mut encoder, sent)| async move {
-                let frame = encoder.next().await?;
-                sent.fetch_add(1, Ordering::Relaxed);
-                Some((frame, (encoder, sent)))
-            });
-        let mut client = PeerClient::new(channel)
-            .max_decoding_message_size(DECODE_BYTES)
-            .max_encoding_message_size(DECODE_BYTES);
-        let connection = client.link(frames);
-        let mut pings = PendingPings::new();
-        if !self.send_ping(&control, &mut pings) {
-            return CloseReason::Broken("the send queue closed");
-        }
-        let Ok(replies) = tokio::time::timeout(self.options.connect_timeout, connection).await
-        else {
-            return CloseReason::Broken("the handshake timed out");
-        };
-        let mut replies = match replies {
-            Ok(replies) => replies.into_inner(),
-            Err(_) => return CloseReason::Broken("the peer refused the link"),
-        };
+    async fn serve(
+        &self,
+        mut incoming: Incoming,
+        mut outgoing: Outgoing,
+        queues: Queues,
+        mut pings: PendingPings,
+    ) -> CloseReason {
         let mut assembler = Assembler::default();
         let mut incarnation = None;
         let connected = self.env.clock.boot();
@@ -363,8 +372,8 @@ impl Link {
         loop {
             tokio::select! {
                 biased;
-                frame = replies.message() => {
-                    let Ok(Some(frame)) = frame else {
+                frame = incoming.next_frame() => {
+                    let Some(frame) = frame else {
                         return CloseReason::Broken("the connection broke");
                     };
                     if frame.node != self.peer.0 {
@@ -382,20 +391,29 @@ impl Link {
                         return CloseReason::Broken("the peer sent a malformed frame");
                     };
                     for (call, body) in pongs {
-                        match self.handle_pong(first, body, call, &mut pings).await {
+                        let handled = self.handle_pong(first, body, call, &mut pings);
+                        match outgoing.write_during(handled).await {
                             // Open the queues only now: an earlier request could have reached a wrong or rejected node.
-                            Ok(true) => self.mark_up(&control, &bulk),
+                            Ok(true) => {
+                                incoming.end_handshake();
+                                self.mark_up(&queues);
+                            }
                             Ok(false) => {}
                             Err(close_reason) => return close_reason,
                         }
                     }
                 }
                 _ = ticker.tick() => {
-                    self.send_ping(&control, &mut pings);
+                    outgoing.push(self.ping(&mut pings));
                     let last_pong = BootTime(self.last_pong.load(Ordering::Relaxed));
                     let silent = self.env.clock.boot().since(connected.max(last_pong));
                     if silent > self.options.silence_timeout {
                         return CloseReason::Broken("the peer stopped answering pings");
+                    }
+                }
+                is_written = outgoing.write() => {
+                    if !is_written {
+                        return CloseReason::Broken("the connection broke");
                     }
                 }
             }
@@ -403,11 +421,11 @@ impl Link {
     }
 
     /// Opens the send queues and marks the link as up. Idempotent.
-    fn mark_up(&self, control: &mpsc::Sender<v1::Envelope>, bulk: &mpsc::Sender<v1::Envelope>) {
+    fn mark_up(&self, queues: &Queues) {
         if self.is_up() {
             return;
         }
-        *self.queues.lock() = Some(Queues { control: control.clone(), bulk: bulk.clone() });
+        *self.queues.lock() = Some(queues.clone());
         self.broken.store(false, Ordering::Relaxed);
         self.is_rejection_logged.store(false, Ordering::Relaxed);
         self.up.store(true, Ordering::Relaxed);
@@ -527,18 +545,14 @@ impl Link {
         Some(pongs)
     }
 
-    /// Queues a ping, and returns false on failure. A full queue is not a failure: replies to it also show liveness.
-    fn send_ping(&self, control: &mpsc::Sender<v1::Envelope>, pings: &mut PendingPings) -> bool {
+    /// Builds a ping and records it as pending. The silence timeout bounds the number of unanswered pings.
+    fn ping(&self, pings: &mut PendingPings) -> v1::Envelope {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         // Read the peer's known log position before sending the ping, so that an honest pong cannot report less.
         let known = self.boot_history.known_boot(self.peer);
         let body = Some(Body::Ping(self.options.ping(&self.wal)));
-        let ping = v1::Envelope { call, body, ..Default::default() };
-        let is_queued = control.try_send(ping).is_ok();
-        if is_queued {
-            pings.insert(call, (self.env.clock.boot(), known));
-        }
-        is_queued
+        pings.insert(call, (self.env.clock.boot(), known));
+        v1::Envelope { call, body, ..Default::default() }
     }
 }
 

@@ -379,6 +379,11 @@ impl Host {
         self.peer_server.accept_link(frames)
     }
 
+    /// Serves a link that [`annulus_peers::plain::divert`] has accepted, until it closes or the node stops.
+    pub async fn serve_plain_link(&self, stream: annulus_runtime::Stream) {
+        Arc::clone(&self.peer_server).serve_plain_link(stream).await;
+    }
+
     /// Receives and installs a snapshot. Dropping the future discards the received files, unless the installation has
     /// already started.
     ///

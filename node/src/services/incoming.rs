@@ -20,6 +20,7 @@ use tonic::transport::server::Connected;
 use super::handshakes::Handshakes;
 use crate::connections::{Connections, OpenConnection};
 use crate::process;
+use crate::view::ClusterView;
 
 /// An accepted connection.
 pub(super) struct Accepted {
@@ -143,6 +144,24 @@ pub(super) struct Incoming {
     info: ConnectionInfo,
     _permit: Option<OwnedSemaphorePermit>,
     _counted: OpenConnection,
+}
+
+impl Incoming {
+    /// Hands the connection to the Raft host if it turns out to be a plain peer link. It then still counts in `open`.
+    pub(super) fn divert_link(mut self, view: &Arc<ClusterView>, open: &Connections) -> Self {
+        if self.info.connection.is_node {
+            let (tasks, view, open) =
+                (view.local.env.tasks.clone(), Arc::clone(view), open.clone());
+            let serve = move |stream: Stream| async move {
+                let _counted = open.add();
+                if let Some(host) = view.opening_host() {
+                    host.serve_plain_link(stream).await;
+                }
+            };
+            self.stream = annulus_peers::plain::divert(self.stream, tasks, serve);
+        }
+        self
+    }
 }
 
 impl Connected for Incoming {

@@ -1,4 +1,4 @@
-//! Captures the gRPC messages on the simulated network.
+//! Captures the gRPC messages and the frames of plain peer links on the simulated network.
 //!
 //! A [`Tap`] records both directions of every connection opened through it. [`describe`] renders the gRPC
 //! messages as text. A message is timestamped when the connecting side sends or receives it.
@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use annulus_harness::network::http2::{Event, Parser};
 use annulus_harness::network::tap::{self, Direction, Tapped};
+use annulus_peers::plain::PREAMBLE;
 use annulus_runtime::{Clock, Listener, Network, Stream};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -77,6 +78,8 @@ impl Tap {
             parsers: Parser::pair(),
             headers: loona_hpack::Decoder::new(),
             paths: BTreeMap::new(),
+            is_plain: None,
+            plain: Default::default(),
         }
     }
 }
@@ -90,6 +93,37 @@ struct Connection {
     headers: loona_hpack::Decoder<'static>,
     /// The method path of each stream.
     paths: BTreeMap<u32, String>,
+    /// Whether this is a plain peer link. The caller's first bytes decide.
+    is_plain: Option<bool>,
+    plain: [PlainParser; 2],
+}
+
+/// Finds the frames in one direction of a plain peer link.
+#[derive(Default)]
+struct PlainParser {
+    unread: Vec<u8>,
+    has_started: bool,
+}
+
+impl PlainParser {
+    fn feed(&mut self, bytes: &[u8]) -> Vec<Event> {
+        self.unread.extend_from_slice(bytes);
+        if !self.has_started {
+            let start = self.unread.windows(PREAMBLE.len()).position(|it| it == PREAMBLE);
+            let Some(start) = start else { return Vec::new() };
+            self.unread.drain(..start + PREAMBLE.len());
+            self.has_started = true;
+        }
+        let mut events = Vec::new();
+        while let Some((prefix, rest)) = self.unread.split_first_chunk::<4>()
+            && let Some(body) = rest.get(..u32::from_be_bytes(*prefix) as usize)
+        {
+            let size = prefix.len() + body.len();
+            events.push(Event::Message { stream: 0, body: body.to_vec() });
+            self.unread.drain(..size);
+        }
+        events
+    }
 }
 
 impl tap::Tap for Connection {
@@ -97,7 +131,16 @@ impl tap::Tap for Connection {
         let is_request = direction == Direction::ToNode;
         let (from, to) =
             if is_request { (self.caller, self.target) } else { (self.target, self.caller) };
-        for event in self.parsers[direction as usize].feed(bytes) {
+        if is_request && self.is_plain.is_none() {
+            self.is_plain = bytes.first().map(|first| *first == PREAMBLE[0]);
+        }
+        let events = if self.is_plain == Some(true) {
+            self.paths.entry(0).or_insert_with(|| "/annulus.v1.Peer/Link".to_owned());
+            self.plain[direction as usize].feed(bytes)
+        } else {
+            self.parsers[direction as usize].feed(bytes)
+        };
+        for event in events {
             match event {
                 Event::Headers { stream, block } if is_request => {
                     let headers = self.headers.decode(&block).unwrap_or_default();

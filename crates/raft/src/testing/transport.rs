@@ -5,5 +5,6 @@ mod commit_index;
 mod idle;
 mod later_commit;
 mod ping_replies;
+mod plain;
 mod timeouts;
 mod validation;

@@ -8,8 +8,10 @@
 //! - An append that may have overtaken an earlier one of its stream never reports a conflict. The leader would conclude
 //!   that this replica has lost entries that it has acknowledged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
+use std::task::Poll;
 
 use annulus_proto::v1;
 use annulus_proto::v1::append_reply::Result as WireAppend;
@@ -18,12 +20,11 @@ use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use openraft::raft::AppendError;
+use parking_lot::Mutex;
 use tokio::task::unconstrained;
 
 use crate::group::Group;
-use crate::transport::requests::{
-    Replies, answer_heartbeat, append_reply, decode_append, failed, reply,
-};
+use crate::transport::requests::{answer_heartbeat, append_reply, decode_append, failed, reply_to};
 use crate::types::{AppendRequest, log_id_to_wire, vote_to_wire, wal_vote};
 
 /// Twice what a leader keeps in flight.
@@ -32,17 +33,25 @@ const MAX_APPENDS_PER_STREAM: usize = 64;
 /// The group, the sending replica and the number of its replication stream.
 type StreamId = (u64, u64, u64);
 
-/// The stream of an append, its envelope, and the reply.
-type Answered = (Option<StreamId>, v1::Envelope, Body);
+/// The stream of an append, and the reply.
+type Answered = (Option<StreamId>, v1::Envelope);
 
-#[derive(Default)]
 pub(super) struct Appends {
     running: FuturesUnordered<BoxFuture<'static, Answered>>,
     /// How many of them belong to each replication stream.
     counts: BTreeMap<StreamId, usize>,
+    /// The vote promises and replies to send, in order. Promises are added only while [`Self::next`] polls.
+    ready: Arc<Mutex<VecDeque<v1::Envelope>>>,
 }
 
 impl Appends {
+    pub(super) fn new() -> Self {
+        let running: FuturesUnordered<BoxFuture<'static, Answered>> = FuturesUnordered::new();
+        // The set wakes its task again whenever it has polled all its futures. One that never wakes prevents that.
+        running.push(Box::pin(pending::<Answered>()));
+        Self { running, counts: BTreeMap::new(), ready: Arc::default() }
+    }
+
     /// Adds a request of a replication stream. [`Self::next`] runs it.
     pub(super) fn add(
         &mut self,
@@ -66,28 +75,39 @@ impl Appends {
                 Ok(request) => append(&group, request, earlier == 0).await,
                 Err(why) => failed(why),
             };
-            (Some(stream), envelope, body)
+            (Some(stream), reply_to(&envelope, body))
         })));
     }
 
-    /// Adds a heartbeat that asks for a vote promise, which is sent to `replies`.
+    /// Adds a heartbeat that asks for a vote promise, which [`Self::next`] returns ahead of the reply.
     pub(super) fn add_heartbeat(
         &mut self,
         group: Arc<Group>,
         envelope: v1::Envelope,
         request: v1::AppendRequest,
-        replies: Replies,
     ) {
+        let ready = Arc::clone(&self.ready);
         self.running.push(Box::pin(async move {
-            let promise = reply(&replies, envelope.clone(), Body::Promise(v1::Plain {}));
+            let promise = reply_to(&envelope, Body::Promise(v1::Plain {}));
+            let promise = async move { ready.lock().push_back(promise) };
             let body = answer_heartbeat(&group, request, promise).await;
-            (None, envelope, body)
+            (None, reply_to(&envelope, body))
         }));
     }
 
-    /// Runs the requests until one has its reply. Returns `None` if there are none. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Option<(v1::Envelope, Body)> {
-        let (stream, envelope, body) = self.running.next().await?;
+    /// Runs the requests until one has a promise or a reply. Cancel-safe.
+    pub(super) async fn next(&mut self) -> v1::Envelope {
+        poll_fn(|cx| {
+            if let Poll::Ready(Some((stream, reply))) = self.running.poll_next_unpin(cx) {
+                self.count_answered(stream);
+                self.ready.lock().push_back(reply);
+            }
+            self.ready.lock().pop_front().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    fn count_answered(&mut self, stream: Option<StreamId>) {
         if let Some(stream) = stream
             && let Some(count) = self.counts.get_mut(&stream)
         {
@@ -96,7 +116,6 @@ impl Appends {
                 self.counts.remove(&stream);
             }
         }
-        Some((envelope, body))
     }
 }
 

@@ -20,7 +20,7 @@ use futures_util::future::{Either, select};
 use openraft::raft::{AppendError, VoteRequest};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use crate::group::Group;
 use crate::types::{
@@ -29,13 +29,9 @@ use crate::types::{
 };
 use crate::weaken::Weaken;
 
-pub(super) type Replies = mpsc::Sender<v1::Envelope>;
-
-pub(super) async fn reply(replies: &Replies, to: v1::Envelope, body: Body) {
-    let envelope =
-        v1::Envelope { group: to.group, from: to.to, to: to.from, call: to.call, body: Some(body) };
-    // A closed channel means that the link is gone, which the peer already knows.
-    let _ = replies.send(envelope).await;
+/// Addresses `body` to the sender of the request `to`.
+pub(super) fn reply_to(to: &v1::Envelope, body: Body) -> v1::Envelope {
+    v1::Envelope { group: to.group, from: to.to, to: to.from, call: to.call, body: Some(body) }
 }
 
 /// Decodes an append, or returns the reason to reject it.

@@ -11,13 +11,17 @@
 //! - Messages are rejected if the membership places the sender on another node, or if the sender belongs to a previous
 //!   manager (H6).
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use annulus_peers::connection::{self, Incoming, Outgoing};
 use annulus_peers::frames::{Assembler, FrameEncoder};
 use annulus_peers::{BootCheckError, BootReport, Links, ManagerEpoch, frames};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
-use annulus_runtime::{Env, OnEnd};
+use annulus_runtime::{Env, OnEnd, Stream};
 use annulus_types::{GroupId, NodeId, NodeInfo, ReplicaId};
 use futures_util::StreamExt;
 use tokio::sync::mpsc;
@@ -27,12 +31,14 @@ use crate::group::Group;
 use crate::host::polls::Poller;
 use crate::registry::Registry;
 use crate::transport::appends::Appends;
-use crate::transport::requests::{Replies, answer, reply, undeliverable};
+use crate::transport::requests::{answer, reply_to, undeliverable};
 use crate::types::Malformed;
 use crate::weaken::{Weaken, Weakened};
 
-/// The reply queue capacity of one link. The peer's limits on in-flight requests keep the queue far shorter.
+/// The capacity of each reply queue of a link. The peer's limits on in-flight requests keep the queues far shorter.
 const MAX_QUEUED_REPLIES: usize = 8192;
+/// A plain link is closed after at least this long without an accepted ping. HTTP/2 has its own keepalive.
+const MIN_SILENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub type FrameStream = futures_util::stream::BoxStream<'static, Result<v1::Frame, Status>>;
 
@@ -47,52 +53,89 @@ pub(crate) struct PeerServer {
 
 impl PeerServer {
     pub(crate) fn accept_link(self: &Arc<Self>, frames: Streaming<v1::Frame>) -> FrameStream {
+        let (replies, encoder) = self.reply_queue();
+        let (incoming, outgoing) = connection::over_grpc(frames, replies.clone(), None);
+        let inbound = Inbound::new(Arc::clone(self), replies, outgoing);
+        self.env.tasks.spawn("inbound link", OnEnd::Ignore, inbound.run(incoming, None));
+        encoder.map(Ok).boxed()
+    }
+
+    pub(crate) async fn serve_plain_link(self: Arc<Self>, stream: Stream) {
+        let (replies, encoder) = self.reply_queue();
+        let (incoming, outgoing) = connection::over_plain(stream, encoder);
+        let silence_timeout = self.links.options().silence_timeout.max(MIN_SILENCE_TIMEOUT);
+        Box::pin(Inbound::new(self, replies, outgoing).run(incoming, Some(silence_timeout))).await;
+    }
+
+    fn reply_queue(&self) -> (mpsc::Sender<v1::Envelope>, FrameEncoder) {
         let (replies, control) = mpsc::channel(MAX_QUEUED_REPLIES);
         let (_, bulk) = mpsc::channel(1);
-        let encoder = FrameEncoder::new(self.links.options().sender(), control, bulk);
-        let appends = Appends::default();
-        let inbound = Inbound { server: Arc::clone(self), replies, peer: None, appends };
-        self.env.tasks.spawn("inbound link", OnEnd::Ignore, inbound.run(frames));
-        futures_util::stream::unfold(encoder, |mut encoder| async move {
-            encoder.next().await.map(|frame| (Ok(frame), encoder))
-        })
-        .boxed()
+        (replies, FrameEncoder::new(self.links.options().sender(), control, bulk))
+    }
+}
+
+/// Returns once a whole `period` has passed without an accepted ping.
+async fn silence(period: Duration, has_pinged: &AtomicBool) {
+    loop {
+        tokio::time::sleep(period).await;
+        if !has_pinged.swap(false, Ordering::Relaxed) {
+            return;
+        }
     }
 }
 
 /// One link from a peer.
 struct Inbound {
     server: Arc<PeerServer>,
-    replies: Replies,
+    outgoing: Outgoing,
+    /// For the replies of requests that run in their own tasks.
+    replies: mpsc::Sender<v1::Envelope>,
     /// The peer's node id and data directory id, set once its ping is accepted (N1).
     peer: Option<(NodeId, u64)>,
+    has_pinged: Arc<AtomicBool>,
     appends: Appends,
 }
 
 impl Inbound {
-    /// Runs until the link closes. Queued replies are still sent, until the last reply sender is dropped.
-    async fn run(mut self, mut frames: Streaming<v1::Frame>) {
+    fn new(
+        server: Arc<PeerServer>,
+        replies: mpsc::Sender<v1::Envelope>,
+        outgoing: Outgoing,
+    ) -> Self {
+        let (has_pinged, appends) = (Arc::default(), Appends::new());
+        Self { server, outgoing, replies, peer: None, has_pinged, appends }
+    }
+
+    /// Runs until the link closes. A rejected peer still gets its reply.
+    async fn run(mut self, mut incoming: Incoming, silence_timeout: Option<Duration>) {
+        let (tasks, has_pinged) = (self.server.env.tasks.clone(), Arc::clone(&self.has_pinged));
+        tokio::select! {
+            biased;
+            // On shutdown, closing the link is a clearer signal than per-request errors.
+            _ = tasks.stop_requested() => return,
+            () = silence(silence_timeout.unwrap_or_default(), &has_pinged), if silence_timeout.is_some() => return,
+            () = Box::pin(self.receive(&mut incoming)) => {}
+        }
+        self.outgoing.close(incoming).await;
+    }
+
+    /// Dispatches messages until the link must close.
+    async fn receive(&mut self, incoming: &mut Incoming) {
         let mut assembler = Assembler::default();
-        let tasks = self.server.env.tasks.clone();
-        let mut stopping = std::pin::pin!(tasks.stop_requested());
         loop {
-            let next = tokio::select! {
-                biased;
-                // On shutdown, closing the link is a clearer signal than per-request errors.
-                _ = &mut stopping => return,
-                Some((envelope, body)) = self.appends.next() => {
-                    reply(&self.replies, envelope, body).await;
-                    continue;
-                }
-                next = frames.message() => next,
-            };
-            let Ok(Some(frame)) = next else { return };
+            let Some(Some(frame)) = self.reply_during(incoming.next_frame()).await else { return };
             let from = (NodeId(frame.node), frame.incarnation);
             if let Err(error) = self.check(&frame, from) {
                 tracing::warn!(peer = %from.0, %error, "peer frame rejected");
                 return;
             }
             for piece in frame.pieces {
+                // A peer that does not read its replies is not served any further.
+                while self.outgoing.pushed() >= MAX_QUEUED_REPLIES {
+                    if !self.outgoing.write().await {
+                        return;
+                    }
+                }
                 match assembler.push(piece) {
                     Ok(None) => {}
                     Ok(Some(envelope)) => {
@@ -106,7 +149,33 @@ impl Inbound {
                     }
                 }
             }
+            if self.peer.is_some() {
+                incoming.end_handshake();
+            }
         }
+    }
+
+    /// Runs the appends and writes replies until `work` completes. Returns `None` if the connection breaks first.
+    async fn reply_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = pin!(work);
+        loop {
+            let has_room = self.outgoing.pushed() < MAX_QUEUED_REPLIES;
+            // In this order, all replies that are ready share one write, and a stream of requests cannot delay it.
+            tokio::select! {
+                biased;
+                reply = self.appends.next(), if has_room => self.outgoing.push(reply),
+                is_written = self.outgoing.write() => {
+                    if !is_written {
+                        return None;
+                    }
+                }
+                output = &mut work => return Some(output),
+            }
+        }
+    }
+
+    fn reply(&mut self, to: &v1::Envelope, body: Body) {
+        self.outgoing.push(reply_to(to, body));
     }
 
     /// Validates a frame's cluster, protocol and sender (N1, N2).
@@ -135,7 +204,7 @@ impl Inbound {
         let body = match body {
             Some(Body::Poll(poll)) => {
                 let body = self.answer_poll(from.0, &poll);
-                reply(&self.replies, envelope, body).await;
+                self.reply(&envelope, body);
                 return true;
             }
             body => body,
@@ -144,7 +213,7 @@ impl Inbound {
         let group = match self.addressee(from.0, &envelope, any_replica) {
             Ok(group) => group,
             Err(reason) => {
-                reply(&self.replies, envelope, undeliverable(reason)).await;
+                self.reply(&envelope, undeliverable(reason));
                 return true;
             }
         };
@@ -153,15 +222,17 @@ impl Inbound {
                 self.appends.add(group, envelope, request);
             }
             Some(Body::Append(request)) if request.wants_promise => {
-                self.appends.add_heartbeat(group, envelope, request, self.replies.clone());
+                self.appends.add_heartbeat(group, envelope, request);
             }
             Some(body) => {
                 let replies = self.replies.clone();
                 self.server.env.tasks.spawn("peer request", OnEnd::Ignore, async move {
-                    reply(&replies, envelope, answer(&group, body).await).await;
+                    let body = answer(&group, body).await;
+                    // A closed channel means that the link is gone, which the peer already knows.
+                    let _ = replies.send(reply_to(&envelope, body)).await;
                 });
             }
-            None => reply(&self.replies, envelope, undeliverable("empty")).await,
+            None => self.reply(&envelope, undeliverable("empty")),
         }
         true
     }
@@ -181,22 +252,27 @@ impl Inbound {
             // Both nodes log the mismatch, because each dials the other and is rejected.
             let about = Some(self.server.links.ping());
             let body = Body::Refused(v1::Refused { reason, dead: false, about });
-            reply(&self.replies, envelope, body).await;
+            self.reply(&envelope, body);
             return false;
         }
-        match self.server.links.boot_history.check_ping(from.0, boot).await {
+        let history = Arc::clone(&self.server.links.boot_history);
+        let Some(checked) = self.reply_during(history.check_ping(from.0, boot)).await else {
+            return false;
+        };
+        match checked {
             Ok(()) => {
+                self.has_pinged.store(true, Ordering::Relaxed);
                 self.peer = Some(from);
                 self.server.links.options().observe_epoch(epoch);
                 self.server.links.book.record_self_reported(info);
                 let about = Some(self.server.links.ping());
-                reply(&self.replies, envelope, Body::Pong(v1::Pong { about })).await;
+                self.reply(&envelope, Body::Pong(v1::Pong { about }));
                 true
             }
             Err(BootCheckError::Rejected { reason, dead }) => {
                 let about = Some(self.server.links.ping());
                 let body = Body::Refused(v1::Refused { reason, dead, about });
-                reply(&self.replies, envelope, body).await;
+                self.reply(&envelope, body);
                 false
             }
             // The failure is already logged. Send no reply, so that the peer pings again.

@@ -1,4 +1,6 @@
 //! A peer gRPC server for a host or a fake peer. It serves only links and snapshots.
+//!
+//! A host also accepts plain links. A fake peer declines them, like an older release.
 
 use std::io;
 use std::pin::Pin;
@@ -8,6 +10,7 @@ use std::task::{Context, Poll};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_server::{Peer, PeerServer};
 use annulus_runtime::{Listener, Stream};
+use futures_util::StreamExt as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
@@ -29,7 +32,17 @@ pub(crate) async fn serve_fake(listener: Arc<dyn Listener>, server: Arc<FakeServ
 async fn run(listener: Arc<dyn Listener>, links: Links) {
     let incoming = futures_util::stream::unfold(listener, |listener| async move {
         let (stream, _) = listener.accept().await.ok()?;
-        Some((Ok::<_, io::Error>(Incoming(stream)), listener))
+        Some((stream, listener))
+    });
+    let host = match &links {
+        Links::Host(host) => Some(Arc::clone(host)),
+        Links::FakeServer(_) => None,
+    };
+    let incoming = incoming.map(move |stream: Stream| {
+        let Some(host) = host.clone() else { return Ok::<_, io::Error>(Incoming(stream)) };
+        let tasks = host.env.tasks.clone();
+        let serve = move |stream: Stream| async move { host.serve_plain_link(stream).await };
+        Ok(Incoming(annulus_peers::plain::divert(stream, tasks, serve)))
     });
     let server = Server::builder().add_service(PeerServer::new(links));
     // The server ends with its process, so the result does not matter.
