@@ -3,8 +3,9 @@
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
 //! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
 //! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
-//! `live` lets watches and leases follow a shard. `snapshot` exports and imports shards, `split` gives them to another
-//! group, `gc` tracks unreferenced data until it is deleted, and `damage` sets corrupt replicas aside.
+//! `hints` lets the leader look that up for all replicas. `live` lets watches and leases follow a shard. `snapshot`
+//! exports and imports shards, `split` gives them to another group, `gc` tracks unreferenced data until it is deleted,
+//! and `damage` sets corrupt replicas aside.
 //!
 //! # Invariants
 //!
@@ -26,6 +27,7 @@ mod apply;
 pub mod damage;
 mod gc;
 mod head_cache;
+mod hints;
 mod key_cache;
 mod leased_keys;
 mod live;
@@ -45,7 +47,7 @@ use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError, Row};
-use annulus_raft::machine::{group_time_of, state_key};
+use annulus_raft::machine::{HintLookup, group_time_of, state_key};
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::limits::MAX_EXPIRIES_PER_ENTRY;
 use annulus_types::{Epoch, GroupId, NamespaceId, Revision, ShardId, Token, token_of};
@@ -442,6 +444,7 @@ pub struct ShardMachine {
     applied: Mutex<MachineState>,
 }
 
+#[derive(Default)]
 struct MachineState {
     states: BTreeMap<ShardId, ShardState>,
     agenda: Agenda,
@@ -453,6 +456,7 @@ struct MachineState {
     dropped: Vec<Arc<Shard>>,
     /// The minimum number of expirations allowed per log entry (W5): [`MAX_EXPIRIES_PER_ENTRY`], except in tests.
     min_expiry_limit: usize,
+    misses: hints::MissRate,
 }
 
 impl ShardMachine {
@@ -469,9 +473,8 @@ impl ShardMachine {
             // The old cache gets no more updates, but a reader may still hold it.
             old.invalidate();
         }
-        let (created, changed, dropped) = (Vec::new(), Vec::new(), Vec::new());
         let (agenda, min_expiry_limit) = (Agenda::of(&states), MAX_EXPIRIES_PER_ENTRY);
-        let applied = MachineState { states, agenda, created, changed, dropped, min_expiry_limit };
+        let applied = MachineState { states, agenda, min_expiry_limit, ..Default::default() };
         Ok(Arc::new(Self { group, shards, cache, applied: Mutex::new(applied) }))
     }
 }
@@ -500,6 +503,10 @@ impl Machine for ShardMachine {
         let replies = self.apply_entry(at, operations, batch);
         self.cache.invalidate();
         replies
+    }
+
+    fn look_up_hints(&self, operations: &[Operation]) -> Option<HintLookup> {
+        self.start_lookup(operations)
     }
 
     fn batch_visible(&self, group_time_ms: u64) {

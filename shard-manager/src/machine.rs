@@ -265,6 +265,7 @@ mod tests {
             wall_ms: 0,
             has_split: false,
             needs_replies: true,
+            hints: None,
         }
     }
 

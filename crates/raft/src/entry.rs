@@ -7,15 +7,16 @@
 //! ```text
 //! kind and version u16 | group time ms u64 | wall time ms u64 |
 //!     kind 0 or 2, operations: count u32 | per operation: shard u64 | length u32 | bytes
+//!                              from version 5, optionally: index of the preceding entry u64 | hints
 //!     kind 1 or 3, digest:     nothing
 //!     kind 4, upgrade:         nothing
 //!     kind 5, split:           index of the preceding entry u64 | `SplitGroup` (protobuf)
 //! ```
 //!
 //! Numbers are big-endian. The upper four bits of the first field are the kind. The other twelve are the *state
-//! machine* version under which every replica applies the entry (W8); the layout is the same for all versions so far.
-//! An upgrade entry carries its target version. Wall time is informational. Operations are opaque here; the machine
-//! interprets them.
+//! machine* version under which every replica applies the entry (W8); only hints depend on it.
+//! An upgrade entry carries its target version. Wall time is informational. Operations and hints are opaque here; the
+//! machine interprets them.
 //!
 //! Version 1 uses kinds 0 and 1, and later versions use the others. Release 0.1.1 checks only the kind, so an
 //! unknown kind is what makes it halt its replica.
@@ -40,6 +41,8 @@ const SPLIT: u16 = 5 << 12;
 
 /// The first state machine version with splits.
 pub(crate) const SPLIT_VERSION: u16 = 3;
+/// The first state machine version whose entries may have hints.
+pub(crate) const HINT_VERSION: u16 = 5;
 
 pub const HEADER_BYTES: usize = 22;
 /// Encoding overhead per operation, in bytes.
@@ -74,6 +77,23 @@ pub struct Operation {
     pub body: Bytes,
 }
 
+/// State that the leader has looked up for the operations of an entry, so that replicas need not read it (W9).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hints {
+    /// The index of the entry whose state the hints describe.
+    pub after: u64,
+    /// The hints, encoded by the state machine.
+    pub data: Bytes,
+}
+
+impl Hints {
+    /// The hints, unless they are stale for an entry at `index`.
+    #[must_use]
+    pub fn valid_at(self, index: u64) -> Option<Bytes> {
+        (self.after.checked_add(1) == Some(index)).then_some(self.data)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryBody {
     /// The state machine version under which the entry was proposed.
@@ -83,13 +103,15 @@ pub struct EntryBody {
     pub wall_ms: u64,
     /// The operations in apply order; empty if the entry only advances the group's replicated clock.
     pub operations: Vec<Operation>,
+    pub hints: Option<Hints>,
 }
 
 impl EntryBody {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let bodies: usize = self.operations.iter().map(|op| op.body.len()).sum();
-        let size = HEADER_BYTES + self.operations.len() * OPERATION_OVERHEAD + bodies;
+        let hints = self.hints.as_ref().map_or(0, |hints| size_of::<u64>() + hints.data.len());
+        let size = HEADER_BYTES + self.operations.len() * OPERATION_OVERHEAD + bodies + hints;
         let mut out = BytesMut::with_capacity(size);
         out.put_u16(kind_and_version(OPERATIONS, self.version));
         out.put_u64(self.group_time_ms);
@@ -99,6 +121,10 @@ impl EntryBody {
             out.put_u64(operation.shard.0);
             out.put_u32(u32::try_from(operation.body.len()).unwrap_or(u32::MAX));
             out.put_slice(&operation.body);
+        }
+        if let Some(Hints { after, data }) = &self.hints {
+            out.put_u64(*after);
+            out.put_slice(data);
         }
         out.freeze()
     }
@@ -126,10 +152,14 @@ impl EntryBody {
             }
             operations.push(Operation { shard, body: bytes.split_to(length) });
         }
-        if bytes.has_remaining() {
+        let hints = if bytes.is_empty() {
+            None
+        } else if version >= HINT_VERSION {
+            Some(Hints { after: bytes.try_get_u64().map_err(short)?, data: bytes })
+        } else {
             return Err(Malformed("log entry has trailing bytes"));
-        }
-        Ok(Self { version, group_time_ms, wall_ms, operations })
+        };
+        Ok(Self { version, group_time_ms, wall_ms, operations, hints })
     }
 }
 
@@ -252,6 +282,7 @@ mod tests {
                 Operation { shard: ShardId(1), body: Bytes::from_static(b"one") },
                 Operation { shard: ShardId(2), body: Bytes::new() },
             ],
+            hints: None,
         };
         let bytes = body.encode();
         assert_eq!(
@@ -272,13 +303,29 @@ mod tests {
     #[test]
     fn encoding_of_an_entry_without_operations_is_stable() {
         let (version, operations) = (MIN_MACHINE_VERSION, Vec::new());
-        let body = EntryBody { version, group_time_ms: 5, wall_ms: 6, operations };
+        let body = EntryBody { version, group_time_ms: 5, wall_ms: 6, operations, hints: None };
         let bytes = body.encode();
         assert_eq!(bytes.as_ref(), b"\0\x01\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0");
         for end in 0..bytes.len() {
             assert!(Decoded::read(bytes.slice(..end)).is_err(), "{end}");
         }
         assert_eq!(Decoded::read(bytes).unwrap(), Decoded::Operations(body));
+    }
+
+    #[test]
+    fn hints_follow_the_operations_from_version_5_and_hold_only_for_the_next_index() {
+        let hints = Hints { after: 7, data: Bytes::from_static(b"old") };
+        assert_eq!(
+            [7, 8, 9].map(|index| hints.clone().valid_at(index).is_some()),
+            [false, true, false]
+        );
+        let (operations, hints) = (Vec::new(), Some(hints));
+        let body = EntryBody { version: 5, group_time_ms: 5, wall_ms: 6, operations, hints };
+        let bytes = body.encode();
+        assert_eq!(&bytes[HEADER_BYTES..], b"\0\0\0\0\0\0\0\x07old");
+        assert!(EntryBody::decode(bytes.slice(..HEADER_BYTES + 7)).is_err());
+        assert_eq!(EntryBody::decode(bytes).unwrap(), body);
+        assert!(EntryBody::decode(EntryBody { version: 4, ..body }.encode()).is_err());
     }
 
     /// Checks that a control entry decodes, and is rejected if truncated or extended.
@@ -311,7 +358,7 @@ mod tests {
         assert_eq!(digest.as_ref(), b"\x30\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06");
         check_control_entry(&digest, &Decoded::Digest(control));
         let operations = vec![Operation { shard: ShardId(1), body: Bytes::from_static(b"one") }];
-        let body = EntryBody { version: 2, group_time_ms: 5, wall_ms: 6, operations };
+        let body = EntryBody { version: 2, group_time_ms: 5, wall_ms: 6, operations, hints: None };
         let bytes = body.encode();
         assert_eq!(
             bytes.as_ref(),

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use crate::entry::Operation;
 pub use crate::types::group_state::{applied_index_of, group_time_of, state_key};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApplyContext {
     pub group: GroupId,
     pub id: EntryId,
@@ -28,6 +28,18 @@ pub struct ApplyContext {
     pub has_split: bool,
     /// Whether the entry's proposer waits for its replies on this replica. If not, the machine may return none.
     pub needs_replies: bool,
+    /// The result of the leader's [`Machine::look_up_hints`], if it describes the state right before this entry.
+    pub hints: Option<Bytes>,
+}
+
+/// The part of a lookup that blocks on the disk. Once its argument returns false, it should return the hints that it
+/// has. It returns `None` if it has none or fails.
+pub type HintRead = Box<dyn FnOnce(&dyn Fn() -> bool) -> Option<Bytes> + Send>;
+
+/// The result of [`Machine::look_up_hints`].
+pub enum HintLookup {
+    Done(Bytes),
+    Blocking(HintRead),
 }
 
 /// The part of a machine's state that goes into one snapshot file (E2).
@@ -58,7 +70,8 @@ pub trait Import: Send {
     fn switched(self: Box<Self>);
 }
 
-/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`], which may run at any time.
+/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`] and
+/// [`Machine::look_up_hints`], which may run at any time.
 pub trait Machine: Send + Sync + 'static {
     /// Applies the operations of one log entry, adding changes to `batch` and returning one reply per operation. An
     /// entry that only advances the group's replicated clock has no operations (W5).
@@ -74,6 +87,12 @@ pub trait Machine: Send + Sync + 'static {
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError>;
+
+    /// Looks up state that all replicas would otherwise read to apply `operations`, which the leader is about to
+    /// propose. Must not block or change any state. If an entry is applied meanwhile, no replica uses the result.
+    fn look_up_hints(&self, _operations: &[Operation]) -> Option<HintLookup> {
+        None
+    }
 
     /// Called after every log entry, once its changes and its timestamp are visible in the engine.
     fn batch_visible(&self, group_time_ms: u64);

@@ -1,7 +1,8 @@
 //! Applies one log entry to the shards of a group (W8, W9).
 //!
-//! 1. Load the current state of all keys in the entry: from the key cache, then from the engine's memory, which also
-//!    knows most absent keys. Only the rest is read from disk, which moves the runtime's other tasks to another thread.
+//! 1. Load the current state of all keys in the entry: from the key cache, then from the leader's hints, then from the
+//!    engine's memory, which also knows most absent keys. Only the rest is read from disk, which moves the runtime's
+//!    other tasks to another thread.
 //! 2. Trim the history, and remove expired subscriptions and the leases that have reached their limit.
 //! 3. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
 //!    or twice the number of keys in its operations if that is more. From version 4, an entry with operations has a
@@ -24,6 +25,7 @@ use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
 
+use super::hints::{self, Hint, MissRate};
 use super::load::add_row_keys;
 use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
 use super::state::{Entry, MutationId};
@@ -31,7 +33,7 @@ use super::{MachineState, ShardMachine, ShardState, records, shard_of};
 use crate::history::Allowance;
 use crate::operation::{Create, Identified, Op, Operation as _, Owned};
 use crate::outcome::Outcome;
-use crate::txn::{KeyStates, RowKey};
+use crate::txn::{KeyStates, RowKey, StateSource};
 use crate::writers::{EVICTION_VERSION, RequestHash};
 
 /// The maximum number of keys that the operations of one entry delete because their leases have ended.
@@ -77,6 +79,11 @@ impl DecodedOp {
         let op = op.filter(|op| op.min_version() <= version);
         Self { shard, caller, mutation, op, keys: 0..0 }
     }
+
+    /// Whether this is a put without a condition, a fence or a lease.
+    fn is_put(&self) -> bool {
+        matches!(self.op, Some(Op::Put(_)))
+    }
 }
 
 impl ShardMachine {
@@ -89,11 +96,17 @@ impl ShardMachine {
     ) -> Result<Vec<Bytes>, EngineError> {
         let mut applied = self.applied.lock();
         let MachineState {
-            states: shards, agenda, created, changed: heads, min_expiry_limit, ..
+            states: shards,
+            agenda,
+            created,
+            changed: heads,
+            min_expiry_limit,
+            misses,
+            ..
         } = &mut *applied;
         let decode = |operation| DecodedOp::decode(operation, at.version);
         let mut steps: Vec<DecodedOp> = operations.into_iter().map(decode).collect();
-        let (row_keys, key_states) = self.load_keys(shards, &mut steps)?;
+        let (row_keys, key_states) = self.load_keys(at, shards, &mut steps, misses)?;
         batch.changes.reserve(row_keys.len());
         let is_light = at.version >= LIGHT_EXPIRY_VERSION && !steps.is_empty();
         let full_limit = expiry_limit(*min_expiry_limit, &steps);
@@ -160,12 +173,14 @@ impl ShardMachine {
     /// Returns the engine keys of all `steps` with their current state, and tells each step where its keys are.
     fn load_keys(
         &self,
+        at: &ApplyContext,
         shards: &BTreeMap<ShardId, ShardState>,
         steps: &mut [DecodedOp],
+        misses: &mut MissRate,
     ) -> Result<(Vec<RowKey>, KeyStates), EngineError> {
         let mut keys = Vec::with_capacity(steps.len());
         let mut numeric = HashSet::new();
-        for step in steps {
+        for step in steps.iter_mut() {
             let (Some(op), Some(state)) = (&step.op, shards.get(&step.shard)) else { continue };
             let first = keys.len();
             add_row_keys(op, state.head.prefix, &mut keys);
@@ -175,7 +190,24 @@ impl ShardMachine {
             }
         }
         let mut key_states = KeyStates::with_capacity(keys.len());
-        self.shards.load_states(&keys, &numeric, &mut key_states)?;
+        let hints = usable_hints(at, steps);
+        let hint_at = |position: usize| hints.get(position).copied().flatten();
+        let unhinted = (steps.iter().enumerate())
+            .filter(|(position, step)| !step.is_put() || hint_at(*position).is_none())
+            .flat_map(|(_, step)| &keys[step.keys.clone()]);
+        self.shards.load_states(unhinted, &numeric, &mut key_states)?;
+        for (position, step) in steps.iter().enumerate().filter(|(_, step)| step.is_put()) {
+            let [key] = &keys[step.keys.clone()] else { continue };
+            if let Some(hint) = hint_at(position)
+                && key_states.source(key).is_none()
+            {
+                match self.shards.cached_state(key, false) {
+                    Some(state) => key_states.set(key, Some(state), StateSource::Cache),
+                    None => key_states.set(key, hint, StateSource::Hint),
+                }
+            }
+            misses.record(key_states.source(key) != Some(StateSource::Cache));
+        }
         Ok((keys, key_states))
     }
 
@@ -202,6 +234,13 @@ impl ShardMachine {
             }
         }
     }
+}
+
+/// The leader's hint for each of `steps`, or nothing if the entry cannot use any.
+fn usable_hints(at: &ApplyContext, steps: &[DecodedOp]) -> Vec<Hint> {
+    let mut ops = steps.iter().filter_map(|step| step.op.as_ref());
+    let encoded = at.hints.as_ref().filter(|_| !ops.any(hints::searches_keys));
+    encoded.and_then(|encoded| hints::decode(encoded, steps.len()).ok()).unwrap_or_default()
 }
 
 /// The shards that `steps` can change. An entry without operations refreshes the expiry bounds of all shards, and a new

@@ -6,7 +6,8 @@
 //! chance of one is below 2^-70 per lookup.
 //!
 //! The table is set-associative: a fingerprint selects a bucket, and a full bucket drops its oldest key. It is divided
-//! into stripes, which are locked and doubled one at a time, so a small data set uses little memory.
+//! into stripes, which are locked and doubled one at a time, so a small data set uses little memory. No key is
+//! dropped before its stripe has its full size, so a simulation with few keys does not depend on the secret.
 //!
 //! # Invariants
 //!
@@ -82,6 +83,9 @@ impl KeyCache {
 
     /// Stores the current state of a key, which is `None` if the key does not exist.
     pub(super) fn set(&self, key: Fingerprint, state: Option<KeyState>) {
+        if self.max_buckets_per_stripe == 0 {
+            return;
+        }
         let (fingerprint, stripe) = self.locate(key);
         let mut stripe = stripe.lock();
         let bucket = bucket_of(&mut stripe, fingerprint);
@@ -98,7 +102,9 @@ impl KeyCache {
             Some(number) if deadline_ms == 0 => (value_bytes | IS_NUMBER, number.cast_unsigned()),
             _ => (value_bytes, deadline_ms),
         };
-        if bucket[WAYS - 1].version != 0 && stripe.len() < self.max_buckets_per_stripe {
+        while stripe.len() < self.max_buckets_per_stripe
+            && bucket_of(&mut stripe, fingerprint)[WAYS - 1].version != 0
+        {
             let buckets = (stripe.len() * 2).min(self.max_buckets_per_stripe);
             let old = std::mem::replace(&mut *stripe, vec![Bucket::default(); buckets]);
             let oldest_first = old.into_iter().flatten().rev().filter(|slot| slot.version != 0);

@@ -19,8 +19,8 @@ use crate::txn::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 pub(super) const VALUES_PER_READ: usize = 32;
 
 impl Shards {
-    /// Adds the stored state of `keys` to `key_states`, unless it has them already. The values of the `numeric` keys
-    /// are parsed as numbers.
+    /// Adds the stored state of `keys` to `key_states`, unless it has more than a hint already. The values of the
+    /// `numeric` keys are parsed as numbers.
     pub(super) fn load_states<'k>(
         &self,
         keys: impl IntoIterator<Item = &'k RowKey>,
@@ -29,7 +29,7 @@ impl Shards {
     ) -> Result<(), EngineError> {
         let mut missing: Vec<&RowKey> = Vec::new();
         for key in keys {
-            if key_states.source(key).is_some() {
+            if key_states.source(key).is_some_and(|source| source != StateSource::Hint) {
                 continue;
             }
             match self.cached_state(key, numeric.contains(&key.fingerprint)) {

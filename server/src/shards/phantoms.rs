@@ -26,7 +26,7 @@ pub(super) const MAX_SCANNED_ROWS_PER_ENTRY: usize = 4_000;
 /// A row counts once more for each multiple of this size.
 const BYTES_PER_ROW: usize = 4_096;
 
-fn part_with_ranges(op: &Op) -> Option<&Part> {
+pub(super) fn part_with_ranges(op: &Op) -> Option<&Part> {
     op.part().filter(|part| part.ranges().next().is_some())
 }
 

@@ -7,6 +7,7 @@ mod eviction;
 mod expiry;
 mod expiry_model;
 mod fences_and_appends;
+mod hints;
 mod history;
 mod incr_and_batch;
 mod leases;
@@ -80,6 +81,7 @@ impl Fixture {
             wall_ms: 0,
             has_split: self.has_split,
             needs_replies: true,
+            hints: None,
         }
     }
 
@@ -89,7 +91,11 @@ impl Fixture {
     }
 
     fn apply(&mut self, ops: Vec<(ShardId, Op)>) -> Vec<Outcome> {
-        let at = self.next_entry();
+        self.apply_hinted(ops, None)
+    }
+
+    fn apply_hinted(&mut self, ops: Vec<(ShardId, Op)>, hints: Option<Bytes>) -> Vec<Outcome> {
+        let at = ApplyContext { hints, ..self.next_entry() };
         let mut batch = Batch::default();
         let operations =
             ops.into_iter().map(|(shard, op)| Operation { shard, body: op.encode() }).collect();

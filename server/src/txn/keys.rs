@@ -84,6 +84,8 @@ pub(crate) struct KeyState {
 pub(crate) enum StateSource {
     Cache,
     Engine,
+    /// The leader's hint, which only a plain put may use.
+    Hint,
     /// The log entry has changed the key.
     Change,
 }

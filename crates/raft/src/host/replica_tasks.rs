@@ -25,9 +25,10 @@ impl Opener {
             engine: Arc::clone(&self.stores.engine),
             max_backlog_bytes: self.options.backlog_bytes,
         };
+        let blocking = self.env.blocking;
         self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
-            let batching =
-                AssertUnwindSafe(proposer::run(batcher, raft, machine, pacer)).catch_unwind();
+            let batching = AssertUnwindSafe(proposer::run(batcher, raft, machine, pacer, blocking))
+                .catch_unwind();
             tokio::select! {
                 // The node cannot work without the batcher, whether it returned or panicked.
                 _ = batching => tasks.request_stop("the batcher task exited"),

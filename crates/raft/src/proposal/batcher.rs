@@ -21,10 +21,11 @@
 //! # Parts
 //!
 //! [`Batcher`] is the handle that callers share with the group's task, `proposer`. An operation waits in `queue`, then
-//! in `in_flight`. `clock` gives each entry its time.
+//! in `in_flight`. `clock` gives each entry its time, and `hints` the state that its operations need.
 
 mod clock;
 pub(crate) mod expiry;
+mod hints;
 pub(crate) mod hold;
 mod in_flight;
 pub(crate) mod proposer;

@@ -210,6 +210,7 @@ impl StateMachine {
             wall_ms: body.wall_ms,
             has_split: !self.state.splits.is_empty(),
             needs_replies,
+            hints: body.hints.and_then(|hints| hints.valid_at(id.index)),
         };
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }

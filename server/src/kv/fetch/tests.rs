@@ -79,6 +79,7 @@ fn shards(keys: &[&'static str]) -> Arc<Shards> {
         wall_ms: 0,
         has_split: false,
         needs_replies: true,
+        hints: None,
     };
     let mut batch = Batch::default();
     machine.apply(&at, operations, &mut batch).unwrap();

@@ -74,9 +74,9 @@ type Event = Box<dyn FnOnce() + Send>;
 
 /// An engine that runs a callback right before the next read.
 #[derive(Default)]
-struct RacingEngine {
+pub(super) struct RacingEngine {
     engine: MemoryEngine,
-    event: Mutex<Option<Event>>,
+    pub(super) event: Mutex<Option<Event>>,
 }
 
 impl fmt::Debug for RacingEngine {

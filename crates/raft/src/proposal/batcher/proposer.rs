@@ -12,19 +12,22 @@
 //! An entry's time is read after its operations are dequeued, so a TTL never starts before its request. Entries are
 //! paced while a backlog of keys expires (`expiry`).
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_runtime::Blocking;
 use annulus_types::{Error, ErrorKind};
 use annulus_wal::Vote;
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use tokio::sync::watch;
 
-use crate::entry::EntryBody;
+use crate::entry::{EntryBody, Hints};
 use crate::lease::LeaseView;
-use crate::machine::Machine;
+use crate::machine::{HintLookup, Machine};
 use crate::proposal::batcher::expiry::{ExpiryPacer, NotBefore, is_overdue};
+use crate::proposal::batcher::hints::Hinter;
 use crate::proposal::batcher::in_flight::InFlight;
 use crate::proposal::batcher::queue::QueuedOperation;
 use crate::proposal::batcher::{Batcher, refuse_blocked};
@@ -60,14 +63,17 @@ pub(crate) async fn run(
     raft: Raft<TypeConfig, StateMachine>,
     machine: Arc<dyn Machine>,
     pacer: ExpiryPacer,
+    blocking: Blocking,
 ) {
     let _close_on_exit = CloseOnExit(&batcher);
     let (lease, not_before) = (batcher.replica.lease.watch(), NotBefore::default());
+    let hinter = Hinter::new(blocking, batcher.replica.clock.clone());
     Proposer {
         batcher: &batcher,
         raft: &raft,
         machine: &*machine,
         pacer: &pacer,
+        hinter: &hinter,
         lease,
         not_before,
     }
@@ -81,6 +87,7 @@ struct Proposer<'a> {
     raft: &'a Raft<TypeConfig, StateMachine>,
     machine: &'a dyn Machine,
     pacer: &'a ExpiryPacer,
+    hinter: &'a Hinter,
     lease: watch::Receiver<LeaseView>,
     not_before: NotBefore,
 }
@@ -149,7 +156,7 @@ impl Proposer<'_> {
             };
             let has_operations = !taken.is_empty();
             if is_time_due || has_operations {
-                let is_applied = self.propose_one(taken, time_ms).await;
+                let is_applied = self.propose_one(vote, taken, time_ms).await;
                 let ended_us = batcher.replica.clock.monotonic_us();
                 if is_applied {
                     let applied = batcher.replica.progress.applied();
@@ -173,27 +180,19 @@ impl Proposer<'_> {
         if self.batcher.weaken.is(Weaken::NoTimeSteps) { u64::MAX } else { TIME_ENTRY_INTERVAL_MS }
     }
 
-    /// Proposes one log entry, without operations if `taken` is empty. Returns whether it is known to be applied.
-    async fn propose_one(&mut self, taken: Vec<QueuedOperation>, group_time_ms: u64) -> bool {
-        let Self { batcher, raft, machine, lease, .. } = self;
-        let (mut in_flight, operations) =
-            InFlight::new(taken, batcher.replica.clock.monotonic_us());
+    /// Waits for `work` while it enforces deadlines and watches the leadership. Returns `None` if the replica is gone.
+    async fn attend<F: Future>(
+        &mut self,
+        mut work: Pin<&mut F>,
+        in_flight: &mut InFlight,
+    ) -> Option<F::Output> {
+        let (batcher, lease) = (self.batcher, &mut self.lease);
         let mut late_us = in_flight.earliest_us();
-        let body = EntryBody {
-            version: batcher.replica.progress.applied().machine_version,
-            group_time_ms,
-            wall_ms: batcher.replica.clock.wall_ms(),
-            operations,
-        };
-        batcher.replica.meter.work.proposed(body.operations.len());
-        let body = body.encode();
-        let write = raft.client_write(Command(body.clone()));
-        tokio::pin!(write);
-        let outcome = loop {
+        loop {
             let next_late = batcher.until_next_deadline(late_us);
             tokio::select! {
                 biased;
-                outcome = &mut write => break Some(outcome),
+                outcome = &mut work => return Some(outcome),
                 changed = lease.changed() => {
                     // A deposed leader fails its queue now, without waiting for the in-flight entry, whose outcome
                     // depends on the new leader's log.
@@ -202,7 +201,7 @@ impl Proposer<'_> {
                         batcher.reject_all();
                     }
                     if changed.is_err() {
-                        break None;
+                        return None;
                     }
                 }
                 () = batcher.wake.notified() => {
@@ -215,10 +214,48 @@ impl Proposer<'_> {
                     late_us = in_flight.time_out(batcher.replica.clock.monotonic_us());
                 }
             }
+        }
+    }
+
+    /// Proposes one log entry, without operations if `taken` is empty. Returns whether it is known to be applied.
+    async fn propose_one(
+        &mut self,
+        vote: Vote,
+        taken: Vec<QueuedOperation>,
+        group_time_ms: u64,
+    ) -> bool {
+        let Self { batcher, raft, machine, hinter, .. } = *self;
+        let (mut in_flight, operations) =
+            InFlight::new(taken, batcher.replica.clock.monotonic_us());
+        let applied = batcher.replica.progress.applied();
+        let mut body = EntryBody {
+            version: applied.machine_version,
+            group_time_ms,
+            wall_ms: batcher.replica.clock.wall_ms(),
+            operations,
+            hints: None,
         };
+        let hints = match hinter.start(machine, &body) {
+            None => None,
+            Some(HintLookup::Done(hints)) => Some(hints),
+            Some(HintLookup::Blocking(read)) => {
+                let hints = self.attend(pin!(hinter.finish(read)), &mut in_flight).await;
+                // The entry needs a valid lease, and its time is from the clock of this leadership.
+                if batcher.replica.lease.view().leading != Some(vote) || !self.may_propose() {
+                    in_flight.requeue(body.encode(), &batcher.queue);
+                    return false;
+                }
+                hints.flatten()
+            }
+        };
+        body.hints = hints.map(|data| Hints { after: applied.id.index, data });
+        batcher.replica.meter.work.proposed(body.operations.len());
+        let body = body.encode();
+        let write = pin!(raft.client_write(Command(body.clone())));
+        let outcome = self.attend(write, &mut in_flight).await;
         match outcome {
             Some(Ok(response)) => {
-                let blocked = in_flight.take_blocked(&body, &response.data, *machine);
+                let blocked = in_flight.take_blocked(&body, &response.data, machine);
                 let rejected = batcher.queue.lock().park(blocked);
                 refuse_blocked(rejected);
                 in_flight.answer(response, &batcher.replica);

@@ -139,7 +139,7 @@ impl TestCluster {
     pub(crate) async fn write_unguarded_at(&self, nodes: &[u32], name: &str, value: u64) -> u64 {
         let operation = Operation { shard: SHARD, body: registers::set(name, value) };
         let (version, operations) = (MIN_MACHINE_VERSION, vec![operation]);
-        let body = EntryBody { version, group_time_ms: 0, wall_ms: 0, operations };
+        let body = EntryBody { version, group_time_ms: 0, wall_ms: 0, operations, hints: None };
         let command = Command(body.encode());
         let deadline = Instant::now() + TIMEOUT;
         loop {
