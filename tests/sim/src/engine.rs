@@ -246,6 +246,15 @@ impl Engine for EngineHandle {
         Ok(self.get_within(always, keys, max_bytes).ok())
     }
 
+    /// Half of the keys need the disk, so that a leader looks up hints in both ways (W9).
+    fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Option<Bytes>>>, EngineError> {
+        let in_memory = |key: &&[u8]| {
+            let is_known = key.last().is_some_and(|byte| byte.is_multiple_of(2));
+            if is_known { Engine::get(self, &[*key]).ok()?.pop() } else { None }
+        };
+        Ok(keys.iter().map(in_memory).collect())
+    }
+
     fn rows(&self, range: Range<Bytes>, limit: usize) -> Result<Vec<Row>, EngineError> {
         self.holes.check_page(&range, limit, self.rows.rows(range.clone(), limit)?)
     }

@@ -124,7 +124,7 @@ impl Process {
             }),
             log_budget: machine.plan.log_budget(),
             snapshot_rate: SNAPSHOT_RATE,
-            memory: MemoryBudget::default_budget(),
+            memory: memory_of(self.id),
             engine_override: machine.open_engine(),
             slow_apply: Duration::ZERO,
             console_keys: None,
@@ -245,4 +245,10 @@ impl WriterLoop {
             }
         }
     }
+}
+
+/// Nodes with odd ids have no key cache, so they send hints as leaders and use them as followers (W9).
+fn memory_of(node: NodeId) -> MemoryBudget {
+    let memory = MemoryBudget::default_budget();
+    if node.0.is_multiple_of(2) { memory } else { MemoryBudget { key_cache: 0, ..memory } }
 }
