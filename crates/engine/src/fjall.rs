@@ -14,9 +14,9 @@
 //! only on disk are read afterwards from that snapshot.
 //!
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
-//! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Compactions are
-//! throttled so that they do not delay WAL syncs (`throttle`). The space of deleted keys is reclaimed in the background
-//! (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
+//! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
+//! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). The space of deleted keys
+//! is reclaimed in the background (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -31,6 +31,7 @@ mod cancel;
 mod check;
 mod control;
 mod damage;
+mod flush;
 mod gaps;
 mod garbage;
 mod journal;
@@ -111,7 +112,7 @@ pub struct FjallOptions {
     pub cache_bytes: u64,
     pub row_cache_bytes: u64,
     /// A memtable is flushed when it exceeds this size. Two exist at once, and each compaction pins those that existed
-    /// when it started. The value is stored when the directory is created, so a change affects only new directories.
+    /// when it started. The value is stored when the directory is created, which can later only lower it.
     pub memtable_bytes: u64,
     /// The oldest journals are flushed and deleted when all journals together exceed this size. At least 64 MiB.
     pub max_journal_bytes: u64,
@@ -228,7 +229,9 @@ impl FjallEngine {
                 control: Arc::new(WriterControl::default()),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
+                flushed_bytes: AtomicU64::new(0),
                 throttle,
+                memtable_bytes: options.memtable_bytes,
                 table_bytes: options.table_bytes(),
                 generation_bytes: options.generation_bytes(),
                 dir: dir.to_owned(),

@@ -27,6 +27,11 @@ impl Generation {
         &self.changes
     }
 
+    /// Approximate memory usage, which is more than the changes add to a memtable.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     fn merge(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         for (key, value) in changes {

@@ -28,7 +28,7 @@ use annulus_types::limits::VALUE_BYTES;
 
 use super::cancel::Cancel;
 
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
 /// Compaction counts as behind at this many sorted runs in level 0. It starts at 8, and fjall slows writes at 20.
 const RUNS_BEHIND: usize = 16;
@@ -131,6 +131,24 @@ impl Throttle {
         self.is_stalling().then(|| self.0.rows.load(Ordering::Relaxed))
     }
 
+    /// Syncs the tables that have grown since the last call, and returns how many. `synced` has their lengths by id.
+    pub(super) fn sync_grown(&self, synced: &mut BTreeMap<u64, u64>) -> io::Result<usize> {
+        let Some(dir) = self.0.tables.get() else { return Ok(0) };
+        let mut tables: Vec<u64> =
+            RealDisk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect();
+        tables.sort_unstable();
+        let mut grown = 0;
+        for table in tables.into_iter().rev().take(NEWEST_TABLES) {
+            let file = RealDisk.open(&dir.join(table.to_string()), Open::Read)?;
+            let len = file.len()?;
+            if synced.insert(table, len).is_some_and(|before| before < len) {
+                file.sync_data()?;
+                grown += 1;
+            }
+        }
+        Ok(grown)
+    }
+
     fn should_throttle(&self) -> bool {
         !self.is_behind() && self.0.waiting.load(Ordering::Relaxed) == 0
     }
@@ -163,26 +181,6 @@ struct Compaction {
     synced: BTreeMap<u64, u64>,
 }
 
-impl Compaction {
-    /// Syncs the tables that have grown since the last call; returns how many.
-    fn sync_grown(&mut self) -> io::Result<usize> {
-        let Some(dir) = self.throttle.0.tables.get() else { return Ok(0) };
-        let mut tables: Vec<u64> =
-            RealDisk.list(dir)?.iter().filter_map(|name| name.parse().ok()).collect();
-        tables.sort_unstable();
-        let mut grown = 0;
-        for table in tables.into_iter().rev().take(NEWEST_TABLES) {
-            let file = RealDisk.open(&dir.join(table.to_string()), Open::Read)?;
-            let len = file.len()?;
-            if self.synced.insert(table, len).is_some_and(|before| before < len) {
-                file.sync_data()?;
-                grown += 1;
-            }
-        }
-        Ok(grown)
-    }
-}
-
 impl CompactionFilter for Compaction {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         self.permit.get_or_insert_with(|| self.throttle.acquire());
@@ -197,7 +195,7 @@ impl CompactionFilter for Compaction {
                 && !self.cancel.as_ref().is_some_and(Cancel::is_blocking)
             {
                 // Ignore errors: the table may have been deleted, and fjall's own sync reports real disk errors.
-                let _ = self.sync_grown();
+                let _ = self.throttle.sync_grown(&mut self.synced);
                 std::thread::sleep(CHUNK_PAUSE);
             }
         }
@@ -218,15 +216,14 @@ mod tests {
         keyspace.insert("k", "v").unwrap();
         keyspace.rotate_memtable_and_wait().unwrap();
         let tables = throttle.0.tables.get().unwrap().clone();
-        let mut compaction =
-            Compaction { throttle, permit: None, cancel: None, bytes: 0, synced: BTreeMap::new() };
-        assert_eq!((compaction.sync_grown().unwrap(), compaction.synced.len()), (0, 1));
+        let synced = &mut BTreeMap::new();
+        assert_eq!((throttle.sync_grown(synced).unwrap(), synced.len()), (0, 1));
 
         let growing = RealDisk.open(&tables.join("99"), Open::CreateNew).unwrap();
-        assert_eq!(compaction.sync_grown().unwrap(), 0);
+        assert_eq!(throttle.sync_grown(synced).unwrap(), 0);
         growing.write_all_at(b"rows", 0).unwrap();
-        assert_eq!(compaction.sync_grown().unwrap(), 1);
-        assert_eq!(compaction.sync_grown().unwrap(), 0);
+        assert_eq!(throttle.sync_grown(synced).unwrap(), 1);
+        assert_eq!(throttle.sync_grown(synced).unwrap(), 0);
     }
 
     #[test]

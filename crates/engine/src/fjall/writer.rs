@@ -23,6 +23,7 @@ use parking_lot::RwLock;
 use super::buffer::{Buffer, Generation};
 use super::control::WriterControl;
 use super::damage::Findings;
+use super::flush::flush_in_steps;
 use super::gaps::Gaps;
 use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
@@ -56,7 +57,10 @@ pub(super) struct Shared {
     pub(super) activity: Activity,
     /// Size of the tables and memtables, as last sampled by the writer.
     pub(super) disk_bytes: AtomicU64,
+    /// Size of the memtables that were flushed in steps, which fjall keeps counting as buffered.
+    pub(super) flushed_bytes: AtomicU64,
     pub(super) throttle: Throttle,
+    pub(super) memtable_bytes: u64,
     pub(super) table_bytes: u64,
     /// Buffered changes are written without the batching delay once they reach this size.
     pub(super) generation_bytes: usize,
@@ -90,8 +94,8 @@ impl Shared {
         // fjall keeps all data that the readers' snapshot can see. Write a no-op batch to replace that snapshot.
         self.merge([(numbers::unused_key(), None)])?;
         self.drain()?;
-        let rotated = self.keyspace.rotate_memtable();
-        rotated.and_then(|_| self.wait_for_flush()).map_err(|error| self.reclaim_failed(&error))
+        let flushed = flush_in_steps(self);
+        flushed.and_then(|()| self.wait_for_flush()).map_err(|error| self.reclaim_failed(&error))
     }
 
     pub(super) fn reclaim_failed(&self, error: &::fjall::Error) -> EngineError {
@@ -208,7 +212,9 @@ impl Writer {
                 return shared.fail(&error);
             }
             // Update the size first, so that a caller waiting for this batch sees it counted.
-            let bytes = bytes_held(&shared.database, &shared.keyspace);
+            let flushed_bytes = shared.flushed_bytes.load(Ordering::Relaxed);
+            let bytes =
+                bytes_held(&shared.database, &shared.keyspace).saturating_sub(flushed_bytes);
             shared.disk_bytes.store(bytes, Ordering::Relaxed);
             if closing.is_some() {
                 shared.control.written(number);
@@ -218,6 +224,11 @@ impl Writer {
 
     fn write(&mut self, closing: &Arc<Generation>, mark: MemtableMark) -> ::fjall::Result<()> {
         let shared = &self.shared;
+        // Under a backlog, fjall's own flush is quicker.
+        let filled = shared.keyspace.tree.active_memtable().size() + closing.bytes() as u64;
+        if filled > shared.memtable_bytes && closing.bytes() <= 2 * shared.generation_bytes {
+            flush_in_steps(shared)?;
+        }
         let mut batch = shared.database.batch();
         for (key, value) in closing.changes() {
             match value {
