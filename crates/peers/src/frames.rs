@@ -5,19 +5,21 @@
 //! separately and rejects envelopes above the decode limit.
 
 use std::collections::VecDeque;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker, ready};
+use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_proto::v1::envelope::Body;
+use annulus_runtime::wake_after_round;
 use annulus_types::limits::{DECODE_BYTES, PEER_PIECE_BYTES};
 use annulus_types::{ClusterId, NodeId};
 use bytes::{Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
 use prost::Message as _;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::Malformed;
 
@@ -32,6 +34,8 @@ pub enum Lane {
 
 /// A frame accepts no more pieces once it holds this many bytes.
 const FRAME_BYTES: usize = 4 * PEER_PIECE_BYTES;
+/// After this long, any wake-up of the link's task ends a pause, because the thread of its round may be blocked.
+const MAX_PAUSE: Duration = Duration::from_millis(5);
 
 /// The sender's identity, included in every frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,15 +167,11 @@ impl futures_util::Stream for FrameEncoder {
             if !ready!(this.poll_message(cx)) {
                 return Poll::Ready(None);
             }
-            let first = this.first.as_ref().or(this.pushed.front());
-            if first.is_some_and(is_periodic) && this.bulk.is_empty() {
-                // The node's other timers fired at the same instant. Let their messages join this frame.
-                this.pause = Some(Pause::start());
-            }
+            this.pause = Some(Pause::start());
         }
         if let Some(pause) = &this.pause {
             pause.task.register(cx.waker());
-            if !pause.is_over.load(Ordering::Acquire) {
+            if !pause.is_over.load(Ordering::Acquire) && pause.began.elapsed() < MAX_PAUSE {
                 return Poll::Pending;
             }
             this.pause = None;
@@ -180,21 +180,19 @@ impl futures_util::Stream for FrameEncoder {
     }
 }
 
-/// Lasts until the runtime has run its other ready tasks. A bare `yield_now` would end at any wake-up of its task.
-#[derive(Debug, Default)]
+/// Lasts until the end of the round, so that the messages of all groups that are ready to run share a frame.
+#[derive(Debug)]
 struct Pause {
+    began: Instant,
     is_over: AtomicBool,
     task: AtomicWaker,
 }
 
 impl Pause {
     fn start() -> Arc<Self> {
-        let pause = Arc::new(Self::default());
-        let waker = Waker::from(Arc::clone(&pause));
-        let yielding = pin!(tokio::task::yield_now());
-        if yielding.poll(&mut Context::from_waker(&waker)).is_ready() {
-            waker.wake_by_ref();
-        }
+        let (is_over, task) = Default::default();
+        let pause = Arc::new(Self { began: Instant::now(), is_over, task });
+        wake_after_round(&Waker::from(Arc::clone(&pause)));
         pause
     }
 }
@@ -204,11 +202,6 @@ impl Wake for Pause {
         self.is_over.store(true, Ordering::Release);
         self.task.wake();
     }
-}
-
-/// Whether a timer caused this message. Heartbeats do not count, because a strict read may be waiting for one.
-fn is_periodic(envelope: &v1::Envelope) -> bool {
-    matches!(envelope.body, Some(Body::Ping(_) | Body::Pong(_) | Body::Poll(_) | Body::Polled(_)))
 }
 
 /// The fragments of a message received so far.
@@ -278,6 +271,7 @@ pub fn check_sender(cluster_id: &[u8], protocol: u32, cluster: ClusterId) -> Res
 
 #[cfg(test)]
 mod tests {
+    use annulus_proto::v1::envelope::Body;
     use futures_util::StreamExt as _;
 
     use super::*;

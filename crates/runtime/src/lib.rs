@@ -11,6 +11,7 @@ mod dial;
 pub mod disk;
 pub mod network;
 pub mod random;
+mod round;
 pub mod tasks;
 mod weaken;
 
@@ -21,6 +22,7 @@ pub use clock::{BootTime, Clock};
 pub use disk::{Disk, DiskFile, DiskLock, Open, RealDisk, Space};
 pub use network::{ByteStream, Listener, Network, RealNetwork, Stream};
 pub use random::Random;
+pub use round::wake_after_round;
 pub use tasks::{OnEnd, Tasks};
 
 /// A component's only access to the operating system.

@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::task::Waker;
 
-use annulus_runtime::Disk;
+use annulus_runtime::{Disk, wake_after_round};
 use bytes::Bytes;
 
 use crate::format::record::{Change, Record};
@@ -225,7 +226,7 @@ impl Wal {
     pub fn close(&self) {
         let mut state = self.shared.state.lock();
         state.closed = true;
-        self.shared.wake(state.hook.clone(), state);
+        self.shared.wake_writer(state.hook.clone(), state);
     }
 
     /// Calls `hook` whenever work arrives for an idle writer, and when the log is closed. This is for callers that
@@ -257,7 +258,7 @@ impl std::fmt::Debug for GroupLog {
 impl GroupLog {
     /// Appends entries with consecutive indexes. They are readable on return, and durable when `done` is called.
     pub fn append(&self, entries: Vec<Entry>, done: Completion) {
-        self.submit(false, Some(done), |state| {
+        self.submit(true, Some(done), |state| {
             let mut prev = state.index.ledger.last(self.stream);
             let mut changes = Vec::with_capacity(entries.len());
             for Entry { id, membership, payload } in entries {
@@ -275,8 +276,11 @@ impl GroupLog {
                 changes.push((Change::Entry { id, prev, membership }, payload));
                 prev = Some(id);
             }
+            state.has_entries = true;
             state.apply_changes(self.stream, changes)
         });
+        // The entries of other groups that are ready to run then share the sync.
+        wake_after_round(&Waker::from(Arc::clone(&self.shared)));
     }
 
     /// Saves a vote. The vote must not be sent to other nodes until `done` is called.

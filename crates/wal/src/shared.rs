@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::task::Wake;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -43,6 +44,8 @@ pub(crate) struct State {
     pub(crate) version: u8,
     /// Whether a queued operation must be written now. Commit hints and truncations, for example, can wait.
     pub(crate) urgent: bool,
+    /// Whether the queue has entries, which become urgent at the end of the runtime's round.
+    pub(crate) has_entries: bool,
     pub(crate) closed: bool,
     failed: Option<WalError>,
     pub(crate) hook: Option<Hook>,
@@ -93,6 +96,17 @@ impl State {
     }
 }
 
+/// Ends a round in which entries were queued.
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        if state.has_entries && !state.urgent {
+            state.urgent = true;
+            self.wake_writer(state.hook.clone(), state);
+        }
+    }
+}
+
 impl Shared {
     pub(crate) fn new(index: Index, found: &BTreeMap<u64, Arc<Segment>>) -> Self {
         let state = State {
@@ -100,6 +114,7 @@ impl Shared {
             queue: Vec::new(),
             version: OLDEST_VERSION,
             urgent: false,
+            has_entries: false,
             closed: false,
             failed: None,
             hook: None,
@@ -140,12 +155,12 @@ impl Shared {
         state.queue.push(Request { records, done });
         if !can_wait && !state.urgent {
             state.urgent = true;
-            self.wake(state.hook.clone(), state);
+            self.wake_writer(state.hook.clone(), state);
         }
     }
 
     /// Releases the lock, then wakes the writer thread and calls the [`crate::Wal::on_work`] callback.
-    pub(crate) fn wake(&self, hook: Option<Hook>, lock: MutexGuard<'_, State>) {
+    pub(crate) fn wake_writer(&self, hook: Option<Hook>, lock: MutexGuard<'_, State>) {
         drop(lock);
         self.work.notify_one();
         if let Some(hook) = hook {
@@ -189,7 +204,7 @@ impl Shared {
         if !state.urgent && !state.closed {
             return Ok((Vec::new(), OLDEST_VERSION));
         }
-        state.urgent = false;
+        (state.urgent, state.has_entries) = (false, false);
         Ok((std::mem::take(&mut state.queue), state.version))
     }
 

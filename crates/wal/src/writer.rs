@@ -296,7 +296,7 @@ impl Writer {
             let mut state = self.shared.state.lock();
             if state.urgent || removed == MAX_REMOVALS {
                 state.urgent |= !state.closed;
-                self.shared.wake(state.hook.clone(), state);
+                self.shared.wake_writer(state.hook.clone(), state);
                 break;
             }
         }
