@@ -1,4 +1,4 @@
-//! The node's three servers: gRPC for clients and operators, gRPC for peers, and HTTP for health and metrics.
+//! The node's three servers: gRPC for clients and operators, gRPC and links for peers, and HTTP for health and metrics.
 
 pub(crate) mod admin;
 mod date;

@@ -151,9 +151,8 @@ pub(crate) enum DialError {
     Unreachable,
     /// The peer accepted the connection, but not the link.
     Declined,
-    /// The connection ended without any answer.
-    Closed,
-    TimedOut,
+    /// The connection ended or timed out without any answer.
+    Silent,
 }
 
 /// One attempt to open a link.
@@ -182,16 +181,16 @@ impl Dial<'_> {
                     connected.ok().and_then(Result::ok).ok_or(DialError::Unreachable)?;
                 encoder.push(ping());
                 let handshake = async move {
-                    stream.write_all(&plain::PREAMBLE).await.map_err(|_| DialError::Closed)?;
+                    stream.write_all(&plain::PREAMBLE).await.map_err(|_| DialError::Silent)?;
                     let (mut reader, mut writer) = plain::split(stream, encoder);
                     // A peer that has closed the connection may still have answered.
                     let _ = writer.write().await;
-                    if !reader.is_accepted().await.map_err(|_| DialError::Closed)? {
+                    if !reader.is_accepted().await.map_err(|_| DialError::Silent)? {
                         return Err(DialError::Declined);
                     }
                     Ok((Incoming(Source::Plain(reader)), Outgoing(Sink::Plain(Box::new(writer)))))
                 };
-                timeout(limit, handshake).await.unwrap_or(Err(DialError::TimedOut))
+                timeout(limit, handshake).await.unwrap_or(Err(DialError::Silent))
             }
             Transport::Grpc => {
                 let connected = timeout(limit, connect::channel(env, addr)).await;
@@ -201,7 +200,7 @@ impl Dial<'_> {
                     .max_decoding_message_size(DECODE_BYTES)
                     .max_encoding_message_size(DECODE_BYTES);
                 let answer = timeout(limit, client.link(encoder)).await;
-                let answer = answer.map_err(|_| DialError::TimedOut)?;
+                let answer = answer.map_err(|_| DialError::Silent)?;
                 let frames = answer.map_err(|_| DialError::Declined)?.into_inner();
                 Ok(over_grpc(frames, control, Some(channel)))
             }

@@ -42,8 +42,6 @@ use crate::manager_epoch::ManagerEpoch;
 use crate::options::Options;
 use crate::versions::Capabilities;
 
-/// The transports that a link tries, in this order.
-const TRANSPORTS: &[Transport] = &[Transport::Plain, Transport::Grpc];
 /// The maximum number of requests in each of the two send queues (control and bulk).
 const QUEUE_CAPACITY: usize = 1024;
 const MAX_PENDING_CALLS: usize = 8192;
@@ -109,6 +107,14 @@ type PendingPings = BTreeMap<u64, (BootTime, Option<KnownBoot>)>;
 struct Queues {
     control: mpsc::Sender<v1::Envelope>,
     bulk: mpsc::Sender<v1::Envelope>,
+}
+
+/// A new connection, on which the first ping has been sent.
+struct Dialed {
+    incoming: Incoming,
+    outgoing: Outgoing,
+    queues: Queues,
+    pings: PendingPings,
 }
 
 enum CloseReason {
@@ -320,51 +326,45 @@ impl Link {
 
     /// Runs one connection. Returns `None` if the peer is unreachable.
     async fn connect_and_serve(&self) -> Option<CloseReason> {
-        let (env, limit) = (&self.env, self.options.connect_timeout);
         let addr = self.book.find(self.peer)?.peer_addr;
-        let (mut transports, mut may_retry) = (TRANSPORTS, true);
-        while let Some((&transport, fallbacks)) = transports.split_first() {
-            let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
-            let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
-            let mut encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
-            encoder.frames = Arc::clone(&self.frames);
-            let mut pings = PendingPings::new();
-            let dial = Dial { env, addr: &addr, limit, encoder, control: control.clone() };
-            let opened = Box::pin(dial.open(transport, || self.ping(&mut pings))).await;
-            match opened {
-                Ok((incoming, outgoing)) => {
-                    tracing::debug!(peer = %self.peer, ?transport, "peer link connected");
-                    let queues = Queues { control, bulk };
-                    return Some(Box::pin(self.serve(incoming, outgoing, queues, pings)).await);
-                }
-                // A connection that merely broke must not leave the link on a slower transport.
-                Err(DialError::Closed) if may_retry => may_retry = false,
-                Err(DialError::Closed) => transports = fallbacks,
-                Err(DialError::Declined) => {
-                    // The peer has answered, so the time spent on this transport must not make it a suspect.
-                    self.last_pong.store(env.clock.boot().0, Ordering::Relaxed);
-                    transports = fallbacks;
-                }
-                Err(DialError::TimedOut) => {
-                    return Some(CloseReason::Broken("the handshake timed out"));
-                }
-                Err(DialError::Unreachable) => {
-                    self.broken.store(true, Ordering::Relaxed);
-                    return None;
-                }
+        let mut dialed = self.dial(&addr, Transport::Plain).await;
+        if matches!(dialed, Err(DialError::Silent))
+            && self.dial(&addr, Transport::Grpc).await.is_ok()
+        {
+            // Either the peer has just come back, or a proxy in between passes only HTTP/2.
+            dialed = self.dial(&addr, Transport::Plain).await.or(Err(DialError::Declined));
+        }
+        if matches!(dialed, Err(DialError::Declined)) {
+            // The peer has answered, so the time spent so far must not make it a suspect.
+            self.last_pong.store(self.env.clock.boot().0, Ordering::Relaxed);
+            dialed = self.dial(&addr, Transport::Grpc).await;
+        }
+        match dialed {
+            Ok(dialed) => Some(Box::pin(self.serve(*dialed)).await),
+            Err(DialError::Declined) => Some(CloseReason::Broken("the peer refused the link")),
+            Err(DialError::Silent) => Some(CloseReason::Broken("the handshake got no answer")),
+            Err(DialError::Unreachable) => {
+                self.broken.store(true, Ordering::Relaxed);
+                None
             }
         }
-        Some(CloseReason::Broken("the peer refused the link"))
+    }
+
+    async fn dial(&self, addr: &str, transport: Transport) -> Result<Box<Dialed>, DialError> {
+        let (control, control_out) = mpsc::channel(QUEUE_CAPACITY);
+        let (bulk, bulk_out) = mpsc::channel(QUEUE_CAPACITY);
+        let mut encoder = FrameEncoder::new(self.options.sender(), control_out, bulk_out);
+        encoder.frames = Arc::clone(&self.frames);
+        let (limit, mut pings) = (self.options.connect_timeout, PendingPings::new());
+        let dial = Dial { env: &self.env, addr, limit, encoder, control: control.clone() };
+        let (incoming, outgoing) = Box::pin(dial.open(transport, || self.ping(&mut pings))).await?;
+        tracing::debug!(peer = %self.peer, ?transport, "peer link connected");
+        Ok(Box::new(Dialed { incoming, outgoing, queues: Queues { control, bulk }, pings }))
     }
 
     /// Drives one connection until it closes.
-    async fn serve(
-        &self,
-        mut incoming: Incoming,
-        mut outgoing: Outgoing,
-        queues: Queues,
-        mut pings: PendingPings,
-    ) -> CloseReason {
+    async fn serve(&self, dialed: Dialed) -> CloseReason {
+        let Dialed { mut incoming, mut outgoing, queues, mut pings } = dialed;
         let mut assembler = Assembler::default();
         let mut incarnation = None;
         let connected = self.env.clock.boot();

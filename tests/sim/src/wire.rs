@@ -20,6 +20,9 @@ mod describe;
 
 pub(crate) use describe::{Described, Party};
 
+/// Stands for the method of a plain peer link. Links over gRPC are not described, so a fallback fails the traces.
+const PLAIN_LINK: &str = "link";
+
 #[derive(Clone, Debug)]
 pub(crate) struct Message {
     pub(crate) at_us: u64,
@@ -135,7 +138,7 @@ impl tap::Tap for Connection {
             self.is_plain = bytes.first().map(|first| *first == PREAMBLE[0]);
         }
         let events = if self.is_plain == Some(true) {
-            self.paths.entry(0).or_insert_with(|| "/annulus.v1.Peer/Link".to_owned());
+            self.paths.entry(0).or_insert_with(|| PLAIN_LINK.to_owned());
             self.plain[direction as usize].feed(bytes)
         } else {
             self.parsers[direction as usize].feed(bytes)

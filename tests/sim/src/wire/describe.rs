@@ -82,7 +82,7 @@ impl Describer {
                 let answers = answers.into_iter().filter_map(|answer| answer.answer);
                 answers.map(|answer| (None, describe_answer(&answer))).collect()
             }
-            ("/annulus.v1.Peer/Link", _) => {
+            (super::PLAIN_LINK, _) => {
                 let pieces = v1::Frame::decode(bytes).unwrap_or_default().pieces;
                 let assembler = self.assemblers.entry((*call, *is_request)).or_default();
                 let envelopes: Vec<v1::Envelope> =
