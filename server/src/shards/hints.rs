@@ -28,7 +28,7 @@ use annulus_types::Revision;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::ShardMachine;
-use super::load::{VALUES_PER_READ, key_state_of, peek_rows, read_rows, row_key};
+use super::load::{key_state_of, peek_rows, read_rows, row_key};
 use super::phantoms::part_with_ranges;
 use crate::operation::{Identified, Op, Owned};
 use crate::outcome::Undecodable;
@@ -43,6 +43,8 @@ const WITH_LEASE: u8 = 4;
 
 /// The most keys that are looked up in the engine's memory on a runtime thread.
 const MAX_PEEKED_KEYS: usize = 256;
+/// A lookup checks its time after this many reads. It is small because a slow disk takes milliseconds for each.
+const KEYS_PER_READ: usize = 4;
 /// The miss rate covers about this many puts.
 const RECENT_PUTS: u32 = 256;
 
@@ -97,7 +99,7 @@ impl ShardMachine {
         }
         let engine = Arc::clone(&self.shards.engine);
         Some(HintLookup::Blocking(Box::new(move |has_time: &dyn Fn() -> bool| {
-            for puts in missed[peeked..].chunks(VALUES_PER_READ).take_while(|_| has_time()) {
+            for puts in missed[peeked..].chunks(KEYS_PER_READ).take_while(|_| has_time()) {
                 read_rows(engine.as_ref(), puts, fill(&mut hints)).ok()?;
             }
             encode(&hints)

@@ -16,7 +16,7 @@ use crate::stored::{Value, unreadable};
 use crate::txn::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 
 /// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
-pub(super) const VALUES_PER_READ: usize = 32;
+const VALUES_PER_READ: usize = 32;
 
 impl Shards {
     /// Adds the stored state of `keys` to `key_states`, unless it has more than a hint already. The values of the

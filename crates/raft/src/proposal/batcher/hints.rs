@@ -42,6 +42,11 @@ impl Hinter {
         if may_hint { machine.look_up_hints(&body.operations) } else { None }
     }
 
+    /// Whether waiting for a lookup cannot make an operation with this deadline time out before it is proposed.
+    pub(super) fn ends_before(&self, deadline_us: u64) -> bool {
+        Duration::from_micros(deadline_us.saturating_sub(self.clock.monotonic_us())) > TIMEOUT
+    }
+
     /// Runs the blocking part of a lookup, and waits for it at most [`TIMEOUT`].
     pub(super) async fn finish(&self, read: HintRead) -> Option<Bytes> {
         let turn = Arc::clone(&self.turn).try_acquire_owned().ok()?;
@@ -62,6 +67,14 @@ mod tests {
 
     fn quick_read() -> HintRead {
         Box::new(|_: &dyn Fn() -> bool| Some(Bytes::from_static(b"hints")))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn operation_close_to_its_deadline_does_not_wait_for_a_lookup() {
+        let hinter = Hinter::new(Blocking::Inline, Clock::simulated(1000, 0));
+        let now_us = hinter.clock.monotonic_us();
+        let waits = [0, now_us + 40_000, now_us + 40_001].map(|at_us| hinter.ends_before(at_us));
+        assert_eq!(waits, [false, false, true]);
     }
 
     #[tokio::test]

@@ -236,9 +236,8 @@ impl Proposer<'_> {
             hints: None,
         };
         let hints = match hinter.start(machine, &body) {
-            None => None,
             Some(HintLookup::Done(hints)) => Some(hints),
-            Some(HintLookup::Blocking(read)) => {
+            Some(HintLookup::Blocking(read)) if hinter.ends_before(in_flight.earliest_us()) => {
                 let hints = self.attend(pin!(hinter.finish(read)), &mut in_flight).await;
                 // The entry needs a valid lease, and its time is from the clock of this leadership.
                 if batcher.replica.lease.view().leading != Some(vote) || !self.may_propose() {
@@ -247,6 +246,7 @@ impl Proposer<'_> {
                 }
                 hints.flatten()
             }
+            Some(HintLookup::Blocking(_)) | None => None,
         };
         body.hints = hints.map(|data| Hints { after: applied.id.index, data });
         batcher.replica.meter.work.proposed(body.operations.len());
