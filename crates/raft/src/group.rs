@@ -361,11 +361,17 @@ impl Group {
         }
     }
 
+    /// Cheaper than [`Self::role`].
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.replica.lease.view().leading.is_some()
+    }
+
     #[must_use]
     pub fn role(&self) -> (Role, u64) {
         let metrics = self.raft.server_metrics().borrow_watched().clone();
         let term = metrics.vote.leader_id.term;
-        if self.replica.lease.view().leading.is_some() {
+        if self.is_leader() {
             return (Role::Leader, term);
         }
         let voter = metrics.membership_config.voter_ids().any(|id| id == self.replica.me.0);

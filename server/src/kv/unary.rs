@@ -11,7 +11,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::WriteStages;
-use annulus_types::{Consistency, Error, ErrorKind, Role};
+use annulus_types::{Consistency, Error, ErrorKind};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -246,8 +246,7 @@ fn is_for_another_leader(serving: &Serving, header: &Header, call: &Call) -> boo
         Call::Put(_) | Call::Delete(_) | Call::Cas(_) | Call::Incr(_) => header.fence.is_none(),
         _ => false,
     };
-    needs_leader
-        && serving.find(call.token()).is_none_or(|(_, group)| group.role().0 != Role::Leader)
+    needs_leader && serving.find(call.token()).is_none_or(|(_, group)| !group.is_leader())
 }
 
 /// Forwards a call for its caller, and counts any value that it returns against the reply memory budget.
