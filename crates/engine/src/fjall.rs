@@ -15,8 +15,8 @@
 //!
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
-//! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). The space of deleted keys
-//! is reclaimed in the background (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
+//! compactions are synced in steps, so that they do not delay WAL syncs (`flush`, `throttle`). The space of deleted
+//! keys is reclaimed in the background (`reclaim`). Until then, scans jump over long runs of them (`gaps`).
 //!
 //! Failures: the first write or sync that fails or hangs puts the engine into a permanent failed state (`control`).
 //! Later batches are rejected, the [`Engine::on_failure`] callback runs, and reads continue from memory and tables.
@@ -112,7 +112,7 @@ pub struct FjallOptions {
     pub cache_bytes: u64,
     pub row_cache_bytes: u64,
     /// A memtable is flushed when it exceeds this size. Two exist at once, and each compaction pins those that existed
-    /// when it started. The value is stored when the directory is created, which can later only lower it.
+    /// when it started.
     pub memtable_bytes: u64,
     /// The oldest journals are flushed and deleted when all journals together exceed this size. At least 64 MiB.
     pub max_journal_bytes: u64,
@@ -311,7 +311,7 @@ fn open_database(
     let lock = journal::lock(dir)?;
     let findings = Findings::open(dir)?;
     journal::seal(dir)?;
-    if let Err(error) = layout::update_stored(dir) {
+    if let Err(error) = layout::update_stored(dir, options.memtable_bytes) {
         // The old options still work, and fjall reports corruption when it opens the same files.
         tracing::warn!(%error, "could not update the engine's table options");
     }

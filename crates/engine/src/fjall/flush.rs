@@ -39,7 +39,7 @@ pub(super) fn flush_in_steps(shared: &Shared) -> ::fjall::Result<()> {
         bytes += row.key.user_key.len() + row.value.len();
         if bytes >= CHUNK_BYTES {
             bytes = 0;
-            if clock.monotonic_us() < until_us {
+            if clock.monotonic_us() < until_us && !shared.control.is_stopped() {
                 let _ = shared.throttle.sync_grown(&mut synced);
             }
         }
@@ -82,6 +82,8 @@ mod tests {
     #[test]
     fn steady_writes_are_flushed_in_steps_and_survive_a_restart() {
         let (dir, options) = (tempfile::tempdir().unwrap(), FjallOptions::within(0));
+        // The directory was created with a smaller budget.
+        drop(FjallEngine::open(dir.path(), FjallOptions { memtable_bytes: 1 << 20, ..options }));
         let engine = FjallEngine::open(dir.path(), options).unwrap();
         let value = |round: u8| Bytes::from(vec![round; 256 << 10]);
         for round in 0..40_u8 {

@@ -54,8 +54,8 @@ pub(super) fn create_options(memtable_bytes: u64, table_bytes: u64) -> KeyspaceC
         .index_block_pinning_policy(PinningPolicy::new(PINNED))
 }
 
-/// Gives an existing database the filter and index options of a new one. The caller holds the directory's lock.
-pub(super) fn update_stored(dir: &Path) -> lsm_tree::Result<()> {
+/// Gives an existing database the memtable size, filters and indexes of a new one. The caller holds its lock.
+pub(super) fn update_stored(dir: &Path, memtable_bytes: u64) -> lsm_tree::Result<()> {
     let path = dir.join(METADATA_TREE);
     if !RealDisk.exists(&path.join("current"))? {
         return Ok(());
@@ -66,7 +66,8 @@ pub(super) fn update_stored(dir: &Path) -> lsm_tree::Result<()> {
     let mut outdated = Vec::new();
     for row in tree.prefix(OPTION_PREFIX, SeqNo::MAX, None) {
         let (key, stored) = row.into_inner()?;
-        let wanted = key.get(OPTION_NAME_OFFSET..).and_then(encoded_option);
+        let wanted =
+            key.get(OPTION_NAME_OFFSET..).and_then(|name| encoded_option(name, memtable_bytes));
         outdated.extend(wanted.filter(|wanted| wanted[..] != stored[..]).map(|value| (key, value)));
     }
     if outdated.is_empty() {
@@ -78,14 +79,15 @@ pub(super) fn update_stored(dir: &Path) -> lsm_tree::Result<()> {
     tree.flush_active_memtable(0)
 }
 
-/// The value of a filter or index option in fjall's encoding: the number of levels, then an entry for each.
-fn encoded_option(name: &[u8]) -> Option<Vec<u8>> {
+/// An option in fjall's encoding. That of a filter or index has the number of levels, then an entry for each.
+fn encoded_option(name: &[u8], memtable_bytes: u64) -> Option<Vec<u8>> {
     const BLOOM_BY_BITS: [u8; 2] = [1, 0];
     const BLOOM_BY_RATE: [u8; 2] = [1, 1];
     let flags = |levels: &[bool]| {
         [levels.len() as u8].into_iter().chain(levels.iter().copied().map(u8::from)).collect()
     };
     match name {
+        b"max_memtable_size" => Some(memtable_bytes.to_le_bytes().to_vec()),
         b"filter_block_partitioning_policy" | b"index_block_partitioning_policy" => {
             Some(flags(&PARTITIONED))
         }

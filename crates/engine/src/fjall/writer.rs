@@ -224,9 +224,12 @@ impl Writer {
 
     fn write(&mut self, closing: &Arc<Generation>, mark: MemtableMark) -> ::fjall::Result<()> {
         let shared = &self.shared;
-        // Under a backlog, fjall's own flush is quicker.
+        // fjall's own flush is quicker, which matters under a backlog and on close.
+        let has_time = closing.bytes() <= 2 * shared.generation_bytes
+            && !shared.throttle.is_behind()
+            && !shared.control.is_stopped();
         let filled = shared.keyspace.tree.active_memtable().size() + closing.bytes() as u64;
-        if filled > shared.memtable_bytes && closing.bytes() <= 2 * shared.generation_bytes {
+        if has_time && filled > shared.memtable_bytes {
             flush_in_steps(shared)?;
         }
         let mut batch = shared.database.batch();
