@@ -17,6 +17,8 @@ use crate::segment::zero;
 const NAME: &str = "next";
 /// Preallocation is skipped if the disk has room for fewer than this many segments.
 const MIN_FREE_SEGMENTS: u64 = 8;
+/// The file is synced in steps of this size, because the log's own syncs queue behind each.
+const STEP_BYTES: u64 = 4 << 20;
 
 /// The writer's handle to the preallocation thread.
 pub(crate) struct Spare {
@@ -94,7 +96,10 @@ pub(crate) fn make(disk: &dyn Disk, path: &Path, len: u64) -> io::Result<()> {
         return Err(io::ErrorKind::StorageFull.into());
     }
     let file = disk.open(path, Open::CreateNew)?;
-    let created = zero(&*file, 0, len).and_then(|()| file.sync_data());
+    let created = (0..len.div_ceil(STEP_BYTES)).try_for_each(|step| {
+        zero(&*file, step * STEP_BYTES, len.min((step + 1) * STEP_BYTES))?;
+        file.sync_data()
+    });
     if created.is_err() {
         disk.remove_file(path)?;
     }

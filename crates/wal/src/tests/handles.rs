@@ -302,6 +302,16 @@ fn wakeup_callback_is_called_when_an_operation_is_queued() {
     assert_eq!(so_far(), 2);
 }
 
+#[tokio::test]
+async fn appends_of_one_round_share_a_batch() {
+    let (_disk, _wal, mut writer, log) = begin();
+    log.append(entries(1, 7, 0..1, 10), ignored());
+    assert_eq!(writer.step().unwrap(), 0);
+    log.append(entries(1, 7, 1..2, 10), ignored());
+    tokio::task::yield_now().await;
+    assert_eq!(writer.step().unwrap(), 2);
+}
+
 #[test]
 fn closing_the_log_still_writes_the_queued_operations() {
     let (disk, wal, writer, log) = begin();
