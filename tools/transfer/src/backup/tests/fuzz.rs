@@ -13,7 +13,9 @@ use crate::fuzzing::{self, mutate, pick};
 
 #[test]
 fn backup() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    // On a busy machine the pool would keep growing, and each thread counts as 66 MiB that the case has allocated.
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.max_blocking_threads(2).enable_all().build().unwrap();
     let full = [record("a", 1, "one"), record("b", 2, ""), record("c", 300, "three three three")];
     let second =
         [omitted("a", 1, "one"), omitted("c", 300, "three three three"), record("d", 4, "4")];
