@@ -40,6 +40,7 @@ mod numbers;
 mod reader;
 mod reclaim;
 mod resident;
+mod shrink;
 mod table_file;
 mod throttle;
 mod view;
@@ -66,6 +67,7 @@ use self::damage::Findings;
 use self::numbers::BatchNumbers;
 use self::reader::FjallReader;
 use self::reclaim::{Activity, Reclaimer};
+use self::shrink::Shrinker;
 use self::throttle::Throttle;
 use self::view::FjallView;
 use self::writer::{Latest, Shared};
@@ -231,6 +233,7 @@ impl FjallEngine {
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
                 flushed_bytes: AtomicU64::new(0),
                 throttle,
+                shrinker: Shrinker::default(),
                 memtable_bytes: options.memtable_bytes,
                 table_bytes: options.table_bytes(),
                 generation_bytes: options.generation_bytes(),

@@ -26,7 +26,7 @@ use std::path::Path;
 use annulus_runtime::{Disk, Open, RealDisk};
 use xxhash_rust::xxh3::Xxh3;
 
-const SUFFIX: &str = ".jnl";
+pub(super) const SUFFIX: &str = ".jnl";
 /// The file that fjall locks while the database is open.
 const LOCK: &str = "lock";
 const END: &[u8; 4] = b"FJL\x03";

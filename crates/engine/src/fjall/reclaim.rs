@@ -7,11 +7,7 @@
 //! room and the engine has been quiet for about as long as the work will take. It is cancelled, and retried later, if
 //! level 0 fills up or free space runs low. Any other error fails the engine, as in every compaction.
 
-mod shrink;
-
-use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,7 +15,7 @@ use std::time::Duration;
 use ::fjall::AbstractTree as _;
 use annulus_runtime::{Disk as _, RealDisk};
 
-use self::shrink::HeldFiles;
+use super::shrink::replaced_files;
 use super::writer::Shared;
 use super::{FjallOptions, cancel, garbage, read_failed};
 use crate::EngineError;
@@ -38,7 +34,6 @@ const ROW_OVERHEAD_BYTES: usize = 64;
 /// The check interval doubles after each cancelled compaction, up to this factor.
 const MAX_BACKOFF: u32 = 64;
 const POLL: Duration = Duration::from_millis(50);
-const SHRINK_PAUSE: Duration = Duration::from_millis(8);
 
 /// The writes since the last check for reclaimable space.
 #[derive(Default)]
@@ -115,11 +110,7 @@ impl Reclaimer {
         // Flush only if it may delete more files. One old tree version is normal, because each flush leaves one.
         let is_new = replaced != self.pinned_bytes || keyspace.tree.version_free_list_len() > 1;
         if replaced >= MIN_GARBAGE_BYTES && is_new {
-            let held = HeldFiles::open(&self.replaced_files());
-            shared.flush()?;
-            if let Err(error) = held.shrink(|| shared.control.sleep(SHRINK_PAUSE)) {
-                tracing::debug!(%error, "could not free a deleted table gradually");
-            }
+            shared.shrinker.during(&shared.dir, keyspace, || shared.flush())?;
             self.pinned_bytes = self.replaced_bytes();
         }
         Ok(())
@@ -168,19 +159,8 @@ impl Reclaimer {
     }
 
     fn replaced_bytes(&self) -> u64 {
-        let files = self.replaced_files();
+        let files = replaced_files(&self.shared.keyspace);
         files.iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
-    }
-
-    /// The table files that compactions have replaced but not yet deleted.
-    fn replaced_files(&self) -> Vec<PathBuf> {
-        let keyspace = &self.shared.keyspace;
-        let dir = keyspace.path().join("tables");
-        let mut names: BTreeSet<String> = RealDisk.list(&dir).into_iter().flatten().collect();
-        for table in keyspace.tree.current_version().iter_tables() {
-            names.remove(&table.id().to_string());
-        }
-        names.iter().map(|name| dir.join(name)).collect()
     }
 }
 

@@ -28,6 +28,7 @@ use super::gaps::Gaps;
 use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
+use super::shrink::Shrinker;
 use super::throttle::Throttle;
 use super::{check, is_environmental};
 use crate::EngineError;
@@ -60,6 +61,7 @@ pub(super) struct Shared {
     /// Size of the memtables that were flushed in steps, which fjall keeps counting as buffered.
     pub(super) flushed_bytes: AtomicU64,
     pub(super) throttle: Throttle,
+    pub(super) shrinker: Shrinker,
     pub(super) memtable_bytes: u64,
     pub(super) table_bytes: u64,
     /// Buffered changes are written without the batching delay once they reach this size.
@@ -230,7 +232,7 @@ impl Writer {
             && !shared.control.is_stopped();
         let filled = shared.keyspace.tree.active_memtable().size() + closing.bytes() as u64;
         if has_time && filled > shared.memtable_bytes {
-            flush_in_steps(shared)?;
+            shared.shrinker.during(&shared.dir, &shared.keyspace, || flush_in_steps(shared))?;
         }
         let mut batch = shared.database.batch();
         for (key, value) in closing.changes() {
