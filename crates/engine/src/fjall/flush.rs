@@ -83,7 +83,8 @@ mod tests {
     fn steady_writes_are_flushed_in_steps_and_survive_a_restart() {
         let (dir, options) = (tempfile::tempdir().unwrap(), FjallOptions::within(0));
         // The directory was created with a smaller budget.
-        drop(FjallEngine::open(dir.path(), FjallOptions { memtable_bytes: 1 << 20, ..options }));
+        let smaller = FjallOptions { memtable_bytes: 1 << 20, ..options };
+        drop(FjallEngine::open(dir.path(), smaller).unwrap());
         let engine = FjallEngine::open(dir.path(), options).unwrap();
         let value = |round: u8| Bytes::from(vec![round; 256 << 10]);
         for round in 0..40_u8 {

@@ -76,7 +76,9 @@ pub(super) fn update_stored(dir: &Path, memtable_bytes: u64) -> lsm_tree::Result
     for (key, value) in outdated {
         tree.insert(key, value, seqno.next());
     }
-    tree.flush_active_memtable(0)
+    tree.flush_active_memtable(0)?;
+    // fjall does not compact this tree, and lsm-tree cannot record more than 255 runs in a level.
+    tree.major_compact(u64::MAX, SeqNo::MAX)
 }
 
 /// An option in fjall's encoding. That of a filter or index has the number of levels, then an entry for each.
@@ -127,13 +129,16 @@ mod tests {
             ];
             (options.filter_policy.clone(), flags.map(Clone::clone))
         };
-        for _ in 0..2 {
+        let mut tables = Vec::new();
+        for memtable_bytes in [4 << 20, 4 << 20, 8 << 20] {
+            let options = FjallOptions { memtable_bytes, ..FjallOptions::default() };
             let (_database, keyspace, _) =
-                open_database(dir.path(), FjallOptions::default(), &Throttle::new(1)).unwrap();
+                open_database(dir.path(), options, &Throttle::new(1)).unwrap();
             assert_eq!(policies(&keyspace.config), policies(&create_options(1 << 20, 1 << 20)));
             assert_eq!(keyspace.get("key").unwrap().as_deref(), Some(&b"value"[..]));
-            let tables = RealDisk.list(&dir.path().join(METADATA_TREE).join("tables")).unwrap();
-            assert_eq!(tables.len(), 2, "the options are rewritten only once");
+            tables.extend(RealDisk.list(&dir.path().join(METADATA_TREE).join("tables")).unwrap());
         }
+        assert_eq!(tables.len(), 3, "one table holds all options: {tables:?}");
+        assert!(tables[0] == tables[1] && tables[1] != tables[2], "only changes are written");
     }
 }
