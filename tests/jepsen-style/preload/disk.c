@@ -118,6 +118,8 @@ static void remember(struct written *file, int fd, uint64_t offset, uint64_t byt
     struct stat about;
     char path[64];
     if (fstat(fd, &about) != 0) abort();
+    /* A removed file never comes back, and its inode may be reused. */
+    if (about.st_nlink == 0) return;
     uint64_t size = (uint64_t)about.st_size;
     uint64_t end = offset + bytes < size ? offset + bytes : size;
     struct record record = {offset, size, end > offset ? end - offset : 0};

@@ -4,8 +4,8 @@
 //! blocks, this stalls reads and WAL syncs for about a millisecond per megabyte. Deleting an open file frees nothing,
 //! so the files are opened before the flush and truncated in steps afterwards.
 //!
-//! Invariant: only a file without any link is truncated, once its deletion is durable. fjall unlinks a table after its
-//! last reader has finished. After an error, closing the file frees the rest.
+//! Invariant: only a file without any link is truncated, and a journal only once its deletion is durable. fjall unlinks
+//! a table after its last reader has finished. After an error, closing the file frees the rest.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -21,9 +21,11 @@ use annulus_runtime::{Disk as _, RealDisk};
 use super::journal;
 
 /// Limits the file descriptors in use. Further files are freed at once.
-const MAX_FILES: usize = 32;
+const MAX_FILES: usize = 16;
 /// Limits the flushes whose files are held. Those of further flushes are freed at once.
-const MAX_THREADS: usize = 3;
+const MAX_THREADS: usize = 2;
+/// With less free space, files are freed at once, because the next compaction may need their room.
+const MIN_FREE_BYTES: u64 = 2 << 30;
 const STEP_BYTES: u64 = 2 << 20;
 const STEP_PAUSE: Duration = Duration::from_millis(8);
 /// fjall deletes a journal on its own thread, shortly after the flush.
@@ -51,7 +53,8 @@ impl Shrinker {
         keyspace: &Keyspace,
         flush: impl FnOnce() -> T,
     ) -> T {
-        if Arc::strong_count(&self.0) > MAX_THREADS {
+        let has_room = RealDisk.space(dir).is_ok_and(|space| space.free >= MIN_FREE_BYTES);
+        if !has_room || Arc::strong_count(&self.0) > MAX_THREADS {
             return flush();
         }
         let names = RealDisk.list(dir).into_iter().flatten();
@@ -77,7 +80,9 @@ struct HeldFiles(Vec<File>);
 impl HeldFiles {
     fn open(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let open = |path| OpenOptions::new().write(true).open(path).ok();
-        Self(paths.into_iter().filter_map(open).take(MAX_FILES).collect())
+        // A file system that counts no links would make a live file look deleted.
+        let is_linked = |file: &File| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0);
+        Self(paths.into_iter().filter_map(open).filter(is_linked).take(MAX_FILES).collect())
     }
 
     /// Shrinks the files that have been deleted, and calls `pause` before each step. `dir` has the journals.
