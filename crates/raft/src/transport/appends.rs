@@ -47,7 +47,8 @@ pub(super) struct Appends {
 impl Appends {
     pub(super) fn new() -> Self {
         let running: FuturesUnordered<BoxFuture<'static, Answered>> = FuturesUnordered::new();
-        // The set wakes its task again whenever it has polled all its futures. One that never wakes prevents that.
+        // `FuturesUnordered` wakes its task again after a poll that reached all its futures. A future that stays
+        // pending is not polled again, which avoids that extra wake-up.
         running.push(Box::pin(pending::<Answered>()));
         Self { running, counts: BTreeMap::new(), ready: Arc::default() }
     }
