@@ -31,6 +31,7 @@ mod cancel;
 mod check;
 mod control;
 mod damage;
+mod export;
 mod flush;
 mod gaps;
 mod garbage;
@@ -58,7 +59,7 @@ use std::{fmt, io, thread};
 use ::fjall::compaction::filter::Factory;
 use ::fjall::{AbstractTree as _, Database, Keyspace, LsmError, PersistMode, Readable, Snapshot};
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use self::buffer::{Buffer, Overlay, merged};
 pub use self::check::mark_suspect;
@@ -234,6 +235,7 @@ impl FjallEngine {
                 flushed_bytes: AtomicU64::new(0),
                 throttle,
                 shrinker: Shrinker::default(),
+                export_tables: Mutex::default(),
                 memtable_bytes: options.memtable_bytes,
                 table_bytes: options.table_bytes(),
                 generation_bytes: options.generation_bytes(),

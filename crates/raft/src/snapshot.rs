@@ -55,7 +55,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 
 use self::files::{
-    CHUNK_BYTES, FileEntry, FileWriter, Manifest, StoredSnapshot, file_head, put_row,
+    CHUNK_BYTES, FileEntry, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot, file_head,
+    put_row,
 };
 use self::store::{SnapshotDir, SnapshotStore};
 use self::throttle::{ExportPace, ThrottlePeriod};
@@ -102,9 +103,9 @@ impl fmt::Debug for SnapshotContent {
 
 #[derive(Clone, Copy)]
 enum Purpose {
-    /// For sending to another replica or to a backup: throttled and not synced.
+    /// For sending to another replica or to a backup: throttled, and not made durable.
     Transfer(ThrottlePeriod),
-    /// For purging the log: unthrottled, as the log grows meanwhile. Synced in chunks, so that the log does not stall.
+    /// For purging the log: unthrottled, as the log grows meanwhile.
     Checkpoint,
 }
 
@@ -302,9 +303,11 @@ impl SnapshotView {
                 let usable_bytes = self.store.check_export_space(0).await?;
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
+                let syncs = matches!(purpose, Purpose::Checkpoint) || pace.period().is_active();
                 let copy = move || {
                     let rest = copy_rows(machine.as_ref(), id, view.as_ref(), range, &mut writer)?;
-                    if matches!(purpose, Purpose::Checkpoint) && rest.is_some() {
+                    // The kernel would write all chunks in one burst, behind which the log waits.
+                    if syncs && writer.bytes() - before >= MIN_SYNCED_BYTES as u64 {
                         writer.sync()?;
                     }
                     Ok((writer, rest))

@@ -2,6 +2,7 @@
 //!
 //! fjall compacts, and removes the files of replaced tables, only after a flush. This thread does both for a quiet
 //! engine. lsm-tree cannot compact a key range, so the thread rewrites all tables once they contain enough garbage.
+//! At startup, it frees the space of the recovered journal.
 //!
 //! A full compaction blocks the others and needs room for a copy of the live data. It starts only if the disk has that
 //! room and the engine has been quiet for about as long as the work will take. It is cancelled, and retried later, if
@@ -80,6 +81,12 @@ impl Reclaimer {
 
     /// Runs until the engine closes or fails.
     pub(super) fn run(mut self) {
+        let shared = &self.shared;
+        if shared.keyspace.sealed_memtable_count() > 0 {
+            // fjall is flushing the recovered journal, and then deletes it. The writer reports a failure.
+            let _ =
+                shared.shrinker.during(&shared.dir, &shared.keyspace, || shared.wait_for_flush());
+        }
         while self.shared.control.sleep(self.interval()) {
             if let Err(error) = self.round()
                 && !self.shared.control.is_stopped()

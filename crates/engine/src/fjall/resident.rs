@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - Every row of the snapshot is in a captured memtable or table. Only the writer thread adds rows, so flushes and
-//!   compactions during the capture merely move them.
+//!   compactions during the capture merely move them. Views rely on this too.
 //! - A `Resident` holds no table, so it neither delays nor performs the deletion of a file.
 
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ impl MemtableMark {
 pub(super) struct Resident {
     seqno: SeqNo,
     /// Newest first.
-    memtables: Vec<Arc<Memtable>>,
+    pub(super) memtables: Vec<Arc<Memtable>>,
     /// The sorted runs of all levels. The tables of a run are disjoint and in key order.
     runs: Vec<Vec<Arc<TableFilter>>>,
 }

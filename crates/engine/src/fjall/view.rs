@@ -1,8 +1,8 @@
 //! Long-lived views that pin only the memtables and tables that existed when they were taken.
 //!
 //! A fjall snapshot blocks garbage collection of all later versions of the tree, and therefore of every memtable
-//! written since. A view instead holds only the lsm-tree version that its snapshot reads. The version owns its tables:
-//! a compaction may replace them, but their files remain until the view is dropped.
+//! written since. A view instead holds only the memtables and tables that its snapshot reads. A compaction may replace
+//! those tables, but their files remain until the view is dropped.
 
 use std::fmt;
 use std::ops::Bound::{Excluded, Included};
@@ -11,44 +11,82 @@ use std::sync::Arc;
 
 use annulus_runtime::blocking::in_place;
 use bytes::Bytes;
-use lsm_tree::{AbstractTree as _, InternalValue, Slice, Tree};
+use lsm_tree::{AbstractTree as _, InternalValue, Memtable, SeqNo, Table, Tree};
 
 use super::buffer::merged;
+use super::export::{ExportTables, overlapping};
+use super::read_failed;
 use super::writer::Shared;
-use super::{Bounds, read_failed};
 use crate::common::{LastChanges, intersect};
-use crate::{EngineError, Row, View};
+use crate::{EngineError, Row, View, key};
 
-type Items = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
+type Items<'a> = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>> + 'a>;
+type Scan = Box<dyn Fn(&Range<Bytes>) -> Items<'static> + Send + Sync>;
 
 pub(super) struct FjallView {
     /// Buffered changes, which are newer than the rows of the tree.
     changes: LastChanges,
-    /// Iterates over the pinned memtables and tables. A closure, because lsm-tree's type for them is private.
-    scan: Box<dyn Fn(Bounds<'_>) -> Items + Send + Sync>,
+    pinned: Pinned,
+    seqno: SeqNo,
     shared: Arc<Shared>,
     range: Range<Bytes>,
+}
+
+enum Pinned {
+    Parts {
+        memtables: Vec<Arc<Memtable>>,
+        runs: Vec<Vec<Table>>,
+        tables: Arc<ExportTables>,
+    },
+    /// lsm-tree's own scan, through the block cache. The parts are not known before the first write or during a flush.
+    Version(Scan),
 }
 
 impl FjallView {
     /// Pins the current state of `range`, which must not be inverted.
     pub(super) fn new(shared: &Arc<Shared>, range: Range<Bytes>) -> Self {
-        let (changes, snapshot) = {
-            let latest = shared.latest.read();
-            (latest.buffer.overlay(&range, usize::MAX).changes, Arc::clone(&latest.tree))
-        };
-        let (tree, seqno) = (&shared.keyspace.tree, snapshot.seqno());
+        let tree = &shared.keyspace.tree;
         // This may block: flushes and compactions hold the same lock while they sync the manifest.
-        let version = in_place(|| tree.get_version_history_lock().get_version_for_snapshot(seqno));
-        let scan = move |bounds: Bounds<'_>| -> Items {
-            let bounds = (bounds.0.map(Slice::from), bounds.1.map(Slice::from));
-            Box::new(Tree::create_internal_range::<Slice, _>(version.clone(), &bounds, seqno, None))
-        };
-        Self { changes, scan: Box::new(scan), shared: Arc::clone(shared), range }
+        let (changes, seqno, pinned) = in_place(|| {
+            let version = tree.current_version();
+            let (changes, snapshot, resident) = {
+                let latest = shared.latest.read();
+                let changes = latest.buffer.overlay(&range, usize::MAX).changes;
+                (changes, Arc::clone(&latest.tree), latest.resident.clone())
+            };
+            let seqno = snapshot.seqno();
+            // The tables of that very moment lack a row of the snapshot only if a memtable has it or `changes` hides it.
+            let pinned = match resident.filter(|_| tree.current_version().id() == version.id()) {
+                Some(resident) => Pinned::Parts {
+                    memtables: resident.memtables.clone(),
+                    runs: (version.iter_levels().flat_map(|level| level.iter()))
+                        .map(|run| overlapping(run, &range).to_vec())
+                        .collect(),
+                    tables: ExportTables::shared(&shared.export_tables, tree),
+                },
+                None => {
+                    let version = tree.get_version_history_lock().get_version_for_snapshot(seqno);
+                    Pinned::Version(Box::new(move |range| {
+                        let rows = Tree::create_internal_range::<Bytes, _>;
+                        Box::new(rows(version.clone(), range, seqno, None))
+                    }))
+                }
+            };
+            (changes, seqno, pinned)
+        });
+        Self { changes, pinned, seqno, shared: Arc::clone(shared), range }
     }
 
-    fn stored(&self, bounds: Bounds<'_>) -> impl Iterator<Item = Result<Row, EngineError>> {
-        (self.scan)(bounds).map(move |item| {
+    fn stored(&self, range: &Range<Bytes>) -> impl Iterator<Item = Result<Row, EngineError>> {
+        let items: Items<'_> = match &self.pinned {
+            Pinned::Parts { memtables, runs, tables } => {
+                let tree = &self.shared.keyspace.tree;
+                Box::new(tables.scan(tree, (memtables, runs), self.seqno, range))
+            }
+            Pinned::Version(scan) => scan(range),
+        };
+        let bounds = (Included(&range.start[..]), Excluded(&range.end[..]));
+        items.map(move |item| {
             let item = item.map_err(|error| read_failed(&self.shared, bounds, error.into()))?;
             Ok((Bytes::copy_from_slice(&item.key.user_key), Bytes::copy_from_slice(&item.value)))
         })
@@ -63,10 +101,7 @@ impl fmt::Debug for FjallView {
 
 impl View for FjallView {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if let Some(value) = self.changes.get(key) {
-            return Ok(value.clone());
-        }
-        let row = self.stored((Included(key), Included(key))).next().transpose()?;
+        let row = self.rows(Bytes::copy_from_slice(key)..key::after(key), 1)?.pop();
         Ok(row.map(|(_, value)| value))
     }
 
@@ -77,12 +112,16 @@ impl View for FjallView {
         }
         let changes = self.changes.range::<Bytes, _>(range.clone());
         let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
-        merged(self.stored((Included(&range.start), Excluded(&range.end))), changes, limit)
+        merged(self.stored(&range), changes, limit)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use annulus_runtime::{Disk as _, Open, RealDisk};
+
     use super::*;
     use crate::{Batch, Engine as _, FjallEngine, FjallOptions};
 
@@ -112,5 +151,71 @@ mod tests {
         engine.reclaim_space().unwrap();
         assert_eq!(later.iter().filter(|memtable| memtable.strong_count() > 0).count(), 0);
         assert_eq!(view.rows(all, 10).unwrap(), keys.map(|key| (key.into(), "old".into())));
+    }
+
+    #[test]
+    fn views_match_a_model_and_leave_the_block_cache_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
+        let (mut model, mut views) = (BTreeMap::new(), Vec::new());
+        for round in 0..60_u8 {
+            let mut batch = Batch::default();
+            for step in 0..5 {
+                let key = Bytes::from(vec![round.wrapping_mul(7).wrapping_add(step * 13) % 40]);
+                if (round + step) % 3 == 0 {
+                    model.remove(&key);
+                    batch.delete(key);
+                } else {
+                    model.insert(key.clone(), Bytes::from(vec![round; 3000]));
+                    batch.put(key, vec![round; 3000]);
+                }
+            }
+            engine.apply(batch).unwrap();
+            match round % 20 {
+                19 => engine.reclaim_space().unwrap(),
+                3 | 7 | 11 => engine.shared.flush().unwrap(),
+                5 | 13 => {}
+                _ => engine.shared.drain().unwrap(),
+            }
+            let view = FjallView::new(&engine.shared, Bytes::new()..Bytes::from(vec![35]));
+            views.push((view, model.clone()));
+        }
+        let cache = &engine.shared.keyspace.tree.tree_config().cache;
+        views.sort_by_key(|(view, _)| matches!(view.pinned, Pinned::Version(_)));
+        assert!(matches!(views[30].0.pinned, Pinned::Parts { .. }));
+        for (view, model) in &views {
+            let cached = cache.size();
+            for (start, end) in [(vec![], 35), (vec![9], 10), (vec![12], 30)] {
+                let range = Bytes::from(start)..Bytes::from(vec![end]);
+                let rows = model.range(range.clone()).map(|(key, it)| (key.clone(), it.clone()));
+                assert_eq!(view.rows(range, 100).unwrap(), rows.collect::<Vec<_>>());
+            }
+            assert!(matches!(view.pinned, Pinned::Version(_)) || cache.size() <= cached);
+        }
+    }
+
+    #[test]
+    fn view_reads_a_table_that_no_longer_opens_and_reports_a_corrupt_block() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = FjallEngine::open(dir.path(), FjallOptions::default()).unwrap();
+        let mut batch = Batch::default();
+        batch.put("key", "value");
+        engine.apply(batch).unwrap();
+        engine.shared.flush().unwrap();
+        engine.shared.merge([("other".into(), None)]).unwrap();
+        engine.shared.drain().unwrap();
+        let version = engine.shared.keyspace.tree.current_version();
+        let table = version.iter_tables().next().unwrap();
+        let file = RealDisk.open(&table.path, Open::Write).unwrap();
+        let all = Bytes::from("k")..Bytes::from("l");
+        let rows = || FjallView::new(&engine.shared, all.clone()).rows(all.clone(), 9);
+
+        let mut start = [0; 64];
+        file.read_exact_at(&mut start, 0).unwrap();
+        file.write_all_at(&start.map(|byte| !byte), 0).unwrap();
+        assert!(rows().is_err());
+        file.write_all_at(&start, 0).unwrap();
+        file.write_all_at(b"bad!", *table.regions.metadata.offset()).unwrap();
+        assert_eq!(rows().unwrap(), [("key".into(), "value".into())]);
     }
 }

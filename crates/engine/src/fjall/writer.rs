@@ -10,19 +10,20 @@
 //! compactions does not count while they are keeping rows or may still be dropping deleted ones.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, mem, thread};
 
 use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::buffer::{Buffer, Generation};
 use super::control::WriterControl;
 use super::damage::Findings;
+use super::export::ExportTables;
 use super::flush::flush_in_steps;
 use super::gaps::Gaps;
 use super::numbers::{self, BatchNumbers};
@@ -62,6 +63,7 @@ pub(super) struct Shared {
     pub(super) flushed_bytes: AtomicU64,
     pub(super) throttle: Throttle,
     pub(super) shrinker: Shrinker,
+    pub(super) export_tables: Mutex<Weak<ExportTables>>,
     pub(super) memtable_bytes: u64,
     pub(super) table_bytes: u64,
     /// Buffered changes are written without the batching delay once they reach this size.

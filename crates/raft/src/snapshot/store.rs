@@ -1,6 +1,6 @@
 //! The node's snapshot directory: naming, concurrency limits and blocking disk access.
 //!
-//! Snapshots that are being sent or received are temporary: they are not synced, and leftovers are deleted at startup.
+//! Snapshots that are being sent or received are temporary: they are not durable, and leftovers are deleted at startup.
 //! Installed snapshots are retained (`retained`), and are deleted at startup only if the log no longer knows their
 //! replica. The files of backups are here too, and `cut` deletes their leftovers.
 //!

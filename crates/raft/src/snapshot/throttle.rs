@@ -73,11 +73,12 @@ pub(crate) struct ExportPace {
     /// An estimate of the bytes that the export has yet to write.
     left_bytes: u64,
     initial_spare_bytes: Option<u64>,
+    is_short: bool,
 }
 
 impl ExportPace {
     pub(crate) fn new(period: ThrottlePeriod, expected_bytes: u64) -> Self {
-        Self { period, left_bytes: expected_bytes, initial_spare_bytes: None }
+        Self { period, left_bytes: expected_bytes, initial_spare_bytes: None, is_short: false }
     }
 
     /// Returns the period for a chunk of `bytes`. `usable_bytes` is the space that the export had before that chunk.
@@ -85,8 +86,13 @@ impl ExportPace {
         // The export's own files do not change the spare space.
         let spare_bytes = usable_bytes.saturating_sub(self.left_bytes);
         self.left_bytes = self.left_bytes.saturating_sub(bytes);
-        let is_short = spare_bytes <= *self.initial_spare_bytes.get_or_insert(spare_bytes) / 2;
-        if is_short { self.period.shortened() } else { self.period }
+        self.is_short = spare_bytes <= *self.initial_spare_bytes.get_or_insert(spare_bytes) / 2;
+        self.period()
+    }
+
+    /// The period of the last chunk.
+    pub(crate) fn period(&self) -> ThrottlePeriod {
+        if self.is_short { self.period.shortened() } else { self.period }
     }
 }
 
