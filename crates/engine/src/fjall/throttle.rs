@@ -30,6 +30,8 @@ use super::cancel::Cancel;
 
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(4);
+/// The pause until level 0 grows. With few writes there is no hurry, and replicas often compact at the same moment.
+const QUIET_CHUNK_PAUSE: Duration = Duration::from_millis(12);
 /// Compaction counts as behind at this many sorted runs in level 0. It starts at 8, and fjall slows writes at 20.
 const RUNS_BEHIND: usize = 16;
 /// At this many sorted runs in level 0, our writer thread waits for compaction. fjall would block it at 30.
@@ -164,6 +166,7 @@ impl Factory for Throttle {
             throttle: self.clone(),
             permit: None,
             cancel: Cancel::take(),
+            initial_runs: self.runs(),
             bytes: 0,
             synced: BTreeMap::new(),
         })
@@ -175,6 +178,7 @@ struct Compaction {
     /// The permit to run this compaction. Acquired at the first row, because fjall creates filters under its locks.
     permit: Option<Permit>,
     cancel: Option<Cancel>,
+    initial_runs: usize,
     /// Bytes of rows kept since the last `CHUNK_BYTES` boundary, where the compaction may pause.
     bytes: usize,
     /// The length of each table when it was last checked, by table id.
@@ -196,7 +200,8 @@ impl CompactionFilter for Compaction {
             {
                 // Ignore errors: the table may have been deleted, and fjall's own sync reports real disk errors.
                 let _ = self.throttle.sync_grown(&mut self.synced);
-                std::thread::sleep(CHUNK_PAUSE);
+                let is_quiet = self.throttle.runs() <= self.initial_runs;
+                std::thread::sleep(if is_quiet { QUIET_CHUNK_PAUSE } else { CHUNK_PAUSE });
             }
         }
         Ok(Verdict::Keep)

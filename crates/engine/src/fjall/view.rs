@@ -55,7 +55,7 @@ impl FjallView {
                 (changes, Arc::clone(&latest.tree), latest.resident.clone())
             };
             let seqno = snapshot.seqno();
-            // The tables of that very moment lack a row of the snapshot only if a memtable has it or `changes` hides it.
+            // The tables of that moment lack a row of the snapshot only if a memtable has it or `changes` hides it.
             let pinned = match resident.filter(|_| tree.current_version().id() == version.id()) {
                 Some(resident) => Pinned::Parts {
                     memtables: resident.memtables.clone(),
