@@ -6,12 +6,7 @@
 //! may be missed.
 
 /// The checks that are known to fail.
-pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    check: "refill",
-    reason: "all logs wait for one disk, and exports fill the block cache (docs/performance.md#node-catch-up)",
-    // The scenario checks these bounds last, so all its other checks have passed.
-    errors: &["MiB above its idle memory", "p99 latency during the catch-up is more than "],
-}];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[];
 
 /// A line with one of these reports an error of the harness or of a benchmark.
 const ERROR_MARKS: [&str; 4] = ["annulus-harness: ", "bench: ", "NOT MET: ", "panicked at "];

@@ -12,8 +12,8 @@
 //!
 //! # Failure
 //!
-//! Nothing is synced. A start deletes a directory without a valid index, and a file that a power failure has torn never
-//! becomes ready. Releases up to 0.1.3 delete these directories at startup, like any temporary snapshot.
+//! Nothing is durable. A start deletes a directory without a valid index, and a file that a power failure has torn
+//! never becomes ready. Releases up to 0.1.3 delete these directories at startup, like any temporary snapshot.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
