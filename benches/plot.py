@@ -1,8 +1,8 @@
-"""Plots the median throughput in a JSON file of `cargo xtask bench compare --json`. It needs matplotlib.
+"""Plots the median throughput in JSON files of `cargo xtask bench compare --json`. It needs matplotlib.
 
     python benches/plot.py results.json docs/images/throughput.png
 
-A file with several numbers of keys is plotted at the largest.
+If there are several numbers of keys, the largest is plotted.
 """
 
 import argparse
@@ -20,8 +20,8 @@ NAMES = {
 }
 
 
-def plot(source: Path, target: Path) -> None:
-    samples = json.loads(source.read_text())["samples"]
+def plot(sources: list[Path], target: Path) -> None:
+    samples = [sample for source in sources for sample in json.loads(source.read_text())["samples"]]
     keys = max(sample["keys"] for sample in samples)
     panels: dict[tuple[str, int], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for sample in samples:
@@ -40,6 +40,6 @@ def plot(source: Path, target: Path) -> None:
 
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-parser.add_argument("source", type=Path, help="the JSON file")
+parser.add_argument("sources", type=Path, nargs="+", help="the JSON files")
 parser.add_argument("target", type=Path, help="the PNG file to write")
 plot(**vars(parser.parse_args()))
