@@ -63,11 +63,9 @@ impl Manager {
     async fn await_distribution(&self, term: u64) -> Result<v1::AuthStatus, Error> {
         let state = self.state()?;
         let policy = state.auth.clone().unwrap_or_default();
-        let is_behind =
-            |node: &v1::NodeAuth| node.policy_version.is_some_and(|it| it < policy.version);
         let is_pending = || {
             self.leader_state(term).is_ok_and(|(leader_state, now)| {
-                nodes_of(&state, &leader_state.observations, now.mono_ms).iter().any(is_behind)
+                is_distributing(&state, &leader_state.observations, now.mono_ms)
             })
         };
         let deadline = tokio::time::Instant::now() + DISTRIBUTION_TIMEOUT;
@@ -96,6 +94,16 @@ fn members(state: &v1::ManagerState) -> impl Iterator<Item = &v1::NodeRecord> {
 
 fn nodes_of(state: &v1::ManagerState, observed: &ObservedState, now_ms: u64) -> Vec<v1::NodeAuth> {
     members(state).map(|node| observed.auth(node, now_ms)).collect()
+}
+
+/// Whether a node may be serving with an older policy. A node that is up counts even without a fresh heartbeat, because
+/// a manager that was just elected has heard from nobody.
+fn is_distributing(state: &v1::ManagerState, observed: &ObservedState, now_ms: u64) -> bool {
+    let version = state.auth.as_ref().map_or(0, |policy| policy.version);
+    members(state).any(|node| match observed.auth(node, now_ms).policy_version {
+        Some(reported) => reported < version,
+        None => node.state() == v1::NodeState::Up,
+    })
 }
 
 fn check_version(state: &v1::ManagerState, version: u16) -> Result<(), Error> {
@@ -223,6 +231,20 @@ mod tests {
         observed.record_heartbeat(&heartbeat(3, true), 3_000);
         assert!(check_enable(&state, &observed, 3_000, false).is_err());
         assert_eq!(check_enable(&state, &observed, 3_000, true), Ok(()));
+    }
+
+    #[test]
+    fn change_waits_for_nodes_that_a_new_manager_has_not_heard_from() {
+        let (mut state, mut observed) = (enabled_state(), ObservedState::new(0));
+        let at =
+            |node, version| v1::HeartbeatRequest { policy_version: Some(version), ..heartbeat(node, true) };
+        observed.record_heartbeat(&at(1, 2), 0);
+        observed.record_heartbeat(&at(2, 2), 0);
+        assert!(is_distributing(&state, &observed, 0));
+        state.nodes[2].set_state(v1::NodeState::Down);
+        assert!(!is_distributing(&state, &observed, 0));
+        observed.record_heartbeat(&at(3, 1), 0);
+        assert!(is_distributing(&state, &observed, 0));
     }
 
     #[test]

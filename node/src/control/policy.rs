@@ -72,13 +72,14 @@ impl PolicyUpdater {
             }
             return false;
         };
+        let (version, enabled) = (policy.version, policy.enabled);
+        // A slow disk must not delay a revocation. The next heartbeat, which confirms the policy, waits for the disk.
+        self.authority.install(policy.clone());
         let stored = store(&self.local, &policy).await;
         self.is_unsaved = stored.is_err();
         if let Err(error) = stored {
             tracing::error!(%error, "cannot store the access policy, so a restart would lose it; retrying");
         }
-        let (version, enabled) = (policy.version, policy.enabled);
-        self.authority.install(policy);
         tracing::info!(version, enabled, "installed the access policy");
         if enabled && !self.local.options.auth.requires_tls {
             tracing::error!("{NEEDS_TLS}");
