@@ -1,5 +1,6 @@
-//! Resource usage of a running node, read from `/proc` and from its metrics.
+//! Resource usage and versions of running nodes, read from `/proc` and from their metrics.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use annulus_runtime::{Disk as _, RealDisk};
@@ -66,5 +67,20 @@ impl Cluster {
     /// Returns a node's metric, summed over all labels.
     pub async fn metric(&self, node: u16, name: &str) -> Result<u64> {
         Ok(metrics::sum(&metrics::fetch(&self.http(node)).await?, name))
+    }
+
+    /// The state machine versions of all replicas. Nodes of release 0.1.1 do not report any.
+    pub(crate) async fn machine_versions(&self) -> Result<BTreeSet<u64>> {
+        let mut found = BTreeSet::new();
+        for node in self.nodes() {
+            let page = metrics::fetch(&self.http(node)).await?;
+            found.extend(metrics::values(&page, "annulus_group_machine_version"));
+        }
+        Ok(found)
+    }
+
+    /// The highest state machine version of any replica.
+    pub(crate) async fn machine_version(&self) -> Result<u64> {
+        Ok(self.machine_versions().await?.last().copied().unwrap_or(1))
     }
 }

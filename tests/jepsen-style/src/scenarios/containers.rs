@@ -30,6 +30,7 @@ use tokio::time::Instant;
 
 use super::setup::Seed;
 use crate::cluster::READY;
+use crate::faults::balance::Limits;
 use crate::faults::{admin, waits};
 use crate::load::{Load, Spec};
 use crate::process::{WorkDir, wait_until};
@@ -255,7 +256,8 @@ async fn drive(
         for node in [4, 5] {
             admin::drain(client, node, true).await?;
         }
-        waits::even(client, &[1, 2, 3]).await
+        // The new binary need not meet the quotas, and it promises the fine limits only once the upgrade is finished.
+        Box::pin(waits::grown(client, &[1, 2, 3])).await?.check(Limits::Coarse)
     };
     let (drained, counted) = tokio::join!(drained, increment_via_forwarding());
     drained.and(counted)?;

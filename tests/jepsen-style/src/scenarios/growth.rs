@@ -6,7 +6,8 @@
 //!
 //! - No request fails within its 5 s deadline.
 //! - After each step, no key is lost, no increment is applied twice, and no node holds an orphan replica.
-//! - Once the manager has settled, max/mean is at most 1.25 for shard copies and 1.5 for leaders (`balance`).
+//! - Once the manager has settled, no node leads or holds more than 1.15 times its share of shards, or its share
+//!   rounded up. An older release has to meet only its own [`Limits`].
 //! - A write crossed a split. Otherwise the run proves nothing.
 //!
 //! The longest write pause around a split is printed next to its target. It depends on the build and the
@@ -19,8 +20,9 @@ use tokio::time::Instant;
 use super::resizing::{self, Workload};
 use super::setup::{Seed, on_cluster, positive};
 use crate::cluster::{Cluster, Layout};
+use crate::faults::balance::{Balance, Limits};
 use crate::faults::status::REPLICATION;
-use crate::faults::{admin, balance, waits};
+use crate::faults::{admin, waits};
 use crate::load::Spec;
 use crate::program::Program;
 
@@ -28,7 +30,7 @@ use crate::program::Program;
 const MAX_NODES: u16 = 50;
 const VALUE_BYTES: usize = 100;
 const TARGET_PAUSE_MS: u64 = 500;
-const HEADER: &str = "nodes  groups  copies  leaders  seconds  requests  failed  split pause";
+const HEADER: &str = "nodes  groups  led shards  max/mean   copies  max/mean  seconds  requests  failed  split pause";
 
 #[derive(Debug, Args)]
 pub struct Options {
@@ -75,8 +77,12 @@ fn check_steps(steps: &[u16]) -> Result<()> {
 async fn drive(cluster: &mut Cluster, spec: &Spec, options: &Options) -> Result<()> {
     let mut nodes = Vec::from_iter(cluster.nodes());
     let mut work = Workload::preload(cluster, spec, options.clients).await?;
+    let limits = Limits::of_new_cluster(cluster.machine_version().await?);
     let (mut violated, mut longest_pause_ms) = (Vec::new(), None);
-    println!("copies and leaders are max/mean, counted in shards\n{HEADER}");
+    if limits == Limits::Coarse {
+        println!("this is an older release, so its own limits apply");
+    }
+    println!("led shards and shard copies are per node\n{HEADER}");
     for &size in &options.steps[1..] {
         let (began, calls, failed) = (Instant::now(), work.calls, work.total().failed());
         work.resume();
@@ -85,16 +91,18 @@ async fn drive(cluster: &mut Cluster, spec: &Spec, options: &Options) -> Result<
         work.end_step(cluster, &nodes).await?;
         let pause_ms = work.load.stats().handovers.split_pause_us.take().map(|us| us / 1_000);
         println!(
-            "{size:>5}  {:>6}  {:>6.2}  {:>7.2}  {seconds:>7.1}  {:>8}  {:>6}  {:>11}",
+            "{size:>5}  {:>6}  {:>10}  {:>8.2}  {:>7}  {:>8.2}  {seconds:>7.1}  {:>8}  {:>6}  {:>11}",
             balance.groups,
-            balance.copies.ratio(),
+            balance.leaders,
             balance.leaders.ratio(),
+            balance.copies,
+            balance.copies.ratio(),
             work.calls - calls,
             work.total().failed() - failed,
             pause_ms.map_or("-".to_owned(), |ms| format!("{ms} ms"))
         );
         longest_pause_ms = longest_pause_ms.max(pause_ms);
-        violated.extend(balance.check().err().map(|error| format!("{size} nodes: {error}")));
+        violated.extend(balance.check(limits).err().map(|error| format!("{size} nodes: {error}")));
     }
     println!("{work}");
     if work.total().failed() > 0 {
@@ -113,11 +121,7 @@ async fn drive(cluster: &mut Cluster, spec: &Spec, options: &Options) -> Result<
 }
 
 /// Adds nodes or removes the newest ones until there are `size`, and waits until the cluster has settled.
-async fn resize(
-    cluster: &mut Cluster,
-    nodes: &mut Vec<u16>,
-    size: usize,
-) -> Result<balance::Balance> {
+async fn resize(cluster: &mut Cluster, nodes: &mut Vec<u16>, size: usize) -> Result<Balance> {
     let client = cluster.client().await?;
     while nodes.len() < size {
         nodes.push(cluster.add_node()?);

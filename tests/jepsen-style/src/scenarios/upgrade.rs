@@ -25,8 +25,11 @@
 //!   version 5, a transaction that scans is refused. All of them work from those versions on.
 //! - If both binaries have the same state machine version, there is nothing to finish. A node can then still be rolled
 //!   back at the end.
-//! - Groups are split as nodes join, until max/mean is at most 1.25 for shard copies and 1.5 for leaders.
+//! - Groups are split as nodes join, until no node leads or holds more than 1.15 times its share of shards, or its
+//!   share rounded up.
+//! - A second cluster, which the old binary has grown, keeps its placement until an operator applies a plan (`finer`).
 
+mod finer;
 mod finish;
 mod grow;
 mod transactions;
@@ -142,8 +145,8 @@ impl Clients {
 }
 
 pub async fn run(options: &Options) -> Result<()> {
-    let program = &options.program.find()?;
-    on_cluster(&Program::at(&options.from), "upgrade", Layout::default(), async |cluster| {
+    let (old, program) = (&Program::at(&options.from), &options.program.find()?);
+    on_cluster(old, "upgrade", Layout::default(), async |cluster| {
         let mut clients = Clients::start(cluster, options).await?;
         let (client, new) = (cluster.client().await?, Operator::new(program, cluster, Vec::new()));
         let steps = Box::pin(async {
@@ -166,6 +169,10 @@ pub async fn run(options: &Options) -> Result<()> {
         wait_healthy(&new).await?;
         println!("node {NODES} runs the old binary again, on the data of the grown cluster");
         verify_replicas(&clients.old, &new).await
+    })
+    .await?;
+    on_cluster(old, "upgrade-grown", Layout::default(), async |cluster| {
+        Box::pin(finer::check(cluster, options, program)).await
     })
     .await
 }
@@ -193,7 +200,7 @@ async fn upgrade(
     let steps = async {
         clients.wait_for_progress().await?;
         finish::write_keys(&client).await?;
-        let (old_version, new) = (finish::old_version(cluster).await?, options.program.find()?);
+        let (old_version, new) = (cluster.machine_version().await?, options.program.find()?);
         let raises_version = old_version < finish::NEW_VERSION;
         // The last node is upgraded, rolled back and upgraded again.
         let upgrades = cluster.nodes().map(|node| (node, "new", &new));

@@ -8,7 +8,6 @@ use futures_util::future::try_join_all;
 
 use super::{DEADLINE, NODES};
 use crate::cluster::{Cluster, READY};
-use crate::metrics;
 use crate::process::wait_until;
 use crate::secure::Operator;
 
@@ -19,18 +18,13 @@ const DELETE_VERSION: u64 = 3;
 const PREFIX: &str = "obsolete/";
 const KEYS: u64 = 500;
 const DELETE: &str = "delete --prefix obsolete/ --yes";
-const FINISH: &str = "upgrade finish --yes";
+pub(super) const FINISH: &str = "upgrade finish --yes";
 
 /// Writes the keys that the range delete removes.
 pub(super) async fn write_keys(client: &Client) -> Result<()> {
     let put = |number| client.put(format!("{PREFIX}{number}"), "v").deadline(READY).into_future();
     try_join_all((0..KEYS).map(put)).await?;
     Ok(())
-}
-
-/// The state machine version of a cluster that runs the old binary.
-pub(super) async fn old_version(cluster: &Cluster) -> Result<u64> {
-    Ok(versions(cluster).await?.last().copied().unwrap_or(1))
 }
 
 /// Checks that the cluster still has version `old`. `has_old_node` means that the last node runs the old binary.
@@ -48,7 +42,7 @@ pub(super) async fn check_unfinished(
     } else {
         kvctl.json(DEADLINE, "delete --prefix absent/ --yes").await?;
     }
-    let versions = versions(cluster).await?;
+    let versions = cluster.machine_versions().await?;
     ensure!(versions == BTreeSet::from([old]), "groups upgraded too early: versions {versions:?}");
     Ok(())
 }
@@ -65,7 +59,7 @@ pub(super) async fn finish_and_delete(
     let left = client.count(KeyRange::prefix(PREFIX)).await?.count;
     ensure!(left == 0, "{left} keys survived the range delete");
     wait_until("every replica has the new state machine version", READY, || async {
-        versions(cluster).await.is_ok_and(|versions| versions == BTreeSet::from([NEW_VERSION]))
+        cluster.machine_versions().await.is_ok_and(|found| found == BTreeSet::from([NEW_VERSION]))
     })
     .await?;
     println!(
@@ -79,14 +73,4 @@ async fn expect_error(kvctl: &Operator, arguments: &str, text: &str) -> Result<(
         Err(error) if error.to_string().contains(text) => Ok(()),
         other => bail!("kvctl {arguments} should fail with {text:?}, got {other:?}"),
     }
-}
-
-/// The state machine versions of all replicas. Nodes of release 0.1.1 do not report any.
-async fn versions(cluster: &Cluster) -> Result<BTreeSet<u64>> {
-    let mut found = BTreeSet::new();
-    for node in cluster.nodes() {
-        let page = metrics::fetch(&cluster.http(node)).await?;
-        found.extend(metrics::values(&page, "annulus_group_machine_version"));
-    }
-    Ok(found)
 }

@@ -7,11 +7,12 @@ use anyhow::{Result, ensure};
 
 use super::DEADLINE;
 use crate::cluster::{Cluster, READY};
+use crate::faults::balance::Limits;
 use crate::faults::waits;
 use crate::process::wait_until;
 use crate::secure::Operator;
 
-/// The cluster's size after each step. The 12 groups that older releases create are enough for up to 8 nodes.
+/// The cluster's size after each step. Nine nodes need more than the 12 groups that older releases create.
 const SIZES: [u16; 2] = [6, 9];
 
 /// Adds nodes that run `program`. Leadership transfers must have stopped.
@@ -36,12 +37,8 @@ pub(super) async fn split_and_balance(
         }
         let balance = waits::grown(client, &Vec::from_iter(cluster.nodes())).await?;
         groups = balance.groups;
-        println!(
-            "{size} nodes, {groups} groups: max/mean is {:.2} for shard copies and {:.2} for leaders",
-            balance.copies.ratio(),
-            balance.leaders.ratio()
-        );
-        balance.check()?;
+        println!("{balance}");
+        balance.check(Limits::Fine)?;
     }
     ensure!(groups > initial, "none of the {initial} groups was split");
     Ok(())
