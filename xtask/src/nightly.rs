@@ -31,6 +31,7 @@ const RUNS: &[(&str, &str)] = &[
     ("failover", "failover --times 3"),
     ("flips", "flips --flips 400"),
     ("freshness", "freshness --reads 20000"),
+    ("growth-24", "growth --steps 3,24,3 --clients 4"),
     ("kills", "kills --times 3"),
     ("managerless", "managerless --seconds 10"),
     ("moves", "moves --keys 10000"),
