@@ -26,7 +26,7 @@
 //! # Bounds
 //!
 //! Each test has a small [`Scope`], within which the search is complete. States that differ only in the order of their
-//! nodes count once. The ignored tests combine more faults, and take about two minutes together.
+//! nodes count once. With `LARGE_SCOPES=1`, some tests also search larger scopes, which takes about two minutes.
 
 mod properties;
 mod rules;
@@ -63,6 +63,13 @@ fn assert_correct(scope: Scope, min_states: usize) {
     assert!(checker.unique_state_count() >= min_states);
 }
 
+/// Checks a scope that is too slow for every change, if `LARGE_SCOPES` is set.
+fn assert_correct_on_request(scope: Scope, min_states: usize) {
+    if std::env::var_os("LARGE_SCOPES").is_some() {
+        assert_correct(scope, min_states);
+    }
+}
+
 /// Asserts that `property` fails once the `weakened` parts are disabled.
 fn assert_needed(weakened: &'static [Weaken], scope: Scope, property: &'static str) {
     let until = HasDiscoveries::AnyOf(BTreeSet::from([property]));
@@ -74,6 +81,8 @@ fn assert_needed(weakened: &'static [Weaken], scope: Scope, property: &'static s
 fn merge_survives_a_write_to_the_first_source() {
     let scope = Scope { late_seals: true, writes: [1, 0, 0], purges: true, ..DEATH };
     assert_correct(scope, 150_000);
+    let large = Scope { writes: [1, 1, 1], purges: true, ..QUIET };
+    assert_correct_on_request(large, 2_600_000);
 }
 
 #[test]
@@ -92,12 +101,18 @@ fn merge_survives_a_write_to_the_child_and_power_cuts() {
 fn merge_survives_power_cuts_on_all_nodes() {
     let scope = Scope { unsynced: 3, ..DEATH };
     assert_correct(scope, 30_000);
+    let large = Scope { writes: [0, 1, 0], purges: true, unsynced: 2, ..DEATH };
+    assert_correct_on_request(large, 830_000);
 }
 
 #[test]
 fn merge_survives_a_repeated_command() {
     let scope = Scope { commands: 2, writes: [1, 0, 0], ..QUIET };
     assert_correct(scope, 290_000);
+    let large = Scope { commands: 2, late_seals: true, ..DEATH };
+    assert_correct_on_request(large, 1_000_000);
+    let large = Scope { commands: 2, unsynced: 1, ..DEATH };
+    assert_correct_on_request(large, 290_000);
 }
 
 #[test]
@@ -110,60 +125,22 @@ fn merge_survives_an_old_routing_table() {
 fn merge_survives_lost_replicas() {
     let scope = Scope { losses: 2, unsynced: 1, ..DEATH };
     assert_correct(scope, 230_000);
+    let large = Scope { writes: [0, 0, 1], purges: true, losses: 2, ..DEATH };
+    assert_correct_on_request(large, 440_000);
 }
 
 #[test]
 fn merge_survives_a_move_of_the_second_source() {
     let scope = Scope { moves: &[B], ..DEATH };
     assert_correct(scope, 35_000);
+    let large = Scope { moves: &[B], purges: true, unsynced: 1, losses: 1, ..DEATH };
+    assert_correct_on_request(large, 3_100_000);
 }
 
 #[test]
 fn merge_survives_a_move_of_the_child() {
     let scope = Scope { moves: &[C], ..DEATH };
     assert_correct(scope, 22_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_writes_to_all_groups() {
-    let scope = Scope { writes: [1, 1, 1], purges: true, ..QUIET };
-    assert_correct(scope, 2_600_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_a_repeated_command() {
-    let scope = Scope { commands: 2, late_seals: true, ..DEATH };
-    assert_correct(scope, 1_000_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_a_repeated_command_and_power_cuts() {
-    let scope = Scope { commands: 2, unsynced: 1, ..DEATH };
-    assert_correct(scope, 290_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_power_cuts() {
-    let scope = Scope { writes: [0, 1, 0], purges: true, unsynced: 2, ..DEATH };
-    assert_correct(scope, 830_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_lost_replicas() {
-    let scope = Scope { writes: [0, 0, 1], purges: true, losses: 2, ..DEATH };
-    assert_correct(scope, 440_000);
-}
-
-#[test]
-#[ignore = "too slow for every change"]
-fn large_scope_with_moves() {
-    let scope = Scope { moves: &[B], purges: true, unsynced: 1, losses: 1, ..DEATH };
-    assert_correct(scope, 3_100_000);
 }
 
 #[test]
