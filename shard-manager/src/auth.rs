@@ -236,8 +236,10 @@ mod tests {
     #[test]
     fn change_waits_for_nodes_that_a_new_manager_has_not_heard_from() {
         let (mut state, mut observed) = (enabled_state(), ObservedState::new(0));
-        let at =
-            |node, version| v1::HeartbeatRequest { policy_version: Some(version), ..heartbeat(node, true) };
+        let at = |node, version| v1::HeartbeatRequest {
+            policy_version: Some(version),
+            ..heartbeat(node, true)
+        };
         observed.record_heartbeat(&at(1, 2), 0);
         observed.record_heartbeat(&at(2, 2), 0);
         assert!(is_distributing(&state, &observed, 0));

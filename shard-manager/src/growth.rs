@@ -3,28 +3,29 @@
 //! Few groups batch writes better, so a cluster keeps as few as balance allows:
 //!
 //! 1. A group above `max_group_bytes` is halved, unless it has only one shard.
-//! 2. The group with the most shards is halved until there is a group for every node to lead, and no node would exceed
-//!    [`MAX_COPIES_PERCENT`] or [`MAX_LEADERS_PERCENT`] of its share, counted in shards. The planner treats all groups
-//!    as equal, so the check assumes that a node fills its quotas with the largest ones.
-//! 3. If no count of up to six groups per node passes that check, one group per node is enough.
+//! 2. A group that no node may lead is cut into equal shares. Below [`EXCESS_PERCENT`] of a share, it gives away only
+//!    its excess, which is then all that has to move.
+//! 3. While the planner would leave a node above a limit, or with far too little to lead, one more group is halved. This
+//!    stops at six groups per node.
 //!
-//! Nodes that are down still count, so an outage causes no split. A split sorts the group's shards by their first node
-//! on the ring and cuts in the middle, so that the planner can place each half near its shards' ring positions.
+//! Nodes that are down still count, and step 3 waits for them, so an outage causes no split. An upgraded cluster that
+//! keeps its quotas gets only step 1. A split sorts the group's shards by their first node on the ring before it cuts,
+//! so that the planner can place each part near its shards' ring positions.
 //!
-//! The policy depends only on the stored state. After a split, it returns the rest of its earlier result.
+//! The policy depends only on the stored state. It runs again after each split, and step 3 may then choose
+//! differently.
 //!
-//! `splitter` runs the splits one at a time, `readiness` says whether a group can split now, and `status` describes
-//! both to operators.
+//! `draft` holds the planned groups, `splitter` runs the splits one at a time, `readiness` says whether a group can
+//! split now, and `status` describes both to operators.
 
+mod draft;
 mod readiness;
 mod splitter;
 mod status;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_ring::{PlacementNode, first_nodes};
 use annulus_types::ids::allocated_id;
 
 pub use crate::command::splits::{DEFAULT_MAX_GROUP_BYTES, MIN_VERSION, is_enabled};
@@ -32,49 +33,142 @@ pub(crate) use readiness::lacks_checkpoints;
 pub(crate) use splitter::{Splitter, advance, unrecorded};
 pub(crate) use status::{leading_splits, status};
 
-use crate::command::splits::{lowest_free, max_group_bytes, publish, used_lanes};
-use crate::planner::{NodeState, PlanNode, Share, shares};
-use crate::planning::{WeightSource, nodes_of};
-use crate::state::StateExt;
+use self::draft::Draft;
+use crate::command::splits::{max_group_bytes, publish};
+use crate::planner::{
+    Limit, Limits, NodeState, PlanGroup, PlanNode, Rules, limits_of, plan_shards,
+};
+use crate::planning::{WeightSource, keeps_quotas, nodes_of};
+use crate::state::{StateExt, is_up, members_on};
 
-/// The most shard copies that a node should hold, as a percentage of its share.
-pub const MAX_COPIES_PERCENT: u64 = 125;
-/// The most shards that a node should lead, as a percentage of its share.
-pub const MAX_LEADERS_PERCENT: u64 = annulus_health::MAX_LEADERS_PERCENT;
+/// A group below this percentage of a share is not cut into equal parts.
+const EXCESS_PERCENT: u64 = 170;
 /// Balance never calls for more groups per node than this.
 const MAX_GROUPS_PER_NODE: usize = 6;
-/// A node's share is its quota in a cluster with this many groups per node. This accounts for weights and zones.
-const SHARE_RESOLUTION: usize = 64;
+/// Each round of planning splits one group for this many missed limits, which bounds the rounds in a large cluster.
+const MISSES_PER_SPLIT: usize = 4;
 
 /// The splits that balance and group sizes require, in order, whether or not growth is enabled.
 #[must_use]
 pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split> {
     // At time 0, no node has been down for long enough to count as dead.
-    let mut nodes = nodes_of(state, 0, weights);
-    nodes.retain(|node| node.state == NodeState::Up);
-    if nodes.is_empty() {
+    let nodes = nodes_of(state, 0, weights);
+    let up: Vec<PlanNode> = nodes.iter().filter(|it| it.state == NodeState::Up).cloned().collect();
+    if up.is_empty() {
         return Vec::new();
     }
-    let mut draft = Draft::new(state, &nodes);
+    let mut draft = Draft::new(state, &up);
+    // The quotas leave out a node that is down and has been replaced.
+    let is_present = |node: &&PlanNode| {
+        state.node(node.id.0).is_some_and(is_up)
+            || state.groups.iter().any(|group| members_on(group, node.id.0).next().is_some())
+    };
+    let present: Vec<PlanNode> = nodes.iter().filter(is_present).cloned().collect();
+    let is_coarse = keeps_quotas(state, &present, &draft.groups);
     let limit = max_group_bytes(state);
-    while let Some(at) =
-        draft.largest(|part| part.bytes).filter(|at| draft.parts[*at].bytes > limit)
-    {
+    while let Some(at) = draft.largest(|group| group.bytes, |group| group.bytes > limit) {
         draft.halve(at, format!("the group holds more than {limit} bytes (max_group_bytes)"));
     }
-    let minimum = draft.splits.len() + nodes.len().saturating_sub(draft.parts.len());
-    let balance = Balance::new(&nodes, state.replication);
-    while draft.parts.len() < nodes.len() || !balance.is_reachable(&draft.parts) {
-        let has_room = draft.parts.len() < MAX_GROUPS_PER_NODE * nodes.len();
-        let Some(at) = draft.largest(|part| part.shards.len() as u64).filter(|_| has_room) else {
-            draft.splits.truncate(minimum);
+    if is_coarse {
+        return draft.splits;
+    }
+    let limits = limits_of(&up, state.shards.len() as u64, state.replication);
+    cut_to_shares(
+        &mut draft,
+        limits.leads.iter().copied().max_by_key(|it| it.milli).unwrap_or_default(),
+    );
+    // The table of an unfinished plan says little about the balance that the plan reaches.
+    let is_steady =
+        state.unfinished().all(|it| it.group == 0 || it.state() == v1::MoveState::Retire)
+            && state.nodes.iter().all(|node| node.state() != v1::NodeState::Down || node.draining);
+    let rules = Rules { replication: state.replication, lanes: state.lanes };
+    let cuts = draft.splits.len();
+    while is_steady && draft.groups.len() < MAX_GROUPS_PER_NODE * up.len() {
+        let halved = draft.splits.len() - cuts;
+        let planned = plan_shards(&nodes, &draft.groups, &rules, &limits).apply(&draft.groups);
+        if !relieve(&mut draft, &planned, &up, &limits, halved) {
             break;
-        };
-        let (groups, nodes) = (draft.parts.len(), nodes.len());
-        let noun = if groups == 1 { "group" } else { "groups" };
-        draft.halve(at, format!("{groups} {noun} cannot be spread evenly over {nodes} nodes"));
+        }
     }
     draft.splits
+}
+
+fn shards(group: &PlanGroup) -> u64 {
+    group.shards.into()
+}
+
+/// Cuts the groups that are above `limit`, the highest of any node.
+fn cut_to_shares(draft: &mut Draft<'_>, limit: Limit) {
+    while let Some(at) = draft.largest(shards, |group| shards(group) > limit.high) {
+        let size = shards(&draft.groups[at]);
+        let give = if size * 100_000 < limit.milli * EXCESS_PERCENT {
+            size - limit.share().max(1)
+        } else {
+            let parts =
+                ((size * 1_000 + limit.milli / 2) / limit.milli).max(size.div_ceil(limit.high));
+            ((size + parts / 2) / parts).max(1)
+        };
+        let high = limit.high;
+        draft.cut(
+            at,
+            give,
+            format!("the group has {size} shards, but a node should lead at most {high}"),
+        );
+    }
+}
+
+/// Splits groups for the nodes that miss their limits in the `planned` table. Returns whether it split any.
+fn relieve(
+    draft: &mut Draft<'_>,
+    planned: &[PlanGroup],
+    up: &[PlanNode],
+    limits: &Limits,
+    halved: usize,
+) -> bool {
+    let mut misses = Vec::new();
+    for (at, id) in up.iter().map(|node| node.id).enumerate() {
+        let groups = |has: &dyn Fn(&PlanGroup) -> bool| -> (u64, Vec<usize>) {
+            let own: Vec<usize> = (0..planned.len()).filter(|at| has(&planned[*at])).collect();
+            (own.iter().map(|at| shards(&planned[*at])).sum(), own)
+        };
+        let (leads, copies) = (limits.leads[at], limits.copies[at]);
+        let (led, homes) = groups(&|group| group.home == id);
+        let (held, replicas) = groups(&|group| group.members.iter().any(|it| it.node == id));
+        if led > leads.high {
+            misses.push((
+                leads.usage(led),
+                homes,
+                format!("node {id} would lead {led} shards, above its limit of {}", leads.high),
+            ));
+        } else if held > copies.high {
+            misses.push((
+                copies.usage(held),
+                replicas,
+                format!(
+                    "node {id} would have {held} shard copies, above its limit of {}",
+                    copies.high
+                ),
+            ));
+        } else if led < leads.least {
+            misses.push((
+                0,
+                Vec::new(),
+                format!("node {id} would lead {led} shards, but its share is {}", leads.share()),
+            ));
+        }
+    }
+    misses.sort_by_key(|(usage, ..)| Reverse(*usage));
+    let before = draft.splits.len();
+    for (_, own, rule) in
+        misses.iter().cycle().take(misses.len().max(halved).div_ceil(MISSES_PER_SPLIT))
+    {
+        let size = |at: &usize| Reverse(draft.groups[*at].shards);
+        let own = own.iter().copied().filter(|at| draft.groups[*at].shards > 1).min_by_key(size);
+        if let Some(at) = own.or_else(|| draft.largest(shards, |_| true)) {
+            draft.halve(at, rule.clone());
+        }
+    }
+    draft.splits.len() > before
 }
 
 /// The state after all [`needed`] splits, and their number.
@@ -104,129 +198,6 @@ pub fn with_splits(state: &v1::ManagerState, weights: WeightSource) -> (v1::Mana
         after.counter = counter;
     }
     (after, splits.len())
-}
-
-/// An existing or planned group.
-struct Part {
-    /// 0 for a planned group.
-    id: u64,
-    home: u32,
-    lane: u32,
-    bytes: u64,
-    /// Shard ids, sorted by their first node on the ring and then by slice.
-    shards: Vec<u64>,
-}
-
-/// The groups after the splits that have been planned so far.
-struct Draft<'a> {
-    state: &'a v1::ManagerState,
-    parts: Vec<Part>,
-    /// The lanes in use, by home. A home is added with its first split.
-    lanes: BTreeMap<u32, BTreeSet<u32>>,
-    splits: Vec<v1::Split>,
-}
-
-impl<'a> Draft<'a> {
-    fn new(state: &'a v1::ManagerState, nodes: &[PlanNode]) -> Self {
-        let on_ring = |node: &PlanNode| PlacementNode {
-            id: node.id,
-            weight: node.weight,
-            zone: node.zone.clone(),
-        };
-        let first = first_nodes(&nodes.iter().map(on_ring).collect::<Vec<_>>(), state.shards_total);
-        let mut sorted: Vec<&v1::ShardRoute> = state.shards.iter().collect();
-        sorted.sort_by_key(|shard| (first.get(shard.slice as usize).copied(), shard.slice));
-        let mut hosted: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for shard in sorted {
-            hosted.entry(shard.group).or_default().push(shard.id);
-        }
-        let part = |group: &v1::GroupRecord| Part {
-            id: group.id,
-            home: group.home,
-            lane: group.lane,
-            bytes: group.bytes,
-            shards: hosted.remove(&group.id).unwrap_or_default(),
-        };
-        let parts = state.groups.iter().map(part).collect();
-        Self { state, parts, lanes: BTreeMap::new(), splits: Vec::new() }
-    }
-
-    /// The index of the largest group that has at least two shards. The earliest wins a tie.
-    fn largest(&self, size: impl Fn(&Part) -> u64) -> Option<usize> {
-        let divisible = self.parts.iter().enumerate().filter(|(_, part)| part.shards.len() > 1);
-        divisible.min_by_key(|(_, part)| Reverse(size(part))).map(|(at, _)| at)
-    }
-
-    fn halve(&mut self, at: usize, rule: String) {
-        let parent = &mut self.parts[at];
-        let (home, total) = (parent.home, parent.shards.len());
-        let give = parent.shards.split_off(total.div_ceil(2));
-        let bytes = parent.bytes / total as u64 * give.len() as u64;
-        parent.bytes -= bytes;
-        let used = self.lanes.entry(home).or_insert_with(|| used_lanes(self.state, home));
-        let child_lane = lowest_free(used);
-        used.insert(child_lane);
-        let command = v1::SplitGroup {
-            keep: parent.shards.clone(),
-            give: give.clone(),
-            ..Default::default()
-        };
-        self.splits.push(v1::Split {
-            group: parent.id,
-            command: Some(command),
-            rule,
-            home,
-            lane: parent.lane,
-            child_lane,
-            ..Default::default()
-        });
-        self.parts.push(Part { id: 0, home, lane: child_lane, bytes, shards: give });
-    }
-}
-
-/// The nodes' shares, against which a set of groups is checked.
-struct Balance<'a> {
-    nodes: &'a [PlanNode],
-    replication: u32,
-    /// Each node's quotas of `resolution` groups.
-    ideal: Vec<Share>,
-    resolution: u64,
-}
-
-impl<'a> Balance<'a> {
-    fn new(nodes: &'a [PlanNode], replication: u32) -> Self {
-        let resolution = SHARE_RESOLUTION * nodes.len();
-        let ideal = shares(nodes, resolution, replication);
-        Self { nodes, replication, ideal, resolution: resolution as u64 }
-    }
-
-    /// Whether both limits hold however the planner fills its quotas with these groups.
-    fn is_reachable(&self, parts: &[Part]) -> bool {
-        let mut sizes: Vec<u64> = parts.iter().map(|part| part.shards.len() as u64).collect();
-        sizes.sort_unstable_by_key(|size| Reverse(*size));
-        let total: u64 = sizes.iter().sum();
-        let is_within = |count: u64, ideal: u64, percent: u64| {
-            let load: u64 = sizes.iter().take(count as usize).sum();
-            load * self.resolution * 100 <= total * ideal * percent
-        };
-        let fits = |quota: &Share, ideal: &Share| {
-            is_within(quota.groups, ideal.groups, MAX_LEADERS_PERCENT)
-                && is_within(quota.replicas, ideal.replicas, MAX_COPIES_PERCENT)
-        };
-        // Some node gets at least the mean. Checking that first saves computing the quotas for most counts.
-        let (groups, nodes) = (parts.len() as u64, self.nodes.len() as u64);
-        let replicas = groups * nodes.min(self.replication.into());
-        let mean = Share { groups: groups.div_ceil(nodes), replicas: replicas.div_ceil(nodes) };
-        let highest = self.ideal.iter().fold(Share::default(), |a, b| Share {
-            groups: a.groups.max(b.groups),
-            replicas: a.replicas.max(b.replicas),
-        });
-        fits(&mean, &highest)
-            && shares(self.nodes, parts.len(), self.replication)
-                .iter()
-                .zip(&self.ideal)
-                .all(|(quota, ideal)| fits(quota, ideal))
-    }
 }
 
 #[cfg(test)]

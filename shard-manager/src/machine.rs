@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use annulus_engine::{Batch, Engine, EngineError, Row, key};
 use annulus_proto::v1;
+use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::{Error, GroupId, ShardId};
@@ -31,7 +32,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 
 use crate::command::nodes::outdated;
-use crate::command::splits::MIN_VERSION;
+use crate::command::splits::{COUNTING_VERSION, MIN_VERSION};
 use crate::command::{Outcome, Rejection, SURPLUS_VERSION, apply};
 
 const STATE_VERSION: u8 = 2;
@@ -73,6 +74,9 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
 /// support that version (W8).
 fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
     let needed = match command.command {
+        Some(Command::Growth(v1::GrowthCommand { command: Some(Growth::CountShards(_)) })) => {
+            COUNTING_VERSION
+        }
         Some(Command::Growth(_) | Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
         Some(Command::Surplus(_)) => SURPLUS_VERSION,
         _ => 0,

@@ -19,13 +19,15 @@ use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::command::splits::counts_shards;
 use crate::command::{SURPLUS_VERSION, apply};
 use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
 use crate::planner::{Priority, Step};
-use crate::planning::{WeightSource, plan_where};
+use crate::planning::{WeightSource, is_coarse, plan_where};
 use crate::state::{StateExt, id_of, is_up, members_on};
 use crate::voters;
+use crate::what_if::converge;
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
 fn drain_blocker(state: &v1::ManagerState, node: u32) -> Option<v1::Decision> {
@@ -195,8 +197,8 @@ impl Manager {
         self.change(growth_command(Growth::Settings(settings)), dry_run).await
     }
 
-    /// The state, its plan, and whether splits come first. In that case the plan has only repairs and drains, and an
-    /// unmet goal names the splits and the plan id for clients that do not know about splits.
+    /// The state, its plan, and whether applying it must approve further work. If splits come first, the plan has only
+    /// repairs and drains, and an unmet goal names the splits and the plan id for clients that do not know about splits.
     async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan, bool), Error> {
         let (term, state) = self.read().await?;
         check_plannable(&state)?;
@@ -217,7 +219,13 @@ impl Manager {
                 planned.plan
             ));
         }
-        Ok((state, planned, splits > 0))
+        let is_coarse = is_coarse(&state, now.group_ms, WeightSource::Wanted);
+        if is_coarse {
+            planned.unmet.extend(in_place(|| finer_balance(&state, now.group_ms, planned.plan)));
+        }
+        // The approval also tells the policy that the cluster no longer keeps its quotas.
+        let waits = state.settings().rebalance_manual || !counts_shards(&state);
+        Ok((state, planned, is_coarse || (splits > 0 && waits)))
     }
 
     /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.
@@ -233,7 +241,7 @@ impl Manager {
     /// # Errors
     /// `BadRequest` if the plan is out of date; `NotReady` while every group has an unfinished move.
     pub async fn apply_plan(&self, plan: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
-        let (state, planned, splits_first) = self.planned().await?;
+        let (state, planned, needs_approval) = self.planned().await?;
         if planned.plan != plan {
             let message = format!(
                 "the cluster has changed since plan {plan} was shown; the current plan is {}",
@@ -249,7 +257,7 @@ impl Manager {
             applied: true,
         };
         let mut reply = self.change(Command::AddMoves(moves), dry_run).await?;
-        if splits_first && state.settings().rebalance_manual {
+        if needs_approval {
             let approved = self.change(growth_command(Growth::Approve(true)), dry_run).await;
             // The moves are committed, even if the approval is not.
             let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
@@ -323,6 +331,22 @@ fn note(what: String, why: String) -> Result<v1::Decision, Error> {
         }
     }
     Ok(v1::Decision { what, why, ..Default::default() })
+}
+
+/// Offers the balance by shards to an upgraded cluster, unless it would change nothing. It is an unmet goal rather than
+/// steps, because `kvctl wait` of every release takes a plan with steps for an unbalanced cluster.
+fn finer_balance(state: &v1::ManagerState, now_ms: u64, plan: u64) -> Option<String> {
+    let mut state = state.clone();
+    state.growth.as_mut()?.counts_shards = true;
+    let work = converge(&mut state, &BTreeSet::new(), now_ms);
+    // `kvctl` recognizes this line by the text before the colon.
+    (work.splits + work.moves > 0).then(|| {
+        format!(
+            "finer balance comes first: the cluster keeps the balance of an earlier release until its nodes change or \
+                you run `kvctl rebalance apply {plan}`, which starts {} splits and {} moves that copy {} bytes",
+            work.splits, work.moves, work.bytes
+        )
+    })
 }
 
 fn growth_command(command: Growth) -> Command {

@@ -8,13 +8,17 @@
 //!
 //! 1. at most one replica of a group per node;
 //! 2. as many live zones as the group has members, used as evenly as possible;
-//! 3. homes (preferred leaders), and replicas per zone and node, match their quotas exactly, starting from any table;
+//! 3. every node has its share of homes (preferred leaders) and replicas, starting from any table;
 //! 4. the fewest replicas copied, so a balanced table stays as it is, whatever the ring says;
 //! 5. the ring: the lowest sum of the members' mean positions (0 to 3, capped) in the walks of their groups' shards;
 //! 6. the fewest bytes over the network;
 //! 7. to break ties, the walk from the token of `lane{home}-{lane}`, using the group's current home and lane.
 //!
-//! The stages:
+//! [`plan`] counts groups, as if they were of one size, and meets these rules exactly. [`plan_shards`] counts shards. It
+//! brings every node within its `limits` as far as the groups' sizes allow, by a local search (`spread`, `homes`) that
+//! approximates rules 4 and 5 and ignores rules 6 and 7.
+//!
+//! The stages of a plan that counts groups:
 //!
 //! - `cluster` normalizes the input. Only nodes that are up have a quota and may receive replicas. The caller passes a
 //!   node that has been down only briefly as up.
@@ -57,15 +61,21 @@
 mod choice;
 mod cluster;
 mod flow;
+mod homes;
+mod limits;
 mod model;
 mod outcome;
 mod quotas;
 mod rule;
+mod spread;
 mod steps;
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
+pub use limits::{Limit, Limits, MAX_PERCENT};
 pub use model::{
     Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Step,
     StepKind,
@@ -75,27 +85,52 @@ pub use rule::Rule;
 
 use cluster::Cluster;
 
-/// Plans the steps from the current table, `groups`, to the one that `nodes` and `rules` require.
+/// Plans the steps from the current table, `groups`, to the one that `nodes` and `rules` require. Counts groups.
 #[must_use]
 pub fn plan(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules) -> Plan {
-    let cluster = Cluster::new(nodes, groups, rules);
-    let choices = choice::choose(&cluster);
-    let drafts = steps::draft(&cluster, &choices);
-    outcome::assemble(&cluster, &choices, drafts)
+    solve(&Cluster::new(nodes, groups, rules))
 }
 
-/// The quotas that a plan meets if there are `groups` groups, in the order of `nodes`. The nodes must be up and sorted
-/// by id.
-pub(crate) fn shares(nodes: &[PlanNode], groups: usize, replication: u32) -> Vec<Share> {
-    let placed = |node: &PlanNode| annulus_ring::PlacementNode {
-        id: node.id,
-        weight: node.weight.clamp(1, annulus_ring::placement::MAX_WEIGHT),
-        zone: node.zone.clone(),
+/// Like [`plan`], but counts shards. `limits` must be the result of [`limits_of`] for these nodes and shards.
+#[must_use]
+pub fn plan_shards(
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+    rules: &Rules,
+    limits: &Limits,
+) -> Plan {
+    let mut cluster = Cluster::new(nodes, groups, rules);
+    cluster.limits = Some(limits);
+    solve(&cluster)
+}
+
+fn solve(cluster: &Cluster<'_>) -> Plan {
+    let choices = choice::choose(cluster);
+    let drafts = steps::draft(cluster, &choices);
+    outcome::assemble(cluster, &choices, drafts)
+}
+
+/// The limits that [`plan_shards`] aims for in a cluster with this many shards.
+#[must_use]
+pub fn limits_of(nodes: &[PlanNode], shards: u64, replication: u32) -> Limits {
+    let up = cluster::up_nodes(nodes);
+    let size = up.len().min(replication.max(1) as usize);
+    Limits::new(&up, &quotas::zones(&up, size), shards, size)
+}
+
+/// Whether [`plan`] would leave the groups where they are, apart from repairs on the same nodes.
+pub(crate) fn meets_quotas(nodes: &[PlanNode], groups: &[PlanGroup], replication: u32) -> bool {
+    let up = cluster::up_nodes(nodes);
+    let size = up.len().min(replication.max(1) as usize);
+    let zones = quotas::zones(&up, size);
+    let mut left = quotas::Quotas::new(&up, &zones, groups.len(), size, replication.max(1));
+    let take = |quotas: &mut [u64], node| {
+        let at = up.binary_search_by_key(&node, |known| known.id).ok();
+        at.and_then(|at| quotas[at].checked_sub(1).map(|rest| quotas[at] = rest)).is_some()
     };
-    let nodes: Vec<_> = nodes.iter().map(placed).collect();
-    let size = nodes.len().min(replication as usize);
-    let zones = quotas::zones(&nodes, size);
-    let quotas = quotas::Quotas::new(&nodes, &zones, groups, size, replication);
-    let pairs = quotas.homes.into_iter().zip(quotas.targets);
-    pairs.map(|(groups, replicas)| Share { groups, replicas }).collect()
+    groups.iter().all(|group| {
+        let members: BTreeSet<_> = group.members.iter().map(|member| member.node).collect();
+        take(&mut left.homes, group.home)
+            && members.into_iter().all(|it| take(&mut left.targets, it))
+    })
 }

@@ -1,6 +1,7 @@
 //! The adapter between the manager's records and moves and the planner's input and steps.
 //!
-//! It decides only which nodes are dead (down for `down_after_ms`) and which weights and zones to use.
+//! It decides which nodes are dead (down for `down_after_ms`), which weights and zones to use, and what the planner
+//! counts: shards if growth is on, and otherwise groups.
 //! Automatic plans use the values that an operator has applied. A plan shown to an operator uses the latest configured
 //! values.
 //!
@@ -16,8 +17,9 @@ use annulus_types::token::slice_bounds;
 use annulus_types::{GroupId, NodeId, Token};
 use prost::Message as _;
 
+use crate::command::splits::{counts_shards, is_approved, is_enabled};
 use crate::planner::{
-    Member, NodeState, PlanGroup, PlanNode, Priority, Rules, Step, StepKind, plan as plan_steps,
+    self, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rules, Step, StepKind,
 };
 use crate::state::{StateExt, id_of};
 
@@ -64,8 +66,7 @@ pub(crate) fn plan_where(
 ) -> v1::RebalancePlan {
     let nodes = nodes_of(state, now_ms, weight_source);
     let groups = groups_of(state, corrupt);
-    let rules = Rules { replication: state.replication, lanes: state.lanes };
-    let mut planned = plan_steps(&nodes, &groups, &rules);
+    let mut planned = plan_steps(state, &nodes, &groups);
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
     planned.steps.retain(|step| keep(step) && !moving.contains(&step.kind.group().0));
     let left_out = state.groups.iter().filter(|group| moving.contains(&group.id)).count();
@@ -84,6 +85,48 @@ pub(crate) fn plan_where(
     }
     let plan = plan_id(state.table_version, &steps);
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
+}
+
+/// Runs the planner that suits the cluster.
+pub(crate) fn plan_steps(
+    state: &v1::ManagerState,
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+) -> Plan {
+    let rules = Rules { replication: state.replication, lanes: state.lanes };
+    if is_enabled(state) && !keeps_quotas(state, nodes, groups) {
+        let limits = planner::limits_of(nodes, state.shards.len() as u64, state.replication);
+        planner::plan_shards(nodes, groups, &rules, &limits)
+    } else {
+        planner::plan(nodes, groups, &rules)
+    }
+}
+
+/// Whether the cluster keeps the balance by groups that an earlier release gave it, so that an upgrade moves no data.
+///
+/// That ends when it would have to rebalance anyway, or when an operator applies a plan. State machine version 5 stores
+/// the change. Before that only the table shows it, by no longer meeting the quotas.
+pub(crate) fn keeps_quotas(
+    state: &v1::ManagerState,
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+) -> bool {
+    let up = nodes.iter().filter(|node| node.state == NodeState::Up).count();
+    is_enabled(state)
+        && !counts_shards(state)
+        && !is_approved(state)
+        && groups.len() >= up.min(state.shards.len())
+        && planner::meets_quotas(nodes, groups, state.replication)
+}
+
+/// Like [`keeps_quotas`], for the state as it is at `now_ms`.
+pub(crate) fn is_coarse(state: &v1::ManagerState, now_ms: u64, weights: WeightSource) -> bool {
+    !counts_shards(state)
+        && keeps_quotas(
+            state,
+            &nodes_of(state, now_ms, weights),
+            &groups_of(state, &BTreeSet::new()),
+        )
 }
 
 /// The planner's view of the storage nodes that are not removed.

@@ -19,6 +19,7 @@ use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
 };
 
+use crate::command::splits::COUNTING_VERSION;
 use crate::plan::{FIRST_COUNTER, PlanError, initial_replicas, nodes_of, table_of};
 
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =
@@ -223,7 +224,11 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         shards: table.shards.iter().map(v1::ShardRoute::from).collect(),
         moves: Vec::new(),
         history: Vec::new(),
-        growth: plan.growth.then(|| v1::Growth { enabled: true, ..Default::default() }),
+        growth: plan.growth.then(|| v1::Growth {
+            enabled: true,
+            counts_shards: plan.machine_version >= COUNTING_VERSION.into(),
+            ..Default::default()
+        }),
         recovery: None,
         auth: plan.auth.as_ref().and_then(|auth| auth.policy.clone()),
     })

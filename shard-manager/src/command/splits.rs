@@ -17,6 +17,8 @@ use crate::state::{StateExt, is_ended, main_node, order_members, reported_member
 
 /// The state machine version that introduced splits and recoveries.
 pub const MIN_VERSION: u16 = 3;
+/// The state machine version that stores whether the cluster balances shards.
+pub(crate) const COUNTING_VERSION: u16 = 5;
 /// The size above which a group is split, unless an operator sets another.
 pub const DEFAULT_MAX_GROUP_BYTES: u64 = 4 << 30;
 const MIN_GROUP_BYTES: u64 = 1 << 20;
@@ -31,6 +33,10 @@ pub fn is_enabled(state: &v1::ManagerState) -> bool {
 /// Whether an operator has applied a plan whose splits have not finished.
 pub(crate) fn is_approved(state: &v1::ManagerState) -> bool {
     state.growth.as_ref().is_some_and(|growth| growth.approved)
+}
+
+pub(crate) fn counts_shards(state: &v1::ManagerState) -> bool {
+    state.growth.as_ref().is_some_and(|growth| growth.counts_shards)
 }
 
 pub(crate) fn max_group_bytes(state: &v1::ManagerState) -> u64 {
@@ -138,6 +144,16 @@ pub(super) fn apply(change: &mut Change, command: &v1::GrowthCommand) -> Result<
         Some(Command::Start(split)) => start(change, split),
         Some(Command::Fail(id)) => fail(change, *id),
         Some(Command::Record(hosted)) => record(change, hosted),
+        Some(Command::CountShards(_)) => {
+            change.state.growth.get_or_insert_default().counts_shards = true;
+            let what = "the cluster balances shards instead of groups".to_owned();
+            change.decide(
+                Subject::default(),
+                what,
+                "growth is on, and no earlier balance has to be kept",
+            );
+            Ok(())
+        }
         Some(Command::Approve(approved)) => {
             change.state.growth.get_or_insert_default().approved = *approved;
             if *approved {

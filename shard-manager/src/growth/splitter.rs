@@ -15,11 +15,13 @@ use annulus_proto::v1::manager_command::Command as Change;
 
 use super::needed;
 use super::readiness::{Obstacle, first_ready};
-use crate::command::splits::{MIN_VERSION, hosted_by, is_approved, is_enabled, running};
+use crate::command::splits::{
+    COUNTING_VERSION, MIN_VERSION, counts_shards, hosted_by, is_approved, is_enabled, running,
+};
 use crate::executor::{Action, Now};
 use crate::node_command::NodeCommand;
 use crate::observed::{CommandStatus, ObservedState};
-use crate::planning::WeightSource;
+use crate::planning::{WeightSource, is_coarse};
 use crate::schedule::{Schedule, is_manual, is_unblocked};
 use crate::state::{StateExt, is_recovering};
 
@@ -92,6 +94,8 @@ pub(crate) struct Splitter {
     planned: Vec<v1::Split>,
     /// Since when the planned splits have had their turn without any group being ready, on the monotonic clock.
     waiting_since_ms: Option<u64>,
+    /// The manager group's state machine version.
+    version: u16,
 }
 
 /// The splitter's decision for one round.
@@ -108,6 +112,7 @@ impl Splitter {
     /// Runs the split policy unless no split may start, which can take a while. `version` is the manager group's state
     /// machine version, which starts low after an adoption.
     pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
+        self.version = version;
         let is_held = state.settings().paused || is_manual(state) || is_recovering(state);
         if !is_enabled(state) || version < MIN_VERSION || is_held || running(state).is_some() {
             (self.planned, self.planned_for) = (Vec::new(), None);
@@ -152,6 +157,15 @@ impl Splitter {
         corrupt: &BTreeSet<u64>,
         now_ms: u64,
     ) -> Vec<v1::ManagerCommand> {
+        // A repair in progress can exceed a quota for a moment.
+        let can_store = self.version >= COUNTING_VERSION && state.unfinished().next().is_none();
+        if can_store
+            && is_enabled(state)
+            && !counts_shards(state)
+            && !is_coarse(state, now_ms, WeightSource::Applied)
+        {
+            return vec![proposal(Growth::CountShards(true))];
+        }
         self.schedule.wait_for_splits(matches!(turn, Turn::Wait | Turn::Start(_)));
         let proposals = self.schedule.next(state, corrupt, now_ms);
         if !proposals.is_empty() {

@@ -1,18 +1,22 @@
 //! Tests of the split policy and the splitter, with the real planner and nodes that execute commands at once.
 
+mod balance;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, SplitState};
+use annulus_ring::{PlacementNode, first_nodes};
 
 use super::splitter::{READY_TIMEOUT_MS, SPLIT_TIMEOUT_MS};
 use super::*;
 use crate::backoff::INITIAL_BACKOFF_MS;
-use crate::command::splits::{is_approved, running, shards_of, stored};
+use crate::command::splits::{counts_shards, is_approved, running, shards_of, stored};
 use crate::executor::{Action, Now};
 use crate::observed::ObservedState;
-use crate::state::{check, from_plan, id_of, is_ended, is_up, members_on};
+use crate::state::{check, from_plan, id_of, is_ended, is_up, members_on, new_node};
 use crate::testing::{node_of, plan_of, put};
 
 struct World {
@@ -25,13 +29,29 @@ struct World {
     can_commit: bool,
     /// The reports of children that the table does not list yet.
     children: Vec<v1::GroupReport>,
+    /// The manager group's state machine version.
+    version: u16,
 }
 
 impl World {
     fn new(nodes: u32) -> Self {
         let state = from_plan(&v1::Plan { lanes: 1, growth: true, ..plan_of(nodes) }).unwrap();
         let splitter = Splitter::default();
-        Self { state, splitter, now_ms: 1, fault: |_| {}, can_commit: true, children: Vec::new() }
+        let (children, version) = (Vec::new(), MIN_VERSION);
+        Self { state, splitter, now_ms: 1, fault: |_| {}, can_commit: true, children, version }
+    }
+
+    /// Four nodes that lead 22, 43, 42 and 21 shards, as release 0.1.4 leaves them after a join.
+    fn upgraded(version: u16) -> Self {
+        let mut world = Self::new(3);
+        world.put(limit(1 << 20));
+        world.state.groups[0].bytes = 3 << 19;
+        world.run();
+        world.state.growth = None;
+        world.resize(4);
+        world.run();
+        world.state.growth = Some(v1::Growth { enabled: true, ..Default::default() });
+        Self { version, ..world }
     }
 
     fn put(&mut self, change: Change) {
@@ -154,7 +174,7 @@ impl World {
                 }
                 _ => {
                     let state = Arc::new(self.state.clone());
-                    self.splitter.prepare(&state, MIN_VERSION);
+                    self.splitter.prepare(&state, self.version);
                     let turn = self.splitter.turn(&state, &observed, now);
                     self.splitter.next(turn, &state, &observed.corrupt(&state), self.now_ms)
                 }
@@ -190,8 +210,8 @@ impl World {
         let loads: Vec<(u64, u64)> = (1..=nodes).map(|node| self.load(node)).collect();
         assert_eq!(loads.iter().map(|load| load.0).sum::<u64>(), copies, "{loads:?}");
         for (held, led) in &loads {
-            assert!(held * count * 100 <= copies * MAX_COPIES_PERCENT, "{loads:?}");
-            assert!(*led > 0 && led * count * 100 <= 128 * MAX_LEADERS_PERCENT, "{loads:?}");
+            assert!(held * count * 100 <= copies * 115, "{loads:?}");
+            assert!(*led > 0 && led * count * 100 <= 128 * 115, "{loads:?}");
         }
         let names: BTreeSet<_> = self.state.groups.iter().map(|it| (it.home, it.lane)).collect();
         assert_eq!(names.len(), self.state.groups.len());
@@ -219,6 +239,41 @@ fn cluster_is_balanced_after_every_join_and_drain() {
             world.assert_balanced(*nodes);
         }
     }
+}
+
+#[test]
+fn upgraded_cluster_keeps_its_groups_until_a_node_joins_or_a_plan_is_applied() {
+    let triggers: [(fn(&mut World), u32); 3] = [
+        (|world| world.resize(5), 5),
+        (|world| world.resize(3), 3),
+        (|world| world.put(growth(Growth::Approve(true))), 4),
+    ];
+    for (version, (trigger, nodes)) in [4, 5].into_iter().flat_map(|it| triggers.map(|t| (it, t))) {
+        let mut world = World::upgraded(version);
+        assert!((1..=4).any(|node| world.load(node).1 == 43));
+        let before = world.state.clone();
+        world.run();
+        assert!(world.state == before && world.status(version).planned.is_empty());
+        trigger(&mut world);
+        world.run();
+        world.assert_balanced(nodes);
+        assert_eq!(counts_shards(&world.state), version == 5);
+    }
+}
+
+#[test]
+fn upgrade_with_a_replaced_node_and_a_lost_replica_only_repairs_that_replica() {
+    let mut world = World::upgraded(5);
+    world.state.nodes.push(new_node(node_of(5), 7));
+    world.put(Change::Silent(v1::NodeSilent { node: 5, incarnation: 7 }));
+    world.now_ms += world.state.settings().down_after_ms;
+    let member = world.state.groups[1].members[1];
+    world.state.nodes[member.node as usize - 1].lost.push(member.replica);
+    let loads = [1, 2, 3, 4].map(|node| world.load(node));
+    world.run();
+    assert!(!world.state.groups[1].members.contains(&member));
+    assert_eq!([1, 2, 3, 4].map(|node| world.load(node)), loads);
+    assert!(!counts_shards(&world.state) && stored(&world.state).is_empty());
 }
 
 #[test]
@@ -309,15 +364,16 @@ fn status_names_the_remedy_until_the_splits_may_start() {
 #[test]
 fn failed_split_backs_off_and_its_late_child_is_recorded() {
     let mut world = World::new(3);
-    world.can_commit = false;
     world.resize(4);
+    assert!((0..20).any(|_| !world.round() || world.state.groups.len() == 5));
+    world.can_commit = false;
     world.run();
     let split = running(&world.state).unwrap().clone();
     assert_eq!(world.load(4), (0, 0), "rebalancing waits for the split");
 
     world.now_ms += SPLIT_TIMEOUT_MS;
     world.run();
-    assert_eq!(stored(&world.state)[0].state(), SplitState::Failed);
+    assert_eq!(stored(&world.state)[2].state(), SplitState::Failed);
     assert!(world.load(4).0 > 0, "a failed split blocks no plan");
     world.now_ms += INITIAL_BACKOFF_MS - 1;
     world.run();
@@ -325,7 +381,7 @@ fn failed_split_backs_off_and_its_late_child_is_recorded() {
 
     world.commit(&split.command.unwrap());
     world.run();
-    assert_eq!(stored(&world.state)[0].state(), SplitState::Done);
+    assert_eq!(stored(&world.state)[2].state(), SplitState::Done);
     world.assert_balanced(4);
 }
 

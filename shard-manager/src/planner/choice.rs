@@ -1,6 +1,7 @@
 //! Chooses the target table: every group's members, home (preferred leader) and lane (index among that home's groups).
 //!
-//! Members and homes are both min-cost flow problems.
+//! A plan that counts shards leaves this to `spread` and `homes`. If it counts groups, members and homes are both
+//! min-cost flow problems.
 //!
 //! - For **members**, a unit is one replica. It enters at its group, passes the group's vertex for a zone (rule 2),
 //!   goes to a node of that zone (rule 1: at most once), and leaves through the node, whose capacity is its target
@@ -31,6 +32,7 @@ use annulus_types::NodeId;
 
 use super::cluster::{Cluster, GroupView};
 use super::flow::{Cost, Network, SINK, UNLIMITED};
+use super::homes;
 
 /// One group's entry in the target table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,15 +54,13 @@ pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
     if cluster.up.is_empty() {
         return cluster.groups.iter().map(|_| None).collect();
     }
-    let undecided: Homes = vec![None; cluster.groups.len()];
-    let mut assignment = Assignment::new(cluster, &undecided);
-    let mut members = assignment.members(&undecided);
-    let (mut homes, beyond) = choose_homes(cluster, &members, &Prices::new());
-    if beyond > 0 && cluster.all_have_majority() {
-        let prices = assignment.prices();
-        (homes, _) = choose_homes(cluster, &members, &prices);
-        members = Assignment::new(cluster, &homes).members(&homes);
-    }
+    let (members, homes) = match cluster.limits {
+        Some(limits) => {
+            let (members, homes) = homes::choose(cluster, limits);
+            (members.into_iter().map(BTreeSet::from_iter).collect(), homes)
+        }
+        None => by_quotas(cluster),
+    };
     let lanes = lanes(cluster, &homes);
     members
         .into_iter()
@@ -72,6 +72,19 @@ pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
             Some(Choice { members, home: id(home?), lane })
         })
         .collect()
+}
+
+fn by_quotas(cluster: &Cluster<'_>) -> (Members, Homes) {
+    let undecided: Homes = vec![None; cluster.groups.len()];
+    let mut assignment = Assignment::new(cluster, &undecided);
+    let mut members = assignment.members(&undecided);
+    let (mut homes, beyond) = choose_homes(cluster, &members, &Prices::new());
+    if beyond > 0 && cluster.all_have_majority() {
+        let prices = assignment.prices();
+        (homes, _) = choose_homes(cluster, &members, &prices);
+        members = Assignment::new(cluster, &homes).members(&homes);
+    }
+    (members, homes)
 }
 
 /// Whether every preferred leader can be chosen among its group's members. If so, the plan has the lowest cost.

@@ -6,6 +6,7 @@
 //!
 //! Nodes and groups are addressed by a stable index. Only nodes that are up have one.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use annulus_ring::placement::MAX_WEIGHT;
@@ -14,6 +15,7 @@ use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
 use super::flow::Cost;
+use super::limits::Limits;
 use super::model::{NodeState, PlanGroup, PlanNode, Rules};
 use super::quotas::{Quotas, Zone, zones};
 
@@ -30,6 +32,8 @@ pub(super) struct Cluster<'a> {
     pub up: Vec<PlacementNode>,
     pub zones: Vec<Zone>,
     pub quotas: Quotas,
+    /// Set if the plan counts shards. The limits then apply instead of the quotas.
+    pub limits: Option<&'a Limits>,
     pub groups: Vec<GroupView<'a>>,
     /// The target group size when there are enough nodes.
     pub replication: usize,
@@ -45,12 +49,16 @@ pub(super) struct GroupView<'a> {
     /// The number of members that are not corrupt and not on a dead node.
     pub live: usize,
     /// Each node's mean position in the walks of the group's shards, by node index.
-    ring_costs: Vec<i64>,
+    pub ring_costs: Vec<i64>,
     /// Each node's position in the group's tie-breaking order, from 0, by node index.
     ranks: Vec<i64>,
 }
 
 impl GroupView<'_> {
+    pub fn shards(&self) -> u64 {
+        self.group.shards.into()
+    }
+
     /// Whether the group has lost its majority. It then cannot commit a membership change, so it is left alone.
     pub fn has_lost_majority(&self) -> bool {
         2 * self.live <= self.replicas.len()
@@ -72,17 +80,7 @@ impl<'a> Cluster<'a> {
         let states: BTreeMap<NodeId, NodeState> =
             nodes.iter().map(|node| (node.id, node.state)).collect();
         let zone_names = nodes.iter().map(|node| (node.id, node.zone.as_str())).collect();
-        let mut up: Vec<PlacementNode> = nodes
-            .iter()
-            .filter(|node| node.state == NodeState::Up)
-            .map(|node| PlacementNode {
-                id: node.id,
-                weight: node.weight.clamp(1, MAX_WEIGHT),
-                zone: node.zone.clone(),
-            })
-            .collect();
-        up.sort_unstable_by_key(|node| node.id);
-
+        let up = up_nodes(nodes);
         let replication = rules.replication.max(1);
         let size = up.len().min(replication as usize);
         let zones = zones(&up, size);
@@ -92,7 +90,15 @@ impl<'a> Cluster<'a> {
             groups.iter().map(|group| view(group, &states, &up, &ring)).collect();
         groups.sort_by_key(|view| view.group.id);
         let replication = replication as usize;
-        Self { states, zone_names, up, zones, quotas, groups, replication, size }
+        Self { states, zone_names, up, zones, quotas, limits: None, groups, replication, size }
+    }
+
+    /// The indexes of the groups that have a majority, largest first.
+    pub fn changeable(&self) -> Vec<usize> {
+        let mut groups: Vec<usize> = (0..self.groups.len()).collect();
+        groups.retain(|at| !self.groups[*at].has_lost_majority());
+        groups.sort_by_key(|at| Reverse(self.groups[*at].shards()));
+        groups
     }
 
     pub fn state(&self, node: NodeId) -> NodeState {
@@ -142,6 +148,18 @@ impl<'a> Cluster<'a> {
         let later = if view.has_intact(node) { 0 } else { self.up.len() as i64 };
         Cost { rehomes: 1, walk: self.rank(view, node) + later, ..Cost::default() }
     }
+}
+
+/// The nodes that are up, sorted by id.
+pub(super) fn up_nodes(nodes: &[PlanNode]) -> Vec<PlacementNode> {
+    let placed = |node: &PlanNode| PlacementNode {
+        id: node.id,
+        weight: node.weight.clamp(1, MAX_WEIGHT),
+        zone: node.zone.clone(),
+    };
+    let mut up: Vec<_> = nodes.iter().filter(|it| it.state == NodeState::Up).map(placed).collect();
+    up.sort_unstable_by_key(|node| node.id);
+    up
 }
 
 fn view<'a>(

@@ -6,6 +6,7 @@ use annulus_types::NodeId;
 
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
+use super::limits::Limits;
 use super::model::{
     Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Share, Step, StepKind,
 };
@@ -41,7 +42,10 @@ pub(super) fn assemble(
         .collect();
     let mut unmet = lost(cluster);
     unmet.extend(stuck(cluster, &stays));
-    unmet.extend(beyond(cluster, &after, &shares));
+    unmet.extend(match cluster.limits {
+        Some(limits) => above_limits(cluster, &after, limits),
+        None => beyond(cluster, &after, &shares),
+    });
     Plan { steps, after, unmet, shares }
 }
 
@@ -126,6 +130,35 @@ fn beyond(
                     "node {node} ends up with {has} {unit}, above its quota of {quota}: {why}"
                 ));
             }
+        }
+    }
+    lines
+}
+
+/// Describes the nodes that end up with more shards than their weights call for.
+fn above_limits(cluster: &Cluster<'_>, after: &[PlannedGroup], limits: &Limits) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (at, node) in cluster.up.iter().map(|node| node.id).enumerate() {
+        let count = |counts: &dyn Fn(&PlannedGroup) -> bool| -> u64 {
+            let counted = cluster.groups.iter().zip(after).filter(|(_, group)| counts(group));
+            counted.map(|(view, _)| view.shards()).sum()
+        };
+        for (unit, has, limit) in [
+            ("shards to lead", count(&|group| group.home == node), limits.leads[at]),
+            ("shard copies", count(&|group| group.members.contains(&node)), limits.copies[at]),
+        ] {
+            let why = match has {
+                _ if has <= limit.fair => continue,
+                _ if limit.high > limit.fair => {
+                    "zone diversity and one replica per node take priority"
+                }
+                _ if !cluster.all_have_majority() => "groups without a majority cannot be moved",
+                _ => "the groups are too large to be spread more evenly",
+            };
+            let fair = limit.fair;
+            lines.push(format!(
+                "node {node} ends up with {has} {unit}, above the limit of {fair} for its weight: {why}"
+            ));
         }
     }
     lines

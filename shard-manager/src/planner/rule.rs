@@ -25,6 +25,10 @@ pub enum Rule {
     Replicas { node: NodeId, has: u64, quota: u64 },
     /// A node is the preferred leader of too few or too many groups (rule 3).
     Homes { node: NodeId, has: u64, quota: u64 },
+    /// A node has too few or too many shard copies (rule 3).
+    Copies { node: NodeId, has: u64, share: u64 },
+    /// A node is the preferred leader of too few or too many shards (rule 3).
+    LedShards { node: NodeId, has: u64, share: u64 },
     /// Neither node's quota requires the step, but it lets other nodes reach theirs.
     Exchange,
     /// The current preferred leader is leaving the group.
@@ -55,6 +59,12 @@ impl fmt::Display for Rule {
             }
             Self::Homes { node, has, quota } => {
                 write!(f, "node {node} is the home of {}", share(*has, *quota, "groups"))
+            }
+            Self::Copies { node, has, share } => {
+                write!(f, "node {node} has {has} shard copies, and its share is {share}")
+            }
+            Self::LedShards { node, has, share } => {
+                write!(f, "node {node} is the home of {has} shards, and its share is {share}")
             }
             Self::Exchange => {
                 f.write_str("this is the cheapest way for other nodes to reach their quotas")

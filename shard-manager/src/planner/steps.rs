@@ -17,6 +17,7 @@ use annulus_types::NodeId;
 
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
+use super::limits::Limit;
 use super::model::{NodeState, Priority, Step, StepKind};
 use super::rule::Rule;
 
@@ -53,22 +54,30 @@ pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts
     drafts
 }
 
-/// The current numbers of preferred leaderships and replicas, by node index.
+/// What each node has and should have, by node index, in shards or in groups as the plan counts.
 struct Counts {
-    homes: Vec<u64>,
-    replicas: Vec<u64>,
+    homes: Vec<(u64, u64)>,
+    replicas: Vec<(u64, u64)>,
 }
 
 impl Counts {
     fn of(cluster: &Cluster<'_>) -> Self {
-        let mut counts =
-            Self { homes: vec![0; cluster.up.len()], replicas: vec![0; cluster.up.len()] };
+        let quotas = |all: &[u64]| all.iter().map(|quota| (0, *quota)).collect();
+        let shares = |all: &[Limit]| all.iter().map(|limit| (0, limit.share())).collect();
+        let mut counts = match cluster.limits {
+            Some(limits) => Self { homes: shares(&limits.leads), replicas: shares(&limits.copies) },
+            None => Self {
+                homes: quotas(&cluster.quotas.homes),
+                replicas: quotas(&cluster.quotas.targets),
+            },
+        };
         for view in &cluster.groups {
+            let size = if cluster.limits.is_some() { view.shards() } else { 1 };
             if let Some(at) = cluster.position(view.group.home) {
-                counts.homes[at] += 1;
+                counts.homes[at].0 += size;
             }
             for at in view.replicas.keys().filter_map(|node| cluster.position(*node)) {
-                counts.replicas[at] += 1;
+                counts.replicas[at].0 += size;
             }
         }
         counts
@@ -267,13 +276,13 @@ impl Draft<'_> {
             Condition::Draining => (Rule::Draining { node: old }, Priority::Drain),
             _ if leaves => (Rule::HomeLeaves { node: old }, Priority::Rebalance),
             _ => {
-                let quotas = &self.cluster.quotas.homes;
-                let uneven = self.uneven(&self.counts.homes, quotas, old, self.choice.home);
-                let rule = uneven.map_or(Rule::Exchange, |(node, has, quota)| Rule::Homes {
-                    node,
-                    has,
-                    quota,
-                });
+                let rule = match self.uneven(&self.counts.homes, old, self.choice.home) {
+                    Some((node, has, share)) if self.cluster.limits.is_some() => {
+                        Rule::LedShards { node, has, share }
+                    }
+                    Some((node, has, quota)) => Rule::Homes { node, has, quota },
+                    None => Rule::Exchange,
+                };
                 (rule, Priority::Rebalance)
             }
         }
@@ -307,21 +316,25 @@ impl Draft<'_> {
         if widens && zones.len() < possible {
             return Rule::Zones { used: zones.len(), possible };
         }
-        self.uneven(&self.counts.replicas, &cluster.quotas.targets, from, to)
-            .map_or(Rule::Exchange, |(node, has, quota)| Rule::Replicas { node, has, quota })
+        match self.uneven(&self.counts.replicas, from, to) {
+            Some((node, has, share)) if cluster.limits.is_some() => {
+                Rule::Copies { node, has, share }
+            }
+            Some((node, has, quota)) => Rule::Replicas { node, has, quota },
+            None => Rule::Exchange,
+        }
     }
 
     /// Returns `(node, count, quota)` for `to` if it is below its quota, or else for `from` if it is above.
     fn uneven(
         &self,
-        counts: &[u64],
-        quotas: &[u64],
+        counts: &[(u64, u64)],
         from: NodeId,
         to: NodeId,
     ) -> Option<(NodeId, u64, u64)> {
         let describe = |node: NodeId| {
-            let at = self.cluster.position(node)?;
-            Some((node, counts[at], quotas[at]))
+            let (has, quota) = counts[self.cluster.position(node)?];
+            Some((node, has, quota))
         };
         let below_quota = describe(to).filter(|(_, has, quota)| has < quota);
         below_quota.or_else(|| describe(from).filter(|(_, has, quota)| has > quota))

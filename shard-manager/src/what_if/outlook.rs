@@ -12,8 +12,8 @@ use annulus_proto::v1;
 use annulus_types::NodeId;
 
 use crate::growth;
-use crate::planner::{self, Member, NodeState, PlanNode, Priority, Rules, StepKind};
-use crate::planning::{WeightSource, groups_of, is_dead, nodes_of};
+use crate::planner::{Member, NodeState, PlanNode, Priority, StepKind};
+use crate::planning::{WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps};
 use crate::state::{StateExt, order_members};
 
 /// The splits and moves that bring a state to rest.
@@ -33,16 +33,20 @@ pub struct Work {
 /// Applies to `state` the splits and moves that the manager would make. `corrupt` holds the corrupt replicas.
 pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Work {
     let mut work = Work::default();
+    if !is_coarse(state, now_ms, WeightSource::Applied) {
+        state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
+    }
     if growth::is_enabled(state) && !growth::needed(state, WeightSource::Applied).is_empty() {
         apply_plan(state, corrupt, now_ms, Priority::Drain, &mut work);
         // A split needs every voter of its group, so a member that could not be replaced prevents it.
         let is_gone = |member: &v1::MemberRoute| {
             state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
         };
-        if !state.groups.iter().flat_map(|group| &group.members).any(is_gone) {
+        let mut may_split = !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
+        while may_split {
             let (split, count) = growth::with_splits(state, WeightSource::Applied);
-            *state = split;
-            work.splits = count as u32;
+            (*state, may_split) = (split, count > 0);
+            work.splits += count as u32;
         }
     }
     apply_plan(state, corrupt, now_ms, Priority::Rebalance, &mut work);
@@ -59,8 +63,7 @@ fn apply_plan(
 ) {
     let nodes = nodes_of(state, now_ms, WeightSource::Applied);
     let before = groups_of(state, corrupt);
-    let rules = Rules { replication: state.replication, lanes: state.lanes };
-    let mut plan = planner::plan(&nodes, &before, &rules);
+    let mut plan = plan_steps(state, &nodes, &before);
     plan.steps.retain(|step| step.priority <= until);
     for step in &plan.steps {
         work.moves += 1;

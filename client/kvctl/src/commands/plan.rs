@@ -15,6 +15,8 @@ const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
 
 /// The start of the unmet goal that announces splits to clients that cannot list them.
 const SPLITS_FIRST: &str = "splits come first:";
+/// The start of the unmet goal that offers an upgraded cluster the balance by shards.
+const FINER_FIRST: &str = "finer balance comes first:";
 
 /// The `kind` of a split among the moves.
 pub const SPLIT: &str = "split";
@@ -368,6 +370,9 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
             splits_table(&plan.splits)
         ),
         _ if count > 0 => format!("plan {id}, {count} steps\n"),
+        _ if plan.unmet.iter().any(|goal| goal.starts_with(FINER_FIRST)) => {
+            format!("plan {id}, which balances shards instead of groups\n")
+        }
         0 => "nothing to do\n".to_owned(),
         _ => "no move can improve the balance with the current groups\n".to_owned(),
     };

@@ -1,0 +1,235 @@
+//! Chooses the members of every group so that each node's shard copies are within its limits.
+//!
+//! Groups differ in size, so this is bin packing, and a local search solves it. Each group first gets the right number
+//! of members in the right zones, and keeps as many as it can. Then every node outside its limits gives or takes the
+//! replica that evens out the load most. If no such move is left, a node above its limit swaps a replica for a smaller
+//! one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
+//!
+//! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
+//! therefore ends, and finds nothing to change in its own result.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use super::cluster::Cluster;
+use super::limits::{Limit, Penalty};
+
+/// Moves a replica of `group`. All fields are indexes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Move {
+    group: usize,
+    from: usize,
+    to: usize,
+}
+
+/// A move, and optionally one in the opposite direction.
+pub(super) type Exchange = (Move, Option<Move>);
+
+/// The rank of an exchange. The lowest is the best.
+pub(super) type Rank = (i64, i64, i64);
+
+pub(super) struct Spread<'a> {
+    pub cluster: &'a Cluster<'a>,
+    limits: &'a [Limit],
+    zone_of: Vec<usize>,
+    /// Each group's members by node index, ascending. A group without a majority has none, because it cannot change.
+    pub members: Vec<Vec<usize>>,
+    copies: Vec<u64>,
+}
+
+impl<'a> Spread<'a> {
+    pub fn new(cluster: &'a Cluster<'a>, limits: &'a [Limit]) -> Self {
+        let (mut zone_of, mut copies) = (vec![0; limits.len()], vec![0; limits.len()]);
+        for (at, zone) in cluster.zones.iter().enumerate() {
+            zone.nodes.iter().for_each(|node| zone_of[*node] = at);
+        }
+        let mut members = Vec::new();
+        for view in &cluster.groups {
+            let up: Vec<usize> =
+                view.replicas.keys().filter_map(|node| cluster.position(*node)).collect();
+            up.iter().for_each(|node| copies[*node] += view.shards());
+            members.push(if view.has_lost_majority() { Vec::new() } else { up });
+        }
+        let mut spread = Self { cluster, limits, zone_of, members, copies };
+        cluster.changeable().into_iter().for_each(|group| spread.complete(group));
+        spread
+    }
+
+    pub fn even_out(&mut self) {
+        while self.pass(Self::best_move) || self.pass(Self::best_swap) {}
+    }
+
+    /// The cheapest way to make `to` a member of the group without raising the penalty. The node stays in the groups
+    /// that it `leads`.
+    pub fn opening(
+        &self,
+        group: usize,
+        to: usize,
+        leads: &BTreeSet<usize>,
+    ) -> Option<(Rank, Exchange)> {
+        let others: Vec<usize> = self.hosted(to).filter(|other| !leads.contains(other)).collect();
+        let exchanges = self.members[group].iter().flat_map(|&from| {
+            let back = others.iter().map(move |&group| Some(Move { group, from: to, to: from }));
+            back.chain([None]).map(move |back| (Move { group, from, to }, back))
+        });
+        let rated = exchanges.filter_map(|it| Some((self.rank(it, Penalty::le)?, it)));
+        rated.map(|((_, drift, ring), it)| ((self.copied(it), drift, ring), it)).min()
+    }
+
+    pub fn apply(&mut self, exchange: Exchange) {
+        for Move { group, from, to } in moves(exchange) {
+            self.leave(group, from);
+            self.join(group, to);
+        }
+    }
+
+    /// The number of the group's members in the node's zone.
+    fn in_zone(&self, group: usize, node: usize) -> usize {
+        self.members[group].iter().filter(|it| self.zone_of[**it] == self.zone_of[node]).count()
+    }
+
+    /// The number of members that the group could lose in the node's zone. Negative if it has too few there.
+    fn spare(&self, group: usize, node: usize) -> isize {
+        self.in_zone(group, node) as isize - self.cluster.zones[self.zone_of[node]].low as isize
+    }
+
+    /// The number of members that the group could add in the node's zone. Negative if it has too many there.
+    fn room(&self, group: usize, node: usize) -> isize {
+        self.cluster.zones[self.zone_of[node]].high as isize - self.in_zone(group, node) as isize
+    }
+
+    /// Gives a group the right number of members in each zone and in all.
+    fn complete(&mut self, group: usize) {
+        let size = self.cluster.size;
+        while self.remove(group, |it, node| it.room(group, node) < 0) {}
+        while self.add(group, |it, node| it.spare(group, node) < 0) {}
+        while self.members[group].len() > size
+            && self.remove(group, |it, node| it.spare(group, node) > 0)
+        {}
+        while self.members[group].len() < size
+            && self.add(group, |it, node| it.room(group, node) > 0)
+        {}
+    }
+
+    /// Removes an eligible member, if there is one: a corrupt one, or else the busiest.
+    fn remove(&mut self, group: usize, is_eligible: impl Fn(&Self, usize) -> bool) -> bool {
+        let eligible = self.members[group].iter().copied().filter(|node| is_eligible(self, *node));
+        let key = |node: &usize| {
+            (self.cost(group, *node).0, self.limits[*node].usage(self.copies[*node]))
+        };
+        eligible.max_by_key(key).map(|node| self.leave(group, node)).is_some()
+    }
+
+    /// Adds the eligible node that is least busy, if there is one.
+    fn add(&mut self, group: usize, is_eligible: impl Fn(&Self, usize) -> bool) -> bool {
+        let shards = self.cluster.groups[group].shards();
+        let others = (0..self.limits.len()).filter(|node| !self.members[group].contains(node));
+        let key = |node: &usize| {
+            (self.limits[*node].usage(self.copies[*node] + shards), self.cost(group, *node))
+        };
+        let best = others.filter(|node| is_eligible(self, *node)).min_by_key(key);
+        best.map(|node| self.join(group, node)).is_some()
+    }
+
+    fn leave(&mut self, group: usize, node: usize) {
+        self.members[group].retain(|member| *member != node);
+        self.copies[node] -= self.cluster.groups[group].shards();
+    }
+
+    fn join(&mut self, group: usize, node: usize) {
+        self.members[group].push(node);
+        self.members[group].sort_unstable();
+        self.copies[node] += self.cluster.groups[group].shards();
+    }
+
+    /// Whether a replica on this node must be copied (1 or 0), and how far the ring is from preferring the node.
+    fn cost(&self, group: usize, node: usize) -> (i64, i64) {
+        let view = &self.cluster.groups[group];
+        (i64::from(!view.has_intact(self.cluster.up[node].id)), view.ring_costs[node])
+    }
+
+    /// Makes one exchange for each node outside its limits, worst first. Returns whether it made any.
+    fn pass(&mut self, find: fn(&Self, usize) -> Option<Exchange>) -> bool {
+        let penalty = |it: &Self, node: usize| it.limits[node].penalty(it.copies[node]);
+        let mut nodes: Vec<usize> = (0..self.limits.len()).collect();
+        nodes.sort_by_key(|node| Reverse(penalty(self, *node)));
+        let mut has_changed = false;
+        for node in nodes {
+            let found = (penalty(self, node) > Penalty::NONE).then(|| find(self, node)).flatten();
+            has_changed |= found.map(|exchange| self.apply(exchange)).is_some();
+        }
+        has_changed
+    }
+
+    fn best_move(&self, node: usize) -> Option<Exchange> {
+        if self.copies[node] > self.limits[node].high {
+            let to_all =
+                |group| (0..self.limits.len()).map(move |to| Move { group, from: node, to });
+            return self.best(self.hosted(node).flat_map(to_all).map(|it| (it, None)));
+        }
+        self.best(self.arrivals(node).map(|it| (it, None)))
+    }
+
+    fn best_swap(&self, node: usize) -> Option<Exchange> {
+        if self.copies[node] <= self.limits[node].high {
+            return None;
+        }
+        self.best(self.hosted(node).flat_map(|group| {
+            let swap = move |back: Move| (Move { group, from: node, to: back.from }, Some(back));
+            self.arrivals(node).map(swap)
+        }))
+    }
+
+    fn hosted(&self, node: usize) -> impl Iterator<Item = usize> {
+        (0..self.members.len()).filter(move |group| self.members[*group].contains(&node))
+    }
+
+    /// A move of every replica to this node, whether it is allowed or not.
+    fn arrivals(&self, to: usize) -> impl Iterator<Item = Move> {
+        self.members.iter().enumerate().flat_map(move |(group, members)| {
+            members.iter().map(move |from| Move { group, from: *from, to })
+        })
+    }
+
+    fn is_allowed(&self, Move { group, from, to }: Move) -> bool {
+        let keeps_zones = self.zone_of[from] == self.zone_of[to]
+            || (self.spare(group, from) > 0 && self.room(group, to) > 0);
+        keeps_zones && !self.members[group].contains(&to)
+    }
+
+    /// The best of the allowed exchanges that reduce the penalty.
+    fn best(&self, exchanges: impl Iterator<Item = Exchange>) -> Option<Exchange> {
+        let rated = exchanges.filter_map(|it| Some((self.rank(it, Penalty::lt)?, it)));
+        rated.min().map(|(_, exchange)| exchange)
+    }
+
+    /// The rank of an exchange, if it is allowed and its change of the penalty compares to none as `is_good` says.
+    fn rank(&self, exchange: Exchange, is_good: fn(&Penalty, &Penalty) -> bool) -> Option<Rank> {
+        let shards = |it: Move| self.cluster.groups[it.group].shards();
+        let (Move { from, to, .. }, out, back) =
+            (exchange.0, shards(exchange.0), exchange.1.map_or(0, shards));
+        let (source, target) = (&self.limits[from], &self.limits[to]);
+        let (from, to) = (self.copies[from], self.copies[to]);
+        let (left, got) = ((from + back).checked_sub(out)?, (to + out).checked_sub(back)?);
+        let change = source.change(from, left) + target.change(to, got);
+        if !is_good(&change, &Penalty::NONE) || !moves(exchange).all(|it| self.is_allowed(it)) {
+            return None;
+        }
+        let ring = |it: Move| self.cost(it.group, it.to).1 - self.cost(it.group, it.from).1;
+        let drift = source.drift(from, left) + target.drift(to, got);
+        Some((self.copied(exchange).signum(), drift, moves(exchange).map(ring).sum()))
+    }
+
+    /// How many more shards the plan copies with this exchange.
+    fn copied(&self, exchange: Exchange) -> i64 {
+        let more = |Move { group, from, to }| {
+            (self.cost(group, to).0 - self.cost(group, from).0)
+                * self.cluster.groups[group].shards() as i64
+        };
+        moves(exchange).map(more).sum()
+    }
+}
+
+fn moves((first, second): Exchange) -> impl Iterator<Item = Move> {
+    [first].into_iter().chain(second)
+}
