@@ -19,7 +19,7 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
     let is_valid = match seeds {
         ["--seed", seed] | ["--seed", seed, "--trace"] => is_number(seed),
         ["--seed", seed, "--seconds", time, "--trace"] => is_number(seed) && is_number(time),
-        ["--story", _] => true,
+        ["--story" | "--merge-cases", _] => true,
         ["--seeds", range] => {
             range.split_once("..").is_some_and(|(first, end)| is_number(first) && is_number(end))
         }

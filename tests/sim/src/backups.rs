@@ -23,17 +23,17 @@ use crate::requests::classify_error;
 use crate::world::World;
 
 const PAUSE_MS: Span = Span { min: 1_500, max: 5_000 };
-/// The delay between the start of a split and the backup that races with it.
+/// The delay between the start of a split or merge and the backup that races with it.
 const SPLIT_DELAY_MS: Span = Span { min: 0, max: 60 };
 /// Limits the cost of a cut that is retried for many seconds.
 const MAX_WRITES_PER_CUT: usize = 20;
 
-/// Takes a backup every few seconds and when a split starts, until `stop` is set.
+/// Takes a backup every few seconds and when a split or merge starts, until `stop` is set.
 pub(crate) async fn run(world: &World, random: Random, stop: &AtomicBool) {
     let library = find_cluster(world).await;
     loop {
         let pause = Duration::from_millis(PAUSE_MS.draw(&random));
-        if timeout(pause, world.split_started.notified()).await.is_ok() {
+        if timeout(pause, world.regrouping.notified()).await.is_ok() {
             sleep(Duration::from_millis(SPLIT_DELAY_MS.draw(&random))).await;
         }
         if stop.load(Ordering::Relaxed) {

@@ -17,12 +17,15 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::routes::Size;
 use crate::scenario::Scenario;
-use crate::{BackupCounts, Counts, Options, Report, SplitCounts, Via, run};
+use crate::{
+    BackupCounts, Counts, MergeCounts, Options, Report, SplitCounts, Via, merge_cases, run,
+};
 
 const USAGE: &str = "\
 usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--log]
        annulus-sim [--voters V] [--via WAY] --seeds A..B [--seconds S] [--log]
        annulus-sim --story put|move
+       annulus-sim --merge-cases all|N
 
   --voters V    replicas per group, 3 to 7 (default 3)
   --via WAY     make all clients routed or forwarded (default: half of each)
@@ -31,7 +34,9 @@ usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--
   --trace       print every event
   --seconds S   simulated seconds under faults (default 24)
   --log         print node and client logs to standard error
-  --story NAME  print the message trace of one put or one replica move";
+  --story NAME  print the message trace of one put or one replica move
+  --merge-cases all|N
+                run every scripted case of a merge, or case N with its trace and logs";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Args {
@@ -83,6 +88,11 @@ pub fn main() -> ExitCode {
     {
         return print_scenario(scenario);
     }
+    if let ["--merge-cases", which] = argv[..]
+        && let Some(code) = run_merge_cases(which)
+    {
+        return code;
+    }
     let Some(args) = parse(&argv) else {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
@@ -103,8 +113,7 @@ pub fn main() -> ExitCode {
         let joined = std::thread::scope(|scope| scope.spawn(|| run(&options(seed))).join());
         joined.unwrap_or_else(|_| Err(anyhow::anyhow!("simulation thread panicked, see above")))
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    for_each_seed(args.first..args.end, threads, simulate, |seed, outcome| {
+    for_each_seed(args.first..args.end, threads(), simulate, |seed, outcome| {
         counts.extend(outcome.iter().map(|report| report.counts));
         failed += u64::from(!print_outcome(&options(seed), outcome));
     });
@@ -114,7 +123,36 @@ pub fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Sums up the splits and backups of several runs.
+fn threads() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns `None` if `which` names no case.
+fn run_merge_cases(which: &str) -> Option<ExitCode> {
+    let cases = merge_cases::all();
+    let (count, prints) = (cases.len() as u64, which != "all");
+    let numbers = if prints {
+        let number = which.parse::<u64>().ok().filter(|number| *number < count)?;
+        init_logging();
+        number..number + 1
+    } else {
+        0..count
+    };
+    let mut failed = 0;
+    let simulate = |number: u64| merge_cases::run(cases[number as usize].clone(), true, prints);
+    for_each_seed(numbers.clone(), threads(), simulate, |number, outcome| {
+        let verdict = if outcome.is_ok() { "ok" } else { "FAILED" };
+        println!("case {number}: {verdict}, {:?}", cases[number as usize]);
+        if let Err(error) = outcome {
+            eprintln!("case {number}: {error:#}\nreplay: cargo xtask sim --merge-cases {number}");
+            failed += 1;
+        }
+    });
+    println!("{} cases, {failed} failed", numbers.count());
+    Some(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Sums up the splits, merges and backups of several runs.
 fn coverage(runs: &[Counts]) -> String {
     let sum = |count: fn(&Counts) -> u64| runs.iter().map(count).sum::<u64>();
     let splits = SplitCounts {
@@ -122,12 +160,20 @@ fn coverage(runs: &[Counts]) -> String {
         under_faults: sum(|run| run.splits.under_faults),
         aimed_faults: sum(|run| run.splits.aimed_faults),
     };
+    let merges = MergeCounts {
+        total: sum(|run| run.merges.total),
+        aborted: sum(|run| run.merges.aborted),
+        under_faults: sum(|run| run.merges.under_faults),
+        aimed_faults: sum(|run| run.merges.aimed_faults),
+    };
     let backups = BackupCounts {
         completed: sum(|run| run.backups.completed),
         during_splits: sum(|run| run.backups.during_splits),
         failed: sum(|run| run.backups.failed),
     };
-    format!("{splits} in {} seeds, {backups}", sum(|run| u64::from(run.splits.total > 0)))
+    let with_splits = sum(|run| u64::from(run.splits.total > 0));
+    let with_merges = sum(|run| u64::from(run.merges.total > 0));
+    format!("{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}")
 }
 
 fn print_scenario(scenario: Scenario) -> ExitCode {

@@ -17,11 +17,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::{OP_TIMEOUT, workload_client};
+use crate::Bug;
+use crate::clients::{OP_TIMEOUT, find_cluster, workload_client};
 use crate::invariants::Violation;
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{Bug, Options};
 
 const KINDS: [Kind; 4] = [Kind::Watch, Kind::Lease, Kind::Lock, Kind::Append];
 /// All three start after the setup of `Transfer`, which waits for the newest state machine version.
@@ -35,21 +35,23 @@ const ACCOUNTS: u64 = 12;
 /// The bank workload outlasts a short run until this many operations have succeeded, so that its history has reads.
 const MIN_BANK_OPERATIONS: u64 = 40;
 const MAX_PAUSE: Duration = Duration::from_millis(300);
+/// Short enough that several reads fall into a merge.
+const READ_PAUSE: Duration = Duration::from_millis(30);
 /// Time allowed for the clients and the final reads after the faults have ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A workload with the rule that its violations get.
 type Named = (&'static str, Box<dyn Workload>);
 
-pub(crate) async fn run(world: &World, options: &Options) {
+pub(crate) async fn run(world: &World, active: Duration, bug: Option<Bug>) {
     // These workloads read through scans, so they would only repeat the scan checker's finding.
-    if options.bug == Some(Bug::ScanSkipsStart) {
+    if bug == Some(Bug::ScanSkipsStart) {
         return;
     }
     // The bank workload has no pauses of its own, so its run has a think time.
     let (run, bank) = (Arc::new(Run::new()), Arc::new(Run::under("", MAX_PAUSE)));
     let stopping = async {
-        sleep(options.active).await;
+        sleep(active).await;
         run.stop();
         let has_enough = || bank.counts().succeeded >= MIN_BANK_OPERATIONS;
         world.wait_until(FINISH_TIMEOUT / 2, has_enough).await;
@@ -60,7 +62,7 @@ pub(crate) async fn run(world: &World, options: &Options) {
         let run_kinds = async |kinds: &[Kind], keys, run| {
             let shape = shape_of(world, keys);
             let workloads: Vec<_> =
-                kinds.iter().map(|kind| begin(world, *kind, shape, options.bug)).collect();
+                kinds.iter().map(|kind| begin(world, *kind, shape, bug)).collect();
             Box::pin(run_and_check(world, &workloads, shape, &clients, run)).await;
         };
         tokio::join!(
@@ -69,11 +71,23 @@ pub(crate) async fn run(world: &World, options: &Options) {
             run_kinds(&TRANSACTION_KINDS, TRANSACTION_KEYS, &run),
         )
     };
-    let working = timeout(options.active + FINISH_TIMEOUT, Box::pin(working));
+    let working = timeout(active + FINISH_TIMEOUT, Box::pin(working));
     if tokio::join!(working, stopping).0.is_err() {
         let detail = "a call of the harness's workloads hangs";
         world.violation(Violation::new("liveness", detail));
     }
+}
+
+/// Runs the workloads that read at followers, in every mode.
+pub(crate) async fn run_reads(world: &World, active: Duration) {
+    let (run, shape) = (Arc::new(Run::under("reads/", READ_PAUSE)), shape_of(world, KEYS));
+    let clients = [find_cluster(world).await, find_cluster(world).await];
+    let workloads = [Kind::Register, Kind::Modes].map(|kind| begin(world, kind, shape, None));
+    let stopping = async {
+        sleep(active).await;
+        run.stop();
+    };
+    tokio::join!(Box::pin(run_and_check(world, &workloads, shape, &clients, &run)), stopping);
 }
 
 async fn connect(world: &World, count: u64) -> Vec<Client> {

@@ -2,7 +2,8 @@
 //!
 //! Invariant: no group ever has corrupt replicas on two nodes, so the cluster must heal without losing a write. A hole
 //! in the data of some groups leaves the other groups to other nodes. Any other corruption may affect every replica
-//! that its node has or will get, and so rules out corruption on other nodes for the rest of the run.
+//! that its node has or will get, and so rules out corruption on other nodes for the rest of the run. So does a hole in
+//! a run with merges, which may join any two groups.
 
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use annulus_engine::key::{self, Prefix};
+use annulus_raft::machine::state_key;
 use annulus_runtime::Random;
 use annulus_types::{GroupId, NodeId, ShardId};
 use bytes::Bytes;
@@ -35,7 +37,7 @@ impl Extent {
 }
 
 /// Corrupts `part` of a node where the invariant allows it, and returns that node. Intact nodes are tried first, from
-/// `preferred` on.
+/// `preferred` on. The caller must wipe the engine for [`Part::Engine`], because that ends the process.
 pub(crate) async fn inject(world: &World, preferred: NodeId, part: Part) -> Option<NodeId> {
     let size = world.plan.size;
     let is_first = || world.seen.lock().corruptions.is_empty();
@@ -53,11 +55,20 @@ pub(crate) async fn inject(world: &World, preferred: NodeId, part: Part) -> Opti
         let (node, machine) = (process.id, world.machine(process.id));
         let (range, shards) = match part {
             Part::Data => data_of_some_shard(process, &random)?,
-            Part::Records | Part::Log => {
+            Part::Replica(group) => {
+                let row = state_key(group);
+                (
+                    row.clone()..key::after(&row),
+                    Some(process.shards_of(group).into_iter().collect()),
+                )
+            }
+            Part::Records | Part::Log | Part::Engine => {
                 (key::records_range(GroupId::MANAGER).start..key::node("~"), None)
             }
         };
-        let extent = Extent { node, shards };
+        let all =
+            world.plan.merge_after.map(|_| (0..world.plan.shards.into()).map(ShardId).collect());
+        let extent = Extent { node, shards: shards.map(|own| all.unwrap_or(own)) };
         let seen = &mut *world.seen.lock();
         if process.host().is_none() || seen.corruptions.iter().any(|it| it.conflicts_with(&extent))
         {
@@ -65,6 +76,8 @@ pub(crate) async fn inject(world: &World, preferred: NodeId, part: Part) -> Opti
         }
         let place = if part == Part::Log {
             flip_log_byte(world, process, &random)?
+        } else if part == Part::Engine {
+            "every row".to_owned()
         } else {
             let Range { start, end } = machine.engine.add_hole(range)?;
             format!("{}..{}", start.escape_ascii(), end.escape_ascii())

@@ -102,6 +102,7 @@ async fn inject(world: Arc<World>, fault: Fault) {
         }
         Fault::StalledTransfer { group_percent, to, for_ms } => {
             let mut groups = world.seen.lock().owners.groups();
+            groups.retain(|group| !world.seen.lock().merges.ended().contains(group));
             groups.push(GroupId::MANAGER);
             let group = groups[group_percent * groups.len() / 100];
             stall_transfer(&world, group, to, for_ms).await;
@@ -142,6 +143,11 @@ async fn corrupt(world: &Arc<World>, preferred: NodeId, part: Part, exit_ms: Opt
     let Some(node) = corruption::inject(world, preferred, part).await else {
         return world.trace.line("world", "has no node that may be corrupted");
     };
+    if part == Part::Engine {
+        world.end_process(node, None, Exit::Kill);
+        world.machine(node).engine.wipe();
+        return restart(world, node, CORRUPT_DOWN_MS).await;
+    }
     let Some(exit_ms) = exit_ms else { return };
     tokio::time::sleep(ms(exit_ms)).await;
     let machine = world.machine(node);

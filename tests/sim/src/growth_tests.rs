@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use annulus_client::Client as Library;
 use annulus_proto::v1;
-use annulus_types::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::clients::{find_cluster, key_name};
+use crate::directed::{TIMEOUT, adopt_at, join_and_settle, lose, recover, settle};
 use crate::plan::{Growth, Plan, Span};
-use crate::routes::{Size, client_addr};
+use crate::routes::Size;
 use crate::scans::Scans;
 use crate::trace::Trace;
-use crate::world::{Exit, World};
-use crate::{Counts, final_checks, idle, leftovers, operator, run_on_thread};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::world::World;
+use crate::{Counts, final_checks, leftovers, operator, run_on_thread};
 
 fn growing(initial_nodes: u32, nodes: u32) -> Plan {
     Plan::quiet(Size { voters: 3, initial_nodes, nodes }, Growth::FromStart)
@@ -39,30 +36,6 @@ pub(crate) fn simulate<Fut: Future<Output = ()>>(
         seen.counts
     };
     run_on_thread(1, run).unwrap()
-}
-
-/// Repeats `problem` until it finds none. Panics with the last problem and the manager's decisions after a timeout.
-async fn until_solved(world: &World, problem: impl AsyncFn() -> Option<String>) {
-    let deadline = Instant::now() + TIMEOUT;
-    while let Some(problem) = Box::pin(problem()).await {
-        if Instant::now() >= deadline {
-            let mut decisions = world.trace.lines();
-            decisions.retain(|line| line.contains(" manager: "));
-            panic!("{problem}\n{}", decisions.join("\n"));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
-async fn settle(world: &World) {
-    until_solved(world, async || idle::pending_splits_or_work(world).await).await;
-}
-
-async fn join_and_settle(world: &Arc<World>, nodes: &[u32]) {
-    for node in nodes {
-        operator::join(world, NodeId(*node)).await;
-    }
-    settle(world).await;
 }
 
 #[test]
@@ -91,7 +64,7 @@ fn large_group_splits_without_sending_a_snapshot() {
     simulate(growing(3, 3), |world| async move {
         settle(&world).await;
         let library = find_cluster(&world).await;
-        let change = v1::GrowthChange { enabled: None, max_group_bytes: Some(1 << 20) };
+        let change = v1::GrowthChange { max_group_bytes: Some(1 << 20), ..Default::default() };
         Box::pin(library.admin().change_growth(change, false)).await.unwrap();
         let group_of = |key: &String| world.initial_route(key.as_bytes()).group;
         let parent = group_of(&key_name(0));
@@ -112,35 +85,6 @@ fn large_group_splits_without_sending_a_snapshot() {
             assert_eq!(process.host().unwrap().move_traffic().state_sent, 0);
         }
     });
-}
-
-fn lose(world: &Arc<World>, nodes: &[u32]) {
-    for node in nodes.iter().copied().map(NodeId) {
-        world.machine(node).set_in_service(false);
-        world.end_process(node, None, Exit::PowerCut);
-    }
-}
-
-async fn adopt_at(world: &World, node: u32) {
-    let survivor = [client_addr(NodeId(node))];
-    until_solved(world, async || {
-        let adopted = operator::request_adoption(world, &survivor[0], &survivor).await;
-        adopted.err().map(|status| status.message().to_owned())
-    })
-    .await;
-}
-
-async fn recover(world: &World, library: &Library, lost: &[u32]) {
-    let recover = async |dry_run| {
-        let request = v1::RecoverRequest { lost: lost.to_vec(), dry_run, ..Default::default() };
-        Box::pin(library.admin().recover(request)).await.map_err(|error| error.to_string())
-    };
-    until_solved(world, async || recover(false).await.err()).await;
-    until_solved(world, async || match recover(true).await {
-        Ok(reply) => reply.running.then_some(reply.waiting),
-        Err(error) => Some(error),
-    })
-    .await;
 }
 
 /// Two of five copies survive, and a recovery rebuilds each group on node 1 or 2. Repair is paused.

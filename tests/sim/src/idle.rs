@@ -14,6 +14,7 @@ use annulus_shard_manager::{Manager, voters};
 use annulus_types::{GroupId, ReplicaId, ShardId};
 
 use crate::corruption;
+use crate::merges::MERGE_AFTER;
 use crate::process::Process;
 use crate::world::World;
 
@@ -49,7 +50,7 @@ pub(crate) fn leader_problem(world: &World, processes: &[Arc<Process>]) -> Optio
             return Some(format!("the membership of group {group} is changing"));
         }
     }
-    // The child of a split may not be open on any node yet.
+    // The child of a split or merge may not be open on any node yet.
     let mut led = BTreeSet::new();
     for process in processes {
         let leads = |id: &&GroupId| process.group(**id).is_some_and(|it| it.status().lease_valid);
@@ -59,10 +60,14 @@ pub(crate) fn leader_problem(world: &World, processes: &[Arc<Process>]) -> Optio
     Some(format!("shard {shard} has no leader"))
 }
 
-/// Describes a [`leader_problem`], or else the first orphan replica.
+/// Describes a [`leader_problem`], or else the first sealed group or orphan replica.
 pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> Option<String> {
     if let Some(detail) = leader_problem(world, processes) {
         return Some(detail);
+    }
+    let mut groups = processes.iter().filter_map(|it| it.host()).flat_map(|host| host.groups());
+    if let Some(sealed) = groups.find(|group| group.seal().is_some()) {
+        return Some(format!("group {} is sealed, but not destroyed", sealed.id()));
     }
     let leaders = leaders(processes);
     let members: BTreeSet<ReplicaId> =
@@ -75,7 +80,7 @@ pub(crate) fn membership_problem(world: &World, processes: &[Arc<Process>]) -> O
     })
 }
 
-/// Describes a split or other work that is in progress or pending. `None` if the cluster is idle.
+/// Describes a split, a merge or other work that is in progress or pending. `None` if the cluster is idle.
 pub(crate) async fn pending_splits_or_work(world: &World) -> Option<String> {
     if let Some(detail) = pending_work(world) {
         return Some(detail);
@@ -90,11 +95,16 @@ pub(crate) async fn pending_splits_or_work(world: &World) -> Option<String> {
     {
         return Some(format!("group {group} still needs a split: {rule}; {}", status.blocked));
     }
+    let is_running = status.merges.iter().any(|merge| merge.state() == v1::MergeState::Running);
+    let is_on = status.merge_after_ms == Some(MERGE_AFTER.as_millis() as u64);
+    if is_running || (is_on && !status.planned_merges.is_empty()) {
+        return Some(format!("groups still have to merge; {}", status.merges_blocked));
+    }
     // The cluster may have changed during the call.
     pending_work(world)
 }
 
-/// Describes work other than splits that is in progress or pending.
+/// Describes work other than splits and merges that is in progress or pending.
 pub(crate) fn pending_work(world: &World) -> Option<String> {
     let processes = world.processes();
     if processes.len() < world.node_ids().len() || !processes.iter().all(|it| it.host().is_some()) {

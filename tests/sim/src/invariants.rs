@@ -3,7 +3,7 @@
 //! The checks are pure: they take observations and return violations.
 //!
 //! - During a run, every 20 simulated milliseconds or on every reply: [`single_lease`], [`fresh_lease`], [`revisions`],
-//!   [`owners`], [`voters`], [`destroyed`] and [`alive`].
+//!   [`owners`], [`merges`], [`voters`], [`destroyed`] and [`alive`].
 //! - After every scan or backup: [`scans`] and [`backups`].
 //! - After recovery: [`quotas`], [`convergence`], [`acknowledged`] and [`linearizable`].
 //! - Both: [`at_most_once`] and [`time_to_live`].
@@ -18,6 +18,7 @@ pub(crate) mod convergence;
 pub(crate) mod destroyed;
 pub(crate) mod fresh_lease;
 pub(crate) mod linearizable;
+pub(crate) mod merges;
 pub(crate) mod owners;
 pub(crate) mod quotas;
 pub(crate) mod revisions;

@@ -1,8 +1,9 @@
-//! Checks that splits, moves and transactions leave nothing behind in an idle cluster.
+//! Checks that splits, merges, moves and transactions leave nothing behind in an idle cluster.
 //!
 //! - Each node stores exactly the shards that the manager's table assigns to it, with the same groups and epochs (S9).
 //! - No shard has an intent, which would lock its keys, or a commit record.
-//! - No child of a split is still waiting to be opened (S3).
+//! - No child of a split or merge is still waiting to be opened (S3).
+//! - No source of a merge has a log, a part or any row (M9).
 //! - No engine has data that belongs to none of these shards (E3).
 //! - No replica pins log segments beyond the budget (E1), if all engines survive restarts.
 
@@ -51,9 +52,25 @@ pub(crate) async fn check(world: &World) {
 
 fn check_nodes(world: &World, oldest_kept: &BTreeMap<NodeId, u64>) -> anyhow::Result<()> {
     let state = idle::manager(world).context("the manager has no leader")?.1.state()?;
+    let ended = world.seen.lock().merges.ended().clone();
     for process in world.processes() {
+        check_sources(&process, &ended).with_context(|| format!("node {}", process.id))?;
         let segment = oldest_kept.get(&process.id).copied();
         check_node(&process, &state, segment).with_context(|| format!("node {}", process.id))?;
+    }
+    Ok(())
+}
+
+fn check_sources(process: &Process, ended: &BTreeSet<GroupId>) -> anyhow::Result<()> {
+    let (node, host) = process.node().zip(process.host()).context("has not started")?;
+    for &group in ended {
+        let has_log = host.stored_replicas().iter().any(|(stored, _)| *stored == group);
+        ensure!(!has_log, "has a log of group {group}, which was merged");
+        ensure!(node.shards().part(group).is_empty(), "has a part of group {group}");
+        for range in [key::records_range(group), key::group_range(group)] {
+            let rows = node.engine().rows(range, 1)?;
+            ensure!(rows.is_empty(), "has {rows:?} of group {group}, which was merged");
+        }
     }
     Ok(())
 }

@@ -2,10 +2,11 @@
 //!
 //! The production node and client code runs on simulated disks, networks, clocks and random numbers. One or three nodes
 //! form a cluster, which grows to four or five and splits its groups; every fifth seed keeps fixed groups instead. Then
-//! one node is drained, one is wiped and rejoins, and the manager is replaced. Meanwhile clients, scans, backups,
-//! watches, leases, locks and transactions run, processes are killed or paused, power and syncs fail, and links are
-//! partitioned or delayed. Disks fill up and wall clocks jump. Half of the seeds corrupt engines or logs instead of
-//! wiping a node. Half of the clients route their calls, and the others let any node forward them.
+//! one node is drained, one is wiped and rejoins, and the manager is replaced. Groups merge before the first join and
+//! after the drain. Meanwhile clients, scans, backups, watches, leases, locks and transactions run, processes are
+//! killed or paused, power and syncs fail, and links are partitioned or delayed. Disks fill up and wall clocks jump.
+//! Half of the seeds corrupt engines or logs instead of wiping a node. Half of the clients route their calls, and the
+//! others let any node forward them.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -36,10 +37,10 @@
 //! - A paused node has no network and no log, but its timers still fire.
 //! - The manager is replaced only while all nodes are up and intact, and no move is in progress.
 //! - No seed removes a node, changes a weight, keeps a node down long enough to be replaced, or loses a majority
-//!   permanently. Recovery and splits of large groups are tested only without other faults.
+//!   permanently. Recovery and splits of large groups are tested only without random faults.
 //! - A full disk fails writes to the log and to other files, but not to the engine.
 //! - Under other faults, no group has corrupt replicas on two nodes. Only holes in data hit several nodes in one run.
-//!   Snapshot files are never corrupted, and a cluster that splits never loses a whole engine without its log.
+//!   Snapshot files are never corrupted. A cluster that splits loses a whole engine without its log only in a merge.
 //! - Scans read pages far below the size limit. Counts and range deletes are not run.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
@@ -47,16 +48,18 @@
 //!
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
-//! 3. `operator`, `faults`, `split_faults` and `corruption`: the disruptions. `clients`, `requests`, `scans`, `backups`
-//!    and `coordination`: the workload.
+//! 3. `operator`, `faults`, `split_faults`, `merges` and `corruption`: the disruptions. `clients`, `requests`, `scans`,
+//!    `backups` and `coordination`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
+//! 6. `directed` and `merge_cases`: runs that follow a script instead of a seed.
 
 mod backups;
 pub mod cli;
 mod clients;
 mod coordination;
 mod corruption;
+mod directed;
 mod engine;
 mod faults;
 mod final_checks;
@@ -68,6 +71,8 @@ mod idle;
 mod invariants;
 mod leftovers;
 mod machine;
+mod merge_cases;
+mod merges;
 mod observer;
 mod operator;
 mod phases;
@@ -192,6 +197,7 @@ pub struct Counts {
     pub moves: u64,
     pub scans: ScanCounts,
     pub splits: SplitCounts,
+    pub merges: MergeCounts,
     pub backups: BackupCounts,
 }
 
@@ -202,6 +208,18 @@ pub struct SplitCounts {
     /// Splits that were applied before the fault phase ended.
     pub under_faults: u64,
     /// Faults that were injected at a chosen stage of a split.
+    pub aimed_faults: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MergeCounts {
+    /// Groups that were created by a merge.
+    pub total: u64,
+    /// Merges that the second source did not join (M5).
+    pub aborted: u64,
+    /// Merges whose child was opened before the fault phase ended.
+    pub under_faults: u64,
+    /// Faults that were injected at a chosen stage of a merge.
     pub aimed_faults: u64,
 }
 
@@ -250,6 +268,7 @@ impl fmt::Display for Report {
             moves,
             scans,
             splits,
+            merges,
             backups,
         } = self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
@@ -260,7 +279,7 @@ impl fmt::Display for Report {
              {faults} faults, {corruptions} corruptions, {fenced_commits} fenced commits, \
              {moves} moves, {completed} scans \
              ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
-             {splits}, {backups}, {} simulated ms",
+             {splits}, {merges}, {backups}, {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )
@@ -271,6 +290,16 @@ impl fmt::Display for SplitCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { total, under_faults, aimed_faults } = self;
         write!(f, "{total} splits ({under_faults} under faults, {aimed_faults} aimed faults)")
+    }
+}
+
+impl fmt::Display for MergeCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { total, aborted, under_faults, aimed_faults } = self;
+        write!(
+            f,
+            "{total} merges ({aborted} aborted, {under_faults} under faults, {aimed_faults} aimed faults)"
+        )
     }
 }
 

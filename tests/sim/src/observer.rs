@@ -15,11 +15,12 @@ use annulus_shard_manager::state::StateExt as _;
 use annulus_types::{GroupId, NodeId, ReplicaId, ShardId};
 use annulus_wal::StreamId;
 
+use crate::invariants::merges::Sighting;
 use crate::invariants::single_lease::{Holder, holders};
-use crate::invariants::{Violation, alive, destroyed, fresh_lease};
+use crate::invariants::{Violation, alive, destroyed, fresh_lease, owners};
 use crate::process::Process;
 use crate::world::World;
-use crate::{corruption, idle};
+use crate::{Counts, corruption, idle};
 
 const TICK: Duration = Duration::from_millis(20);
 /// Disk and log statistics are added to the trace once per this many samples.
@@ -57,10 +58,10 @@ pub(crate) async fn run(world: Arc<World>) {
                 world.violation(violation);
             }
         }
-        for violation in check_members(&world, &seen) {
+        for violation in [check_merges(&world, &seen), check_members(&world, &seen)].concat() {
             world.violation(violation);
         }
-        count_splits(&world);
+        count_children(&world);
         if samples.is_multiple_of(SAMPLES_PER_COUNTER_LINE) {
             trace_counters(&world, &seen);
         }
@@ -136,14 +137,42 @@ fn check_shard(
     violations
 }
 
-/// Counts every group beyond those of the initial nodes as one split.
-fn count_splits(world: &World) {
+/// Checks the seal and origin of every replica, and that no two groups serve a shard.
+fn check_merges(world: &World, seen: &[Sample]) -> Vec<Violation> {
+    let (mut violations, mut served) = (Vec::new(), Vec::new());
+    for (process, _) in seen {
+        let Some((node, host)) = process.node().zip(process.host()) else { continue };
+        let all = node.shards().all();
+        for group in host.groups() {
+            let (id, seal, origin) = (group.id(), group.seal(), group.origin());
+            let shards = || all.iter().filter(|shard| shard.group == id);
+            let sighting = Sighting {
+                applied: group.applied_index(),
+                has_shards: shards().next().is_some(),
+                seal: seal.as_deref(),
+                origin: origin.as_deref(),
+            };
+            violations.extend(world.seen.lock().merges.observed(id, sighting));
+            if group.read_grant_now().is_some() {
+                served.extend(shards().map(|shard| (shard.id, id)));
+            }
+        }
+    }
+    violations.extend(owners::check_serving(served));
+    violations
+}
+
+/// Counts the merges, and every other group as one split, unless the run has started with it.
+fn count_children(world: &World) {
     let seen = &mut *world.seen.lock();
+    let (Counts { splits, merges, .. }, origins) = (&mut seen.counts, seen.merges.origins());
+    merges.total = origins.len() as u64;
+    merges.aborted = origins.values().filter(|origin| origin.is_aborted).count() as u64;
+    let initial = world.plan.size.initial_nodes + world.plan.spare_groups;
     let groups = seen.owners.groups().len() as u64;
-    let splits = &mut seen.counts.splits;
-    splits.total = groups.saturating_sub(world.plan.size.initial_nodes.into());
+    splits.total = groups.saturating_sub(u64::from(initial) + merges.total);
     if !world.faults_stopped() {
-        splits.under_faults = splits.total;
+        (splits.under_faults, merges.under_faults) = (splits.total, merges.total);
     }
 }
 
@@ -164,7 +193,10 @@ fn check_members(world: &World, seen: &[Sample]) -> Vec<Violation> {
     for status in all().filter(|status| status.lease_valid) {
         let voters = || status.members.iter().filter(|member| member.voter);
         let members = voters().map(|member| (member.node, member.replica));
-        violations.extend(destroyed::check(status.group, members, |node| tombstones.get(&node)));
+        if !guard.merges.ended().contains(&status.group) {
+            let tombstones_of = |node| tombstones.get(&node);
+            violations.extend(destroyed::check(status.group, members, tombstones_of));
+        }
         if status.membership_committed && !status.joint {
             let voting = voters().map(|member| member.replica).collect();
             let membership = (status.membership_index, voting);

@@ -9,7 +9,8 @@
 //!
 //! A working manager is replaced as with `annulus init --adopt --force`, which rebuilds its state from the nodes'
 //! reports. The operator waits until all nodes are up and no move is running, because state that only the old manager
-//! knows would be lost. A split may be running (S9). Settings are lost, so the operator turns growth on again.
+//! knows would be lost. A split or merge may be running (S9). Settings are lost, so the operator turns growth on
+//! again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,13 +54,13 @@ pub(crate) async fn run(world: &Arc<World>) {
 async fn perform(world: &Arc<World>, step: Step) {
     match step {
         Step::Join { node } => join(world, node).await,
-        Step::EnableGrowth => enable_growth(world).await,
+        Step::EnableGrowth => enable_growth(world, world.plan.merge_after).await,
         Step::Drain { node } => drain(world, node).await,
         Step::Wipe { node, down_ms } => wipe(world, node, down_ms).await,
         Step::Replace { rivals } => {
             replace_manager(world, if rivals { 2 } else { 1 }).await;
             if world.plan.growth != Growth::Off {
-                enable_growth(world).await;
+                enable_growth(world, world.plan.merge_after).await;
             }
         }
     }
@@ -71,10 +72,12 @@ pub(crate) async fn join(world: &Arc<World>, node: NodeId) {
 }
 
 /// Retries until the manager has a leader and the newest state machine version.
-async fn enable_growth(world: &World) {
+pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) {
+    let merge_after_ms = merge_after.map(|time| time.as_millis() as u64);
     loop {
         if let Some((_, manager)) = idle::manager(world) {
-            let change = v1::GrowthChange { enabled: Some(true), max_group_bytes: None };
+            let change =
+                v1::GrowthChange { enabled: Some(true), max_group_bytes: None, merge_after_ms };
             let pending = Box::pin(manager.change_growth(change, false));
             if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, pending).await {
                 return;
@@ -84,7 +87,7 @@ async fn enable_growth(world: &World) {
     }
 }
 
-async fn drain(world: &Arc<World>, node: NodeId) {
+pub(crate) async fn drain(world: &Arc<World>, node: NodeId) {
     loop {
         if let Some((_, manager)) = idle::manager(world) {
             let change = Some(Change::Draining(true));

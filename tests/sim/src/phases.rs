@@ -25,7 +25,7 @@ use crate::scans::Scans;
 use crate::trace::Trace;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
-    Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, observer,
+    Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, merges, observer,
     operator, split_faults,
 };
 
@@ -35,8 +35,10 @@ const INIT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Runs one simulation. Requires a runtime with paused time.
 pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     let (size, growth) = cluster_of(options.seed, options.voters);
+    let active = options.active + merges::lead_time(growth, options.active);
     let world = World::new(options.seed, trace, |random| {
-        let mut plan = Plan::draw(random, size, growth, options.active);
+        let mut plan = Plan::draw(random, size, growth, active);
+        merges::add_to(&mut plan, options.active);
         for machine in &mut plan.machines {
             // Some bugs are in the simulated engine, which only machines that keep their engine use.
             machine.keeps_engine |= options.bug.is_some();
@@ -57,10 +59,11 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     });
     world.trace.line("plan", &world.plan);
     if world.bootstrap().await
+        && Box::pin(merges::split_spare_groups(&world)).await
         && let Some(scans) = Scans::prepare(&world).await
     {
-        let faults = world.run_fault_phase(scans, tokio::time::sleep(options.active));
-        tokio::join!(Box::pin(faults), Box::pin(coordination::run(&world, options)));
+        let faults = world.run_fault_phase(scans, tokio::time::sleep(active));
+        tokio::join!(Box::pin(faults), Box::pin(coordination::run(&world, active, options.bug)));
         Box::pin(final_checks::check(&world)).await;
     }
     world.end().await;
@@ -178,6 +181,10 @@ impl World {
         if self.plan.growth != Growth::Off {
             let aiming = split_faults::run(Arc::clone(self), Random::seeded(self.random.u64()));
             self.tasks.spawn("split faults", OnEnd::Ignore, aiming);
+        }
+        if self.plan.merge_after.is_some() {
+            let aiming = merges::aim_faults(Arc::clone(self), Random::seeded(self.random.u64()));
+            self.tasks.spawn("merge faults", OnEnd::Ignore, aiming);
         }
         active.await;
 

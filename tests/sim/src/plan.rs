@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_runtime::Random;
 use annulus_simulated::Cut;
-use annulus_types::NodeId;
+use annulus_types::{GroupId, NodeId};
 
 use crate::Bug;
 use crate::routes::Size;
@@ -87,6 +87,10 @@ pub(crate) enum Part {
     /// The engine's shard records, group states and node metadata.
     Records,
     Log,
+    /// The engine's state row of one group, which costs exactly that replica.
+    Replica(GroupId),
+    /// The whole engine, which is empty at the next start.
+    Engine,
 }
 
 /// An injected fault. The cluster must recover from each without an operator.
@@ -194,7 +198,7 @@ impl fmt::Display for Fault {
 pub(crate) enum Step {
     /// Adds a node to the cluster.
     Join { node: NodeId },
-    /// Lets the manager split groups.
+    /// Lets the manager split groups, and sets the plan's `merge_after`.
     EnableGrowth,
     /// Moves all replicas off a node.
     Drain { node: NodeId },
@@ -223,6 +227,10 @@ impl fmt::Display for Step {
 pub(crate) struct Plan {
     pub(crate) size: Size,
     pub(crate) growth: Growth,
+    /// Replaces the default, which is too long for any run.
+    pub(crate) merge_after: Option<Duration>,
+    /// How many groups are split off before the clients start, so that the manager has something to merge.
+    pub(crate) spare_groups: u32,
     pub(crate) shards: u32,
     pub(crate) latency_ms: Span,
     /// The settings of each machine, in node id order.
@@ -253,7 +261,7 @@ pub(crate) const LARGE_ODDS: u64 = 30;
 
 const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
-const MIN_SEGMENT_BYTES: u64 = 64 << 10;
+pub(crate) const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 /// The size of a disk that fills up. A node reserves a quarter of it.
 pub(crate) const SMALL_DISK_BYTES: u64 = 256 << 20;
 /// The free space of such a disk: none, a few log batches, and one amount for each of the node's limits (N4).
@@ -295,6 +303,8 @@ impl Plan {
         Self {
             size,
             growth,
+            merge_after: None,
+            spare_groups: 0,
             shards,
             latency_ms,
             machines,
@@ -325,6 +335,8 @@ impl Plan {
         Self {
             size,
             growth,
+            merge_after: None,
+            spare_groups: 0,
             shards: 8,
             latency_ms: one,
             machines: size.machine_ids().map(machine).collect(),
@@ -353,6 +365,9 @@ impl fmt::Display for Plan {
         )?;
         write!(f, "; {} initial nodes, growth {:?}", self.size.initial_nodes, self.growth)?;
         write!(f, "; even and odd clients forward: {:?}", self.forwards)?;
+        if let Some(time) = self.merge_after {
+            write!(f, "; {} spare groups, merges after {time:?}", self.spare_groups)?;
+        }
         if self.upgrades_version {
             f.write_str("; upgrades to the newest state machine version")?;
         }
@@ -553,8 +568,10 @@ mod tests {
                     Fault::Pause { .. } => 13,
                     Fault::FullDisk { .. } => 14,
                     Fault::WallJump { .. } => 15,
-                    Fault::Corrupt { part, .. } => 16 + part as u8,
-                    Fault::CheckpointCut { .. } => panic!("only splits attract this fault"),
+                    Fault::Corrupt { part: Part::Data, .. } => 16,
+                    Fault::Corrupt { part: Part::Records, .. } => 17,
+                    Fault::Corrupt { .. } => 18,
+                    Fault::CheckpointCut { .. } => panic!("this fault is only aimed"),
                 };
                 kinds.insert(kind);
             }

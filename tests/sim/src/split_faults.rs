@@ -54,7 +54,7 @@ pub(crate) async fn run(world: Arc<World>, random: Random) {
         if last_child.replace(target.command.child) == Some(target.command.child) {
             continue;
         }
-        world.split_started.notify_waiters();
+        world.regrouping.notify_waiters();
         if !world.plan.faults.is_empty() && random.below(4) > 0 {
             strike(&world, &random, &target).await;
         }
@@ -94,7 +94,7 @@ async fn strike(world: &Arc<World>, random: &Random, target: &Target) {
     if !world.plan.corrupts.is_empty() && random.below(2) == 0 {
         faults::start(world, draw_corruption(random, world.plan.corrupts, node));
     }
-    faults::start(world, draw_fault(random, stage, node));
+    faults::start(world, draw_fault(random, stage == Stage::Started, node));
 }
 
 impl Target {
@@ -125,12 +125,12 @@ impl Target {
     }
 }
 
-fn draw_fault(random: &Random, stage: Stage, node: NodeId) -> Fault {
+/// `is_before_sync` says that the next checkpoint is probably the one for the child's base state.
+pub(crate) fn draw_fault(random: &Random, is_before_sync: bool, node: NodeId) -> Fault {
     let down_ms = if random.below(4) == 0 { LONG_OUTAGE_MS } else { SHORT_OUTAGE_MS }.draw(random);
     match random.below(9) {
         0 | 1 => Fault::Kill { node, down_ms },
-        // The next checkpoint is the split's own only if the entry has not been applied yet.
-        2 | 3 if stage == Stage::Started => Fault::CheckpointCut { node, down_ms },
+        2 | 3 if is_before_sync => Fault::CheckpointCut { node, down_ms },
         2..=4 => Fault::PowerCut { node, after_changes: None, down_ms },
         5 => Fault::PowerCut { node, after_changes: Some(random.below(8)), down_ms },
         6 => Fault::Blackout { down_ms: SHORT_OUTAGE_MS.draw(random) },

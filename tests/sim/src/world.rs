@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use crate::Counts;
 use crate::invariants::acknowledged::Ledger;
 use crate::invariants::at_most_once::Counters;
+use crate::invariants::merges::Merges;
 use crate::invariants::owners::Owners;
 use crate::invariants::revisions::Revisions;
 use crate::invariants::scans::Writes;
@@ -63,7 +64,7 @@ pub(crate) struct Disruptions {
 /// One injected corruption.
 pub(crate) struct Extent {
     pub(crate) node: NodeId,
-    /// All shards of the affected groups, which stay the same through splits. `None` if any group may be affected.
+    /// All shards that are or may come to be in the affected groups. `None` if the manager group may be affected too.
     pub(crate) shards: Option<BTreeSet<ShardId>>,
 }
 
@@ -80,6 +81,7 @@ pub(crate) struct Observations {
     /// The number of accounts of the transfer workload, once their creation is acknowledged.
     pub(crate) opened_accounts: u64,
     pub(crate) owners: Owners,
+    pub(crate) merges: Merges,
     pub(crate) disruptions: Disruptions,
     pub(crate) voters: Voters,
     pub(crate) corruptions: Vec<Extent>,
@@ -102,8 +104,8 @@ pub(crate) struct World {
     /// The simulation's own tasks: clients, operator, faults, observer and process cleanup.
     pub(crate) tasks: Tasks,
     pub(crate) random: Random,
-    /// Notified when the manager starts a split during the fault phase.
-    pub(crate) split_started: Notify,
+    /// Notified when the manager starts a split or merge during the fault phase.
+    pub(crate) regrouping: Notify,
     pub(crate) faults_stopped: AtomicBool,
     pub(crate) operator_done: AtomicBool,
     pub(crate) is_over: AtomicBool,
@@ -137,7 +139,7 @@ impl World {
             machines,
             tasks: Tasks::new(),
             random,
-            split_started: Notify::new(),
+            regrouping: Notify::new(),
             faults_stopped: AtomicBool::new(false),
             operator_done: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
@@ -298,7 +300,7 @@ impl World {
         }
     }
 
-    /// The route of a key at bootstrap. Its shard never changes, but a split may change its group.
+    /// The route of a key at bootstrap. Its shard never changes, but a split or merge may change its group.
     ///
     /// # Panics
     /// Panics before bootstrap, which is a bug in the simulation.

@@ -1,4 +1,4 @@
-//! R6: a backup is one consistent cut, even if groups split while it is taken.
+//! R6: a backup is one consistent cut, even if groups split or merge while it is taken.
 //!
 //! It has every shard exactly once, with all writes that were acknowledged before it was requested. Of a sequence of
 //! writes that each waited for the previous one, it has a prefix without gaps. It has all accounts of the

@@ -1,7 +1,8 @@
 //! H4: a replica is destroyed only after its group has removed it.
 //!
 //! A leader with a valid lease knows every committed membership, and a removed replica never rejoins. No voter in that
-//! leader's membership may therefore have a tombstone.
+//! leader's membership may therefore have a tombstone. The sources of a merge are exempt once their child is
+//! settled (M9).
 
 use std::collections::BTreeSet;
 

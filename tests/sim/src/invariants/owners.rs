@@ -1,6 +1,7 @@
-//! S3, S6: a split hands a shard over completely, and only once.
+//! S3, S6, M2: a split or merge hands a shard over completely, and only once.
 //!
 //! - One group hosts each epoch of a shard, on all nodes and across restarts.
+//! - At any time, at most one group has a leader that grants reads of a shard.
 //! - No epoch reaches a higher revision than any that a later epoch has had. Otherwise the parent has written to a
 //!   shard that it gave away, or the child has started without some of the parent's writes.
 
@@ -61,6 +62,15 @@ impl Owners {
     }
 }
 
+/// Checks the shards of all leaders that grant reads at one instant.
+pub(crate) fn check_serving(mut served: Vec<(ShardId, GroupId)>) -> Option<Violation> {
+    served.sort_unstable();
+    served.dedup();
+    let pair = served.windows(2).find(|pair| pair[0].0 == pair[1].0)?;
+    let ((shard, one), (_, other)) = (pair[0], pair[1]);
+    Some(Violation::new(RULE, format!("groups {one} and {other} both serve shard {shard}")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,6 +81,15 @@ mod tests {
         observations.iter().any(|&(group, epoch, revision)| {
             owners.observed(GroupId(group), ShardId(0), Epoch(epoch), Revision(revision)).is_some()
         })
+    }
+
+    #[test]
+    fn two_serving_groups_are_a_violation() {
+        let checked = |served: [(u64, u64); 3]| {
+            check_serving(served.map(|(shard, group)| (ShardId(shard), GroupId(group))).into())
+        };
+        assert!(checked([(0, 1), (1, 1), (2, 2)]).is_none());
+        assert!(checked([(0, 1), (1, 1), (0, 2)]).is_some());
     }
 
     #[test]
