@@ -36,6 +36,8 @@ pub struct Layout {
     /// Initial number of nodes.
     pub nodes: u16,
     pub engine: String,
+    /// The number of shards, or 0 for the default.
+    pub shards: u32,
     /// A fixed number of Raft groups per initial node, or 0 for the default: one per node, split as the cluster grows.
     pub lanes: u32,
     pub flags: Vec<String>,
@@ -56,6 +58,7 @@ impl Default for Layout {
         Self {
             nodes: 3,
             engine,
+            shards: 0,
             lanes: 0,
             flags: Vec::new(),
             variables: Vec::new(),
@@ -122,7 +125,7 @@ impl Cluster {
         }
         let client = cluster.client().await?;
         let initialized = wait_until("the cluster is initialized", READY, || async {
-            client.init(0, layout.lanes, 0).await.is_ok()
+            client.init(layout.shards, layout.lanes, 0).await.is_ok()
         });
         cluster.keep_on_error(initialized.await)?;
         let ready = cluster.wait_ready().await;

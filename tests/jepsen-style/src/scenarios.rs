@@ -67,7 +67,7 @@ pub enum Scenario {
     Moves(moves::Options),
     /// Add and drain nodes under load; no request may fail, and each step must end balanced
     ///
-    /// Also checks for lost or duplicate writes, and reports the write pause around splits.
+    /// Also checks for lost or duplicate writes, and reports the write pause around splits and merges.
     Growth(growth::Options),
     /// Drop one reply in three; increments must apply exactly once
     ///

@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use annulus_client::{
-    Admin, Client, MoveKind, MoveState, NodeChange, NodeChangeKind, NodeId, NodeState,
+    Admin, Client, GrowthChange, MoveKind, MoveState, NodeChange, NodeChangeKind, NodeId, NodeState,
 };
 use annulus_runtime::Random;
 use annulus_types::{GroupId, MemberRole};
@@ -50,6 +50,17 @@ pub async fn retire(cluster: &mut Cluster, client: &Client, node: u16) -> Result
     remove(client, node).await?;
     // The node exits when it learns of its removal. Kill it in case it has not yet.
     cluster.kill(node)
+}
+
+/// Sets how long the nodes must have been unchanged before groups merge. Zero turns merging off.
+pub async fn set_merge_after(client: &Client, time: Duration) -> Result<()> {
+    let merge_after_ms = Some(u64::try_from(time.as_millis())?);
+    let change = GrowthChange { merge_after_ms, ..GrowthChange::default() };
+    wait_for("the manager accepts merge_after", READY, || async {
+        client.admin().change_growth(change, false).await?;
+        Ok(())
+    })
+    .await
 }
 
 /// Sets a node's weight, then plans and applies a rebalance. Returns the number of moves and splits in the accepted

@@ -145,3 +145,17 @@ pub async fn grown(client: &Client, nodes: &[u16]) -> Result<Balance> {
     })
     .await
 }
+
+/// Waits until no merge is running or planned, and then like [`grown`].
+pub async fn merged(client: &Client, nodes: &[u16]) -> Result<Balance> {
+    wait_for("all merges have finished", MOVES_TIMEOUT, || async {
+        sleep(GROWTH_POLL_INTERVAL).await;
+        let growth = client.admin().growth().await?;
+        let (planned, blocked) = (growth.planned_merges.len(), &growth.merges_blocked);
+        // No merge is planned during a move, which leaves the cluster unsettled instead.
+        ensure!(planned == 0 && growth.settled, "{planned} merges are planned ({blocked})");
+        Ok(())
+    })
+    .await?;
+    grown(client, nodes).await
+}

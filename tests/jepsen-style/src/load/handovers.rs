@@ -1,11 +1,12 @@
-//! Measures how long leader changes and splits block writes, using only acknowledgements. Does no I/O.
+//! Measures how long leader changes, splits and merges block writes, using only acknowledgements. Does no I/O.
 //!
 //! A *gap* is the time from a shard's last acknowledged write in one term to its first in the next. A re-elected leader
 //! counts as a change. A gap includes the normal time between two writes, so it needs continuous writes.
 //!
 //! A split increments the epoch of the shards that it gives away. A write *crosses* the split if the new epoch
 //! acknowledges it and it was sent before that epoch's first acknowledgement. Closed-loop clients with random keys all
-//! run into a paused shard within a few requests, so the slowest crossing write shows the length of the pause.
+//! run into a paused shard within a few requests, so the slowest crossing write shows the length of the pause. A merge
+//! increments epochs too, and is measured as a split.
 
 use std::collections::{BTreeMap, BTreeSet};
 
