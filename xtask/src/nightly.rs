@@ -31,7 +31,8 @@ const RUNS: &[(&str, &str)] = &[
     ("failover", "failover --times 3"),
     ("flips", "flips --flips 400"),
     ("freshness", "freshness --reads 20000"),
-    ("growth-24", "growth --steps 3,24,3 --clients 4"),
+    ("growth-24", "growth --steps 3,24,3 --clients 4 --merge-after 2s"),
+    ("growth-merges", "growth --steps 3,10,3 --merge-after 2s"),
     ("kills", "kills --times 3"),
     ("managerless", "managerless --seconds 10"),
     ("moves", "moves --keys 10000"),
@@ -54,12 +55,14 @@ const OTHERS: &[(&str, &str)] = &[
     ("advisories", "cargo deny --locked check advisories"),
     ("bench-overload", "BENCH overload --seconds 40 --program NEW"),
     ("fuzz", "cargo xtask fuzz --seconds 120"),
+    ("merge-model", "env LARGE_SCOPES=1 cargo test --locked -p annulus-raft --test merge_model"),
     ("python-oldest", "cargo xtask python oldest --program NEW"),
     ("python-released", "cargo xtask python released COMMIT --program NEW"),
     ("sim-0", "SIM --seeds 0..25"),
     ("sim-25", "SIM --seeds 25..50"),
     ("sim-50", "SIM --seeds 50..75"),
     ("sim-75", "SIM --seeds 75..100"),
+    ("sim-merges", "SIM --merge-cases all"),
     ("sim-voters", "SIM --voters 5 --seeds 100..105"),
 ];
 
@@ -136,6 +139,10 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
     if checks.iter().any(|check| check.name == "fuzz") {
         // The build would use up the check's time.
         fuzz::build(&root)?;
+    }
+    if checks.iter().any(|check| check.name == "merge-model") {
+        let build = ["test", "--locked", "-p", "annulus-raft", "--test", "merge_model", "--no-run"];
+        step::run_cargo(&root, &build, &[])?;
     }
     problems.extend(run_checks(&root, &checks, KNOWN_FAILURES, LIMIT_S)?);
     step::report(&problems)
