@@ -9,7 +9,7 @@ use annulus_proto::v1;
 use annulus_runtime::Clock;
 use annulus_shard_manager::PlanError;
 use annulus_shard_manager::state::from_plan;
-use annulus_shard_manager::what_if::{balance, converge};
+use annulus_shard_manager::what_if::{balance, converge, merge_groups};
 
 const REPLICATION: u32 = 3;
 const FOUNDERS: u32 = 3;
@@ -48,8 +48,8 @@ const RUNS: [Run; 7] = [
 ];
 
 fn main() -> Result<(), PlanError> {
-    println!("| cluster | nodes | groups | copies | leaders | moved | longest step |");
-    println!("| --- |{}", " ---: |".repeat(6));
+    println!("| cluster | nodes | groups | after merges | copies | leaders | moved | longest step |");
+    println!("| --- |{}", " ---: |".repeat(7));
     RUNS.iter().try_for_each(print_rows)
 }
 
@@ -92,9 +92,11 @@ fn print_rows(run: &Run) -> Result<(), PlanError> {
             longest_ms = longest_ms.max((clock.monotonic_us() - started_us) / 1_000);
         }
         let v1::WhatIfBalance { groups, copies, leaders, .. } = balance(&state, 0);
+        let merged = groups - merge_groups(&mut state.clone());
         let (name, moved) = (run.name, moved as f64 / f64::from(run.shards));
         println!(
-            "| {name} | {from} to {to} | {groups} | {copies:.2} | {leaders:.2} | {moved:.2} | {longest_ms} ms |"
+            "| {name} | {from} to {to} | {groups} | {merged} | {copies:.2} | {leaders:.2} | \
+                {moved:.2} | {longest_ms} ms |"
         );
     }
     Ok(())

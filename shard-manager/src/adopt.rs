@@ -6,14 +6,15 @@
 //!
 //! - *Members* come from the reported committed membership with the highest index, or else from the newest table.
 //! - *Shards* are merged from all tables and replica reports; the higher epoch wins (H7). A report thus reveals the
-//!   child of a split that no table lists yet (S9).
+//!   child of a split or merge that no table lists yet (S9). A sealed source stays in the table until then.
 //! - *Incarnations*: a responding node is admitted, unless others remember that its data directory was replaced.
 //!   Adoption then fails and names the node. A known node that does not respond is marked down and keeps its remembered
 //!   incarnation, so that another incarnation cannot pose as it (N1). If the nodes and the export remember different
 //!   incarnations, the source with the newest table wins. If none is remembered, the first incarnation to connect is
 //!   admitted, and any replica that it lacks is lost ([`nodes`](crate::command::nodes)).
 //! - *Lost replicas* are members whose node responds but holds neither them, open or closed, nor a parent that has yet
-//!   to apply their split. They vanished with a previous incarnation and must not be recreated under the same id (N1).
+//!   to apply their split, nor a source of their merge. They vanished with a previous incarnation and must not be
+//!   recreated under the same id (N1).
 //!   The lost replicas of a silent node are unknown, but are not recreated either: nodes create replicas only from the
 //!   bootstrap manager's table, and report their missing replicas to later managers.
 //! - *Nodes* that are in the export but not in a newer table count as removed.
@@ -182,6 +183,9 @@ fn growth_of(
     if let Some(from) = from {
         return from.growth.clone().map(|it| v1::Growth {
             splits: Vec::new(),
+            merges: Vec::new(),
+            // The new manager has a new clock.
+            nodes_changed_ms: 0,
             approved: false,
             ..it
         });
@@ -190,7 +194,7 @@ fn growth_of(
         let stores_data = it.info.as_ref().is_some_and(|info| info.storage);
         it.machine_version >= u32::from(MIN_VERSION) && (it.can_split || !stores_data)
     };
-    // Only splits and recoveries raise an epoch.
+    // Only splits, merges and recoveries raise an epoch.
     let enabled = shards.iter().any(|shard| shard.epoch > 1)
         && surveys.iter().all(|it| can_grow(&it.heartbeat));
     enabled.then(|| v1::Growth { enabled, ..Default::default() })
@@ -471,7 +475,7 @@ fn nodes_of(
     nodes.into_values().filter(|node| id_of(node) != 0).collect()
 }
 
-/// The replicas in a heartbeat, and those that the node will create when a healthy parent applies their split (S9).
+/// The replicas in a heartbeat, and those that the node will create from a healthy parent or source (S9, M7).
 pub(crate) fn held_replicas(
     heartbeat: &v1::HeartbeatRequest,
     groups: &[v1::GroupRecord],
@@ -479,8 +483,8 @@ pub(crate) fn held_replicas(
 ) -> Vec<u64> {
     let node = heartbeat.info.as_ref().map_or(0, |info| info.id);
     let healthy = heartbeat.groups.iter().filter(|report| report.halted.is_empty());
-    let local: BTreeMap<u64, u64> =
-        healthy.flat_map(|report| &report.shards).map(|it| (it.shard, it.epoch)).collect();
+    let local = healthy.flat_map(|report| report.shards.iter().chain(&report.part));
+    let local: BTreeMap<u64, u64> = local.map(|it| (it.shard, it.epoch)).collect();
     let given = shards.iter().filter(|it| local.get(&it.id).is_some_and(|epoch| *epoch < it.epoch));
     let children: BTreeSet<u64> = given.map(|shard| shard.group).collect();
     let children = groups.iter().filter(|group| children.contains(&group.id));

@@ -15,10 +15,11 @@
 //! - The history is bounded to [`MAX_HISTORY`] decisions and [`MAX_ENDED_MOVES`] finished moves.
 //!
 //! `nodes` handles admission and operators' node changes, `moves` the states of a move, `groups` leaders' reports and
-//! leadership transfers, and `splits` the growth of the cluster.
+//! leadership transfers, and `splits` and `merges` the number of groups.
 
 mod change;
 pub mod groups;
+pub(crate) mod merges;
 pub mod moves;
 pub mod nodes;
 mod recovery;
@@ -72,6 +73,7 @@ pub fn apply(
             change.decide(about, note.what.clone(), note.why.clone());
         }
     }
+    merges::note_node_changes(&mut change, before);
     Ok(change.finish(before))
 }
 

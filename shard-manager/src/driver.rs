@@ -2,8 +2,8 @@
 //!
 //! Each round reconciles the stored state with the state observed in this term. It bootstraps the cluster, marks silent
 //! nodes down, advances moves ([`crate::executor`]), splits groups ([`crate::growth`]), creates plans
-//! ([`crate::schedule`]), and pushes the table until every node confirms it. A new leader therefore needs nothing from
-//! the old leader's memory.
+//! ([`crate::schedule`]), merges groups, and pushes the table until every node confirms it. A new leader therefore
+//! needs nothing from the old leader's memory.
 //!
 //! Every outgoing message names the manager's era and term (H6) and the target's incarnation (N1). Nodes reject
 //! messages that are stale or meant for another incarnation.
@@ -29,6 +29,8 @@ use crate::executor::{self, Action, Now};
 use crate::growth::{self, Splitter};
 use crate::machine::ManagerMachine;
 use crate::manager::Manager;
+use crate::merge_reports::is_party;
+use crate::merging::{self, Merger};
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
 use crate::state::{StateExt, id_of, is_up};
 
@@ -83,7 +85,7 @@ impl Driver {
     /// Runs until the node stops.
     pub async fn run(self) {
         let mut ticker = self.manager.env.clock.interval(ROUND_INTERVAL);
-        let mut splitter = Splitter::default();
+        let (mut splitter, mut merger) = (Splitter::default(), Merger::default());
         let mut led_in = 0;
         while !self.manager.env.tasks.is_stopping() {
             ticker.tick().await;
@@ -101,7 +103,7 @@ impl Driver {
                 None => self.bootstrap().await,
                 Some(state) => {
                     self.manager.upgrade_version(term).await;
-                    self.round(&state, term, &mut splitter).await;
+                    self.round(&state, term, &mut splitter, &mut merger).await;
                 }
             }
         }
@@ -122,8 +124,14 @@ impl Driver {
         }
     }
 
-    async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, splitter: &mut Splitter) {
-        let Ok(round_work) = self.evaluate(state, term, splitter) else { return };
+    async fn round(
+        &self,
+        state: &Arc<v1::ManagerState>,
+        term: u64,
+        splitter: &mut Splitter,
+        merger: &mut Merger,
+    ) {
+        let Ok(round_work) = self.evaluate(state, term, splitter, merger) else { return };
         self.dispatcher.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
             Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
@@ -156,10 +164,14 @@ impl Driver {
         state: &Arc<v1::ManagerState>,
         term: u64,
         splitter: &mut Splitter,
+        merger: &mut Merger,
     ) -> Result<RoundWork, Error> {
         let version = self.manager.group.machine_version();
-        // The split policy can take a while, so it runs before the lock is taken.
-        in_place(|| splitter.prepare(state, version));
+        // The policies can take a while, so they run before the lock is taken.
+        in_place(|| {
+            splitter.prepare(state, version);
+            merger.prepare(state, version);
+        });
         let (leader_state, now) = self.manager.leader_state(term)?;
         let reported = state
             .nodes
@@ -175,19 +187,26 @@ impl Driver {
         if record.is_none() {
             actions = crate::recovery::next(state, observed, now.mono_ms, lease);
             actions.extend(executor::next(state, observed, now));
-            actions.retain(|action| !is_needless_note(state, action));
+            actions.retain(|action| !is_needless_note(state, observed, action));
             actions.extend(growth::advance(state, observed, now));
+            actions.extend(merging::advance(state, observed, now));
         }
         let mut proposals = silent(state, observed, now.mono_ms);
         proposals.extend(record);
         // Postpone planning until these changes are applied.
         let quiet =
             proposals.is_empty() && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
-        let turn = quiet.then(|| (splitter.turn(state, observed, now), observed.corrupt(state)));
+        let turn = quiet.then(|| {
+            let turn = splitter.turn(state, observed, now);
+            (merger.turn(turn, state, observed, now), observed.corrupt(state))
+        });
         // Planning can take a while, and heartbeats need the lock.
         drop(leader_state);
-        if let Some((turn, corrupt)) = turn {
+        if let Some(((turn, merge), corrupt)) = turn {
             proposals = in_place(|| splitter.next(turn, state, &corrupt, now.group_ms));
+            if proposals.is_empty() {
+                proposals.extend(merge);
+            }
         }
         let is_idle = quiet && proposals.is_empty();
         self.manager.leader_state(term)?.0.idle_in = is_idle.then(|| Arc::clone(state));
@@ -203,8 +222,8 @@ impl Driver {
     }
 }
 
-/// Whether the action is a note about an unknown group that a split is creating or that a recovery takes care of.
-fn is_needless_note(state: &v1::ManagerState, action: &Action) -> bool {
+/// Whether the action is a note about an unknown group that a split, a merge or a recovery takes care of.
+fn is_needless_note(state: &v1::ManagerState, observed: &ObservedState, action: &Action) -> bool {
     let Action::Propose(v1::ManagerCommand { command: Some(Command::Note(note)) }) = action else {
         return false;
     };
@@ -213,7 +232,9 @@ fn is_needless_note(state: &v1::ManagerState, action: &Action) -> bool {
     let recovers = |it: &v1::Recovery| {
         it.abandoned.contains(&group) || it.rebuilds.iter().any(|it| it.group == group)
     };
-    stored(state).iter().any(creates) || state.recovery.as_ref().is_some_and(recovers)
+    stored(state).iter().any(creates)
+        || state.recovery.as_ref().is_some_and(recovers)
+        || (state.group(group).is_none() && is_party(state, observed, group))
 }
 
 /// The group that an action concerns, if any. A group has at most one move in progress.

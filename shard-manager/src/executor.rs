@@ -59,6 +59,7 @@
 //!   that it is based on (H6).
 //! - A group has at most one move in progress, and at most [`MAX_REPLACEMENTS_PER_NODE`] replacements start per node.
 //!   Nodes that are down and moves of leaderless groups are not counted.
+//! - No move starts on a sealed group or the source of a running merge. The move is cancelled if the group ends.
 //! - Before a replica is cancelled, its group's leader confirms that the replica is not a member. That leader is fenced
 //!   by a higher generation, or by a later manager epoch if a previous manager allocated the replica's id, so no
 //!   addition still in flight can succeed there.
@@ -95,6 +96,7 @@ pub use self::round::Action;
 use self::round::Round;
 pub use self::view::{MOVE_TIMEOUT_MS, Now, STALL_TIMEOUT_MS};
 use self::view::{TargetNode, View};
+use crate::command::merges::running_on;
 use crate::observed::ObservedState;
 use crate::state::{StateExt, is_settled, is_up, order_members, reported_members};
 
@@ -127,7 +129,8 @@ impl<'a> Round<'a> {
         for record in self.view.state.all_groups() {
             let Some(leader) = self.view.leader(record.id) else { continue };
             let report = &leader.report;
-            if !is_settled(report) {
+            // A sealed group reports no bytes, but its child inherits the stored ones.
+            if !is_settled(report) || self.view.sealed.contains(&record.id) {
                 continue;
             }
             let is_newer = report.membership_index > record.membership_index;
@@ -204,11 +207,14 @@ impl<'a> Round<'a> {
 
     /// Whether a planned move's group and nodes are ready. If not, records what the move waits for, or cancels it.
     fn is_ready(&mut self, step: &v1::Move) -> bool {
+        let is_merging = self.view.sealed.contains(&step.group)
+            || running_on(self.view.state, step.group).is_some();
         let waits = match self.view.check_preconditions(step) {
             Err(why) => {
                 self.advance(step, MoveState::Cancelled, &why);
                 return false;
             }
+            Ok(()) if is_merging => "a merge to finish",
             Ok(()) if self.view.target_node(step) == TargetNode::Silent => {
                 "the target node to come back"
             }

@@ -11,8 +11,8 @@
 //!
 //! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
 //! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`growth`] (splits), [`manager`], `operators`, `auth` (the access policy), `dispatcher`, [`driver`], [`adopt`]
-//! (rebuilding a lost manager).
+//! [`growth`] (splits), `merging`, [`manager`], `operators`, `auth` (the access policy), `dispatcher`, [`driver`],
+//! [`adopt`] (rebuilding a lost manager).
 
 pub mod adopt;
 mod auth;
@@ -25,6 +25,8 @@ pub mod executor;
 pub mod growth;
 pub mod machine;
 pub mod manager;
+mod merge_reports;
+mod merging;
 pub mod node_command;
 pub mod observed;
 mod operators;

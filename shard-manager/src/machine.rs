@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
 
+use crate::command::merges::MERGE_VERSION;
 use crate::command::nodes::outdated;
 use crate::command::splits::{COUNTING_VERSION, MIN_VERSION};
 use crate::command::{Outcome, Rejection, SURPLUS_VERSION, apply};
@@ -73,11 +74,14 @@ fn reply_of(result: &Result<Outcome, Rejection>) -> Bytes {
 /// Rejects a command that is newer than the entry's state machine version, and the admission of a node that does not
 /// support that version (W8).
 fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejection> {
-    let needed = match command.command {
-        Some(Command::Growth(v1::GrowthCommand { command: Some(Growth::CountShards(_)) })) => {
-            COUNTING_VERSION
-        }
-        Some(Command::Growth(_) | Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
+    let needed = match &command.command {
+        Some(Command::Growth(growth)) => match &growth.command {
+            Some(Growth::CountShards(_)) => COUNTING_VERSION,
+            Some(Growth::StartMerge(_) | Growth::FailMerge(_)) => MERGE_VERSION,
+            Some(Growth::Settings(it)) if it.merge_after_ms.is_some() => MERGE_VERSION,
+            _ => MIN_VERSION,
+        },
+        Some(Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
         Some(Command::Surplus(_)) => SURPLUS_VERSION,
         _ => 0,
     };
@@ -355,6 +359,17 @@ mod tests {
         assert!(entry_of(&engine, &machine, &approve, MIN_VERSION - 1)[0].is_err());
         assert_eq!(machine.state().unwrap().growth, None);
         assert!(entry_of(&engine, &machine, &approve, MIN_VERSION)[0].is_ok());
+    }
+
+    #[test]
+    fn merge_setting_needs_its_state_machine_version() {
+        let (engine, machine) = open_machine(true);
+        let off = v1::GrowthChange { merge_after_ms: Some(0), ..Default::default() };
+        let command = Some(Growth::Settings(off));
+        let set =
+            [v1::ManagerCommand { command: Some(Command::Growth(v1::GrowthCommand { command })) }];
+        assert!(entry_of(&engine, &machine, &set, MERGE_VERSION - 1)[0].is_err());
+        assert!(entry_of(&engine, &machine, &set, MERGE_VERSION)[0].is_ok());
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub enum CommandKind {
     Freeze,
     Rebuild,
     Discard,
+    Merge,
 }
 
 impl From<&Command> for CommandKind {
@@ -43,6 +44,7 @@ impl From<&Command> for CommandKind {
             Command::Freeze(_) => Self::Freeze,
             Command::Rebuild(_) => Self::Rebuild,
             Command::Discard(_) => Self::Discard,
+            Command::Merge(_) => Self::Merge,
         }
     }
 }
@@ -60,7 +62,7 @@ impl CommandKind {
             // Apply the rest of a log, or write a checkpoint.
             Self::Freeze | Self::Rebuild => 120,
             Self::Create | Self::Change | Self::Transfer | Self::Retire | Self::Cancel => 10,
-            Self::Split | Self::Discard => 10,
+            Self::Split | Self::Merge | Self::Discard => 10,
         })
     }
 
@@ -89,6 +91,7 @@ impl fmt::Display for CommandKind {
             Self::Freeze => "freeze",
             Self::Rebuild => "rebuild",
             Self::Discard => "discard",
+            Self::Merge => "merge",
         })
     }
 }
@@ -137,6 +140,7 @@ impl NodeCommand {
             Command::Retire(retire) => (retire.replica, retire.membership_index),
             Command::Cancel(cancel) => (cancel.replica, 0),
             Command::Split(split) => (split.child, split.membership_index),
+            Command::Merge(merge) => (merge.child, 0),
             Command::Freeze(freeze) if freeze.rebuild_epoch == 0 => (freeze.replica, 0),
             Command::Freeze(freeze) => {
                 (freeze.replica, 1 + freeze.highest_revision / RECOVERY_REVISION_JUMP)

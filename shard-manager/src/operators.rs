@@ -19,10 +19,12 @@ use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::command::merges::MERGE_VERSION;
 use crate::command::splits::counts_shards;
 use crate::command::{SURPLUS_VERSION, apply};
 use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
+use crate::merging;
 use crate::planner::{Priority, Step};
 use crate::planning::{WeightSource, is_coarse, plan_where};
 use crate::state::{StateExt, id_of, is_up, members_on};
@@ -164,7 +166,7 @@ impl Manager {
         self.change(Command::Settings(settings), dry_run).await
     }
 
-    /// The growth settings, the finished, running and planned splits, and whether the cluster is at rest.
+    /// The growth settings, the finished, running and planned splits and merges, and whether the cluster is at rest.
     pub async fn growth(&self) -> Result<v1::GrowthStatus, Error> {
         let (term, state) = self.read().await?;
         let (observed, now, is_idle) = {
@@ -173,13 +175,17 @@ impl Manager {
             (leader_state.observations.clone(), now, is_idle)
         };
         let version = self.group.machine_version();
-        Ok(in_place(|| growth::status(&state, &observed, now, version, is_idle)))
+        Ok(in_place(|| {
+            let mut status = growth::status(&state, &observed, now, version, is_idle);
+            merging::add_status(&mut status, &state, &observed, now, version);
+            status
+        }))
     }
 
-    /// Changes whether the manager splits groups, or the size at which it does.
+    /// Changes whether the manager splits groups, the size at which it does, or when it merges them.
     ///
     /// # Errors
-    /// `BadRequest` if the upgrade to state machine version 3 is not finished, or the size is too small.
+    /// `BadRequest` if the setting needs an upgrade that is not finished, or the size is too small.
     pub async fn change_growth(
         &self,
         settings: v1::GrowthChange,
@@ -187,9 +193,13 @@ impl Manager {
     ) -> Result<v1::ChangeReply, Error> {
         self.read().await?;
         let version = self.group.machine_version();
-        if version < MIN_VERSION {
+        let (what, needed) = match settings.merge_after_ms {
+            Some(_) => ("merges", MERGE_VERSION),
+            None => ("splits", MIN_VERSION),
+        };
+        if version < needed {
             let message = format!(
-                "splits need state machine version {MIN_VERSION}, but the cluster uses {version}; upgrade all \
+                "{what} need state machine version {needed}, but the cluster uses {version}; upgrade all \
                     nodes and run `kvctl upgrade finish`"
             );
             return Err(Error::bad_request("growth", message));
@@ -225,7 +235,8 @@ impl Manager {
         }
         // The approval also tells the policy that the cluster no longer keeps its quotas.
         let waits = state.settings().rebalance_manual || !counts_shards(&state);
-        Ok((state, planned, is_coarse || (splits > 0 && waits)))
+        let has_merges = waits && in_place(|| merging::next(&state)).is_some();
+        Ok((state, planned, is_coarse || (splits > 0 && waits) || has_merges))
     }
 
     /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.
@@ -236,7 +247,7 @@ impl Manager {
         Ok(self.planned().await?.1)
     }
 
-    /// Starts the plan with this id, including the splits that it needs.
+    /// Starts the plan with this id, including the splits that it needs and the merges that are due.
     ///
     /// # Errors
     /// `BadRequest` if the plan is out of date; `NotReady` while every group has an unfinished move.

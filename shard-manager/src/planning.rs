@@ -246,7 +246,7 @@ fn outgoing_member(
 }
 
 /// The plan id: a 32-bit FNV-1a hash, short enough to type.
-fn plan_id(table_version: u64, steps: &[v1::Move]) -> u64 {
+pub(crate) fn plan_id(table_version: u64, steps: &[v1::Move]) -> u64 {
     let mut hash: u32 = 0x811c_9dc5;
     let mut update = |bytes: &[u8]| {
         for byte in bytes {

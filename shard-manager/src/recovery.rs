@@ -8,6 +8,7 @@
 //! 1. [`Manager::recover`] upgrades the manager's group without the lost nodes, removes them, and abandons the groups.
 //! 2. Every node that is up stores the routing table, and with it rejects the lost data directories (N1).
 //! 3. The surviving replicas are frozen. A split at the end of a log creates a child, which is abandoned too.
+//!    So are the other groups of an unfinished merge.
 //! 4. One lease later, no old leader can serve a read. The manager chooses the copies and stores its choice.
 //! 5. The frozen replicas store the new epoch and the highest revision. Each chosen node then creates its group, which
 //!    the manager records once it has a leader.
@@ -33,10 +34,11 @@
 //! survivor that is down until the node returns or is declared lost too. A choice is void if its node loses its data
 //! directory, and steps 3 to 5 are then repeated.
 //!
-//! `survey` finds the lost groups, `copies` chooses among the frozen replicas, `spares` decides when they can go, and
-//! `steps` drives steps 2 to 6. All four are pure.
+//! `survey` finds the lost groups, `merges` adds those that are tied to them, `copies` chooses among the frozen
+//! replicas, `spares` decides when they can go, and `steps` drives steps 2 to 6. All are pure.
 
 mod copies;
+mod merges;
 mod spares;
 mod steps;
 mod survey;

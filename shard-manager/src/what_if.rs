@@ -18,14 +18,15 @@ use annulus_health::{too_few_shards, too_large_shards};
 use annulus_proto::v1;
 use annulus_types::Error;
 
-pub use outlook::{Work, balance, converge};
+pub use outlook::{Work, balance, converge, merge_groups};
 
+use crate::command::merges::merge_after_ms;
 use crate::command::splits::max_group_bytes;
-use crate::growth;
 use crate::manager::Manager;
 use crate::planner::NodeState;
 use crate::planning::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::state::{StateExt, id_of, is_up, new_node};
+use crate::{growth, merging};
 
 /// The largest number of nodes that one request may add. It bounds the planning time.
 const MAX_ADDED_NODES: u32 = 250;
@@ -96,7 +97,7 @@ pub fn predict(
     let added_nodes = add_nodes(&mut changed, request.add_nodes, later_ms);
     let availability = availability(&changed, corrupt);
 
-    let mut work = Work::default();
+    let (mut work, mut merges) = (Work::default(), 0);
     if availability.manager_available {
         let hosts = state.groups.iter().flat_map(voters).map(|member| member.node);
         let blocker = hosts.filter(|id| cannot_split.contains(id) && !lost.contains(id)).min();
@@ -107,6 +108,10 @@ pub fn predict(
         notes.extend(missing_splits(&changed, blocker));
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
         notes.extend(shard_limits(&changed, later_ms));
+        if availability.unavailable_groups.is_empty() {
+            merges = count_merges(&changed, later_ms);
+        }
+        notes.extend((merges > 0).then(|| merge_note(&changed, !lost.is_empty())));
     } else {
         notes.push("the manager would have no majority, so nothing is split or moved".to_owned());
     }
@@ -123,7 +128,23 @@ pub fn predict(
         bytes_to_move: work.bytes,
         bytes_stored: state.groups.iter().map(stored).fold(0, u64::saturating_add),
         notes,
+        merges,
     })
+}
+
+/// The number of merges that follow the moves, once an operator has removed the dead nodes.
+fn count_merges(converged: &v1::ManagerState, now_ms: u64) -> u32 {
+    let mut state = converged.clone();
+    for node in state.nodes.iter_mut().filter(|node| is_dead(converged, node, now_ms)) {
+        node.set_state(v1::NodeState::Removed);
+    }
+    merging::planned(&state).len() as u32
+}
+
+fn merge_note(state: &v1::ManagerState, loses_nodes: bool) -> String {
+    let seconds = merge_after_ms(state).div_ceil(1_000);
+    let event = if loses_nodes { "the lost nodes are removed" } else { "the nodes have joined" };
+    format!("the merges start {seconds} s after {event}; the balance shows the groups before them")
 }
 
 /// The ids of the nodes that the request names, directly or by zone.

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 
 use super::NodeSurvey;
+use crate::command::merges::merge_after_ms;
 use crate::command::splits::{is_enabled, max_group_bytes};
 use crate::state::{StateExt, id_of};
 
@@ -80,6 +81,12 @@ fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
     ];
     if is_enabled(state) {
         taken.push(format!("growth on, max_group_bytes {}", max_group_bytes(state)));
+    }
+    if state.growth.as_ref().is_some_and(|growth| growth.merge_after_ms.is_some()) {
+        taken.push(match merge_after_ms(state) {
+            0 => "merge_after off".to_owned(),
+            ms => format!("merge_after {ms}ms"),
+        });
     }
     let draining = state.nodes.iter().filter(|node| node.draining);
     taken.extend(draining.map(|node| format!("node {} is being drained", id_of(node))));

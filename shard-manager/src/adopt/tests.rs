@@ -442,3 +442,40 @@ fn adoption_takes_the_newest_access_policy() {
     state.auth = policy(2, 10);
     assert_eq!(adopt(&surveys, Some(&state), 3, 6).unwrap().auth, policy(3, 10));
 }
+
+#[test]
+fn adoption_during_a_merge_keeps_the_sources_until_a_node_reports_the_child() {
+    let mut before = from_plan(&v1::Plan { lanes: 2, growth: true, ..plan_of(3) }).unwrap();
+    let growth = before.growth.as_mut().unwrap();
+    (growth.merges, growth.merge_after_ms) = (vec![v1::Merge::default()], Some(0));
+    let sources = [before.groups[0].id, before.groups[1].id];
+    let epochs = |groups: &[u64], epoch| -> Vec<v1::ShardEpoch> {
+        let hosted = before.shards.iter().filter(|it| groups.contains(&it.group));
+        hosted.map(|it| v1::ShardEpoch { shard: it.id, epoch }).collect()
+    };
+    let mut all: Vec<NodeSurvey> = (1..=3).map(|id| survey_of(&before, id)).collect();
+    let reports = all.iter_mut().flat_map(|survey| &mut survey.heartbeat.groups);
+    for report in reports.filter(|it| sources.contains(&it.group)) {
+        (report.seal, report.part) = (Some(v1::AppliedSeal::default()), epochs(&[report.group], 1));
+    }
+    let sealed = adopt(&all, Some(&before), 4, 6).unwrap();
+    assert_eq!(sealed.shards, before.shards);
+    assert!(sealed.growth.is_some_and(|it| it.merges.is_empty() && it.merge_after_ms == Some(0)));
+
+    // Node 2 can still build its replica of the child, but node 3 has lost both sources.
+    let voter = |node: u32| v1::SeatReport { node, replica: node.into(), voter: true, matched: 0 };
+    all[0].heartbeat.groups.push(v1::GroupReport {
+        group: 9,
+        replica: 1,
+        membership_index: 1,
+        membership_committed: true,
+        seats: (1..=3).map(voter).collect(),
+        shards: epochs(&sources, 2),
+        ..Default::default()
+    });
+    all[2].heartbeat.groups.retain(|it| !sources.contains(&it.group));
+    let built = adopt(&all, None, 4, 6).unwrap();
+    assert!(built.group(9).is_some() && sources.iter().all(|id| built.group(*id).is_none()));
+    let lost: Vec<&[u64]> = built.nodes.iter().map(|node| &node.lost[..]).collect();
+    assert_eq!(lost, [&[][..], &[], &[3]]);
+}

@@ -6,7 +6,7 @@
 use annulus_proto::v1;
 
 use super::change::{Change, Rejection, Subject};
-use super::moves;
+use super::{merges, moves};
 use crate::state::{StateExt, is_up, members_on, order_members};
 
 pub(super) fn observe(change: &mut Change, observed: &v1::ObserveGroups) {
@@ -65,6 +65,10 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
             "group",
             format!("move {} of this group is in progress; retry when it has finished", step.id),
         ));
+    }
+    if let Some(merge) = merges::running_on(&change.state, id) {
+        let message = format!("merge {} ends this group; retry with the new one", merge.id);
+        return Err(Rejection::invalid("group", message));
     }
     if let Some(group) = change.group_mut(id).filter(|_| id != 0) {
         group.pinned = if is_home { 0 } else { node };

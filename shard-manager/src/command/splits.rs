@@ -13,6 +13,7 @@ use annulus_proto::v1::growth_command::Command;
 use annulus_types::ids::allocated_id;
 
 use super::change::{Change, Rejection, Subject};
+use super::merges;
 use crate::state::{StateExt, is_ended, main_node, order_members, reported_members};
 
 /// The state machine version that introduced splits and recoveries.
@@ -157,11 +158,16 @@ pub(super) fn apply(change: &mut Change, command: &v1::GrowthCommand) -> Result<
         Some(Command::Approve(approved)) => {
             change.state.growth.get_or_insert_default().approved = *approved;
             if *approved {
-                let what = "the planned splits start, followed by a rebalance".to_owned();
-                change.decide(Subject::default(), what, "an operator applied the plan");
+                let what = if counts_shards(&change.state) {
+                    "the splits, moves and merges that are due start"
+                } else {
+                    "the planned splits start, followed by a rebalance"
+                };
+                change.decide(Subject::default(), what.to_owned(), "an operator applied the plan");
             }
             Ok(())
         }
+        Some(other) => merges::apply(change, other),
     }
 }
 
@@ -184,6 +190,9 @@ fn settings(change: &mut Change, wanted: &v1::GrowthChange) -> Result<(), Reject
     for what in changed {
         change.decide(Subject::default(), what, "an operator changed the setting");
     }
+    if let Some(ms) = wanted.merge_after_ms {
+        merges::set_merge_after(change, ms);
+    }
     Ok(())
 }
 
@@ -192,8 +201,8 @@ fn start(change: &mut Change, wanted: &v1::Split) -> Result<(), Rejection> {
     let Some(mut command) = wanted.command.clone() else {
         return Err(Rejection::Malformed("the split has no command".to_owned()));
     };
-    if !is_enabled(state) || running(state).is_some() {
-        return Err(Rejection::Stale("growth is off, or another split is running".to_owned()));
+    if !is_enabled(state) || running(state).is_some() || merges::running(state).is_some() {
+        return Err(Rejection::Stale("growth is off, or a split or merge is running".to_owned()));
     }
     let listed: BTreeSet<u64> = command.keep.iter().chain(&command.give).copied().collect();
     let (kept, given) = (command.keep.len(), command.give.len());
@@ -252,7 +261,7 @@ fn fail(change: &mut Change, id: u64) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Records reported shards (see [`publish`]), and completes the split that created their group.
+/// Records reported shards (see [`publish`]), and completes the split or merge that created their group.
 pub(crate) fn record(change: &mut Change, hosted: &v1::HostedShards) -> Result<(), Rejection> {
     let group = hosted.group;
     if group == 0 || hosted.members.is_empty() {
@@ -269,6 +278,8 @@ pub(crate) fn record(change: &mut Change, hosted: &v1::HostedShards) -> Result<(
         (split.child_lane, split.ended_ms) = (record.lane, now_ms);
         split.id
     });
+    let formers: Vec<u64> = given.keys().copied().collect();
+    let move_id = merges::complete(change, &record, &formers).unwrap_or(move_id);
     let why = "a replica reports the shards with a newer epoch";
     for (former, count) in &given {
         let what = format!("group {former} gave {count} shards to group {group}");

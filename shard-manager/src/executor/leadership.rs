@@ -137,7 +137,8 @@ impl Round<'_> {
         let moving: BTreeSet<u64> = self.view.state.running().map(|step| step.group).collect();
         // The manager's group comes last, because its next leader starts without observations.
         let groups = self.view.state.groups.iter().chain(&self.view.state.manager);
-        let free = groups.filter(|group| !moving.contains(&group.id));
+        let free = groups
+            .filter(|group| !moving.contains(&group.id) && !self.view.sealed.contains(&group.id));
         let mut tried: Vec<(Option<u64>, &v1::GroupRecord)> =
             free.map(|group| (self.view.observations.last_transfer_ms(group.id), group)).collect();
         if tried.iter().any(|(at_ms, _)| since(*at_ms) < HOME_INTERVAL_MS) {

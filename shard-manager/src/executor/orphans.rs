@@ -75,7 +75,8 @@ impl Round<'_> {
         }
         for seen in self.view.observations.fresh(self.view.state, self.view.now.mono_ms) {
             let (group, replica) = (seen.report.group, seen.report.replica);
-            if expected.contains(&replica) || observed.contains(&group) {
+            let is_sealed = self.view.sealed.contains(&group);
+            if expected.contains(&replica) || observed.contains(&group) || is_sealed {
                 continue;
             }
             match self.view.group(group) {

@@ -1,11 +1,12 @@
 //! The read-only input of a round: the stored and the observed state at one moment, and the facts derived from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 use annulus_proto::v1::MoveKind;
 use annulus_proto::v1::command_request::Command;
 
+use crate::merge_reports::sealed_groups;
 use crate::node_command::NodeCommand;
 use crate::observed::{ObservedState, ReplicaObservation};
 use crate::state::{StateExt, find_member, is_up, members_on};
@@ -48,6 +49,8 @@ pub(super) struct View<'a> {
     groups: BTreeMap<u64, &'a v1::GroupRecord>,
     /// The leader's latest report, by group id.
     pub(super) leaders: BTreeMap<u64, &'a ReplicaObservation>,
+    /// The groups that a merge has ended. They accept no change, and their nodes destroy them (M6, M9).
+    pub(super) sealed: BTreeSet<u64>,
     pub(super) observations: &'a ObservedState,
     pub(super) now: Now,
 }
@@ -60,7 +63,8 @@ impl<'a> View<'a> {
     ) -> Self {
         let groups = state.all_groups().map(|group| (group.id, group)).collect();
         let leaders = observations.leaders(state, now.mono_ms);
-        Self { state, groups, leaders, observations, now }
+        let sealed = sealed_groups(state, observations);
+        Self { state, groups, leaders, sealed, observations, now }
     }
 
     pub(super) fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {

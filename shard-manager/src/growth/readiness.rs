@@ -10,13 +10,14 @@ use annulus_proto::v1;
 use crate::backoff::delay_ms;
 use crate::command::splits::{MIN_VERSION, shards_of, stored};
 use crate::executor::Now;
+use crate::merge_reports::awaits_child;
 use crate::observed::ObservedState;
 use crate::state::{StateExt, is_up};
 
 /// The reason why a group cannot split now, most temporary first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
-    /// The group has a move, or lacks a leader or a healthy member.
+    /// The group has a move or a merge, or lacks a leader or a healthy member.
     Busy,
     /// The group's last split failed a short time ago.
     Backoff,
@@ -95,7 +96,8 @@ fn obstacle(
     };
     let is_ready = leader.is_some_and(matches_table)
         && group.members.iter().all(is_healthy)
-        && state.unfinished().all(|step| step.group != group.id);
+        && state.unfinished().all(|step| step.group != group.id)
+        && !awaits_child(state, observed, group.id);
     (!is_ready).then_some(Obstacle::Busy)
 }
 

@@ -69,6 +69,7 @@ pub(crate) fn status(
         blocked: if planned.is_empty() { String::new() } else { blocked },
         planned,
         settled,
+        ..Default::default()
     }
 }
 

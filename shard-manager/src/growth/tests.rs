@@ -224,7 +224,7 @@ fn growth(command: Growth) -> Change {
 }
 
 fn limit(bytes: u64) -> Change {
-    growth(Growth::Settings(v1::GrowthChange { enabled: None, max_group_bytes: Some(bytes) }))
+    growth(Growth::Settings(v1::GrowthChange { max_group_bytes: Some(bytes), ..Default::default() }))
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn status_names_the_remedy_until_the_splits_may_start() {
     world.put(settings(true));
     world.resize(6);
     assert!(world.status(2).blocked.contains("`kvctl upgrade finish`"));
-    let enable = v1::GrowthChange { enabled: Some(true), max_group_bytes: None };
+    let enable = v1::GrowthChange { enabled: Some(true), ..Default::default() };
     let steps = [
         ("`kvctl settings set growth on`", growth(Growth::Settings(enable))),
         ("`kvctl rebalance resume`", settings(false)),

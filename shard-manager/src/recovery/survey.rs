@@ -6,6 +6,7 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{Error, GroupId};
 
+use super::merges::with_tied_groups;
 use crate::executor::MOVE_TIMEOUT_MS;
 use crate::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
 use crate::state::{StateExt, id_of, is_up, members_on, reported_members};
@@ -139,7 +140,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The stored or reported data groups that are not abandoned yet, and can never have a majority with an intact copy
-    /// again.
+    /// again, or that a merge ties to such a group.
     pub fn lost_groups(self, lost: &[u32]) -> BTreeSet<u64> {
         self.stuck_groups(lost, false)
     }
@@ -150,7 +151,8 @@ impl<'a> Survey<'a> {
         let mut groups: BTreeSet<u64> =
             stored.chain(self.reports().map(|seen| seen.report.group)).collect();
         let abandoned = self.state.recovery.iter().flat_map(|it| &it.abandoned).copied();
-        for other in abandoned.chain(self.rebuilds().map(|it| it.group)) {
+        let abandoned: BTreeSet<u64> = abandoned.collect();
+        for other in abandoned.iter().copied().chain(self.rebuilds().map(|it| it.group)) {
             groups.remove(&other);
         }
         groups.remove(&GroupId::MANAGER.0);
@@ -175,7 +177,7 @@ impl<'a> Survey<'a> {
             // Without known voters, the group is a child that no replica has opened.
             voters.is_empty() || (left.len() < voters.len() && is_stuck) || is_corrupt
         });
-        groups
+        &with_tied_groups(self, &groups | &abandoned) - &abandoned
     }
 
     /// The members of the group that may still exist, whether or not their nodes report them.
@@ -234,7 +236,8 @@ impl<'a> Survey<'a> {
         let given: BTreeSet<u64> = sources.flat_map(|it| &it.shards).map(|it| it.shard).collect();
         // Release 0.1.3 does not list the shards of its spare copies.
         let has_unlisted_spare = copies.iter().any(|ReplicaObservation { report, .. }| {
-            report.shards.is_empty() && self.state.group(report.group).is_none()
+            let is_unlisted = report.shards.is_empty() && report.seal.is_none();
+            is_unlisted && self.state.group(report.group).is_none()
         });
         for (shard, Owner { slice, group, epoch }) in self.owners(std::iter::empty()) {
             if !groups.contains(&group) {
@@ -247,7 +250,8 @@ impl<'a> Survey<'a> {
             let mut newest = given.contains(&shard).then_some(epoch);
             let mut has_copy = newest.is_some();
             for ReplicaObservation { report, node, .. } in &copies {
-                let listed = report.shards.iter().find(|it| it.shard == shard).map(|it| it.epoch);
+                let mut held = report.shards.iter().chain(&report.part);
+                let listed = held.find(|it| it.shard == shard).map(|it| it.epoch);
                 // A member that does not list the shard may have it, but does not rule out the use of a spare copy.
                 if listed.is_some() || report.group == group {
                     (has_copy, newest) = (true, newest.max(listed));

@@ -1,5 +1,6 @@
 //! Tests of whole recoveries, with the real state machine and a model of the nodes.
 
+mod merges;
 mod spares;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,8 @@ struct World {
     nodes: BTreeMap<u32, Vec<Replica>>,
     /// The children of unapplied splits, by the id of the replica whose freeze opens them.
     unopened: BTreeMap<u64, Replica>,
+    /// The fields of a report that concern a merge, by replica id.
+    details: BTreeMap<u64, v1::GroupReport>,
     /// The table version that nodes report, if they lag behind.
     stale_table: Option<u64>,
     /// Whether nodes behave like release 0.1.3, which reports nothing about its frozen replicas.
@@ -73,6 +76,7 @@ impl World {
             now_ms: 0,
             nodes,
             unopened,
+            details: BTreeMap::new(),
             stale_table,
             is_old_release,
             executed,
@@ -111,6 +115,7 @@ impl World {
             },
             ..Default::default()
         };
+        let report = |it: &Replica| merges::with_details(&self.details, report(it));
         for node in self.state.nodes.iter().filter(|node| is_up(node)) {
             let replicas = &self.nodes[&id_of(node)];
             let heartbeat = v1::HeartbeatRequest {

@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_types::NodeId;
 
-use crate::growth;
 use crate::planner::{Member, NodeState, PlanNode, Priority, StepKind};
 use crate::planning::{WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps};
 use crate::state::{StateExt, order_members};
+use crate::{growth, merging};
 
 /// The splits and moves that bring a state to rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,6 +51,16 @@ pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u
     }
     apply_plan(state, corrupt, now_ms, Priority::Rebalance, &mut work);
     work
+}
+
+/// Applies to `state` the merges that follow once it has [converged](converge), and returns their number.
+pub fn merge_groups(state: &mut v1::ManagerState) -> u32 {
+    let mut count = 0;
+    while let Some(merge) = merging::next(state) {
+        merging::apply(state, &merge);
+        count += 1;
+    }
+    count
 }
 
 /// Plans, and applies the steps that are at least as urgent as `until`.

@@ -58,7 +58,11 @@ impl World {
             }
             Command::Transfer(transfer) => self.transfer(request, transfer.to),
             Command::Change(change) => self.change(sent, change),
-            Command::Split(_) | Command::Freeze(_) | Command::Rebuild(_) | Command::Discard(_) => {
+            Command::Split(_)
+            | Command::Merge(_)
+            | Command::Freeze(_)
+            | Command::Rebuild(_)
+            | Command::Discard(_) => {
                 panic!("a move must not send {request:?}")
             }
         }

@@ -1,0 +1,167 @@
+//! Runs merges one at a time, and describes them to operators. Pure.
+//!
+//! A merge is stored before its command is sent, so a new manager leader resumes it. If the groups have different
+//! homes, an ordinary move changes the home of one first, and the policy then chooses again.
+
+use std::sync::Arc;
+
+use annulus_proto::v1;
+use annulus_proto::v1::growth_command::Command as Growth;
+use annulus_proto::v1::manager_command::Command as Change;
+
+use super::readiness::{Readiness, check, due_at_ms};
+use super::{next, planned};
+use crate::command::merges::{merge_after_ms, running, stored};
+use crate::command::splits::{lowest_free, used_lanes};
+use crate::executor::{Action, Now};
+use crate::growth::Turn;
+use crate::merge_reports::{Parties, sealed_groups};
+use crate::node_command::NodeCommand;
+use crate::observed::{CommandStatus, ObservedState};
+use crate::planning::plan_id;
+use crate::schedule::REBALANCE;
+use crate::state::{StateExt, is_recovering};
+
+/// How long a merge may run before it fails.
+pub(super) const MERGE_TIMEOUT_MS: u64 = 30_000;
+/// The delay before a rejected command is resent.
+const RETRY_INTERVAL_MS: u64 = 500;
+
+fn proposal(command: Growth) -> v1::ManagerCommand {
+    let command = v1::GrowthCommand { command: Some(command) };
+    v1::ManagerCommand { command: Some(Change::Growth(command)) }
+}
+
+/// The next action for the running merge, if any.
+pub(crate) fn advance(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+) -> Option<Action> {
+    let merge = running(state)?;
+    let mut command = merge.command.clone()?;
+    let unchanged = |source: Option<&v1::MergeSource>| {
+        let source = source?;
+        state.group(source.group).filter(|it| it.membership_index == source.membership_index)
+    };
+    let is_in_time = now.group_ms.saturating_sub(merge.started_ms) < MERGE_TIMEOUT_MS;
+    let sources = unchanged(command.first.as_ref()).zip(unchanged(command.second.as_ref()));
+    let Some((first, second)) = sources.filter(|_| is_in_time) else {
+        return Some(Action::Propose(proposal(Growth::FailMerge(merge.id))));
+    };
+    let leaders = observed.leaders(state, now.mono_ms);
+    let node = leaders.get(&first.id)?.node;
+    if leaders.get(&second.id)?.node != node
+        || is_recovering(state)
+        || sealed_groups(state, observed).contains(&first.id)
+    {
+        return None;
+    }
+    command.second_generation = second.generation;
+    let request = NodeCommand {
+        node,
+        incarnation: state.node(node)?.incarnation,
+        group: first.id,
+        generation: first.generation,
+        command: v1::command_request::Command::Merge(command),
+    };
+    let is_due = match observed.command_status(&request.key()) {
+        CommandStatus::New => true,
+        CommandStatus::Busy | CommandStatus::Done(..) => false,
+        CommandStatus::Failed { at_ms, .. } => {
+            now.mono_ms.saturating_sub(at_ms) >= RETRY_INTERVAL_MS
+        }
+    };
+    is_due.then_some(Action::NodeCommand(request))
+}
+
+/// Starts merges when they are due. It only caches the policy's choice, so it need not outlast a term.
+#[derive(Default)]
+pub(crate) struct Merger {
+    /// The state for which `chosen` was computed.
+    chosen_for: Option<Arc<v1::ManagerState>>,
+    chosen: Option<v1::Merge>,
+    /// The manager group's state machine version.
+    version: u16,
+}
+
+impl Merger {
+    /// Runs the merge policy if the state has changed, which can take a while.
+    pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
+        self.version = version;
+        if !self.chosen_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
+            self.chosen = if running(state).is_some() { None } else { next(state) };
+            self.chosen_for = Some(Arc::clone(state));
+        }
+    }
+
+    /// Amends the splitter's `turn`, and returns the command to propose if the splitter has none. Call
+    /// [`Self::prepare`] with the same state first.
+    pub(crate) fn turn(
+        &self,
+        turn: Turn,
+        state: &v1::ManagerState,
+        observed: &ObservedState,
+        now: Now,
+    ) -> (Turn, Option<v1::ManagerCommand>) {
+        if running(state).is_some() {
+            return (Turn::Wait, None);
+        }
+        let (Turn::Rebalance, Some(merge)) = (&turn, &self.chosen) else { return (turn, None) };
+        // An operator's approval lasts while merges are due, as it does during the backoff of a split.
+        match check(state, observed, now, self.version, merge) {
+            Readiness::Ready => (Turn::Backoff, Some(start(state, merge))),
+            Readiness::Soon => (Turn::Backoff, None),
+            Readiness::Blocked(_) => (turn, None),
+        }
+    }
+}
+
+/// The command that starts the merge, or that first gives its second group the same home.
+fn start(state: &v1::ManagerState, merge: &v1::Merge) -> v1::ManagerCommand {
+    let Parties { first, second, .. } = Parties::of(merge.command.as_ref());
+    if state.group(second).is_some_and(|group| group.home == merge.home) {
+        return proposal(Growth::StartMerge(merge.clone()));
+    }
+    let moves = vec![v1::Move {
+        kind: v1::MoveKind::Rehome.into(),
+        group: second,
+        to: Some(v1::MemberRoute { node: merge.home, ..Default::default() }),
+        lane: lowest_free(&used_lanes(state, merge.home)),
+        priority: REBALANCE,
+        rule: format!("the group can then merge with group {first}"),
+        ..Default::default()
+    }];
+    let plan = v1::AddMoves {
+        plan: plan_id(state.table_version, &moves),
+        table_version: state.table_version,
+        moves,
+        why: "only groups with the same home can merge".to_owned(),
+        applied: false,
+    };
+    v1::ManagerCommand { command: Some(Change::AddMoves(plan)) }
+}
+
+/// Adds the merges to the reply to `Admin.GetGrowth`. The cluster is not settled while one is running or due.
+pub(crate) fn add_status(
+    status: &mut v1::GrowthStatus,
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+    version: u16,
+) {
+    status.merges = stored(state).to_vec();
+    status.planned_merges = planned(state);
+    status.merge_after_ms = Some(merge_after_ms(state));
+    status.merges_due_in_ms = due_at_ms(state).saturating_sub(now.group_ms);
+    if running(state).is_some() {
+        status.settled = false;
+        // The table does not show the running merge yet, so the policy still asks for it.
+        status.planned_merges.drain(..status.planned_merges.len().min(1));
+    } else if let Some(merge) = status.planned_merges.first() {
+        match check(state, observed, now, version, merge) {
+            Readiness::Ready | Readiness::Soon => status.settled = false,
+            Readiness::Blocked(reason) => status.merges_blocked = reason,
+        }
+    }
+}
