@@ -440,13 +440,23 @@ impl<'a> Cluster<'a> {
     }
 
     /// The leader of `group` and its node. Reports are not simultaneous, so two replicas may claim leadership; the
-    /// higher term wins.
+    /// higher term wins. A sealed leader serves nothing, so it counts only once the merge's new group has the shards.
     pub(crate) fn leader(&self, group: u64) -> Option<(u32, &'a v1::ReplicaStatus)> {
         self.replicas_of(group)
             .filter(|(_, replica)| {
                 replica.role() == v1::Role::Leader && replica.gate_open && replica.halted.is_empty()
             })
             .max_by_key(|(_, replica)| replica.term)
+            .filter(|_| !self.awaits_child(group))
+    }
+
+    /// Whether a merge has ended the group, and no node has given its shards to the new group yet.
+    pub(crate) fn awaits_child(&self, group: u64) -> bool {
+        let is_given = |&shard: &u64| {
+            self.shards.range((shard, 0)..=(shard, u32::MAX)).any(|(_, it)| it.group != group)
+        };
+        self.replicas_of(group).any(|(_, replica)| replica.is_sealed)
+            && !self.hosted.get(&group).into_iter().flatten().any(is_given)
     }
 
     pub(crate) fn has_manager_leader(&self) -> bool {

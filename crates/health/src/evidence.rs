@@ -36,7 +36,7 @@ pub struct Evidence {
     pub samples: Vec<Sample>,
     /// Samples from before `samples`, which serve only to measure rates. Oldest first.
     pub older: Vec<Sample>,
-    /// A new rebalance plan. `None` while moves or splits are running or due, or without a manager.
+    /// A new rebalance plan. `None` while moves, splits or merges are running or due, or without a manager.
     pub plan: Option<v1::RebalancePlan>,
     pub upgrade: Option<v1::UpgradeStatus>,
     /// Needed only for advice on the shard count.

@@ -83,10 +83,10 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
                 .to_owned()
         });
         let finding = Finding::new("no-leader", None, problem, action).critical_if(true);
-        // Every leadership transfer and split leaves a group without a lease for a moment.
+        // Every leadership transfer, split and merge leaves a group without a lease for a moment.
         let can_be_brief = cluster.lost_majority().is_none();
-        let is_new =
-            can_be_brief && !is_corrupt && groups.iter().all(|id| was_led_recently(sample, *id));
+        let was_led = |id: &u64| was_led_recently(sample, *id) && !cluster.awaits_child(*id);
+        let is_new = can_be_brief && !is_corrupt && groups.iter().all(was_led);
         let finding = finding.brief_if(can_be_brief).in_groups(groups);
         Finding { verdict: Verdict::Unavailable, is_new, ..finding }
     })

@@ -136,7 +136,7 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
     let balance = match evidence.overview() {
         None => "replica balance (the manager did not respond)",
         Some(_) if !evidence.is_at_rest() => "replica balance (moves are running)",
-        Some(_) => "replica balance (splits are due, or the manager's plan came late)",
+        Some(_) => "replica balance (splits or merges are due, or the manager's plan came late)",
     };
     let whole = [
         (

@@ -61,6 +61,25 @@ fn group_is_unavailable_only_if_it_stays_leaderless() {
 }
 
 #[test]
+fn sealed_group_is_unavailable_only_if_its_shards_get_no_new_group() {
+    let merged = |child_ms: u64| {
+        planted(|ms, it| {
+            let group = it.status.nodes[0].replicas[0].group;
+            let shard = it.status.table.iter().flat_map(|it| &it.shards).find(|it| it.group == group);
+            let shard = shard.unwrap().id;
+            for node in &mut it.status.nodes {
+                node.replicas[0].is_sealed = true;
+                node.shards.retain(|it| it.group != group && it.shard != shard);
+                let given = v1::ShardStatus { shard, group: 99, epoch: 2, ..Default::default() };
+                node.shards.extend((ms >= child_ms).then_some(given));
+            }
+        })
+        .1
+    };
+    assert_eq!([0, 300, u64::MAX].map(merged), ["", "", "no-leader"]);
+}
+
+#[test]
 fn lease_that_is_renewed_between_the_samples_is_no_missing_leader() {
     let renewed = |ago_us| {
         planted(|_, it| {
