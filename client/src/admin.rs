@@ -277,7 +277,7 @@ impl Admin {
         self.call(Access::Write, message, rpc!(finish_upgrade)).await
     }
 
-    /// Returns the growth settings, and the finished, running and planned splits.
+    /// Returns the growth settings, and the finished, running and planned splits and merges.
     ///
     /// # Errors
     /// `Unimplemented` if the manager runs a release that cannot split groups.
@@ -285,12 +285,20 @@ impl Admin {
         self.call(Access::Read, v1::GetGrowthRequest::default(), rpc!(get_growth)).await
     }
 
-    /// Changes whether the manager splits groups, or the size at which it does.
+    /// Changes whether the manager splits groups, the size at which it does, or when it merges them.
+    ///
+    /// # Errors
+    /// `BadRequest` for `merge_after_ms` if the manager runs a release that cannot merge groups.
     pub async fn change_growth(
         &self,
         settings: v1::GrowthChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
+        // An older manager would ignore the field and report success.
+        if settings.merge_after_ms.is_some() && self.growth().await?.merge_after_ms.is_none() {
+            let message = "the manager runs a release that cannot merge groups; upgrade it first";
+            return Err(Error::bad_request("merge_after_ms", message));
+        }
         let message = v1::ChangeGrowthRequest { header: None, settings: Some(settings), dry_run };
         self.call(access(dry_run), message, rpc!(change_growth)).await
     }

@@ -11,6 +11,7 @@ const KINDS = {
   node: "Node",
   move: "Move",
   split: "Split",
+  merge: "Merge",
   backup: "Backup",
   decision: "Manager",
 };

@@ -17,7 +17,7 @@ export const LEVELS = {
 
 const NODE_SYMBOLS = { up: "●", draining: "◐", down: "✕" };
 
-// The name of each state of a move or split, and the percentage of the work that precedes it.
+// The name of each state of a move, split or merge, and the percentage of the work that precedes it.
 const STEPS = {
   PLANNED: ["planned", null],
   CREATE: ["creating", 5],
@@ -28,10 +28,12 @@ const STEPS = {
   SWAP: ["changing voters", 90],
   RETIRE: ["cleaning up", 95],
   RUNNING: ["splitting", 50],
+  MERGE_STATE_RUNNING: ["merging", 50],
   UNDO: ["rolling back", 0],
   DONE: ["✓ done", null],
   CANCELLED: ["✕ rolled back", null],
   FAILED: ["✕ failed", null],
+  ABORTED: ["✕ aborted", null],
 };
 
 export const muted = (...text) => html("p", { class: "muted" }, text);
@@ -111,10 +113,14 @@ export function nodes({ nodes, groups, shards, manager }, pinned) {
   ];
 }
 
-function describe({ kind, group, from, to, child, shards }, groups) {
+function describe({ kind, group, from, to, child, shards, sources, names }, groups) {
   const nameOf = (id) => groups.get(id)?.name ?? id;
   if (kind === "SPLIT") {
     return [group ? `Group ${nameOf(group)}` : "A new group", ` splits off ${plural(shards, "shard")}`, child > 0 && ` as ${nameOf(child)}`];
+  }
+  if (kind === "MERGE") {
+    const [first, second] = sources.map((id, at) => (id ? `group ${names?.[at] ?? nameOf(id)}` : "a new group"));
+    return [`Merge of ${first} and ${second}, ${plural(shards, "shard")}`];
   }
   const name = group ? `Group ${nameOf(group)}` : "Manager";
   if (kind !== "MOVE_KIND_RESEAT") return [`${name} leader `, from && badge(from), " → ", to && badge(to)];
@@ -124,7 +130,7 @@ function describe({ kind, group, from, to, child, shards }, groups) {
 
 function change(it, groups) {
   const state = it.state.replace(/^.*_STATE_/, "");
-  const [name, start] = STEPS[state] ?? [state, null];
+  const [name, start] = STEPS[it.state] ?? STEPS[state] ?? [state, null];
   const isCopying = state === "SEED" && it.bytes > 0;
   const copied = isCopying ? Math.min(1, it.bytes_done / it.bytes) : 0;
   return html(
@@ -138,7 +144,7 @@ function change(it, groups) {
 }
 
 export function changes(plans, manager, groups) {
-  if (!plans) return [heading("Moves and splits"), muted("Unknown, because the manager does not respond.")];
+  if (!plans) return [heading("Moves, splits and merges"), muted("Unknown, because the manager does not respond.")];
   const running = plans.unfinished.filter(isRunning);
   const planned = plans.unfinished.filter((it) => !isRunning(it));
   // The latest finished changes keep some rows, because short ones are never seen running.
@@ -146,8 +152,9 @@ export function changes(plans, manager, groups) {
   const listed = [...running, ...planned.slice(0, room), ...plans.finished].slice(0, Math.max(MAX_CHANGES, running.length));
   const note = plans.unfinished.length ? `${running.length} running · ${planned.length} planned` : "none running";
   return [
-    heading("Moves and splits", manager?.is_paused ? `paused · ${note}` : note),
+    heading("Moves, splits and merges", manager?.is_paused ? `paused · ${note}` : note),
     plans.blocked && muted(withCode(plans.blocked)),
+    plans.merges_blocked && muted("Merges wait: ", withCode(plans.merges_blocked)),
     listed.length ? html("ul", { class: "changes" }, listed.map((it) => change(it, groups))) : muted("No data has moved yet."),
   ];
 }

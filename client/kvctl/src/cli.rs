@@ -143,7 +143,7 @@ pub enum Action {
     /// Show how the key hash range (token space) is divided among the nodes
     #[command(after_help = ring::HELP)]
     Ring(ring::Ring),
-    /// List moves and group splits with their progress, wait for them, or cancel a move
+    /// List moves, group splits and merges with their progress, wait for them, or cancel a move
     #[command(after_help = moves::HELP)]
     Moves(moves::Moves),
     /// Plan, apply, pause or resume the rebalancing of groups across nodes

@@ -315,6 +315,8 @@ fn every_change_has_a_description() {
         ("settings set growth on", "set growth to on"),
         ("settings set growth false", "set growth to off"),
         ("settings set max_group_bytes 8GiB", "set max_group_bytes to 8GiB"),
+        ("settings set merge_after 90s", "set merge_after to 90s"),
+        ("settings set merge_after off", "set merge_after to off"),
         ("settings set max_group_bytes 1048576", "set max_group_bytes to 1MiB"),
     ] {
         let line = format!("kvctl {line}");

@@ -5,7 +5,7 @@ use std::fmt;
 use annulus_client::{Admin, Client, Error};
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change;
-use annulus_text::units::ByteSize;
+use annulus_text::units::{ByteSize, Duration};
 
 use crate::options::{GroupName, group_id};
 
@@ -26,7 +26,7 @@ pub enum AdminChange {
     Balance,
     /// Changes cluster settings.
     Settings(v1::SettingsChange),
-    /// Changes the settings for splits.
+    /// Changes the settings for splits and merges.
     Growth(v1::GrowthChange),
 }
 
@@ -96,6 +96,9 @@ impl fmt::Display for AdminChange {
                 if let Some(bytes) = settings.max_group_bytes {
                     write!(f, " max_group_bytes to {}", ByteSize(bytes))?;
                 }
+                if let Some(ms) = settings.merge_after_ms {
+                    write!(f, " merge_after to {}", time_or_off(ms))?;
+                }
                 Ok(())
             }
         }
@@ -112,4 +115,10 @@ pub fn mode(manual: bool) -> &'static str {
 #[must_use]
 pub fn on_or_off(enabled: bool) -> &'static str {
     if enabled { "on" } else { "off" }
+}
+
+/// The value of the `merge_after` setting.
+#[must_use]
+pub fn time_or_off(ms: u64) -> String {
+    if ms == 0 { "off".to_owned() } else { Duration::from_millis(ms).to_string() }
 }

@@ -3,7 +3,6 @@
 mod key;
 
 use annulus_client::Error;
-use annulus_proto::v1;
 use annulus_proto::v1::explain_request::About;
 use annulus_text::names::GroupNames;
 use clap::{Args, Subcommand};
@@ -39,13 +38,13 @@ Examples:
     Group(ExplainGroup),
     /// Show the manager's decisions about a node
     Node(ExplainNode),
-    /// Show the manager's decisions about a move or split
+    /// Show the manager's decisions about a move, split or merge
     Move(ExplainId),
 }
 
 #[derive(Debug, Args)]
 pub struct ExplainId {
-    /// Id of the shard, move or split
+    /// Id of the shard, move, split or merge
     #[arg(value_name = "ID")]
     pub id: u64,
 }
@@ -91,13 +90,13 @@ pub async fn explain(context: &Context, args: &Explain) -> Result<Answer, Error>
     let admin = admin_of(context, &client);
     let reply = admin.explain(Some(asked)).await?;
     let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
-    let is_explained =
-        |split: &&v1::Split| reply.decisions.iter().any(|decision| decision.move_id == split.id);
+    let mut moves = MoveView::list(&reply.moves, &growth);
+    moves.retain(|it| it.is_move() || reply.decisions.iter().any(|known| known.move_id == it.id));
     let view = ExplainView {
         about,
         id,
         decisions: reply.decisions.iter().map(DecisionView::from).collect(),
-        moves: MoveView::list(&reply.moves, growth.splits.iter().filter(is_explained)),
+        moves,
     };
     let names = names(context, &client).await;
     Ok(Answer::one(context.format, &view, |view| explain_table(view, &names)))

@@ -1,4 +1,4 @@
-//! Queries the manager about splits. A manager of an older release cannot split groups, which is not an error.
+//! Queries the manager about splits and merges. A manager of an older release has neither, which is not an error.
 
 use std::io::Write as _;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `moves`: lists moves and splits, waits for them, or cancels a move.
+//! `moves`: lists moves, splits and merges, waits for them, or cancels a move.
 
 use annulus_client::Error;
 use clap::{Args, Subcommand};
@@ -24,7 +24,7 @@ Examples:
 pub struct Moves {
     #[command(subcommand)]
     pub command: Option<MovesCommand>,
-    /// Include finished moves and splits that are still in the history
+    /// Include finished moves, splits and merges that are still in the history
     #[arg(long)]
     pub all: bool,
     /// Show progress until the cluster is balanced; --timeout then applies to each request
@@ -70,14 +70,18 @@ pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
     let admin = admin_of(context, &client);
     let moves = admin.moves(args.all).await?;
     let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
-    let mut views = MoveView::list(&moves, &growth.splits);
+    let mut views = MoveView::list(&moves, &growth);
     views.retain(|view| args.all || !view.has_finished());
-    let planned = match growth.planned.len() {
+    let mut planned = match growth.planned.len() {
         count if growth.enabled && count > 0 => {
             format!("planned splits: {count} (see `kvctl rebalance plan`)\n")
         }
         _ => String::new(),
     };
+    if !growth.planned_merges.is_empty() {
+        let count = growth.planned_merges.len();
+        planned += &format!("planned merges: {count} (see `kvctl rebalance plan`)\n");
+    }
     let names = names(context, &client).await;
     Ok(Answer::list(context.format, &views, |views| moves_table(views, &names) + &planned))
 }

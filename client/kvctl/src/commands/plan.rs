@@ -1,4 +1,6 @@
-//! JSON and table output for moves, splits, rebalance plans and decisions.
+//! JSON and table output for moves, splits, merges, rebalance plans and decisions.
+
+mod merges;
 
 use std::collections::BTreeMap;
 
@@ -8,6 +10,7 @@ use annulus_text::table::{Table, numbers, or_dash, words};
 use annulus_text::units::human_bytes;
 use serde::Serialize;
 
+use self::merges::{PlannedMergeView, merges_table};
 use crate::commands::growth::blocked_note;
 
 /// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
@@ -20,8 +23,10 @@ const FINER_FIRST: &str = "finer balance comes first:";
 
 /// The `kind` of a split among the moves.
 pub const SPLIT: &str = "split";
+/// The `kind` of a merge among the moves.
+pub const MERGE: &str = "merge";
 
-/// A move, or a split that has started.
+/// A move, or a split or merge that has started.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct MoveView {
     pub id: u64,
@@ -32,7 +37,13 @@ pub struct MoveView {
     pub from: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<u32>,
-    /// The group that a split creates.
+    /// The group that merges with `group`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub second: Option<u64>,
+    /// The names that the two groups had when their merge started.
+    #[serde(skip)]
+    pub source_names: Option<[String; 2]>,
+    /// The group that a split or merge creates.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub child: Option<u64>,
     /// The name that the child gets. Tables show it while the routing table lacks the child.
@@ -97,6 +108,11 @@ pub struct PlanView {
     /// Why the splits do not start.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub splits_blocked: String,
+    /// The merges that follow. There are none while a split or move is due.
+    pub merges: Vec<PlannedMergeView>,
+    /// Why the merges do not start.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub merges_blocked: String,
 }
 
 /// A decision that the manager recorded, with its reason.
@@ -150,6 +166,8 @@ impl From<&v1::Move> for MoveView {
             group: step.group,
             from: node_of(step.from.as_ref()),
             to: node_of(step.to.as_ref()),
+            second: None,
+            source_names: None,
             child: None,
             child_name: None,
             state: state(step),
@@ -170,6 +188,8 @@ impl From<&v1::Split> for MoveView {
             group: split.group,
             from: None,
             to: None,
+            second: None,
+            source_names: None,
             child: split.command.as_ref().map(|command| command.child),
             child_name: Some(format!("{}/{}", split.home, split.child_lane)),
             state: match split.state() {
@@ -187,19 +207,22 @@ impl From<&v1::Split> for MoveView {
 }
 
 impl MoveView {
-    /// Merges moves and splits in id order, which is the order in which the manager recorded them.
-    pub fn list<'a>(
-        moves: &[v1::Move],
-        splits: impl IntoIterator<Item = &'a v1::Split>,
-    ) -> Vec<Self> {
+    /// Lists moves, splits and merges in id order, which is the order in which the manager recorded them.
+    pub fn list(moves: &[v1::Move], growth: &v1::GrowthStatus) -> Vec<Self> {
         let mut views: Vec<Self> = moves.iter().map(Self::from).collect();
-        views.extend(splits.into_iter().map(Self::from));
+        views.extend(growth.splits.iter().map(Self::from));
+        views.extend(growth.merges.iter().map(Self::from));
         views.sort_by_key(|view| view.id);
         views
     }
 
     pub fn has_finished(&self) -> bool {
-        matches!(self.state, "done" | "cancelled" | "failed")
+        matches!(self.state, "done" | "cancelled" | "failed" | "aborted")
+    }
+
+    /// Whether this is neither a split nor a merge.
+    pub fn is_move(&self) -> bool {
+        !matches!(self.kind, SPLIT | MERGE)
     }
 }
 
@@ -255,6 +278,8 @@ impl PlanView {
             growth: growth.enabled,
             splits: growth.planned.iter().map(PlannedSplitView::from).collect(),
             splits_blocked: growth.blocked.clone(),
+            merges: growth.planned_merges.iter().map(PlannedMergeView::from).collect(),
+            merges_blocked: growth.merges_blocked.clone(),
         }
     }
 }
@@ -272,7 +297,8 @@ impl From<&v1::Decision> for DecisionView {
     }
 }
 
-/// Formats moves and splits. The column `to` holds a move's node or a split's new group.
+/// Formats moves, splits and merges. The columns `from` and `to` hold a move's nodes, or else a merge's second group
+/// and the new group.
 pub fn moves_table(moves: &[MoveView], names: &GroupNames) -> String {
     let mut table = Table::new([
         numbers("id"),
@@ -288,17 +314,19 @@ pub fn moves_table(moves: &[MoveView], names: &GroupNames) -> String {
     ]);
     for step in moves {
         let child = step.child.and_then(|id| names.get(id)).or_else(|| step.child_name.clone());
-        let unless_split = |cell: String| or_dash((step.kind != SPLIT).then_some(cell));
+        let of_move = |cell: String| or_dash(step.is_move().then_some(cell));
+        let [group, from] =
+            step.source_names.clone().unwrap_or_else(|| [names.name(step.group), or_dash(step.from)]);
         table.row([
             step.id.to_string(),
-            unless_split(step.plan.to_string()),
+            of_move(step.plan.to_string()),
             step.kind.to_owned(),
-            names.name(step.group),
-            or_dash(step.from),
+            group,
+            from,
             child.unwrap_or_else(|| or_dash(step.to)),
             step.state.to_owned(),
-            unless_split(human_bytes(step.bytes_done)),
-            unless_split(human_bytes(step.bytes)),
+            of_move(human_bytes(step.bytes_done)),
+            of_move(human_bytes(step.bytes)),
             or_dash((!step.waiting.is_empty()).then(|| names.shorten(&step.waiting))),
         ]);
     }
@@ -359,6 +387,9 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
     if !plan.splits_blocked.is_empty() {
         notes += &(blocked_note(plan.splits.len(), &plan.splits_blocked) + "\n");
     }
+    if !plan.merges_blocked.is_empty() {
+        notes += &format!("the merges do not start yet: {}\n", plan.merges_blocked);
+    }
     let (id, count) = (plan.plan, plan.steps.len());
     let steps = match count {
         0 => String::new(),
@@ -372,6 +403,9 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
         _ if count > 0 => format!("plan {id}, {count} steps\n"),
         _ if plan.unmet.iter().any(|goal| goal.starts_with(FINER_FIRST)) => {
             format!("plan {id}, which balances shards instead of groups\n")
+        }
+        0 if !plan.merges.is_empty() => {
+            format!("plan {id}, {} merges\n\n{}", plan.merges.len(), merges_table(&plan.merges, names))
         }
         0 => "nothing to do\n".to_owned(),
         _ => "no move can improve the balance with the current groups\n".to_owned(),

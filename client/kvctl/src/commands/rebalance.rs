@@ -29,9 +29,9 @@ pub enum RebalanceCommand {
     Plan,
     /// Start a plan shown by `rebalance plan`
     Apply(RebalanceApply),
-    /// Stop new moves and splits from starting; those in progress continue
+    /// Stop new moves, splits and merges from starting; those in progress continue
     Pause(Consent),
-    /// Allow new moves and splits to start again
+    /// Allow new moves, splits and merges to start again
     Resume(Consent),
 }
 

@@ -3,12 +3,12 @@
 use annulus_client::Error;
 use annulus_proto::v1;
 use annulus_text::table::pairs;
-use annulus_text::units::ByteSize;
+use annulus_text::units::{ByteSize, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
 use crate::commands::admin::{admin, submit_change};
-use crate::commands::change::{AdminChange, mode, on_or_off};
+use crate::commands::change::{AdminChange, mode, on_or_off, time_or_off};
 use crate::commands::growth;
 use crate::consent::Consent;
 use crate::context::Context;
@@ -20,7 +20,8 @@ Examples:
   kvctl settings set rebalance manual
   kvctl settings set down_after_ms 60000
   kvctl settings set growth on
-  kvctl settings set max_group_bytes 8GiB";
+  kvctl settings set max_group_bytes 8GiB
+  kvctl settings set merge_after 1h";
 
 #[derive(Debug, Args)]
 pub struct Settings {
@@ -72,6 +73,9 @@ pub enum SettingName {
     /// Size above which a group is split, such as 4GiB; at least 1MiB [default: 4GiB]
     #[value(name = "max_group_bytes")]
     MaxGroupBytes,
+    /// How long the nodes must be unchanged before surplus groups merge, such as 1h, or off [default: 10m]
+    #[value(name = "merge_after")]
+    MergeAfter,
 }
 
 impl Settings {
@@ -91,7 +95,12 @@ impl SettingsSet {
             Err(Error::bad_request("value", format!("expected {expected}, got {value:?}")))
         };
         let growth = |enabled, max_group_bytes| {
-            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes }))
+            let merge_after_ms = None;
+            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes, merge_after_ms }))
+        };
+        let merge_after = |ms| {
+            let change = v1::GrowthChange { merge_after_ms: Some(ms), ..Default::default() };
+            Ok(AdminChange::Growth(change))
         };
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
@@ -114,6 +123,13 @@ impl SettingsSet {
                     Err(why) => Err(Error::bad_request("value", why)),
                 };
             }
+            (SettingName::MergeAfter, "off") => return merge_after(0),
+            (SettingName::MergeAfter, _) => {
+                return match parse_duration(value) {
+                    Ok(time) => merge_after(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+                    Err(_) => wrong("off, or a time above zero such as 30s, 10m or 1h"),
+                };
+            }
         }
         Ok(AdminChange::Settings(settings))
     }
@@ -131,6 +147,9 @@ struct SettingsView {
     growth: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     max_group_bytes: Option<u64>,
+    /// 0 if merging is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge_after_ms: Option<u64>,
 }
 
 pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Error> {
@@ -145,6 +164,13 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
     let growth = match name {
         None => growth::fetch_or_warn(&admin, context.budget()).await,
         Some(SettingName::Growth | SettingName::MaxGroupBytes) => Some(admin.growth().await?),
+        Some(SettingName::MergeAfter) => {
+            let growth = admin.growth().await?;
+            if growth.merge_after_ms.is_none() {
+                return Err(Error::bad_request("name", "the manager's release cannot merge groups"));
+            }
+            Some(growth)
+        }
         Some(_) => None,
     };
     let view = settings_view(&settings, growth.as_ref(), name);
@@ -164,6 +190,7 @@ fn settings_view(
         paused: wanted(SettingName::Paused).then_some(settings.paused),
         growth: growth_if(SettingName::Growth).map(|growth| on_or_off(growth.enabled)),
         max_group_bytes: growth_if(SettingName::MaxGroupBytes).map(|growth| growth.max_group_bytes),
+        merge_after_ms: growth_if(SettingName::MergeAfter).and_then(|growth| growth.merge_after_ms),
     }
 }
 
@@ -174,6 +201,7 @@ fn settings_table(view: &SettingsView) -> String {
     lines.extend(view.paused.map(|paused| ("paused", paused.to_string())));
     lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
     lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
+    lines.extend(view.merge_after_ms.map(|ms| ("merge_after", time_or_off(ms))));
     pairs(&lines)
 }
 
@@ -199,5 +227,21 @@ mod tests {
         let one = |name| settings_table(&settings_view(&settings, Some(&growth), Some(name)));
         assert_eq!(one(SettingName::Paused), "paused  false\n");
         assert_eq!(one(SettingName::MaxGroupBytes), "max_group_bytes  4GiB\n");
+    }
+
+    #[test]
+    fn merge_after_is_a_time_or_off() {
+        let shown = |ms| {
+            let growth = v1::GrowthStatus { merge_after_ms: Some(ms), ..Default::default() };
+            let name = Some(SettingName::MergeAfter);
+            settings_table(&settings_view(&v1::ClusterSettings::default(), Some(&growth), name))
+        };
+        assert_eq!([600_000, 0].map(shown), ["merge_after  10m\n", "merge_after  off\n"]);
+        for value in ["0s", "10", "on", ""] {
+            let (name, value) = (SettingName::MergeAfter, value.to_owned());
+            let consent = Consent { dry_run: false, yes: true };
+            let error = SettingsSet { name, value, consent }.change().unwrap_err();
+            assert!(error.to_string().contains("expected off, or a time"), "{error}");
+        }
     }
 }

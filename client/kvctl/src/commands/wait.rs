@@ -1,8 +1,8 @@
-//! `kvctl moves --wait`: shows the progress of splits and moves until the cluster is balanced.
+//! `kvctl moves --wait`: shows the progress of splits, moves and merges until the cluster is balanced.
 //!
 //! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
 //! with 1 if work remains that only an operator can start, or if a group has lost its majority. Failed requests are
-//! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile.
+//! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
 
 mod progress;
 
@@ -37,6 +37,8 @@ struct WaitView {
     splits: usize,
     /// The number of moves that completed during the wait.
     moves: usize,
+    /// The number of merges that completed during the wait.
+    merges: usize,
     /// Why the remaining work does not start, and the goals that no plan meets.
     notes: Vec<String>,
 }
@@ -46,7 +48,7 @@ struct WaitView {
 struct Sample {
     settings: v1::ClusterSettings,
     growth: v1::GrowthStatus,
-    /// Moves and splits, including finished ones.
+    /// Moves, splits and merges, including finished ones.
     listed: Vec<MoveView>,
     /// A new plan. It is requested only while the manager has nothing to run or start.
     plan: Option<v1::RebalancePlan>,
@@ -66,7 +68,7 @@ impl Sample {
         let older = v1::GrowthStatus { settled: true, ..Default::default() };
         let growth = growth::fetch(admin).await?.unwrap_or(older);
         let settings = admin.settings().await?;
-        let listed = MoveView::list(&admin.moves(true).await?, &growth.splits);
+        let listed = MoveView::list(&admin.moves(true).await?, &growth);
         let is_idle = growth.settled && listed.iter().all(MoveView::has_finished);
         let plan = if is_idle { Some(admin.plan_rebalance().await?) } else { None };
         Ok(Self { settings, growth, listed, plan })
@@ -75,6 +77,11 @@ impl Sample {
     /// The number of splits that have yet to start.
     fn planned_splits(&self) -> usize {
         if self.growth.enabled { self.growth.planned.len() } else { 0 }
+    }
+
+    /// The number of merges that are due and have yet to start.
+    fn due_merges(&self) -> usize {
+        if self.growth.merges_blocked.is_empty() { self.growth.planned_merges.len() } else { 0 }
     }
 
     fn verdict(&self) -> Verdict {
@@ -121,7 +128,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                 if let Ok(table) = client.routes().await {
                     names = GroupNames::of(&table);
                 }
-                tally.update(&sample.listed, sample.planned_splits());
+                tally.update(&sample.listed, sample.planned_splits(), sample.due_merges());
                 match sample.verdict() {
                     Verdict::Balanced => break (true, sample.notes()),
                     Verdict::Working => stuck_since = None,
@@ -152,7 +159,8 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let view = WaitView { balanced, splits: tally.splits.done, moves: tally.moves.done, notes };
+    let (splits, moves, merges) = (tally.splits.done, tally.moves.done, tally.merges.done);
+    let view = WaitView { balanced, splits, moves, merges, notes };
     let code = if balanced { exit::DONE } else { exit::NO };
     Ok(Answer { code, ..Answer::one(context.format, &view, |view| names.shorten(&text(view))) })
 }
@@ -170,7 +178,11 @@ fn text(view: &WaitView) -> String {
         (false, _) => "The cluster is not balanced",
     };
     let notes: String = view.notes.iter().flat_map(|note| ["  ", note, "\n"]).collect();
-    format!("{head} (splits done: {}, moves done: {}).\n{notes}", view.splits, view.moves)
+    let merges = match view.merges {
+        0 => String::new(),
+        count => format!(", merges done: {count}"),
+    };
+    format!("{head} (splits done: {}, moves done: {}{merges}).\n{notes}", view.splits, view.moves)
 }
 
 #[cfg(test)]
@@ -208,6 +220,14 @@ mod tests {
     }
 
     #[test]
+    fn merges_that_are_not_due_are_not_awaited() {
+        let mut sample = idle(0);
+        sample.growth.planned_merges = vec![v1::Merge::default()];
+        sample.growth.merges_blocked = "the nodes must stay unchanged for another 9 s".to_owned();
+        assert_eq!((sample.verdict(), sample.due_merges()), (Verdict::Balanced, 0));
+    }
+
+    #[test]
     fn pause_ends_the_wait_once_the_running_moves_have_finished() {
         assert_eq!(paused(with_move(v1::MoveState::Seed)).verdict(), Verdict::Working);
         assert!(is_stuck(&paused(with_move(v1::MoveState::Planned)), "rebalance resume"));
@@ -234,7 +254,7 @@ mod tests {
         sample.growth.blocked = "growth is off".to_owned();
         assert_eq!(sample.verdict(), Verdict::Balanced);
         assert_eq!(
-            text(&WaitView { balanced: true, splits: 0, moves: 3, notes: sample.notes() }),
+            text(&WaitView { balanced: true, splits: 0, moves: 3, merges: 0, notes: sample.notes() }),
             "The cluster is as balanced as moves can make it (splits done: 0, moves done: 3).\n  \
              2 splits are needed, but they do not start: growth is off\n"
         );

@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::output::Answer;
 
 pub const HELP: &str = "\
-The manager runs its split policy and its planner on a copy of the cluster's state. Nothing is changed.
+The manager runs its planner and its split and merge policies on a copy of the cluster's state. Nothing is changed.
 The options can be combined. Balance is the highest load of a node, counted in shards, divided by that node's
 share by weight: 1.00 is perfect. A prediction for hundreds of nodes may need a longer --timeout.
 
@@ -47,6 +47,7 @@ struct WhatIfView {
     after: BalanceView,
     splits: u32,
     moves: u32,
+    merges: u32,
     replicas_copied: u32,
     bytes_to_move: u64,
     bytes_stored: u64,
@@ -94,6 +95,7 @@ impl From<v1::WhatIfReply> for WhatIfView {
             after: balance(reply.after),
             splits: reply.splits,
             moves: reply.moves,
+            merges: reply.merges,
             replicas_copied: reply.replicas_copied,
             bytes_to_move: reply.bytes_to_move,
             bytes_stored: reply.bytes_stored,
@@ -143,6 +145,7 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
         ("replicas to copy", view.replicas_copied.to_string()),
         ("bytes to move", format!("{moved} of {stored} stored")),
     ]);
+    lines.extend((view.merges > 0).then(|| ("merges afterwards", view.merges.to_string())));
 
     let mut table = Table::new([
         words("balance"),
@@ -206,6 +209,7 @@ mod tests {
             after: Some(v1::WhatIfBalance { nodes: 4, groups: 5, copies: 1.25, leaders: 1.5 }),
             splits: 0,
             moves: 6,
+            merges: 1,
             replicas_copied: 4,
             bytes_to_move: 4 << 20,
             bytes_stored: 15 << 20,
@@ -222,6 +226,7 @@ splits                     0
 moves                      6
 replicas to copy           4
 bytes to move              4.0 MiB of 15.0 MiB stored
+merges afterwards          1
 
 balance  nodes  groups  copies  leaders
 before       5       5    1.00     1.00
@@ -240,7 +245,7 @@ note: moves are paused
                 },
                 "before": {"nodes": 5, "groups": 5, "copies": 1.0, "leaders": 1.0},
                 "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5},
-                "splits": 0, "moves": 6, "replicas_copied": 4,
+                "splits": 0, "moves": 6, "merges": 1, "replicas_copied": 4,
                 "bytes_to_move": 4 << 20, "bytes_stored": 15 << 20, "notes": ["moves are paused"],
             })
         );

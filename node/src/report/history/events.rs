@@ -1,7 +1,7 @@
 //! Lists the events that a node knows: its start, its backups, the leaderships that it took, and the manager's history.
 //!
 //! The manager's history comes from the local replica, so it is available without a majority. Every decision that is
-//! not a step of a move or a split appears by itself, whichever part of the manager made it.
+//! not a step of a move, split or merge appears by itself, whichever part of the manager made it.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +89,7 @@ fn leader_event(own: NodeId, change: &LeaderChange) -> v1::PastEvent {
     }
 }
 
-/// The finished moves and splits, and all other decisions. They have a `manager_ms`, but no age yet.
+/// The finished moves, splits and merges, and all other decisions. They have a `manager_ms`, but no age yet.
 fn manager_events(state: &v1::ManagerState) -> Vec<v1::PastEvent> {
     // An adopted history starts with the decisions of the previous manager, which had another clock.
     let own = state.history.chunk_by(|a, b| a.at_ms <= b.at_ms).next_back().unwrap_or_default();
@@ -97,14 +97,16 @@ fn manager_events(state: &v1::ManagerState) -> Vec<v1::PastEvent> {
     let moves = state.moves.iter().filter_map(|it| Some((it.ended_ms, move_event(it)?)));
     let splits = state.growth.iter().flat_map(|growth| &growth.splits);
     let splits = splits.filter_map(|it| Some((it.ended_ms, split_event(it)?)));
-    let all = decisions.chain(moves).chain(splits);
+    let merges = state.growth.iter().flat_map(|growth| &growth.merges);
+    let merges = merges.filter_map(|it| Some((it.ended_ms, merge_event(it)?)));
+    let all = decisions.chain(moves).chain(splits).chain(merges);
     all.map(|(at_ms, event)| v1::PastEvent { manager_ms: Some(at_ms), ..event }).collect()
 }
 
 fn decision_event(decision: &v1::Decision) -> Option<v1::PastEvent> {
     let v1::Decision { what, why, node, group, move_id, .. } = decision;
     let kind = match (node, group, move_id) {
-        // The steps of moves and splits, and the memberships that result from them.
+        // The steps of moves, splits and merges, and the memberships that result from them.
         (_, _, 1..) | (0, Some(_), _) => return None,
         (0, None, _) => EventKind::Decision,
         // This text is replicated state, so it never changes.
@@ -143,6 +145,19 @@ fn split_event(split: &v1::Split) -> Option<v1::PastEvent> {
         _ => return None,
     };
     Some(event(EventKind::Split, what, split.rule.clone()))
+}
+
+fn merge_event(merge: &v1::Merge) -> Option<v1::PastEvent> {
+    let command = merge.command.as_ref()?;
+    let (first, second) = (command.first.as_ref()?.group, command.second.as_ref()?.group);
+    let both = format!("group {first} and group {second}");
+    let what = match merge.state() {
+        v1::MergeState::Done => format!("{both} merged into the new group {}", command.child),
+        v1::MergeState::Aborted => format!("a merge of {both} was aborted"),
+        v1::MergeState::Failed => format!("a merge of {both} failed"),
+        v1::MergeState::Planned | v1::MergeState::Running => return None,
+    };
+    Some(event(EventKind::Merge, what, merge.rule.clone()))
 }
 
 #[cfg(test)]

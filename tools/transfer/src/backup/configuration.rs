@@ -74,6 +74,8 @@ pub struct Settings {
     /// `None` if the cluster's release cannot split groups. So is `max_group_bytes`.
     pub growth: Option<bool>,
     pub max_group_bytes: Option<u64>,
+    /// 0 if merging is off. `None` if the cluster's release cannot merge groups.
+    pub merge_after_ms: Option<u64>,
 }
 
 /// Returns the encoded document, and a note for each part that it omits.
@@ -151,8 +153,9 @@ impl Settings {
             Err(error) if error.kind == ErrorKind::Unimplemented => None,
             status => Some(status?),
         };
+        let merge_after_ms = status.as_ref().and_then(|it| it.merge_after_ms);
         let (growth, max_group_bytes) = status.map(|it| (it.enabled, it.max_group_bytes)).unzip();
-        Ok(Self { down_after_ms, rebalance_manual, paused, growth, max_group_bytes })
+        Ok(Self { down_after_ms, rebalance_manual, paused, growth, max_group_bytes, merge_after_ms })
     }
 }
 

@@ -287,6 +287,7 @@ enum Setting {
     DownAfterMs(u64),
     RebalanceManual(bool),
     MaxGroupBytes(u64),
+    MergeAfterMs(u64),
     Growth(bool),
 }
 
@@ -298,6 +299,7 @@ impl Setting {
             Self::DownAfterMs(ms) => settings.down_after_ms = Some(ms),
             Self::RebalanceManual(manual) => settings.rebalance_manual = Some(manual),
             Self::MaxGroupBytes(bytes) => growth.max_group_bytes = Some(bytes),
+            Self::MergeAfterMs(ms) => growth.merge_after_ms = Some(ms),
             Self::Growth(enabled) => growth.enabled = Some(enabled),
         }
         if growth == v1::GrowthChange::default() {
@@ -313,6 +315,10 @@ impl Setting {
             Self::RebalanceManual(true) => "set rebalance to manual".to_owned(),
             Self::RebalanceManual(false) => "set rebalance to auto".to_owned(),
             Self::MaxGroupBytes(bytes) => format!("set max_group_bytes to {}", ByteSize(bytes)),
+            Self::MergeAfterMs(0) => "set merge_after to off".to_owned(),
+            Self::MergeAfterMs(ms) => {
+                format!("set merge_after to {}", annulus_text::units::Duration::from_millis(ms))
+            }
             Self::Growth(true) => "set growth to on".to_owned(),
             Self::Growth(false) => "set growth to off".to_owned(),
         }
@@ -321,11 +327,13 @@ impl Setting {
 
 /// Leaves out `paused`, which belongs to maintenance of the old cluster and would stop repairs in this one.
 fn setting_changes(wanted: Settings, current: Settings) -> Vec<Setting> {
+    let can_merge = current.merge_after_ms.is_some();
     let [wanted, current] = [wanted, current].map(|it| {
         [
             Some(Setting::DownAfterMs(it.down_after_ms)),
             Some(Setting::RebalanceManual(it.rebalance_manual)),
             it.max_group_bytes.map(Setting::MaxGroupBytes),
+            it.merge_after_ms.filter(|_| can_merge).map(Setting::MergeAfterMs),
             it.growth.map(Setting::Growth),
         ]
     });
@@ -342,5 +350,28 @@ fn listed<'a>(mut names: impl Iterator<Item = &'a String>) -> Option<String> {
     match names.count() {
         0 => (!first.is_empty()).then(|| commas(first)),
         more => Some(format!("{} and {more} more", commas(first))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_after_is_restored_only_if_both_releases_have_it() {
+        let of = |merge_after_ms| Settings {
+            down_after_ms: 1_000,
+            rebalance_manual: false,
+            paused: false,
+            growth: None,
+            max_group_bytes: None,
+            merge_after_ms,
+        };
+        let changes = |wanted, current| -> Vec<String> {
+            setting_changes(of(wanted), of(current)).into_iter().map(Setting::text).collect()
+        };
+        assert_eq!(changes(Some(0), Some(600_000)), ["set merge_after to off"]);
+        assert_eq!(changes(Some(90_000), Some(0)), ["set merge_after to 90s"]);
+        assert!(changes(Some(0), None).is_empty() && changes(None, Some(0)).is_empty());
     }
 }

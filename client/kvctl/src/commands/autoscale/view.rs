@@ -60,7 +60,7 @@ pub struct View {
     pub replication: usize,
     /// How many nodes with the manager role can leave.
     pub spare_managers: usize,
-    /// Whether a move or a split is running or due.
+    /// Whether a move, split or merge is running or due.
     pub is_moving: bool,
     /// Whether the manager knows a node that `nodes` lacks. This is also an obstacle.
     pub is_partial: bool,

@@ -132,7 +132,7 @@ fn home_rule(
 
 fn lane_rule(shard: &ShardRoute, group: &GroupRoute) -> String {
     format!(
-        "group: shard {} is in group {}/{} and moves with it; a split can give the shard to a new group",
+        "group: shard {} is in group {}/{} and moves with it; a split or merge can give the shard to a new group",
         shard.id, group.home, group.lane
     )
 }

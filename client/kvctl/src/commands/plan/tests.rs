@@ -1,4 +1,4 @@
-//! Tests of the output for moves, splits and plans.
+//! Tests of the output for moves, splits, merges and plans.
 
 use serde_json::{json, to_value};
 
@@ -85,6 +85,7 @@ fn plan_output_is_stable() {
             "unmet": ["zones: only one"],
             "growth": false,
             "splits": [],
+            "merges": [],
         })
     );
     let expected = "\
@@ -103,7 +104,8 @@ unmet goal: zones: only one
 
 #[test]
 fn splits_are_listed_among_the_moves() {
-    let views = MoveView::list(&[step()], &[split()]);
+    let growth = v1::GrowthStatus { splits: vec![split()], ..Default::default() };
+    let views = MoveView::list(&[step()], &growth);
     assert_eq!(
         to_value(&views[0]).unwrap(),
         json!({
@@ -154,6 +156,56 @@ no move can improve the balance with the current groups
 
 node  homes  seats  copies
 1 split is needed, but it does not start: run `kvctl settings set growth on`
+";
+    assert_eq!(plan_table(&plan, &names()), expected);
+}
+
+/// A merge of two groups with one and two shards.
+fn merge(first: u64, second: u64) -> v1::Merge {
+    let source = |group, shards| Some(v1::MergeSource { group, shards, ..Default::default() });
+    let (first, second) = (source(first, vec![1]), source(second, vec![2, 3]));
+    let command = Some(v1::MergeGroups { child: 12, first, second, ..Default::default() });
+    v1::Merge { id: 4, command, home: 1, first_lane: 2, second_lane: 3, ..Default::default() }
+}
+
+#[test]
+fn merge_is_listed_with_the_names_that_its_groups_had() {
+    let aborted = v1::Merge { state: v1::MergeState::Aborted.into(), ..merge(7, 8) };
+    let views = MoveView::list(&[], &v1::GrowthStatus { merges: vec![aborted], ..Default::default() });
+    assert!(views[0].has_finished());
+    assert_eq!(
+        to_value(&views[0]).unwrap(),
+        json!({
+            "id": 4, "plan": 0, "kind": "merge", "group": 7, "second": 8, "child": 12,
+            "state": "aborted", "bytes_done": 0, "bytes": 0, "rule": "",
+        })
+    );
+    let expected = "\
+id  plan  kind   group  from   to  state    done  bytes  waiting for
+ 4     -  merge  1/2     1/3  1/0  aborted     -      -  -
+";
+    assert_eq!(moves_table(&views, &names()), expected);
+}
+
+#[test]
+fn plan_lists_its_merges_and_why_they_wait() {
+    let (planned_merges, merges_blocked) =
+        (vec![merge(10, 11), merge(0, 7)], "node 2 is down".to_owned());
+    let growth = v1::GrowthStatus { planned_merges, merges_blocked, ..Default::default() };
+    let plan = PlanView::new(&v1::RebalancePlan { plan: 77, ..Default::default() }, &growth);
+    assert_eq!(
+        to_value(&plan).unwrap()["merges"][1],
+        json!({"group": null, "second": 7, "home": 1, "shards": [1, 2], "rule": ""})
+    );
+    let expected = "\
+plan 77, 2 merges
+
+merge group  with  home  shards
+1/0          1/1      1  1 + 2 -> 3
+new          7        1  1 + 2 -> 3
+
+node  homes  seats  copies
+the merges do not start yet: node 2 is down
 ";
     assert_eq!(plan_table(&plan, &names()), expected);
 }

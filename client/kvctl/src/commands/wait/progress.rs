@@ -1,4 +1,4 @@
-//! Counts splits and moves, and shows their progress on stderr: bars on a terminal, and otherwise a line per change.
+//! Counts splits, moves and merges, and shows their progress on stderr: bars on a terminal, or else a line per change.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
@@ -6,7 +6,7 @@ use std::io::{IsTerminal as _, Write as _};
 use annulus_text::names::GroupNames;
 use indicatif::{MultiProgress, ProgressBar};
 
-use crate::commands::plan::{MoveView, SPLIT};
+use crate::commands::plan::{MERGE, MoveView, SPLIT};
 use crate::output::progress_line;
 
 const TEMPLATE: &str = "{bar:24} {wide_msg}";
@@ -19,20 +19,25 @@ pub(super) struct Count {
     left: usize,
 }
 
-/// The splits and moves since the first update. Failed and cancelled ones do not count.
+/// The splits, moves and merges since the first update. Failed and cancelled ones do not count.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     pub(super) splits: Count,
     pub(super) moves: Count,
+    pub(super) merges: Count,
     /// The ids that had finished at the last update.
     finished: Option<BTreeSet<u64>>,
 }
 
 impl Tally {
-    pub(super) fn update(&mut self, listed: &[MoveView], planned_splits: usize) {
-        (self.splits.left, self.moves.left) = (planned_splits, 0);
+    pub(super) fn update(&mut self, listed: &[MoveView], planned_splits: usize, due_merges: usize) {
+        (self.splits.left, self.moves.left, self.merges.left) = (planned_splits, 0, due_merges);
         for step in listed {
-            let count = if step.kind == SPLIT { &mut self.splits } else { &mut self.moves };
+            let count = match step.kind {
+                SPLIT => &mut self.splits,
+                MERGE => &mut self.merges,
+                _ => &mut self.moves,
+            };
             let is_new = self.finished.as_ref().is_some_and(|ids| !ids.contains(&step.id));
             count.done += usize::from(is_new && step.state == "done");
             count.left += usize::from(!step.has_finished());
@@ -43,7 +48,11 @@ impl Tally {
 
     fn summary(&self) -> String {
         let of = |count: Count| format!("{} of {}", count.done, count.done + count.left);
-        format!("splits {}, moves {}", of(self.splits), of(self.moves))
+        let merges = match self.merges.done + self.merges.left {
+            0 => String::new(),
+            _ => format!(", merges {}", of(self.merges)),
+        };
+        format!("splits {}, moves {}{merges}", of(self.splits), of(self.moves))
     }
 }
 
@@ -94,8 +103,8 @@ impl Screen {
     }
 
     pub(super) fn show(&mut self, tally: &Tally, listed: &[MoveView], names: &GroupNames) {
-        let done = tally.splits.done + tally.moves.done;
-        let total = done + tally.splits.left + tally.moves.left;
+        let done = tally.splits.done + tally.moves.done + tally.merges.done;
+        let total = done + tally.splits.left + tally.moves.left + tally.merges.left;
         let mut rows = vec![((100 * done / total.max(1)) as u64, tally.summary())];
         rows.extend(shown(listed).into_iter().map(|step| (percent(step), describe(step, names))));
         self.draw(rows);
@@ -149,15 +158,18 @@ mod tests {
     #[test]
     fn tally_counts_each_step_that_completes_during_the_wait_once() {
         let mut tally = Tally::default();
-        tally.update(&[step(1, Done), step(2, Seed), step(3, Planned)], 1);
+        tally.update(&[step(1, Done), step(2, Seed), step(3, Planned)], 1, 0);
         assert_eq!(tally.summary(), "splits 0 of 1, moves 0 of 2");
         let split = v1::Split { id: 4, state: v1::SplitState::Done.into(), ..Default::default() };
         let listed = [step(1, Done), step(2, Done), step(3, Cancelled), MoveView::from(&split)];
         // The manager's history is bounded, so the last list is empty.
         for listed in [&listed[..], &listed[..], &[]] {
-            tally.update(listed, 0);
+            tally.update(listed, 0, 0);
             assert_eq!(tally.summary(), "splits 1 of 1, moves 1 of 1");
         }
+        let merge = v1::Merge { id: 5, state: v1::MergeState::Done.into(), ..Default::default() };
+        tally.update(&[MoveView::from(&merge)], 0, 2);
+        assert_eq!(tally.summary(), "splits 1 of 1, moves 1 of 1, merges 1 of 3");
     }
 
     #[test]

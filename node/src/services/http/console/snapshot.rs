@@ -18,13 +18,13 @@ use crate::report::health::Readiness;
 use crate::report::monitor::Monitor;
 use crate::view::{ClusterView, ManagerLeader};
 
-/// The timeout for the manager's moves and splits, excluding network latency.
+/// The timeout for the manager's moves, splits and merges, excluding network latency.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// An older snapshot is not compared with the present, because rates would average over the time that nobody watched.
 const MAX_COMPARED_AGE: Duration = Duration::from_secs(15);
 const HOT_SHARDS: u32 = 100;
 const HOT_KEYS: usize = 8;
-/// The number of finished moves and splits that are listed after the unfinished ones.
+/// The number of finished changes that are listed after the unfinished ones.
 const FINISHED_CHANGES: usize = 5;
 
 /// The components that a snapshot is collected from.
@@ -107,7 +107,7 @@ fn waiting(id: u32, reason: Option<String>) -> Value {
     json!({ "level": "waiting", "headline": "This node is not serving yet.", "findings": [finding], "skipped": [] })
 }
 
-/// Asks the manager's leader for its moves and splits, including the finished ones.
+/// Asks the manager's leader for its moves, splits and merges, including the finished ones.
 async fn fetch_plans(view: &ClusterView) -> Option<(Vec<v1::Move>, v1::GrowthStatus)> {
     let limit = view.with_latency(MANAGER_TIMEOUT);
     let fetch = async {
@@ -130,7 +130,7 @@ async fn fetch_plans(view: &ClusterView) -> Option<(Vec<v1::Move>, v1::GrowthSta
     tokio::time::timeout(limit, fetch).await.ok().flatten()
 }
 
-/// Lists moves and splits together: the unfinished ones, and then the latest finished ones.
+/// Lists moves, splits and merges together: the unfinished ones, and then the latest finished ones.
 pub(super) fn describe_plans(moves: &[v1::Move], growth: &v1::GrowthStatus) -> Value {
     let moves = moves.iter().map(|it| {
         let is_finished = matches!(it.state(), v1::MoveState::Done | v1::MoveState::Cancelled);
@@ -159,12 +159,28 @@ pub(super) fn describe_plans(moves: &[v1::Move], growth: &v1::GrowthStatus) -> V
         });
         (is_finished.then_some(it.ended_ms), change)
     });
+    let merges = growth.merges.iter().chain(&growth.planned_merges).map(|it| {
+        let is_finished = !matches!(it.state(), v1::MergeState::Planned | v1::MergeState::Running);
+        let sources = it.command.iter().flat_map(|it| it.first.iter().chain(&it.second));
+        let name = |lane: u32| format!("{}/{lane}", it.home);
+        let change = json!({
+            "kind": "MERGE",
+            "state": it.state().as_str_name(),
+            "sources": sources.clone().map(|source| source.group).collect::<Value>(),
+            // The routing table no longer has the groups of a finished merge.
+            "names": is_finished.then(|| [it.first_lane, it.second_lane].map(name)),
+            "shards": sources.map(|source| source.shards.len()).sum::<usize>(),
+            "reason": it.rule,
+        });
+        (is_finished.then_some(it.ended_ms), change)
+    });
     let (mut finished, unfinished): (Vec<_>, Vec<_>) =
-        splits.chain(moves).partition(|(ended_ms, _)| ended_ms.is_some());
+        splits.chain(moves).chain(merges).partition(|(ended_ms, _)| ended_ms.is_some());
     finished.sort_by_key(|(ended_ms, _)| *ended_ms);
     json!({
         "unfinished": unfinished.into_iter().map(|it| it.1).collect::<Value>(),
         "finished": finished.into_iter().rev().take(FINISHED_CHANGES).map(|it| it.1).collect::<Value>(),
         "blocked": growth.blocked,
+        "merges_blocked": growth.merges_blocked,
     })
 }

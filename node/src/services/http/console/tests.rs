@@ -58,6 +58,19 @@ fn finished_changes_are_listed_latest_first() {
 }
 
 #[test]
+fn merges_are_listed_among_the_changes() {
+    let source = |group| Some(v1::MergeSource { group, shards: vec![group], ..Default::default() });
+    let command = Some(v1::MergeGroups { first: source(7), second: source(8), ..Default::default() });
+    let planned = v1::Merge { command, home: 2, second_lane: 1, ..Default::default() };
+    let merges = vec![v1::Merge { state: v1::MergeState::Aborted.into(), ..planned.clone() }];
+    let growth = v1::GrowthStatus { merges, planned_merges: vec![planned], ..Default::default() };
+    let plans = snapshot::describe_plans(&[], &growth);
+    assert_eq!(plans["unfinished"][0]["sources"], json!([7, 8]));
+    assert_eq!(plans["unfinished"][0]["shards"], 2);
+    assert_eq!(plans["finished"][0]["names"], json!(["2/0", "2/1"]));
+}
+
+#[test]
 fn hot_keys_are_named_only_for_readers_and_cannot_hide_characters() {
     let keys = [&b"secret"[..], b"a\xff\n\\'", "a\u{202e}é".as_bytes()];
     let keys = keys.map(|key| v1::HotKey { key: Some(key.to_vec().into()), ..Default::default() });

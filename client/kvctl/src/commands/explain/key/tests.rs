@@ -56,7 +56,7 @@ fn explain_key_json_is_stable() {
         rules[1..],
         [
             "home: node 1 is the first with room on the ring walk from token 2147483648, the start of slice 1; nodes 2, 3 had reached their quota of homes",
-            "group: shard 1 is in group 1/1 and moves with it; a split can give the shard to a new group",
+            "group: shard 1 is in group 1/1 and moves with it; a split or merge can give the shard to a new group",
             "replicas: 3 on 3 different nodes, home first; each further replica goes to the node with \
              the largest share of its quota free, among the zones that the group uses least",
             "zones: the replicas use 2 of 2: a, b",
