@@ -182,7 +182,8 @@ impl CopyWatch {
         let mut failures = 0;
         while failures < MAX_FAILED_POLLS {
             sleep(POLL_INTERVAL).await;
-            let request = v1::MembershipRequest { hurry: self.store.throttle.is_log_long() };
+            let hurry = self.store.throttle.is_log_long();
+            let request = v1::MembershipRequest { hurry, of_child: false };
             match self.links.request(node, route, Body::Membership(request)).await {
                 Ok(Body::MembershipReply(reply)) => {
                     self.tracker.lock().record_remote(reply.work);

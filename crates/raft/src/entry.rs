@@ -1,8 +1,8 @@
 //! The format of Annulus's own log entries (W5, W8, W9).
 //!
 //! An entry is a header followed by operations on any shards of the group. *Control entries* have no operations: a
-//! digest entry (E5), a version upgrade or a split (S1). An entry with zero operations is a *time entry*, which only
-//! advances group time.
+//! digest entry (E5), a version upgrade, a split (S1) or a seal (M1). An entry with zero operations is a *time entry*,
+//! which only advances group time.
 //!
 //! ```text
 //! kind and version u16 | group time ms u64 | wall time ms u64 |
@@ -11,6 +11,7 @@
 //!     kind 1 or 3, digest:     nothing
 //!     kind 4, upgrade:         nothing
 //!     kind 5, split:           index of the preceding entry u64 | `SplitGroup` (protobuf)
+//!     kind 6, seal:            index of the preceding entry u64 | the same in the second group u64 | `MergeGroups`
 //! ```
 //!
 //! Numbers are big-endian. The upper four bits of the first field are the kind. The other twelve are the *state
@@ -38,11 +39,14 @@ const DIGEST: u16 = 1 << 12;
 const LATER_VERSION: u16 = 2 << 12;
 const UPGRADE: u16 = 4 << 12;
 const SPLIT: u16 = 5 << 12;
+const SEAL: u16 = 6 << 12;
 
 /// The first state machine version with splits.
 pub(crate) const SPLIT_VERSION: u16 = 3;
 /// The first state machine version whose entries may have hints.
 pub(crate) const HINT_VERSION: u16 = 5;
+/// The first state machine version with merges.
+pub(crate) const MERGE_VERSION: u16 = 5;
 
 pub const HEADER_BYTES: usize = 22;
 /// Encoding overhead per operation, in bytes.
@@ -59,6 +63,7 @@ fn parse_kind(first: u16) -> Result<(u16, u16), Malformed> {
     match kind {
         UPGRADE => Ok((UPGRADE, version)),
         SPLIT if version >= SPLIT_VERSION => Ok((SPLIT, version)),
+        SEAL if version >= MERGE_VERSION => Ok((SEAL, version)),
         OPERATIONS | DIGEST if version == MIN_MACHINE_VERSION => Ok((kind, version)),
         _ if version > MIN_MACHINE_VERSION
             && matches!(kind ^ LATER_VERSION, OPERATIONS | DIGEST) =>
@@ -230,6 +235,36 @@ impl SplitEntry {
     }
 }
 
+/// Ends one of the two groups of a merge.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SealEntry {
+    pub header: ControlEntry,
+    /// The last entry that every voter had when the merge began. The seal must directly follow it (M1).
+    pub after: u64,
+    /// The same index in the log of the second group (M4).
+    pub second_after: u64,
+    pub command: v1::MergeGroups,
+}
+
+impl SealEntry {
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let header = self.header.encode(SEAL | (self.header.version & VERSION_BITS));
+        let (after, second_after) = (self.after.to_be_bytes(), self.second_after.to_be_bytes());
+        [&header[..], &after, &second_after, &self.command.encode_to_vec()].concat().into()
+    }
+
+    fn decode(version: u16, mut rest: Bytes) -> Result<Self, Malformed> {
+        if rest.len() < 32 {
+            return Err(Malformed("truncated log entry"));
+        }
+        let header = ControlEntry::decode(version, rest.split_to(16))?;
+        let (after, second_after) = (rest.get_u64(), rest.get_u64());
+        let command = v1::MergeGroups::decode(rest).map_err(|_| Malformed("invalid seal entry"))?;
+        Ok(Self { header, after, second_after, command })
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decoded {
     Operations(EntryBody),
@@ -238,6 +273,7 @@ pub enum Decoded {
     /// Upgrades the group to the entry's version (W8). Changes no data.
     Upgrade(ControlEntry),
     Split(SplitEntry),
+    Seal(SealEntry),
 }
 
 impl Decoded {
@@ -253,6 +289,7 @@ impl Decoded {
             (OPERATIONS, _) => EntryBody::decode(bytes).map(Self::Operations),
             (DIGEST, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Digest),
             (SPLIT, version) => SplitEntry::decode(version, bytes.slice(2..)).map(Self::Split),
+            (SEAL, version) => SealEntry::decode(version, bytes.slice(2..)).map(Self::Seal),
             (_, version) => ControlEntry::decode(version, bytes.slice(2..)).map(Self::Upgrade),
         }
     }
@@ -264,6 +301,7 @@ impl Decoded {
             Self::Operations(body) => body.version,
             Self::Digest(control) | Self::Upgrade(control) => control.version,
             Self::Split(split) => split.header.version,
+            Self::Seal(seal) => seal.header.version,
         }
     }
 }
@@ -383,6 +421,25 @@ mod tests {
         );
         assert!((0..26).all(|end| Decoded::read(bytes.slice(..end)).is_err()));
         assert_eq!(Decoded::read(bytes), Ok(Decoded::Split(split)));
+    }
+
+    #[test]
+    fn encoding_of_a_seal_entry_is_stable_and_needs_version_5() {
+        let header = ControlEntry { version: 5, group_time_ms: 5, wall_ms: 6 };
+        let source = |group| Some(v1::MergeSource { group, ..Default::default() });
+        let (first, second) = (source(1), source(2));
+        let command = v1::MergeGroups { child: 8, first, second, second_generation: 0 };
+        let seal = SealEntry { header, after: 7, second_after: 9, command };
+        let bytes = seal.encode();
+        assert_eq!(
+            bytes.as_ref(),
+            b"\x60\x05\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x09\
+              \x08\x08\x12\x02\x08\x01\x1a\x02\x08\x02"
+        );
+        assert!((0..34).all(|end| Decoded::read(bytes.slice(..end)).is_err()));
+        assert_eq!(Decoded::read(bytes), Ok(Decoded::Seal(seal.clone())));
+        let older = SealEntry { header: ControlEntry { version: 4, ..header }, ..seal };
+        assert!(Decoded::read(older.encode()).is_err());
     }
 
     #[test]

@@ -270,6 +270,13 @@ impl Group {
         }
     }
 
+    /// Waits until every member has flushed the leader's whole log, which reaches at least `min_index`. Cancel-safe.
+    pub(crate) async fn wait_all_flushed(&self, min_index: u64) {
+        for member in self.membership().members {
+            self.wait_flushed(member.replica, min_index).await;
+        }
+    }
+
     /// Whether a leader was heard from within `span`, even one that is not in this replica's membership.
     #[must_use]
     pub fn has_heard_leader(&self, span: Duration) -> bool {
@@ -320,6 +327,26 @@ impl Group {
     #[must_use]
     pub fn last_split(&self) -> u64 {
         self.replica.splits.lock().last().map_or(0, |split| split.index)
+    }
+
+    /// The seal with which a merge has ended the group, once this replica has applied it. To learn that the replica has
+    /// passed an index without a seal, read [`Group::applied_index`] first.
+    #[must_use]
+    pub fn seal(&self) -> Option<Arc<v1::AppliedSeal>> {
+        self.replica.seal.lock().clone()
+    }
+
+    /// The merge that has created the group. `None` while the replica is empty.
+    #[must_use]
+    pub fn origin(&self) -> Option<Arc<v1::AppliedMerge>> {
+        self.replica.origin.lock().clone()
+    }
+
+    pub(crate) fn check_unsealed(&self) -> Result<(), Error> {
+        match self.seal() {
+            Some(_) => Err(Error::not_ready(format!("a merge has ended group {}", self.id()))),
+            None => Ok(()),
+        }
     }
 
     /// The group's replicated clock at the last applied log entry.

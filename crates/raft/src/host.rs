@@ -48,15 +48,20 @@ use crate::host::ticker::Ticker;
 use crate::lease::LeaseState;
 use crate::machine::Machine;
 use crate::membership::retire::Retirement;
+use crate::merge::Merge;
+use crate::merge::build::ChildBuilder;
+use crate::merge::remains::Remains;
 use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::{Meter, MoveTraffic};
 use crate::metrics::work::WriteStats;
 use crate::registry::Registry;
 use crate::replica::disk_space::DiskSpace;
 use crate::split::Split;
+use crate::storage::ownership;
 use crate::storage::stores::Stores;
 use crate::transport::server::{FrameStream, PeerServer};
 use crate::transport::snapshot_receiver::SnapshotReceiver;
+use crate::types::group_state::GroupState;
 use crate::upgrade::Upgrades;
 
 /// Runs all Raft groups of one process.
@@ -64,6 +69,8 @@ pub struct Host {
     opener: Opener,
     retirement: Arc<Retirement>,
     recovery: Recovery,
+    child_builder: Arc<ChildBuilder>,
+    remains: Remains,
     cuts: Cuts,
     upgrades: Upgrades,
     peer_server: Arc<PeerServer>,
@@ -336,7 +343,7 @@ impl Host {
         self.upgrades.upgrade_groups(version);
     }
 
-    /// Whether this node's engine provides the checkpoints that splits need.
+    /// Whether this node's engine provides the checkpoints that splits and merges need.
     #[must_use]
     pub fn can_split(&self) -> bool {
         self.stores.engine.is_crash_safe()
@@ -351,6 +358,47 @@ impl Host {
             return Err(Error::not_ready("the storage engine of this node cannot split groups"));
         }
         Split { group, command }.run().await
+    }
+
+    /// Starts the merge of two groups that this node leads. After a success the first group is sealed, and the nodes
+    /// finish the merge by themselves. Dropping the future does not cancel it.
+    ///
+    /// # Errors
+    /// `BadRequest`, `NotReady`, `NotLeader` or `NoQuorum` if this call has sealed nothing. `OutcomeUnknown` if it may
+    /// have.
+    pub async fn merge(&self, command: v1::MergeGroups) -> Result<(), Error> {
+        if !self.can_split() {
+            return Err(Error::not_ready("the storage engine of this node cannot merge groups"));
+        }
+        Merge::new(&self.registry, command)?.run().await
+    }
+
+    /// Finishes the merges that this node cannot finish alone, and destroys their sources (M8, M9).
+    #[must_use]
+    pub fn remains(&self) -> &Remains {
+        &self.remains
+    }
+
+    /// The origin and the seal of a closed replica, as far as its state is readable. May read from disk.
+    #[must_use]
+    pub fn stored_merges(
+        &self,
+        group: GroupId,
+        replica: ReplicaId,
+    ) -> (Option<Arc<v1::AppliedMerge>>, Option<Arc<v1::AppliedSeal>>) {
+        let engine = self.stores.engine.as_ref();
+        let is_owner = ownership::owner(engine, group).is_ok_and(|owner| owner == Some(replica));
+        let state = GroupState::load(engine, group).ok().filter(|_| is_owner).unwrap_or_default();
+        (state.origin, state.seal)
+    }
+
+    /// Whether the node has no trace of `group`, so that a split or a merge can still create it (S3). May read from
+    /// disk.
+    #[must_use]
+    pub fn can_create_child(&self, group: GroupId) -> bool {
+        // The answer is the same for every replica of the group.
+        let child = StreamId { group, replica: ReplicaId(0) };
+        self.stores.children.can_create(child).unwrap_or(true)
     }
 
     /// The replicas of new groups that this node has yet to open.

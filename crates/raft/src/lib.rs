@@ -20,6 +20,7 @@
 //! - [`cut`]: holding and capturing groups for a backup.
 //! - `upgrade`: state machine version upgrades.
 //! - `split`: giving some of a group's shards to a new group.
+//! - `merge`: ending two groups, and giving their shards to a new one.
 
 mod copy_watch;
 pub mod cut;
@@ -30,6 +31,7 @@ pub mod host;
 mod lease;
 pub mod machine;
 pub mod membership;
+mod merge;
 mod metrics;
 mod proposal;
 mod registry;
@@ -59,6 +61,7 @@ pub use host::recovery::{FrozenRecord, Recovery};
 pub use machine::{ApplyContext, FileSpec, Import, Machine};
 pub use membership::Change;
 pub use membership::retire::Retirement;
+pub use merge::remains::Remains;
 pub use metrics::stages::{LATENCY_BUCKETS, WriteStages};
 pub use metrics::traffic::MoveTraffic;
 pub use metrics::work::WriteStats;

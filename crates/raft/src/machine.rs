@@ -24,7 +24,7 @@ pub struct ApplyContext {
     pub group_time_ms: u64,
     /// The proposer's wall clock; informational only.
     pub wall_ms: u64,
-    /// Whether the group has ever given shards to another group (S7).
+    /// Whether the group has ever given shards to another group, or has come from a merge (S7, M2).
     pub has_split: bool,
     /// Whether the entry's proposer waits for its replies on this replica. If not, the machine may return none.
     pub needs_replies: bool,
@@ -70,8 +70,8 @@ pub trait Import: Send {
     fn switched(self: Box<Self>);
 }
 
-/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`] and
-/// [`Machine::look_up_hints`], which may run at any time.
+/// Interprets operations. Calls are sequential and in log order, except [`Machine::export`],
+/// [`Machine::look_up_hints`] and those that use an existing part, which may run at any time.
 pub trait Machine: Send + Sync + 'static {
     /// Applies the operations of one log entry, adding changes to `batch` and returning one reply per operation. An
     /// entry that only advances the group's replicated clock has no operations (W5).
@@ -131,6 +131,32 @@ pub trait Machine: Send + Sync + 'static {
     /// Removes hosted shards from the group (S6), and adds the changes to `batch` that make them the state of the new
     /// group `to`. If `to` is `None`, this node has no use for them and they are deleted.
     fn give(&self, _shards: &[ShardId], _to: Option<GroupId>, _batch: &mut Batch) {}
+
+    /// Removes all shards from the group, and adds the changes to `batch` that set them aside as its *part* (M2). The
+    /// part is in no snapshot, but it survives a restart and is destroyed with the replica.
+    fn seal(&self, _batch: &mut Batch) {}
+
+    /// Whether the replica has a part.
+    fn has_part(&self) -> bool {
+        false
+    }
+
+    /// Adds the changes to `batch` that make the part's shards those of the new group `to`, whose clock is `ahead_ms`
+    /// ahead of this group's at its seal. Changes nothing else. Returns a checksum that is the same on all replicas.
+    ///
+    /// # Errors
+    /// If reading from the engine fails.
+    fn move_part(
+        &self,
+        _to: GroupId,
+        _ahead_ms: u64,
+        _batch: &mut Batch,
+    ) -> Result<u32, EngineError> {
+        Ok(0)
+    }
+
+    /// Called right before the batch of [`Machine::move_part`] is applied. The part's data is then the new group's.
+    fn release_part(&self) {}
 
     /// The snapshot files that make up the current state.
     fn files(&self) -> Vec<FileSpec>;

@@ -26,6 +26,7 @@
 //! - A change is reported as already done only for a committed membership and after a new heartbeat round, so a deposed
 //!   leader cannot report it.
 //! - No change overlaps a split, or follows one before a majority has applied it durably (S4).
+//! - No change overlaps a merge or follows a seal (M6). A leader with a lease has applied the seals of earlier leaders.
 //! - The lease counts a membership's voters as soon as it is appended (R1 b); see `storage::log_store`.
 //!
 //! # Failure
@@ -40,7 +41,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_proto::v1::envelope::Body;
 use annulus_types::{Error, ErrorKind, MayHaveApplied, NodeId, ReplicaId};
 use annulus_wal::Vote;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -166,6 +166,9 @@ impl Group {
         self.check_alive()?;
         let _no_split = self.replica.split_lock.read().await;
         let vote = self.require_lease()?;
+        if !self.weaken.is(Weaken::SealedChangesMembers) {
+            self.check_unsealed()?;
+        }
         let me = self.replica();
         let (stored, _) = self.effective_membership().await?;
         let (mut id, mut members) = (*stored.log_id(), stored.membership().clone());
@@ -363,7 +366,7 @@ impl Group {
         }
     }
 
-    pub(crate) fn membership_reply(&self) -> Body {
+    pub(crate) fn membership_reply(&self) -> v1::MembershipReply {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let MembershipView { index, committed, joint, members } = MembershipView::of(&metrics);
         let members = members.into_iter().map(|member| v1::MemberSeat {
@@ -371,7 +374,7 @@ impl Group {
             node: member.node.0,
             voter: member.voter,
         });
-        Body::MembershipReply(v1::MembershipReply {
+        v1::MembershipReply {
             replica: self.replica().0,
             index,
             committed,
@@ -380,6 +383,7 @@ impl Group {
             last_index: metrics.last_log_index,
             splits: self.replica.splits.lock().clone(),
             work: Some(self.work()),
-        })
+            origin: None,
+        }
     }
 }

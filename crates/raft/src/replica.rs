@@ -68,10 +68,14 @@ pub(crate) struct ReplicaState {
     pub(crate) catch_up: CatchUpBytes,
     /// Held while proposing a control entry, so that no entry of an older version follows an upgrade (W8).
     pub(crate) control_entry_lock: tokio::sync::Mutex<()>,
-    /// Held exclusively by a split and shared by membership changes, so that they never overlap (S4).
+    /// Held exclusively by a split or a merge and shared by membership changes, so that they never overlap (S4, M6).
     pub(crate) split_lock: tokio::sync::RwLock<()>,
     /// The splits that the replica has applied.
     pub(crate) splits: parking_lot::Mutex<Vec<v1::AppliedSplit>>,
+    /// The merge that has created the group, unless the replica is empty.
+    pub(crate) origin: parking_lot::Mutex<Option<Arc<v1::AppliedMerge>>>,
+    /// The seal that the replica has applied. It is set before its index is published as applied (M5).
+    pub(crate) seal: parking_lot::Mutex<Option<Arc<v1::AppliedSeal>>>,
     /// Whether the replica of a new group campaigns without waiting for an election timeout.
     pub(crate) campaigns_first: bool,
     promise_duration: Duration,
@@ -116,6 +120,8 @@ impl ReplicaState {
             control_entry_lock: tokio::sync::Mutex::default(),
             split_lock: tokio::sync::RwLock::default(),
             splits: parking_lot::Mutex::default(),
+            origin: parking_lot::Mutex::default(),
+            seal: parking_lot::Mutex::default(),
             campaigns_first: false,
             promise_duration,
             #[cfg(test)]
@@ -166,20 +172,20 @@ impl ReplicaState {
         }
     }
 
+    /// On a leader, the checkpoint of a member. It ends before a split that the member may have skipped (S4).
+    pub(crate) fn checkpoint_of(&self, replica: ReplicaId) -> u64 {
+        if replica == self.me {
+            return self.checkpoints.counted();
+        }
+        let settled = self.checkpoints.settled_splits();
+        let unsettled = self.splits.lock().iter().map(|it| it.index).find(|it| *it > settled);
+        self.checkpoints.of(replica, unsettled)
+    }
+
     /// On a leader, recomputes the highest checkpoint that a majority of voters has reached.
     pub(crate) fn update_majority_checkpoint(&self) {
-        let checkpoints = &self.checkpoints;
-        let settled = checkpoints.settled_splits();
-        let unsettled = self.splits.lock().iter().map(|it| it.index).find(|it| *it > settled);
-        let checkpoint_of = |replica| {
-            if replica == self.me {
-                checkpoints.counted()
-            } else {
-                checkpoints.of(replica, unsettled)
-            }
-        };
         if self.lease.view().leading.is_some()
-            && let Some(index) = self.lease.quorum(checkpoint_of)
+            && let Some(index) = self.lease.quorum(|replica| self.checkpoint_of(replica))
         {
             self.checkpoints.set_majority(index);
         }

@@ -29,7 +29,7 @@ use crate::group::Group;
 use crate::weaken::Weaken;
 
 /// The longest time for which writes are paused before the entry is proposed, excluding network latency.
-const MAX_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 /// One attempt to split a group that this node leads.
 pub(crate) struct Split {
@@ -93,9 +93,7 @@ impl Split {
         group.batcher.idle().await;
         let last = group.applied_index();
         if !group.weaken.is(Weaken::SplitWithoutAllVoters) {
-            for member in group.membership().members {
-                group.wait_flushed(member.replica, last).await;
-            }
+            group.wait_all_flushed(last).await;
         }
         last
     }

@@ -14,6 +14,7 @@
 mod cut;
 mod lease;
 mod membership;
+mod merge;
 mod split;
 mod storage;
 mod support;

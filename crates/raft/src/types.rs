@@ -6,6 +6,7 @@
 
 pub(crate) mod codec;
 pub(crate) mod group_state;
+pub(crate) mod merge;
 
 use std::fmt;
 

@@ -67,9 +67,9 @@ pub(crate) enum Weaken {
     CutUnderAnyLeader,
     /// S1: apply a split without validating it.
     SplitUnchecked,
-    /// S2: create a child's log before its base state is durable.
+    /// S2, M7: create a child's log before its base state is durable.
     ChildBeforeDurable,
-    /// S3: write a child's base state even if the node has had that child before.
+    /// S3, M7: write a child's base state even if the node has had that child before.
     ChildCreatedAgain,
     /// S4: propose a split although a voter lacks part of the log.
     SplitWithoutAllVoters,
@@ -79,6 +79,28 @@ pub(crate) enum Weaken {
     SkippedSplitCounts,
     /// S5: do not create the child's replica on a node that skipped the split.
     ForgetSkippedChild,
+    /// M1: propose a seal although a voter lacks part of a log.
+    MergeWithoutAllVoters,
+    /// M1: apply a seal without validating it.
+    SealUnchecked,
+    /// M2: let a sealed group create shards.
+    SealedCreatesShards,
+    /// M3: build no child if the second group does not join.
+    NoChildAfterAbort,
+    /// M4: append nothing to the second group after giving up.
+    NoBlankEntry,
+    /// M5: take a lost replica of the second group for an abort.
+    LossAborts,
+    /// M6: change the members of a sealed group.
+    SealedChangesMembers,
+    /// M6: purge a seal from the log.
+    PurgeSeal,
+    /// M8: never open an empty replica of the child.
+    NoEmptyChild,
+    /// M8: open an empty replica as soon as the child exists on another node.
+    EmptyChildTooEarly,
+    /// M9: destroy the sources as soon as the child is open.
+    RetireBeforeSettled,
 }
 
 annulus_runtime::weakened!();

@@ -12,6 +12,7 @@
 //!
 //! - The applied index is read before the engine is synced, never after: the sync may miss entries applied meanwhile.
 //! - A replica that has skipped a split reports no checkpoint at or after it until its child has the shards (S4).
+//! - An open replica never purges its seal (M6).
 //! - An engine serves as a checkpoint only if it never loses synced data. For other engines `checkpointer` writes
 //!   snapshot files, which are retained when the log is purged.
 //!
@@ -130,6 +131,7 @@ impl LogPurger {
                 let checkpoints = &group.replica.checkpoints;
                 let max_index =
                     if trusts_engine { checkpoints.max_purge_index() } else { checkpoints.own() };
+                let max_index = self.before_seal(&group, max_index);
                 let wanted = group.log.last_below(segment).unwrap_or(0);
                 let needs = retention.needs(&group, wanted, wal, &self.links);
                 is_urgent |= needs.is_urgent;
@@ -180,6 +182,12 @@ impl LogPurger {
     fn before_skipped_split(&self, group: &Group, index: u64) -> io::Result<u64> {
         let skipped = self.first_split_with_child_below(group, BASE.index)?;
         Ok(skipped.map_or(index, |split| index.min(split - 1)))
+    }
+
+    /// Limits `checkpoint` to the entry before the group's seal, which every voter must get from the log (M6).
+    fn before_seal(&self, group: &Group, checkpoint: u64) -> u64 {
+        let seal = group.seal().filter(|_| !self.weaken.is(Weaken::PurgeSeal));
+        seal.map_or(checkpoint, |seal| checkpoint.min(seal.index.saturating_sub(1)))
     }
 
     /// Syncs the engine and records the new checkpoint of each replica.

@@ -9,6 +9,8 @@
 //! - A frozen replica never opens again, and no other replica of its group replaces its rows.
 //! - It applies its whole log, because a lost leader may have acknowledged entries whose commit it never announced. The
 //!   frozen row precedes these entries in the engine, so a crash cannot leave them in a replica that still votes.
+//! - A seal in that log sets the shards aside as usual, but no child is built from them (`merge::build`). They keep
+//!   their epochs, so an uncommitted seal does not outrank the writes of a later leader.
 //!
 //! # Failure
 //!

@@ -21,6 +21,8 @@ use crate::host::polls::Poller;
 use crate::host::recovery::Recovery;
 use crate::host::ticker::Ticker;
 use crate::membership::retire::Retirement;
+use crate::merge::build::ChildBuilder;
+use crate::merge::remains::Remains;
 use crate::metrics::syncs::SyncMeter;
 use crate::metrics::traffic::Meter;
 use crate::proposal::batcher::queue::QueueBudget;
@@ -85,6 +87,7 @@ impl Host {
         host.peer_server.poller.spawn(&env.tasks);
         host.log_purger.spawn(&env.tasks);
         host.checkpointer.spawn(&env.tasks);
+        host.child_builder.spawn(env);
         Ok(host)
     }
 
@@ -120,6 +123,15 @@ impl Host {
             registry: registry(),
             weaken,
         });
+        let retirement = Arc::new(Retirement {
+            env: env.clone(),
+            stores: stores.clone(),
+            links: links(),
+            registry: registry(),
+            weaken,
+        });
+        let child_builder =
+            Arc::new(ChildBuilder { stores: stores.clone(), registry: registry(), weaken });
         Self {
             opener: Opener {
                 env: env.clone(),
@@ -132,13 +144,9 @@ impl Host {
                 leader_changes: Arc::default(),
                 weaken,
             },
-            retirement: Arc::new(Retirement {
-                env: env.clone(),
-                stores: stores.clone(),
-                links: links(),
-                registry: registry(),
-                weaken,
-            }),
+            remains: Remains::new(Arc::clone(&retirement), Arc::clone(&child_builder)),
+            retirement,
+            child_builder,
             recovery: Recovery {
                 node: options.own.info.id,
                 stores: stores.clone(),

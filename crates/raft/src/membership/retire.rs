@@ -13,7 +13,7 @@
 //! - comes from one of its voters, over the link to that voter's node.
 //!
 //! Commits are final and replica ids are never reused, so a removed replica never becomes a member again. There are
-//! three special cases:
+//! four special cases:
 //!
 //! - A replica whose log and state show that it never was a member is *cancelled* instead: its replacement move was
 //!   abandoned early. Had its membership counted, it would have acknowledged that entry and would know.
@@ -21,6 +21,7 @@
 //!   the group is known to exclude it; otherwise the replica stays.
 //! - A manager replica needs no proof once the node has stored a later era (H6, `annulus_peers::ManagerEpoch`),
 //!   because its group is obsolete.
+//! - A group that a merge has ended removes nobody. Its child provides the proof (M9, `merge::remains`).
 //!
 //! # Steps
 //!
@@ -45,7 +46,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
 use annulus_runtime::{BootTime, Env, OnEnd};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId, ReplicaId};
-use annulus_wal::{StreamId, WalError};
+use annulus_wal::{StreamId, Wal, WalError};
 use tokio::sync::oneshot;
 
 use crate::group::Group;
@@ -63,7 +64,7 @@ mod tests;
 /// The delay between rounds of membership requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of one membership request, excluding network time.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The reason why a reported membership does not prove the removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -107,6 +108,38 @@ fn check_proof(
     Ok(())
 }
 
+/// Whether the reply of node `reporter` proves the removal of a replica that was a member at log index `member_at`.
+pub(crate) fn proves_removal(
+    reply: &v1::MembershipReply,
+    reporter: NodeId,
+    replica: ReplicaId,
+    member_at: u64,
+) -> bool {
+    check_proof(reply, reporter, replica, member_at).is_ok()
+}
+
+/// The stream whose tombstone says that a recovery has discarded a replica of `group`. No replica has this id.
+fn discard_marker(group: GroupId) -> StreamId {
+    StreamId { group, replica: ReplicaId(0) }
+}
+
+/// Whether a former member was destroyed with a proof from its group or from the child of a merge. Its group has then
+/// committed another entry since the replica was a member (M5). A discarded replica shows nothing of the kind.
+pub(crate) fn was_retired(wal: &Wal, stream: StreamId) -> bool {
+    let tombstones = wal.tombstones();
+    tombstones.contains(&stream) && !tombstones.contains(&discard_marker(stream.group))
+}
+
+/// The condition under which a destruction leaves the replica alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Keep {
+    Never,
+    /// The replica became a member before it was closed.
+    IfMember,
+    /// The replica is a spare copy, which only the manager may discard (H8).
+    IfFrozen,
+}
+
 /// A replica's membership history, according to its own log and state.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MembershipHistory {
@@ -139,6 +172,8 @@ enum DestroyError {
     StillRunning(#[from] StillRunning),
     #[error("the replica has become a member")]
     BecameMember,
+    #[error("the replica has been frozen")]
+    Frozen,
     #[error("the write-ahead log failed: {0}")]
     Wal(#[from] WalError),
     #[error("the storage engine failed: {0}")]
@@ -197,7 +232,7 @@ impl Retirement {
             }
         }
         let left = deadline.since(self.env.clock.boot());
-        match tokio::time::timeout(left, self.destroy(stream, false)).await {
+        match tokio::time::timeout(left, self.destroy(stream, Keep::Never)).await {
             Ok(destroyed) => destroyed,
             Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
         }
@@ -224,7 +259,7 @@ impl Retirement {
                 return Err(Error::not_ready(reason));
             }
         }
-        self.destroy(stream, true).await
+        self.destroy(stream, Keep::IfMember).await
     }
 
     /// Destroys this node's replica of a previous manager's group. No member has to confirm that, because the node has
@@ -239,7 +274,7 @@ impl Retirement {
                 "replica {replica} belongs to the current manager's group"
             )));
         }
-        self.destroy(StreamId { group: GroupId::MANAGER, replica }, false).await
+        self.destroy(StreamId { group: GroupId::MANAGER, replica }, Keep::Never).await
     }
 
     /// Destroys a replica unless it is open. The caller must then discard the state of its machine.
@@ -255,7 +290,10 @@ impl Retirement {
         if self.registry.replica(stream).is_some() {
             return Ok(());
         }
-        self.destroy(stream, false).await
+        let (done, durable) = completion();
+        self.stores.wal.destroy(discard_marker(group), done);
+        durable.await.map_err(|error| Error::not_ready(error.to_string()))?;
+        self.destroy(stream, Keep::Never).await
     }
 
     /// Reads the membership history of a local replica, open or closed.
@@ -359,13 +397,16 @@ impl Retirement {
         }
     }
 
-    /// Destroys a replica in a separate task and waits for it. With `unless_member`, a replica that became a member
-    /// before it was closed is kept.
-    async fn destroy(self: &Arc<Self>, stream: StreamId, unless_member: bool) -> Result<(), Error> {
+    /// Destroys a replica in a separate task and waits for it. The caller must have the proof.
+    pub(crate) async fn destroy(
+        self: &Arc<Self>,
+        stream: StreamId,
+        keep: Keep,
+    ) -> Result<(), Error> {
         let (done, destroyed) = oneshot::channel();
         let retirement = Arc::clone(self);
         self.env.tasks.spawn("destroy replica", OnEnd::Ignore, async move {
-            let outcome = Box::pin(retirement.take_down(stream, unless_member)).await;
+            let outcome = Box::pin(retirement.take_down(stream, keep)).await;
             let StreamId { group, replica } = stream;
             match &outcome {
                 Ok(()) => tracing::info!(%group, %replica, "replica destroyed"),
@@ -384,12 +425,15 @@ impl Retirement {
         Err(Error::unknown(ErrorKind::NotReady { reason }))
     }
 
-    async fn take_down(&self, stream: StreamId, unless_member: bool) -> Result<(), DestroyError> {
+    async fn take_down(&self, stream: StreamId, keep: Keep) -> Result<(), DestroyError> {
         let _one_at_a_time = self.registry.lifecycle.lock().await;
+        if keep == Keep::IfFrozen && self.stores.is_frozen(stream)? {
+            return Err(DestroyError::Frozen);
+        }
         self.stores.children.remove(stream);
         let mut closed = Box::pin(self.registry.close(stream)).await.map_err(DestroyError::from);
         let is_member = |group: &Arc<Group>| group.replica.members.own_index().is_some();
-        if unless_member && matches!(&closed, Ok(Some(group)) if is_member(group)) {
+        if keep == Keep::IfMember && matches!(&closed, Ok(Some(group)) if is_member(group)) {
             closed = Err(DestroyError::BecameMember);
         }
         if closed.is_err() {

@@ -63,7 +63,7 @@ pub(crate) struct Batcher {
     replica: Arc<ReplicaState>,
     queue: Mutex<Queue>,
     wake: Notify,
-    /// The number of active pauses, for a leadership transfer (H3), a version upgrade (W8) or a split (S4).
+    /// The number of active pauses, for a leadership transfer (H3), a version upgrade (W8), a split (S4) or a merge.
     pauses: AtomicUsize,
     in_flight: watch::Sender<bool>,
     clock: GroupClock,

@@ -1,4 +1,5 @@
-//! Tracks the new groups that splits and recoveries create on this node, until their replicas are open (S3, S5).
+//! Tracks the new groups that splits, merges and recoveries create on this node, until their replicas are open
+//! (S3, S5, M7, M8).
 //!
 //! A child starts from a *base state*, which has the same log id on every node. Its log begins after that entry, so
 //! openraft reads the members from the state and holds an ordinary election. A replica that starts empty instead can
@@ -15,7 +16,8 @@
 //! # Failure
 //!
 //! A base state whose replica has no log is found at startup, and is pending again. An empty child is found again in
-//! its parent's state or removal proof, because the parent is destroyed only after it has a log.
+//! its parent's state or removal proof, because the parent is destroyed only after it has a log. After a merge, the
+//! sources ask for it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +47,7 @@ pub(crate) fn base_state(
         voters.into_iter().map(|(replica, node)| (replica.0, MemberNode { node })).collect();
     let applied = Some(log_id(BASE));
     let membership = StoredMembership::new(applied, Membership::from(voters));
-    GroupState { applied, membership, splits: Vec::new(), ..*parent }
+    GroupState { applied, membership, splits: Vec::new(), origin: None, seal: None, ..*parent }
 }
 
 /// The child's replica on the node of replica `parent`, if the split names one.
@@ -60,6 +62,8 @@ pub(crate) struct Children {
     wal: Wal,
     known: Mutex<Known>,
     pub(crate) added: Notify,
+    /// Notified when a replica has applied a seal, so that the child of its merge can be built at once.
+    pub(crate) sealed: Arc<Notify>,
     pub(crate) weaken: Weakened,
 }
 
@@ -77,8 +81,8 @@ impl Children {
         wal: Wal,
         weaken: Weakened,
     ) -> Result<Self, EngineError> {
-        let mut children =
-            Self { engine, wal, known: Mutex::default(), added: Notify::new(), weaken };
+        let (added, sealed) = (Notify::new(), Arc::new(Notify::new()));
+        let mut children = Self { engine, wal, known: Mutex::default(), added, sealed, weaken };
         for child in ownership::owners(children.engine.as_ref())? {
             if !children.has_log(child)
                 && children.wal.damage(child).is_none()
@@ -101,6 +105,11 @@ impl Children {
         Ok(!known.claimed.contains(&child.group)
             && !self.has_log(child)
             && ownership::owner(self.engine.as_ref(), child.group)?.is_none())
+    }
+
+    /// Whether [`Self::create`] would write the child's base state now.
+    pub(crate) fn can_create(&self, child: StreamId) -> Result<bool, EngineError> {
+        Ok(self.is_new(&self.known.lock(), child)? || self.weaken.is(Weaken::ChildCreatedAgain))
     }
 
     /// Applies the batch that `fill` returns. `fill` is told whether the child is new. Only then does the batch get the
@@ -133,18 +142,28 @@ impl Children {
         splits: &[v1::AppliedSplit],
         parent: ReplicaId,
     ) -> Result<(), EngineError> {
-        let mut known = self.known.lock();
-        for child in splits.iter().filter_map(|split| child_of(split, parent)) {
-            // The parent may be closed and older than corruption that hides the child's votes.
-            if self.is_new(&known, child)?
-                && self.wal.damage(child).is_none()
-                && !self.weaken.is(Weaken::ForgetSkippedChild)
-            {
-                known.pending.insert(child.group, (child.replica, false));
-                self.added.notify_one();
-            }
+        if self.weaken.is(Weaken::ForgetSkippedChild) {
+            return Ok(());
         }
-        Ok(())
+        let mut children = splits.iter().filter_map(|split| child_of(split, parent));
+        children.try_for_each(|child| self.add_empty(child, false).map(drop))
+    }
+
+    /// Schedules an empty replica, unless the node has a trace of its group. Returns whether it did.
+    pub(crate) fn add_empty(
+        &self,
+        child: StreamId,
+        is_parent_open: bool,
+    ) -> Result<bool, EngineError> {
+        let mut known = self.known.lock();
+        // A closed parent may be older than corruption that hides the child's votes.
+        let is_new =
+            self.is_new(&known, child)? && (is_parent_open || self.wal.damage(child).is_none());
+        if is_new {
+            known.pending.insert(child.group, (child.replica, false));
+            self.added.notify_one();
+        }
+        Ok(is_new)
     }
 
     /// The applied index of the child that `split` gives to replica `parent`; 0 while that child is empty. `None` if

@@ -12,6 +12,7 @@
 //!   releases refuse to open the data directory (W8).
 
 mod install;
+mod seal;
 mod split;
 
 use std::io;
@@ -39,6 +40,7 @@ use crate::storage::log_store::LogStore;
 use crate::storage::long_work::LongWork;
 use crate::types::group_state::GroupState;
 use crate::types::{LogId, Membership, Payload, Reply, StoredMembership, TypeConfig, entry_id};
+use crate::weaken::Weaken;
 
 /// For tests: delays apply on a leader, so that its followers get ahead of it (R2).
 pub(crate) struct ApplyLag {
@@ -73,7 +75,7 @@ enum DecodedPayload {
 impl DecodedPayload {
     fn is_long(&self) -> bool {
         let Self::Ours(Decoded::Operations(body)) = self else {
-            return matches!(self, Self::Ours(Decoded::Split(_)));
+            return matches!(self, Self::Ours(Decoded::Split(_) | Decoded::Seal(_)));
         };
         let operations = &body.operations;
         operations.len() >= LONG_OPERATIONS
@@ -90,6 +92,13 @@ pub(crate) fn check_version(version: u16, newest: u16) -> io::Result<()> {
         "the group has state machine version {version}, but this release supports only up to {newest}; upgrade this \
             node"
     )))
+}
+
+/// Shows the splits and merges of `state` to the replica's other components. The state must already be visible.
+fn publish_lineage(replica: &ReplicaState, state: &GroupState) {
+    replica.splits.lock().clone_from(&state.splits);
+    replica.origin.lock().clone_from(&state.origin);
+    replica.seal.lock().clone_from(&state.seal);
 }
 
 /// openraft's view of one replica's state.
@@ -135,7 +144,7 @@ impl StateMachine {
             });
         }
         replica.progress.set_caught_up(state.caught_up);
-        replica.splits.lock().clone_from(&state.splits);
+        publish_lineage(&replica, &state);
         children.add_skipped(&state.splits, replica.me)?;
         Ok(Self {
             replica,
@@ -153,9 +162,10 @@ impl StateMachine {
         })
     }
 
-    /// A snapshot of the current state. It has only metadata if nothing is applied yet or too many are in progress.
+    /// A snapshot of the current state. It has only metadata if nothing is applied yet, if too many are in progress, or
+    /// if the group is sealed, because the receiver would lack the part (M6).
     pub(crate) fn content(&mut self) -> io::Result<SnapshotContent> {
-        if self.state.applied.is_none() {
+        if self.state.applied.is_none() || self.state.seal.is_some() {
             return Ok(SnapshotContent::MetadataOnly);
         }
         if let Some(view) = self.view.upgrade()
@@ -202,13 +212,15 @@ impl StateMachine {
     ) -> io::Result<Vec<Bytes>> {
         self.state.group_time_ms = self.state.group_time_ms.max(body.group_time_ms);
         self.replica.note_group_time(self.state.group_time_ms);
+        let is_sealed =
+            self.state.seal.is_some() && !self.children.weaken.is(Weaken::SealedCreatesShards);
         let at = ApplyContext {
             group: self.replica.group,
             id: entry_id(&id),
             version: body.version,
             group_time_ms: self.state.group_time_ms,
             wall_ms: body.wall_ms,
-            has_split: !self.state.splits.is_empty(),
+            has_split: !self.state.splits.is_empty() || self.state.origin.is_some() || is_sealed,
             needs_replies,
             hints: body.hints.and_then(|hints| hints.valid_at(id.index)),
         };
@@ -269,6 +281,7 @@ impl StateMachine {
         let mut replies = Vec::new();
         let mut takes_digest = false;
         let mut split = None;
+        let mut seals = false;
         match opened {
             DecodedPayload::Blank => {}
             DecodedPayload::Membership(membership) => {
@@ -290,6 +303,9 @@ impl StateMachine {
             DecodedPayload::Ours(Decoded::Split(entry)) => {
                 split = self.accept_split(id.index, entry)
             }
+            DecodedPayload::Ours(Decoded::Seal(entry)) => {
+                seals = self.accept_seal(id.index, entry, &mut batch);
+            }
         }
         self.state.applied = Some(id);
         self.state.caught_up |= self.replica.progress.catches_up_at(id.index);
@@ -301,6 +317,10 @@ impl StateMachine {
         };
         written.map_err(io::Error::other)?;
         self.machine.batch_visible(self.state.group_time_ms);
+        if seals {
+            publish_lineage(&self.replica, &self.state);
+            self.children.sealed.notify_one();
+        }
         if takes_digest {
             let (store, engine) = (&self.store, self.engine.as_ref());
             self.replica.digests.take(entry_id(&id), store, engine, &self.machine);

@@ -9,6 +9,7 @@ use annulus_wal::{Damage, StreamId, Wal};
 use crate::error::HostError;
 use crate::snapshot::store::SnapshotStore;
 use crate::storage::children::Children;
+use crate::storage::ownership;
 
 /// Handles to a node's engine, log, snapshot files and pending children.
 #[derive(Clone)]
@@ -24,6 +25,12 @@ impl Stores {
     pub(crate) async fn sync_engine(&self) -> io::Result<()> {
         let engine = Arc::clone(&self.engine);
         self.snapshots.run(move || engine.make_durable().map_err(io::Error::other)).await
+    }
+
+    /// Whether a recovery has frozen the replica (H8). May read from disk.
+    pub(crate) fn is_frozen(&self, stream: StreamId) -> io::Result<bool> {
+        let frozen = ownership::frozen(self.engine.as_ref(), stream.group);
+        Ok(frozen.map_err(io::Error::other)? == Some(stream.replica))
     }
 
     pub(crate) fn check_log(&self, stream: StreamId) -> Result<(), HostError> {

@@ -88,7 +88,7 @@ pub(super) async fn answer(group: &Arc<Group>, body: Body) -> Body {
             if request.hurry {
                 group.snapshots.throttle.hurry();
             }
-            group.membership_reply()
+            Body::MembershipReply(group.membership_reply())
         }
         Body::Digest(request) => group.digest_reply(request),
         _ => undeliverable("expected a request"),

@@ -123,6 +123,7 @@ impl Group {
     ) -> Result<u64, Error> {
         self.check_trusted()?;
         let leading = self.require_lease()?;
+        self.check_unsealed()?;
         let is_member = self.membership().members.iter().any(|member| member.replica == target);
         if is_member || self.last_index_of(target, node).await?.is_some() {
             return Ok(0);

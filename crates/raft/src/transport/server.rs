@@ -7,7 +7,7 @@
 //!   also closes if the manager admits another incarnation of the peer.
 //! - A node with a different `timing.lease` is rejected like a node of another cluster (R1).
 //! - A message is delivered only to the replica that it names (N2), because openraft cannot tell an old replica on this
-//!   node from a new one. Only a membership request may address any replica of the group (H4).
+//!   node from a new one. Only a membership request may address any replica of the group (H4), or of its child (M8).
 //! - Messages are rejected if the membership places the sender on another node, or if the sender belongs to a previous
 //!   manager (H6).
 
@@ -33,6 +33,7 @@ use crate::registry::Registry;
 use crate::transport::appends::Appends;
 use crate::transport::requests::{answer, reply_to, undeliverable};
 use crate::types::Malformed;
+use crate::types::merge::has_ended;
 use crate::weaken::{Weaken, Weakened};
 
 /// The capacity of each reply queue of a link. The peer's limits on in-flight requests keep the queues far shorter.
@@ -207,6 +208,11 @@ impl Inbound {
                 self.reply(&envelope, body);
                 return true;
             }
+            Some(Body::Membership(request)) if request.of_child => {
+                let body = self.describe_child(GroupId(envelope.group));
+                self.reply(&envelope, body);
+                return true;
+            }
             body => body,
         };
         let any_replica = envelope.to == 0 && matches!(body, Some(Body::Membership(_)));
@@ -286,6 +292,23 @@ impl Inbound {
             return undeliverable("the sender has not completed the handshake");
         }
         Body::Polled(self.server.poller.answer_poll(from, poll))
+    }
+
+    /// Replies with the membership and the origin of the local group in which a merge has ended `source` (M8).
+    fn describe_child(&self, source: GroupId) -> Body {
+        if self.peer.is_none() {
+            return undeliverable("the sender has not completed the handshake");
+        }
+        for child in self.server.registry.groups() {
+            if let Some(origin) = child.origin().filter(|origin| has_ended(origin, source))
+                && child.check_alive().is_ok()
+            {
+                let origin = Some(Arc::unwrap_or_clone(origin));
+                let reply = v1::MembershipReply { origin, ..child.membership_reply() };
+                return Body::MembershipReply(reply);
+            }
+        }
+        undeliverable("no such replica")
     }
 
     /// The group that an envelope addresses, or the reason why it is undeliverable. With `any_replica`, any local

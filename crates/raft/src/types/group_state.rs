@@ -4,17 +4,21 @@
 //! version u8 = 1 | caught up u8 | group time ms u64 | applied log id | membership, as `codec` stores them
 //! version u8 = 2 | caught up u8 | group time ms u64 | state machine version u16 | applied log id | membership
 //! version u8 = 3 | as in 2 | count u16 | per split: `AppliedSplit` (length-delimited protobuf)
+//! version u8 = 4 | as in 3 | has origin u8 [| `AppliedMerge`] | has seal u8 [| `AppliedSeal`] (both length-delimited)
 //! ```
 //!
 //! Numbers are big-endian. Layout 2 is used once the group's state machine version is above 1; release 0.1.1
-//! rejects it. Layout 3 is used once the group has split. Snapshot manifests embed the same encoding.
+//! rejects it. Layout 3 is used once the group has split, and layout 4 if a merge has created or ended it. Snapshot
+//! manifests embed the same encoding.
+
+use std::sync::Arc;
 
 use annulus_engine::{Engine, EngineError, key};
 use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_proto::v1;
 use annulus_types::GroupId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use prost::Message as _;
+use prost::Message;
 
 use crate::types::codec;
 use crate::types::{LogId, Malformed, StoredMembership};
@@ -24,7 +28,8 @@ const STATE: u8 = 0;
 /// The layout without a version field, which implies state machine version 1.
 const OLDEST_LAYOUT: u8 = 1;
 const LAYOUT_WITH_VERSION: u8 = 2;
-const NEWEST_LAYOUT: u8 = 3;
+const LAYOUT_WITH_SPLITS: u8 = 3;
+const NEWEST_LAYOUT: u8 = 4;
 
 /// The engine key of a group's state row. Every log entry updates the row, so reading it atomically with data gives the
 /// replicated clock's time for exactly that data (R3).
@@ -68,6 +73,10 @@ pub(crate) struct GroupState {
     pub(crate) machine_version: u16,
     /// All splits of this group, oldest first (S5).
     pub(crate) splits: Vec<v1::AppliedSplit>,
+    /// The merge that has created this group (M8, M9).
+    pub(crate) origin: Option<Arc<v1::AppliedMerge>>,
+    /// The seal that has ended this group (M2).
+    pub(crate) seal: Option<Arc<v1::AppliedSeal>>,
 }
 
 impl Default for GroupState {
@@ -79,6 +88,8 @@ impl Default for GroupState {
             caught_up: false,
             machine_version: MIN_MACHINE_VERSION,
             splits: Vec::new(),
+            origin: None,
+            seal: None,
         }
     }
 }
@@ -97,8 +108,9 @@ impl GroupState {
         let mut out = BytesMut::new();
         let layout = match (self.is_upgraded(), self.splits.is_empty()) {
             (false, _) => OLDEST_LAYOUT,
+            _ if self.origin.is_some() || self.seal.is_some() => NEWEST_LAYOUT,
             (true, true) => LAYOUT_WITH_VERSION,
-            (true, false) => NEWEST_LAYOUT,
+            (true, false) => LAYOUT_WITH_SPLITS,
         };
         out.put_u8(layout);
         out.put_u8(u8::from(self.caught_up));
@@ -108,12 +120,16 @@ impl GroupState {
         }
         codec::encode_log_id(self.applied.as_ref(), &mut out);
         codec::encode_stored(&self.membership, &mut out);
-        if layout == NEWEST_LAYOUT {
+        if layout >= LAYOUT_WITH_SPLITS {
             // Each split gives away at least one of at most 1,024 shards.
             out.put_u16(u16::try_from(self.splits.len()).unwrap_or(u16::MAX));
             for split in &self.splits {
                 out.put_slice(&split.encode_length_delimited_to_vec());
             }
+        }
+        if layout == NEWEST_LAYOUT {
+            encode_optional(self.origin.as_deref(), &mut out);
+            encode_optional(self.seal.as_deref(), &mut out);
         }
         out.freeze()
     }
@@ -132,10 +148,24 @@ impl GroupState {
         };
         let applied = codec::decode_log_id(&mut bytes)?;
         let membership = codec::decode_stored(&mut bytes)?;
-        let count = if layout == NEWEST_LAYOUT { bytes.try_get_u16().map_err(short)? } else { 0 };
+        let count =
+            if layout >= LAYOUT_WITH_SPLITS { bytes.try_get_u16().map_err(short)? } else { 0 };
         let splits = (0..count).map(|_| v1::AppliedSplit::decode_length_delimited(&mut bytes));
         let splits = splits.collect::<Result<_, _>>().map_err(|_| Malformed("invalid split"))?;
-        Ok(Self { applied, membership, group_time_ms, caught_up, machine_version, splits })
+        let (origin, seal) = match layout {
+            NEWEST_LAYOUT => (decode_optional(&mut bytes)?, decode_optional(&mut bytes)?),
+            _ => (None, None),
+        };
+        Ok(Self {
+            applied,
+            membership,
+            group_time_ms,
+            caught_up,
+            machine_version,
+            splits,
+            origin,
+            seal,
+        })
     }
 
     pub(crate) fn load(engine: &dyn Engine, group: GroupId) -> Result<Self, EngineError> {
@@ -149,6 +179,21 @@ impl GroupState {
             reason: error.to_string(),
         })
     }
+}
+
+fn encode_optional(message: Option<&impl Message>, out: &mut BytesMut) {
+    out.put_u8(u8::from(message.is_some()));
+    if let Some(message) = message {
+        out.put_slice(&message.encode_length_delimited_to_vec());
+    }
+}
+
+fn decode_optional<M: Message + Default>(bytes: &mut Bytes) -> Result<Option<Arc<M>>, Malformed> {
+    if bytes.try_get_u8().map_err(|_| Malformed("truncated group state"))? == 0 {
+        return Ok(None);
+    }
+    let message = M::decode_length_delimited(bytes).map_err(|_| Malformed("invalid merge"))?;
+    Ok(Some(Arc::new(message)))
 }
 
 #[cfg(test)]
@@ -187,6 +232,21 @@ mod tests {
         assert!((0..row.len()).all(|end| GroupState::decode(row.slice(..end)).is_err()));
         assert_eq!(group_time_of(Some(&row[..])).unwrap(), 77);
         assert_eq!(GroupState::decode(row).unwrap(), split);
+    }
+
+    #[test]
+    fn origin_and_seal_follow_the_splits() {
+        let origin = Some(Arc::new(v1::AppliedMerge { child: 8, ..Default::default() }));
+        let seal = Some(Arc::new(v1::AppliedSeal { index: 9, ..Default::default() }));
+        for (merged, tail) in [
+            (GroupState { origin, ..state(5) }, b"\0\0\x01\x02\x08\x08\0"),
+            (GroupState { seal, ..state(5) }, b"\0\0\0\x01\x02\x10\x09"),
+        ] {
+            let row = merged.encode();
+            assert_eq!(row, [b"\x04", &state(5).encode()[1..], tail].concat());
+            assert!((0..row.len()).all(|end| GroupState::decode(row.slice(..end)).is_err()));
+            assert_eq!(GroupState::decode(row).unwrap(), merged);
+        }
     }
 
     #[test]

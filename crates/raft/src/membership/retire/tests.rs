@@ -21,6 +21,7 @@ fn reply() -> v1::MembershipReply {
         seats: vec![member(12, true), member(13, true), member(14, true)],
         last_index: Some(30),
         work: None,
+        origin: None,
     }
 }
 

@@ -39,7 +39,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
         group_time_ms: 500,
         caught_up: true,
         machine_version: 1,
-        splits: Vec::new(),
+        ..GroupState::default()
     };
     Manifest { group: GroupId(5), state, files }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use annulus_wal::StreamId;
 
-use super::{StateMachine, check_version};
+use super::{StateMachine, check_version, publish_lineage};
 use crate::snapshot::files::invalid;
 use crate::snapshot::install::{stage, switch};
 use crate::snapshot::{SnapshotContent, retained};
@@ -46,7 +46,7 @@ impl StateMachine {
         self.replica.catch_up.count_snapshot(bytes);
         self.log.membership_installed(last.index, &state.membership);
         self.replica.progress.set_caught_up(state.caught_up);
-        self.replica.splits.lock().clone_from(&state.splits);
+        publish_lineage(&self.replica, &state);
         self.state = state;
         self.replica.note_group_time(self.state.group_time_ms);
         self.publish_applied(entry_id(&last));

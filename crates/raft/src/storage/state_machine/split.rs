@@ -36,16 +36,7 @@ impl StateMachine {
         if self.state.splits.iter().any(|split| split.child == *child) {
             return Err("the child exists already");
         }
-        let stored = &self.state.membership;
-        let members = stored.membership();
-        let mut named: Vec<_> = replicas.iter().map(|pair| (pair.parent, pair.node)).collect();
-        named.sort_unstable();
-        let children: BTreeSet<u64> = replicas.iter().map(|pair| pair.child).collect();
-        let is_as_named = stored.log_id().is_some_and(|id| id.index == *membership_index)
-            && matches!(&members.get_joint_config()[..], [voters] if voters.len() == children.len())
-            && children.len() == named.len()
-            && members.nodes().map(|(replica, member)| (*replica, member.node.0)).eq(named);
-        if !is_as_named {
+        if !self.has_members(*membership_index, replicas) {
             return Err("the membership differs");
         }
         let mut shards: Vec<ShardId> = keep.iter().chain(give).copied().map(ShardId).collect();
@@ -54,6 +45,19 @@ impl StateMachine {
             return Err("the shards differ");
         }
         Ok(())
+    }
+
+    /// Whether the membership has this index and only voters, and `replicas` gives each of them a child of its own.
+    pub(super) fn has_members(&self, membership_index: u64, replicas: &[v1::ReplicaPair]) -> bool {
+        let stored = &self.state.membership;
+        let members = stored.membership();
+        let mut named: Vec<_> = replicas.iter().map(|pair| (pair.parent, pair.node)).collect();
+        named.sort_unstable();
+        let children: BTreeSet<u64> = replicas.iter().map(|pair| pair.child).collect();
+        stored.log_id().is_some_and(|id| id.index == membership_index)
+            && matches!(&members.get_joint_config()[..], [voters] if voters.len() == children.len())
+            && children.len() == named.len()
+            && members.nodes().map(|(replica, member)| (*replica, member.node.0)).eq(named)
     }
 
     /// Applies `batch` together with the split that was just accepted.

@@ -1,4 +1,4 @@
-//! A minimal state machine that can be split: each shard is one byte, and an operation sets it.
+//! A minimal state machine that can be split and merged: each shard is one byte, and an operation sets it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,24 +21,39 @@ fn row_of(group: GroupId, shard: ShardId) -> Bytes {
     key::record(group, shard, 0, &[])
 }
 
+fn sealed_row_of(group: GroupId, shard: u64) -> Bytes {
+    key::record(group, ShardId(shard), 1, &[])
+}
+
 impl Cells {
     pub(crate) fn values(&self) -> BTreeMap<u64, u8> {
+        self.cells(0)
+    }
+
+    pub(crate) fn part(&self) -> BTreeMap<u64, u8> {
+        self.cells(1)
+    }
+
+    fn cells(&self, last_key_byte: u8) -> BTreeMap<u64, u8> {
         // The engine fails only after its process has ended.
         let rows = self.0.rows(key::records_range(self.1), usize::MAX).unwrap_or_default();
-        rows.iter().map(|(row, value)| (shard_of(row).get_u64(), value[0])).collect()
+        let rows = rows.iter().filter(|(row, _)| row.last() == Some(&last_key_byte));
+        rows.map(|(row, value)| (shard_of(row).get_u64(), value[0])).collect()
     }
 }
 
 impl Machine for Cells {
     fn apply(
         &self,
-        _: &ApplyContext,
+        at: &ApplyContext,
         operations: Vec<Operation>,
         batch: &mut Batch,
     ) -> Result<Vec<Bytes>, EngineError> {
         let replies = vec![Bytes::new(); operations.len()];
         for Operation { shard, body } in operations {
-            batch.put(row_of(self.1, shard), body);
+            if !at.has_split || self.values().contains_key(&shard.0) {
+                batch.put(row_of(self.1, shard), body);
+            }
         }
         Ok(replies)
     }
@@ -56,6 +71,26 @@ impl Machine for Cells {
                 batch.put(row_of(to, *shard), vec![self.values()[&shard.0]]);
             }
         }
+    }
+
+    fn seal(&self, batch: &mut Batch) {
+        for (shard, value) in self.values() {
+            batch.delete(row_of(self.1, ShardId(shard)));
+            batch.put(sealed_row_of(self.1, shard), vec![value]);
+        }
+    }
+
+    fn has_part(&self) -> bool {
+        !self.part().is_empty()
+    }
+
+    fn move_part(&self, to: GroupId, _: u64, batch: &mut Batch) -> Result<u32, EngineError> {
+        let part = self.part();
+        for (shard, value) in &part {
+            batch.delete(sealed_row_of(self.1, *shard));
+            batch.put(row_of(to, ShardId(*shard)), vec![*value]);
+        }
+        Ok(crc32fast::hash(&part.into_values().collect::<Vec<u8>>()))
     }
 
     fn files(&self) -> Vec<FileSpec> {

@@ -1,0 +1,112 @@
+//! Tests of the nodes that cannot build the child, and of the destruction of the sources (M8, M9).
+
+use super::*;
+
+/// Long enough for a node to ask the others, or to stop waiting for a slow voter.
+const ASK_TIME: Duration = Duration::from_secs(8);
+
+impl Sources {
+    /// Merges while node 3 is down, and returns once the others have a settled child.
+    async fn merged_without_node_3(weaken: Weakened) -> Self {
+        let mut sources = Self::new(3, weaken).await;
+        sources.0.stop(3, Crash::Kill).await;
+        sources.merge().await.unwrap();
+        sources.open_children(&[1, 2]).await;
+        set(&*sources.leader(CHILD, &[1, 2]).await, 2, 7).await;
+        sources
+    }
+
+    async fn destroys_sources(&self, nodes: &[u32], limit: Duration) -> bool {
+        self.run(nodes, limit, || nodes.iter().all(|node| !self.stored(*node).contains(&FIRST))).await
+    }
+}
+
+/// Node 3 sleeps until the sources are gone, and node 1 then dies for good. Returns whether the child has a majority.
+async fn child_survives_a_sleeping_voter(weaken: Weakened) -> bool {
+    let mut sources = Box::pin(Sources::merged_without_node_3(weaken)).await;
+    assert!(!sources.destroys_sources(&[1, 2], ms(2_000)).await, "they wait for node 3");
+    assert!(sources.destroys_sources(&[1, 2], ASK_TIME).await);
+    sources.0.stop(1, Crash::Kill).await;
+    sources.restart(3, Rows::Kept).await;
+    if !sources.destroys_sources(&[3], ASK_TIME * 3).await {
+        return false;
+    }
+    assert_eq!(sources.stored(3), [CHILD]);
+    set(&*sources.leader(CHILD, &[2, 3]).await, 1, 8).await;
+    until("node 3 has both writes", || sources.values(3, CHILD) == [(1, 8), (2, 7)]).await;
+    true
+}
+
+/// Whether node 2 opens an empty replica while only node 1 has the child.
+async fn joins_a_lone_child(has_lost_a_source: bool, weaken: Weakened) -> bool {
+    let sources = Sources::new(3, weaken).await;
+    let _held = (sources.hold_apply(2).await, sources.hold_apply(3).await);
+    sources.merge().await.unwrap();
+    sources.open_children(&[1]).await;
+    if has_lost_a_source {
+        sources.group(2, FIRST).distrust("a test");
+    }
+    let has_joined = sources.run(&[2], ASK_TIME, || sources.stored(2).contains(&CHILD)).await;
+    if has_joined {
+        until("node 2 has the snapshot", || sources.values(2, CHILD) == BOTH).await;
+    }
+    has_joined
+}
+
+#[tokio::test(start_paused = true)]
+async fn m8_voter_that_missed_the_merge_opens_an_empty_child_once_it_is_settled() {
+    assert!(Box::pin(child_survives_a_sleeping_voter(Weakened::default())).await);
+    assert!(!Box::pin(child_survives_a_sleeping_voter(Weakened::by(Weaken::NoEmptyChild))).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m8_only_a_node_that_lost_a_source_joins_an_unsettled_child() {
+    assert!(Box::pin(joins_a_lone_child(true, Weakened::default())).await);
+    assert!(!Box::pin(joins_a_lone_child(false, Weakened::default())).await);
+    assert!(Box::pin(joins_a_lone_child(false, Weakened::by(Weaken::EmptyChildTooEarly))).await);
+}
+
+async fn destroys_the_sources_of_a_lone_child(weaken: Weakened) -> bool {
+    let sources = Sources::new(3, weaken).await;
+    sources.merge().await.unwrap();
+    sources.open_children(&[1]).await;
+    sources.destroys_sources(&[1], ASK_TIME).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn m9_sources_stay_until_the_child_is_settled() {
+    assert!(!Box::pin(destroys_the_sources_of_a_lone_child(Weakened::default())).await);
+    let early = Weakened::by(Weaken::RetireBeforeSettled);
+    assert!(Box::pin(destroys_the_sources_of_a_lone_child(early)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m9_voter_that_the_child_has_removed_destroys_its_sources() {
+    let mut sources = Box::pin(Sources::merged_without_node_3(Weakened::default())).await;
+    sources.remove_node_3(CHILD).await.unwrap();
+    assert!(sources.destroys_sources(&[1, 2], ASK_TIME).await);
+    sources.restart(3, Rows::Kept).await;
+    assert!(sources.destroys_sources(&[3], ASK_TIME).await);
+    assert_eq!(sources.stored(3), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frozen_source_keeps_its_part_and_an_aborted_merge_keeps_the_second_group() {
+    let sources = Sources::new(3, Weakened::default()).await;
+    sources.seal_first(0).await;
+    until("node 2 has applied the seal", || sources.group(2, FIRST).seal().is_some()).await;
+    let (host, frozen) = (sources.0.host(2), replica(FIRST, 2));
+    assert!(host.recovery().freeze(FIRST, frozen).await.unwrap());
+    set(&sources.group(1, SECOND), 2, 5).await;
+    sources.open_children(&[1, 3]).await;
+    assert!(!sources.run(&[2], ASK_TIME, || sources.stored(2).contains(&CHILD)).await);
+
+    // A repair may give the node a replica of the child.
+    sources.open(2, CHILD).await.unwrap();
+    until("node 2 has the snapshot", || sources.values(2, CHILD) == [(1, 1)]).await;
+    assert!(sources.destroys_sources(&[1, 3], ASK_TIME).await);
+    assert!(!sources.destroys_sources(&[2], ASK_TIME).await);
+    assert_eq!(sources.stored(1), [SECOND, CHILD]);
+    assert_eq!(sources.cells(2, FIRST).part(), BTreeMap::from([(1, 1)]));
+    assert!(host.stored_merges(FIRST, frozen).1.is_some());
+}
