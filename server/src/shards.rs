@@ -4,8 +4,8 @@
 //! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
 //! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
 //! `hints` lets the leader look that up for all replicas. `live` lets watches and leases follow a shard. `snapshot`
-//! exports and imports shards, `split` gives them to another group, `gc` tracks unreferenced data until it is deleted,
-//! and `damage` sets corrupt replicas aside.
+//! exports and imports shards, `split` gives them to another group, `merge` keeps them for the child of a merge, `gc`
+//! deletes unreferenced data, and `damage` sets corrupt replicas aside.
 //!
 //! # Invariants
 //!
@@ -18,7 +18,7 @@
 //! - A reader pins its [`Shard`] until it finishes, and pinned data is not deleted (E6). If the shard's prefix has
 //!   changed, a snapshot replaced the shard during the read, and the read must start over.
 //! - If several local groups have a shard, the one with the highest epoch serves it (S8). The others have yet to apply
-//!   a split.
+//!   a split or a seal.
 //! - Only applied entries expire keys (W5). Reads never check the time, so a key past its deadline stays visible until
 //!   the same entry on every replica.
 
@@ -32,6 +32,7 @@ mod key_cache;
 mod leased_keys;
 mod live;
 mod load;
+mod merge;
 mod phantoms;
 mod records;
 mod scan;
@@ -42,8 +43,8 @@ mod split;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 
 use annulus_engine::key::{self, Prefix};
 use annulus_engine::{Batch, Engine, EngineError, Row};
@@ -60,6 +61,7 @@ use self::head_cache::HeadCache;
 use self::key_cache::KeyCache;
 pub use self::live::HistoryFeed;
 use self::live::LiveShards;
+use self::merge::Parts;
 pub(crate) use self::scan::Scanned;
 use self::scan_pacer::ScanPacer;
 use self::state::ShardState;
@@ -151,6 +153,7 @@ pub enum ReadResult {
 pub struct Shards {
     engine: Arc<dyn Engine>,
     by_first: RwLock<BTreeMap<(u16, Epoch, GroupId), Arc<Shard>>>,
+    parts: Parts,
     cache: RwLock<BTreeMap<GroupId, Arc<HeadCache>>>,
     keys: KeyCache,
     live: LiveShards,
@@ -203,6 +206,7 @@ impl Shards {
         Ok(Arc::new(Self {
             engine,
             by_first,
+            parts: Parts::default(),
             cache,
             keys,
             live,
@@ -218,14 +222,6 @@ impl Shards {
 
     pub(crate) fn weakened(&self) -> Weakened {
         self.weakened
-    }
-
-    /// Queues the data whose shard records were deleted since [`Shards::open`]. No group may be open yet.
-    pub fn find_orphans(&self) -> Result<(), EngineError> {
-        let orphans = gc::scan_prefixes(self.engine.as_ref())?.orphans;
-        drop(self.deletions.take_unpinned());
-        orphans.into_iter().for_each(|prefix| self.deletions.add(prefix, Weak::new()));
-        Ok(())
     }
 
     /// The shard that owns `token`, if this node hosts it.
@@ -388,8 +384,12 @@ impl Shards {
         )
     }
 
-    /// Replaces the shards of a group for new readers. The old data is kept until its last reader has finished.
+    /// Replaces the shards of a group for new readers, and drops its part. The old data is kept until its last reader
+    /// has finished.
     fn switch(&self, group: GroupId, shards: Vec<Shard>) {
+        for old in self.parts.remove(group, |_| true) {
+            self.deletions.add(old.prefix, Arc::downgrade(&old));
+        }
         let mut by_first = self.by_first.write();
         by_first.retain(|_, old| {
             if old.group == group {
@@ -399,29 +399,6 @@ impl Shards {
         });
         by_first.extend(shards.into_iter().map(|shard| self.entry_of(shard)));
         self.signal_leases();
-    }
-
-    /// Deletes data that no shard, reader or damaged copy refers to (E3, E6, E7), and returns the number of deleted key
-    /// prefixes. Blocks, possibly for a long time. The next call retries the prefixes that fail.
-    pub fn sweep(&self) -> Result<usize, EngineError> {
-        let free = self.deletions.take_unpinned();
-        if free.is_empty() {
-            return Ok(0);
-        }
-        let retry = |prefix: &Prefix| self.deletions.add(*prefix, Weak::new());
-        let kept = damage::kept_prefixes(self.engine.as_ref());
-        let kept = kept.inspect_err(|_| free.iter().for_each(retry))?;
-        let mut deleted = Ok(0);
-        for prefix in &free {
-            if kept.contains(prefix) {
-                retry(prefix);
-            } else {
-                let result = self.engine.delete_range(key::data_range(*prefix));
-                let result = result.inspect_err(|_| retry(prefix));
-                deleted = deleted.and_then(|count| result.map(|()| count + 1));
-            }
-        }
-        deleted
     }
 }
 
@@ -463,6 +440,7 @@ impl ShardMachine {
     /// Loads the metadata of the group's shards and makes the shards visible to readers.
     pub fn open(group: GroupId, shards: Arc<Shards>) -> Result<Arc<Self>, EngineError> {
         let states = records::load(shards.engine.as_ref(), group)?;
+        shards.load_part(group, !states.is_empty())?;
         shards.register(group, states.values());
         shards.add(states.iter().map(|(shard, state)| shard_of(group, *shard, &state.head)));
         let state = shards.engine.get(&[&state_key(group)])?.into_iter().next().flatten();
@@ -548,6 +526,22 @@ impl Machine for ShardMachine {
 
     fn give(&self, shards: &[ShardId], to: Option<GroupId>, batch: &mut Batch) {
         self.split_off(shards, to, batch);
+    }
+
+    fn seal(&self, batch: &mut Batch) {
+        self.make_part(batch);
+    }
+
+    fn has_part(&self) -> bool {
+        !self.shards.part(self.group).is_empty()
+    }
+
+    fn move_part(&self, to: GroupId, ahead_ms: u64, batch: &mut Batch) -> Result<u32, EngineError> {
+        merge::move_part(self.shards.engine.as_ref(), self.group, to, ahead_ms, batch)
+    }
+
+    fn release_part(&self) {
+        self.shards.parts.remove(self.group, |_| true);
     }
 
     fn next_expiry_ms(&self) -> Option<u64> {

@@ -140,7 +140,7 @@ impl ShardMachine {
                 continue;
             }
             let outcome = match (op, shards.get_mut(&shard)) {
-                // After a split, a missing shard belongs to another group (S7).
+                // After a split or a seal, a missing shard belongs to another group (S7, M2).
                 (Some(Op::Create(Create { first, count, epoch })), None) if !at.has_split => {
                     let head = self.shards.new_head(first, count, epoch)?;
                     let state = ShardState::empty(head);

@@ -18,7 +18,7 @@ use annulus_types::{Epoch, GroupId, Revision};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::records::{self, HEAD, RecordKey};
+use super::records::{self, HEAD, SEALED_HEAD};
 use super::{Shards, gc, unreadable};
 use crate::stored::ShardHead;
 
@@ -51,7 +51,8 @@ impl DamagedCopy {
         let state = engine.get(&[&state_key(group)])?.pop().flatten();
         let mut heads = Vec::new();
         records::for_each_row(engine, group, |record, value| {
-            let is_head = matches!(records::parse_key(&record), Some(RecordKey { part: HEAD, .. }));
+            let part = records::parse_key(&record).map(|key| key.part);
+            let is_head = matches!(part, Some(HEAD | SEALED_HEAD));
             heads.extend((is_head && group != GroupId::MANAGER).then_some(value));
             Ok(())
         })?;
@@ -188,7 +189,7 @@ impl Shards {
     #[must_use]
     pub fn is_affected(&self, damage: &Damage, group: GroupId) -> bool {
         let own = self.all().into_iter().filter(|shard| shard.group == group);
-        is_affected(damage, group, own.map(|shard| shard.prefix))
+        is_affected(damage, group, own.chain(self.part(group)).map(|shard| shard.prefix))
     }
 
     /// Notes that the replica is corrupt, for [`Shards::set_aside_if_condemned`].

@@ -14,8 +14,8 @@ use annulus_types::GroupId;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::records::{HEAD, RecordKey, parse_key};
-use super::{Shard, unreadable};
+use super::records::{HEAD, RecordKey, SEALED_HEAD, parse_key};
+use super::{Shard, Shards, damage, unreadable};
 use crate::stored::ShardHead;
 
 struct PendingDeletion {
@@ -52,6 +52,39 @@ impl PendingDeletions {
     }
 }
 
+impl Shards {
+    /// Queues the data whose shard records were deleted since [`Shards::open`]. No group may be open yet.
+    pub fn find_orphans(&self) -> Result<(), EngineError> {
+        let orphans = scan_prefixes(self.engine.as_ref())?.orphans;
+        drop(self.deletions.take_unpinned());
+        orphans.into_iter().for_each(|prefix| self.deletions.add(prefix, Weak::new()));
+        Ok(())
+    }
+
+    /// Deletes data that no shard, reader or damaged copy refers to (E3, E6, E7), and returns the number of deleted key
+    /// prefixes. Blocks, possibly for a long time. The next call retries the prefixes that fail.
+    pub fn sweep(&self) -> Result<usize, EngineError> {
+        let free = self.deletions.take_unpinned();
+        if free.is_empty() {
+            return Ok(0);
+        }
+        let retry = |prefix: &Prefix| self.deletions.add(*prefix, Weak::new());
+        let kept = damage::kept_prefixes(self.engine.as_ref());
+        let kept = kept.inspect_err(|_| free.iter().for_each(retry))?;
+        let mut deleted = Ok(0);
+        for prefix in &free {
+            if kept.contains(prefix) {
+                retry(prefix);
+            } else {
+                let result = self.engine.delete_range(key::data_range(*prefix));
+                let result = result.inspect_err(|_| retry(prefix));
+                deleted = deleted.and_then(|count| result.map(|()| count + 1));
+            }
+        }
+        deleted
+    }
+}
+
 /// The result of scanning the engine's key prefixes at startup.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PrefixScan {
@@ -70,7 +103,9 @@ pub(super) fn scan_prefixes(engine: &dyn Engine) -> Result<PrefixScan, EngineErr
         ..key::records_range(GroupId(u64::MAX)).end;
     while let Some((record, stored)) = engine.rows(records.clone(), 1)?.into_iter().next() {
         // The first row of a shard's record holds its metadata.
-        let Some(RecordKey { group, shard, part: HEAD, rest: [] }) = parse_key(&record) else {
+        let Some(RecordKey { group, shard, part: HEAD | SEALED_HEAD, rest: [] }) =
+            parse_key(&record)
+        else {
             return Err(unreadable("shard record has no metadata row"));
         };
         referenced.insert(ShardHead::decode(stored).map_err(unreadable)?.prefix);

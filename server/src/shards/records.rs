@@ -4,6 +4,7 @@
 //! part  key suffix   value
 //! 0     none         `stored::ShardHead`
 //! 1     writer u64   a writer, see `writers`
+//! 2, 3  as in 0, 1   the same rows after a seal has set the shard aside, see `merge`
 //! ```
 //!
 //! A record is written in the same batch as the data that it describes, so it is never partial. An unknown part comes
@@ -20,6 +21,8 @@ use crate::stored::ShardHead;
 
 pub(super) const HEAD: u8 = 0;
 pub(super) const WRITER: u8 = 1;
+pub(super) const SEALED_HEAD: u8 = 2;
+pub(super) const SEALED_WRITER: u8 = 3;
 
 /// The number of rows per engine read.
 const PAGE: usize = 256;
@@ -51,6 +54,14 @@ pub(super) fn head_key(group: GroupId, shard: ShardId) -> Bytes {
 
 pub(super) fn writer_key(group: GroupId, shard: ShardId, writer: Revision) -> Bytes {
     key::record(group, shard, WRITER, &writer.0.to_be_bytes())
+}
+
+pub(super) fn sealed_head_key(group: GroupId, shard: ShardId) -> Bytes {
+    key::record(group, shard, SEALED_HEAD, &[])
+}
+
+pub(super) fn sealed_writer_key(group: GroupId, shard: ShardId, writer: Revision) -> Bytes {
+    key::record(group, shard, SEALED_WRITER, &writer.0.to_be_bytes())
 }
 
 /// Parses the writer id in the key suffix of a writer row.
@@ -85,14 +96,32 @@ pub(super) fn load(
     engine: &dyn Engine,
     group: GroupId,
 ) -> Result<BTreeMap<ShardId, ShardState>, EngineError> {
+    load_either(engine, group, false)
+}
+
+/// Like [`load`], for the shards that the group's seal has set aside.
+pub(super) fn load_sealed(
+    engine: &dyn Engine,
+    group: GroupId,
+) -> Result<BTreeMap<ShardId, ShardState>, EngineError> {
+    load_either(engine, group, true)
+}
+
+fn load_either(
+    engine: &dyn Engine,
+    group: GroupId,
+    is_sealed: bool,
+) -> Result<BTreeMap<ShardId, ShardState>, EngineError> {
     let mut shards: BTreeMap<ShardId, ShardState> = BTreeMap::new();
     for_each_row(engine, group, |record, value| {
         match parse_key(&record) {
-            Some(RecordKey { shard, part: HEAD, rest: [], .. }) => {
+            Some(RecordKey { part: HEAD | WRITER, .. }) if is_sealed => {}
+            Some(RecordKey { part: SEALED_HEAD | SEALED_WRITER, .. }) if !is_sealed => {}
+            Some(RecordKey { shard, part: HEAD | SEALED_HEAD, rest: [], .. }) => {
                 let head = ShardHead::decode(value).map_err(unreadable)?;
                 shards.insert(shard, ShardState::empty(head));
             }
-            Some(RecordKey { shard, part: WRITER, rest, .. }) => {
+            Some(RecordKey { shard, part: WRITER | SEALED_WRITER, rest, .. }) => {
                 let (Some(state), Some(writer)) = (shards.get_mut(&shard), writer_of(rest)) else {
                     return Err(unreadable("writer row has an invalid id or no shard record"));
                 };

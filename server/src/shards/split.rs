@@ -32,7 +32,7 @@ impl ShardMachine {
         }
     }
 
-    /// Moves the shards of `rebuild` from this frozen group to group `to`.
+    /// Moves the shards of `rebuild` from this frozen group, or from its part, to group `to`.
     ///
     /// # Errors
     /// If the group lacks one of the shards, or has it at the new epoch or above. Nothing has changed then.
@@ -44,15 +44,22 @@ impl ShardMachine {
     ) -> Result<(), EngineError> {
         // This replica may have missed a restore, which advances all shards to the same revision.
         let floor = rebuild.highest_revision.saturating_add(RECOVERY_REVISION_JUMP);
+        let part = records::load_sealed(self.shards.engine.as_ref(), self.group)?;
         let mut heads = BTreeMap::new();
         for wanted in &rebuild.shards {
             let (shard, epoch) = (ShardId(wanted.shard), Epoch(wanted.epoch));
             let head = self.applied.lock().states.get(&shard).map(|state| state.head);
+            let head = head.or_else(|| part.get(&shard).map(|state| state.head));
             let head = head.filter(|head| head.epoch < epoch).ok_or_else(|| invalid(wanted))?;
             let revision = head.revision.0.saturating_add(jump(head.epoch, epoch)).max(floor);
             heads.insert(shard, ShardHead { epoch, revision: Revision(revision), ..head });
         }
-        let removed = self.remove(&heads.keys().copied().collect::<Vec<_>>(), false, batch);
+        let shards: Vec<ShardId> = heads.keys().copied().collect();
+        let removed = if part.is_empty() {
+            self.remove(&shards, false, batch)
+        } else {
+            self.remove_from_part(&shards, part, batch)
+        };
         for ((shard, head), (_, mut state)) in heads.into_iter().zip(removed) {
             state.history.skip_to(head.revision);
             state.history.store(head.prefix, batch);
@@ -62,7 +69,7 @@ impl ShardMachine {
     }
 
     /// Hides `shards` from readers and deletes their records. Their data is deleted later, if `drops_data` is set.
-    fn remove(
+    pub(super) fn remove(
         &self,
         shards: &[ShardId],
         drops_data: bool,
@@ -93,7 +100,8 @@ impl Shards {
     /// The highest revision of any shard on this node. Does not read from the engine.
     #[must_use]
     pub fn highest_revision(&self) -> u64 {
-        self.cache.read().values().map(|heads| heads.highest_revision()).max().unwrap_or(0)
+        let served = self.cache.read().values().map(|heads| heads.highest_revision()).max();
+        served.max(self.parts.highest_revision()).unwrap_or(0)
     }
 
     /// Creates the shards of `rebuild` without keys in the new group `to`, because no copy of them survives.

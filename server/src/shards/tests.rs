@@ -11,6 +11,7 @@ mod hints;
 mod history;
 mod incr_and_batch;
 mod leases;
+mod merge;
 mod owners;
 mod purge_and_advance;
 mod reads;
