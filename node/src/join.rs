@@ -164,6 +164,8 @@ impl HostStarter {
         self.view.mark_replicas_opened();
         let children = Arc::clone(&self.replicas).watch_children(Arc::clone(&host));
         env.tasks.spawn_until_stop("child opener", children);
+        let remains = Arc::clone(&self.replicas).watch_remains(Arc::clone(&host));
+        env.tasks.spawn_until_stop("merge remains", remains);
         let watching = Arc::clone(&self.replicas).watch_epoch(host);
         env.tasks.spawn("eras", OnEnd::StopNode, watching);
         env.tasks.spawn(

@@ -207,6 +207,7 @@ impl Commands {
                 self.replicas.forget_destroyed(host, id).await;
             }
             Command::Split(wanted) => Box::pin(host.split(group()?, wanted)).await?,
+            Command::Merge(wanted) => Box::pin(self.merge(host, (id, fence), wanted)).await?,
             Command::Freeze(wanted) => {
                 let frozen = Box::pin(self.replicas.freeze(host, id, wanted)).await?;
                 outcome.frozen = Some(frozen);
@@ -217,6 +218,21 @@ impl Commands {
             }
         }
         Ok(outcome)
+    }
+
+    /// Starts a merge, unless a newer command for its second group has fenced it off (H6).
+    async fn merge(
+        &self,
+        host: &Host,
+        (id, fence): (GroupId, Fence),
+        wanted: v1::MergeGroups,
+    ) -> Result<(), Error> {
+        let second = match (&wanted.first, &wanted.second) {
+            (Some(first), Some(second)) if first.group == id.0 => GroupId(second.group),
+            _ => return Err(Error::bad_request("merge", "must name this group and a second one")),
+        };
+        self.accept(second, Fence { generation: wanted.second_generation, ..fence }).await?;
+        host.merge(wanted).await
     }
 
     /// Returns nodes to ask for a group's membership, in addition to those that the local replica knows.

@@ -42,7 +42,7 @@ impl Replicas {
         let Some(EntryId { term, leader, index }) = frozen else {
             return Ok(v1::FrozenReplica::default());
         };
-        // The end of the log may have held a split.
+        // The end of the log may have held a split, or the node may just have built the child of a merge.
         self.open_children(host).await;
         let noted =
             host.recovery().note_rebuild(group, wanted.rebuild_epoch, wanted.highest_revision);
@@ -51,7 +51,7 @@ impl Replicas {
             term,
             leader: leader.0,
             index,
-            shards: self.store.shard_epochs(group),
+            shards: self.store.recoverable_epochs(group),
             rebuild_epoch: record.rebuild_epoch,
             highest_revision: record.highest_revision,
         })

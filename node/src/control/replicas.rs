@@ -1,4 +1,5 @@
-//! Opens this node's replicas, including the children of splits, and creates the shards of a new cluster.
+//! Opens this node's replicas, including the children of splits and merges, destroys the sources of merges, and creates
+//! the shards of a new cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +23,9 @@ use crate::local::Local;
 use crate::machines::Machines;
 use crate::store::Store;
 use crate::view::ClusterView;
+
+/// The interval between two rounds of [`annulus_raft::Remains::resolve`].
+const REMAINS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens, closes and destroys the replicas of this node.
 pub(crate) struct Replicas {
@@ -88,7 +92,7 @@ impl Replicas {
         host.open_group(spec, machine).await
     }
 
-    /// Opens the replicas of the groups that splits and recoveries have created. The caller must hold `change_lock`.
+    /// Opens the replicas of the groups that splits, merges and recoveries created. The caller must hold `change_lock`.
     pub(crate) async fn open_children(&self, host: &Arc<Host>) {
         for (group, replica) in host.claim_children() {
             // A cached state machine was loaded before the child had its shards.
@@ -125,7 +129,7 @@ impl Replicas {
         self.forget(host, group);
     }
 
-    /// Opens each child as soon as a split has created it.
+    /// Opens each child as soon as a split or a merge has created it.
     pub(crate) async fn watch_children(self: Arc<Self>, host: Arc<Host>) {
         loop {
             host.wait_for_children().await;
@@ -136,6 +140,27 @@ impl Replicas {
                 // Do not spin on a replica that fails to open.
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
+        }
+    }
+
+    /// Finishes the merges that this node has missed, and destroys the sources of all (M8, M9). Never returns.
+    pub(crate) async fn watch_remains(self: Arc<Self>, host: Arc<Host>) {
+        let mut ticker = self.local.env.clock.interval(REMAINS_INTERVAL);
+        let owners = |group: GroupId| self.possible_owners(group);
+        loop {
+            ticker.tick().await;
+            for group in host.remains().resolve(&owners).await {
+                self.forget_destroyed(&host, group).await;
+            }
+        }
+    }
+
+    /// The nodes that may have the shards of `group`. Once it has left the routing table, they may be anywhere.
+    fn possible_owners(&self, group: GroupId) -> Vec<NodeId> {
+        let Some(table) = self.view.tables.current() else { return Vec::new() };
+        match table.group(group) {
+            Some(route) => route.members.iter().map(|member| member.node).collect(),
+            None => table.nodes.iter().filter(|node| node.storage).map(|node| node.id).collect(),
         }
     }
 
@@ -152,9 +177,9 @@ impl Replicas {
             let machines = self.machines.all();
             let mut all_exist = !machines.is_empty();
             for (id, machine) in machines {
-                // A group splits only once it has all of its shards, and the table may not show the split yet (S7).
-                if table.group(id).is_none() || host.group(id).is_some_and(|it| it.last_split() > 0)
-                {
+                // A group gives shards away only once it has all of them, and the table may not show that yet (S7, M2).
+                let has_given = |it: Arc<Group>| it.last_split() > 0 || it.seal().is_some();
+                if table.group(id).is_none() || host.group(id).is_some_and(has_given) {
                     continue;
                 }
                 // Listing the hosted shards can block while a log entry is being applied to disk.

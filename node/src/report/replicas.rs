@@ -6,7 +6,7 @@
 //! the routing table assigns to this node but that never existed here. Tables create replicas only during bootstrap
 //! ([`replicas::creates_initial_replicas`]), so a replica that missed the bootstrap, or was lost with a previous
 //! incarnation of the data directory, is replaced like a corrupt one. The replica of a child is not missing while a
-//! split can still create it (S9).
+//! split or a merge can still create it (S9).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -84,6 +84,10 @@ impl ReplicaReporter {
             frozen: false,
             is_distrusted: status.is_distrusted,
             is_empty: false,
+            // The seal is read after the applied index, so that the report never passes a seal without it (M5).
+            part: self.store.part_epochs(status.group),
+            seal: group.seal().map(Arc::unwrap_or_clone),
+            origin: group.origin().map(Arc::unwrap_or_clone),
         }
     }
 
@@ -123,7 +127,8 @@ impl ReplicaReporter {
         let closed = host.absent();
         let mut missing = Vec::new();
         if let Some(table) = self.view.tables.current() {
-            // A child is first in its parent, then pending, then in the log. Looking in that order cannot miss it.
+            // A child is first in its parent or its sources, then pending, then in the log. Looking in that order
+            // cannot miss it.
             let unsplit = self.store.unsplit_children(host, &table);
             missing = missing_replicas(
                 &table,
@@ -138,14 +143,17 @@ impl ReplicaReporter {
         let absent = closed.into_iter().chain(missing).map(|(group, replica, halted)| {
             // After an engine error the manager asks with a freeze, as it does for older releases.
             let record = host.recovery().frozen_record(group, replica).ok().flatten();
+            let (origin, seal) = host.stored_merges(group, replica);
+            let shards = self.store.recoverable_epochs(group);
             v1::GroupReport {
                 group: group.0,
                 replica: replica.0,
                 halted,
                 frozen: record.is_some(),
-                is_empty: host.has_lost_state(group, replica)
-                    && self.store.shard_epochs(group).is_empty(),
-                shards: record.map(|_| self.store.shard_epochs(group)).unwrap_or_default(),
+                is_empty: host.has_lost_state(group, replica) && shards.is_empty(),
+                shards: if record.is_some() { shards } else { Vec::new() },
+                seal: seal.map(Arc::unwrap_or_clone),
+                origin: origin.map(Arc::unwrap_or_clone),
                 last_write_ms: record.map_or(0, |record| record.last_write_ms),
                 ..Default::default()
             }

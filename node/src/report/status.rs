@@ -190,6 +190,7 @@ fn replicas(host: &Host) -> Vec<v1::ReplicaStatus> {
                 gate_open: status.lease_valid,
                 halted: status.halted.unwrap_or_default(),
                 is_distrusted: status.is_distrusted,
+                is_sealed: group.seal().is_some(),
             }
         })
         .collect();
