@@ -53,7 +53,7 @@ const BANNED: &[(&str, &str)] = &[
 const RULES: &str = "docs/rules.md";
 
 /// A safety rule's name is one of these letters followed by a number.
-const RULE_LETTERS: &str = "WRHLNES";
+const RULE_LETTERS: &str = "WRHLNESM";
 
 const UNFINISHED: &str = "finish the work or remove the note";
 const LOCAL_PATH: &str = "machine-specific path";
