@@ -48,7 +48,9 @@ const RUNS: [Run; 7] = [
 ];
 
 fn main() -> Result<(), PlanError> {
-    println!("| cluster | nodes | groups | after merges | copies | leaders | moved | longest step |");
+    println!(
+        "| cluster | nodes | groups | after merges | copies | leaders | moved | longest step |"
+    );
     println!("| --- |{}", " ---: |".repeat(7));
     RUNS.iter().try_for_each(print_rows)
 }

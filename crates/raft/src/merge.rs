@@ -146,7 +146,8 @@ impl<'a> Paused<'a> {
         }
         let mut members = replica.members.all().into_keys();
         if members.any(|member| replica.checkpoint_of(member) < group.last_split()) {
-            let reason = format!("a voter has not applied the last split of group {id} durably yet");
+            let reason =
+                format!("a voter has not applied the last split of group {id} durably yet");
             return Err(Error::not_ready(reason));
         }
         Ok(Self { group, vote, _guards: (group.batcher.pause(), no_change, control_entry_lock) })

@@ -36,7 +36,11 @@ impl Parts {
     }
 
     /// Removes and returns the `chosen` shards of a group's part. Their data is not deleted.
-    pub(super) fn remove(&self, group: GroupId, chosen: impl Fn(ShardId) -> bool) -> Vec<Arc<Shard>> {
+    pub(super) fn remove(
+        &self,
+        group: GroupId,
+        chosen: impl Fn(ShardId) -> bool,
+    ) -> Vec<Arc<Shard>> {
         let mut parts = self.0.write();
         let removed = parts.extract_if(.., |(of, shard), _| *of == group && chosen(*shard));
         removed.map(|(_, (shard, _))| shard).collect()

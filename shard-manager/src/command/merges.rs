@@ -149,8 +149,12 @@ fn start(change: &mut Change, wanted: &v1::Merge) -> Result<(), Rejection> {
             shards: shards_of(&change.state, group.id).into_iter().collect(),
         })
     };
-    let command =
-        v1::MergeGroups { child, first: source(&first), second: source(&second), second_generation: 0 };
+    let command = v1::MergeGroups {
+        child,
+        first: source(&first),
+        second: source(&second),
+        second_generation: 0,
+    };
     let merges = &mut change.state.growth.get_or_insert_default().merges;
     merges.drain(..merges.len().saturating_sub(MAX_ENDED_MERGES));
     merges.push(v1::Merge {
@@ -181,7 +185,8 @@ fn fail(change: &mut Change, id: u64) -> Result<(), Rejection> {
     merge.set_state(MergeState::Failed);
     merge.ended_ms = change.now_ms.max(1);
     let group = sources_of(merge).next().map(|source| source.group);
-    let why = "it timed out, or its groups changed; it still completes if a group is already sealed";
+    let why =
+        "it timed out, or its groups changed; it still completes if a group is already sealed";
     change.decide(Subject { node: 0, group, move_id: id }, format!("merge {id} failed"), why);
     Ok(())
 }
@@ -198,7 +203,8 @@ pub(super) fn complete(change: &mut Change, child: &v1::GroupRecord, given: &[u6
     let id = merge.id;
     if let Some(group) = left {
         let what = format!("merge {id} was aborted: group {group} carries on");
-        let why = "another log entry took the place of its seal; it is retried if it is still needed";
+        let why =
+            "another log entry took the place of its seal; it is retried if it is still needed";
         change.decide(Subject { move_id: id, ..Subject::group(group) }, what, why);
     }
     Some(id)

@@ -224,7 +224,10 @@ fn growth(command: Growth) -> Change {
 }
 
 fn limit(bytes: u64) -> Change {
-    growth(Growth::Settings(v1::GrowthChange { max_group_bytes: Some(bytes), ..Default::default() }))
+    growth(Growth::Settings(v1::GrowthChange {
+        max_group_bytes: Some(bytes),
+        ..Default::default()
+    }))
 }
 
 #[test]

@@ -139,7 +139,9 @@ impl Draft {
         let Source { home, shards, .. } = pair.child();
         v1::Merge {
             command: Some(v1::MergeGroups { first, second, ..Default::default() }),
-            rule: format!("the groups are on the same nodes, and node {home} can lead their {shards} shards"),
+            rule: format!(
+                "the groups are on the same nodes, and node {home} can lead their {shards} shards"
+            ),
             home,
             ..Default::default()
         }

@@ -83,7 +83,9 @@ fn blocker(
     let rehome = v1::Move { group: second, to, ..Default::default() };
     let wait_s = |until_ms: u64| until_ms.saturating_sub(now.group_ms).div_ceil(1_000);
     Some(if let Some(node) = voters.find(|id| lacks_checkpoints(state, observed, now, *id)) {
-        format!("the storage engine of node {node} cannot merge groups; replace it with a node that uses fjall")
+        format!(
+            "the storage engine of node {node} cannot merge groups; replace it with a node that uses fjall"
+        )
     } else if state.settings().paused {
         "moves are paused; run `kvctl rebalance resume`".to_owned()
     } else if is_recovering(state) {
@@ -121,7 +123,9 @@ fn obstacle(
     // A source that lags or was lost has no seal, so its absence from the table must count too.
     let known: BTreeSet<u64> = state.all_groups().map(|group| group.id).collect();
     let mut reports = observed.reported(state);
-    if let Some(seen) = reports.find(|it| it.report.seal.is_some() || !known.contains(&it.report.group)) {
+    if let Some(seen) =
+        reports.find(|it| it.report.seal.is_some() || !known.contains(&it.report.group))
+    {
         let (node, group) = (seen.node, seen.report.group);
         return Some(format!("node {node} still has a replica of group {group}, which has ended"));
     }
@@ -142,7 +146,8 @@ fn obstacle(
                     is_settled(report)
                         && report.membership_index == group.membership_index
                         && report.machine_version >= u32::from(MERGE_VERSION)
-                        && report.shards.iter().map(|it| it.shard).collect::<BTreeSet<_>>() == shards
+                        && report.shards.iter().map(|it| it.shard).collect::<BTreeSet<_>>()
+                            == shards
                 })
         };
         leaders.get(&group.id).is_some_and(|leader| leader.node == group.home)

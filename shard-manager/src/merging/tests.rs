@@ -139,8 +139,12 @@ impl World {
             learner: false,
         };
         let members = command.first.iter().flat_map(|it| &it.replicas).map(member).collect();
-        let child =
-            v1::GroupRecord { id: command.child, membership_index: 1, members, ..Default::default() };
+        let child = v1::GroupRecord {
+            id: command.child,
+            membership_index: 1,
+            members,
+            ..Default::default()
+        };
         self.child = Some(report_of(&child, self.epochs(joined, 1)));
     }
 
@@ -150,7 +154,8 @@ impl World {
         let seal = v1::AppliedSeal { command: Some(command.clone()), ..Default::default() };
         self.fault = Box::new(move |heartbeat| {
             for report in heartbeat.groups.iter_mut().filter(|it| it.group == first) {
-                (report.part, report.seal) = (std::mem::take(&mut report.shards), Some(seal.clone()));
+                (report.part, report.seal) =
+                    (std::mem::take(&mut report.shards), Some(seal.clone()));
             }
         });
     }
@@ -168,7 +173,9 @@ impl World {
         for action in actions.into_iter().chain(advance(&state, &observed, now)) {
             match action {
                 Action::Propose(command) => proposals.push(command),
-                Action::NodeCommand(request) => has_acted |= self.execute(request.group, &request.command),
+                Action::NodeCommand(request) => {
+                    has_acted |= self.execute(request.group, &request.command)
+                }
             }
         }
         // The driver drops the notes about a merge's groups.
@@ -192,7 +199,9 @@ impl World {
     fn execute(&mut self, group: u64, command: &NodeAction) -> bool {
         self.sent += usize::from(matches!(command, NodeAction::Merge(_)));
         match command {
-            NodeAction::Merge(merge) if self.reaction != Reaction::Refuse => self.build_child(merge),
+            NodeAction::Merge(merge) if self.reaction != Reaction::Refuse => {
+                self.build_child(merge)
+            }
             NodeAction::Transfer(it) => self.leaders.extend([(group, it.to)]),
             _ => return false,
         }
@@ -349,7 +358,10 @@ fn aborted_merge_replaces_only_its_first_group_and_is_retried() {
     world.run();
     assert_eq!(world.outcomes(), [Aborted]);
     let Parties { first, second, child } = Parties::of(stored(&world.state)[0].command.as_ref());
-    assert_eq!([first, second, child].map(|id| world.state.group(id).is_some()), [false, true, true]);
+    assert_eq!(
+        [first, second, child].map(|id| world.state.group(id).is_some()),
+        [false, true, true]
+    );
     world.reaction = Reaction::Merge;
     world.run_after(INITIAL_BACKOFF_MS);
     assert_eq!(world.outcomes(), [Aborted, Done, Done, Done]);
@@ -362,7 +374,8 @@ fn new_leader_resends_the_stored_command_until_a_group_is_sealed() {
     world.run();
     assert_eq!((world.sent, stored(&world.state).len()), (1, 1));
     let [first, second] = [&command.first, &command.second].map(|it| it.clone().unwrap().replicas);
-    let children = |pairs: &[v1::ReplicaPair]| Vec::from_iter(pairs.iter().map(|it| (it.node, it.child)));
+    let children =
+        |pairs: &[v1::ReplicaPair]| Vec::from_iter(pairs.iter().map(|it| (it.node, it.child)));
     assert!(first.len() == 3 && children(&first) == children(&second));
     world.seal(&command);
     world.run();
@@ -378,7 +391,8 @@ fn repairs_wait_for_a_running_merge_and_never_start_on_a_sealed_group() {
         world.state.nodes[lost.node as usize - 1].lost.push(lost.replica);
     }
     let states = |world: &World| {
-        [first, second].map(|id| world.state.moves.iter().find(|it| it.group == id).unwrap().state())
+        [first, second]
+            .map(|id| world.state.moves.iter().find(|it| it.group == id).unwrap().state())
     };
     world.run();
     assert_eq!(states(&world), [v1::MoveState::Planned; 2]);
@@ -402,7 +416,10 @@ fn node_that_joins_waits_for_the_running_merge_and_postpones_the_others() {
     world.build_child(&command);
     world.run();
     assert!(!world.state.moves.is_empty() || splits::running(&world.state).is_some());
-    assert_eq!((world.outcomes(), world.status().merges_due_in_ms), (vec![Done], DEFAULT_MERGE_AFTER_MS));
+    assert_eq!(
+        (world.outcomes(), world.status().merges_due_in_ms),
+        (vec![Done], DEFAULT_MERGE_AFTER_MS)
+    );
 }
 
 #[test]
@@ -413,9 +430,11 @@ fn group_gets_a_new_home_rather_than_merge_with_a_pinned_one() {
     let member = |it: &v1::MemberRoute| v1::MemberRoute { replica: it.node.into(), ..*it };
     let members = pinned.members.iter().map(member).collect();
     publish(&mut world.state, &v1::HostedShards { group: 9, membership_index: 1, members, shards });
-    world.state.groups.iter_mut().find(|it| it.id == pinned.id).unwrap().pinned = pinned.members[1].node;
+    world.state.groups.iter_mut().find(|it| it.id == pinned.id).unwrap().pinned =
+        pinned.members[1].node;
     world.run();
-    let moves: Vec<_> = world.state.moves.iter().map(|it| (it.group, it.kind(), it.state())).collect();
+    let moves: Vec<_> =
+        world.state.moves.iter().map(|it| (it.group, it.kind(), it.state())).collect();
     assert_eq!(moves, [(9, v1::MoveKind::Rehome, v1::MoveState::Done)]);
     assert_eq!((world.outcomes(), world.state.groups.len()), (vec![Done], 3));
     assert!(world.state.group(pinned.id).is_some());

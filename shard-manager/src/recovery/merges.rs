@@ -31,7 +31,9 @@ pub(super) fn with_tied_groups(survey: Survey<'_>, mut lost: BTreeSet<u64>) -> B
     let begun = stored(state).iter().filter(|merge| merge.state() != v1::MergeState::Failed);
     let mut merges: BTreeSet<Parties> = begun.map(|it| Parties::of(it.command.as_ref())).collect();
     merges.extend(survey.reports().flat_map(|seen| reported_merges(&seen.report)));
-    lost.extend(survey.reports().filter(|it| is_stranded(survey, &it.report)).map(|it| it.report.group));
+    lost.extend(
+        survey.reports().filter(|it| is_stranded(survey, &it.report)).map(|it| it.report.group),
+    );
     let exists = |id: &u64| state.group(*id).is_some() || survey.reports_of(*id).next().is_some();
     loop {
         let count = lost.len();

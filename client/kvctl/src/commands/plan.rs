@@ -315,8 +315,10 @@ pub fn moves_table(moves: &[MoveView], names: &GroupNames) -> String {
     for step in moves {
         let child = step.child.and_then(|id| names.get(id)).or_else(|| step.child_name.clone());
         let of_move = |cell: String| or_dash(step.is_move().then_some(cell));
-        let [group, from] =
-            step.source_names.clone().unwrap_or_else(|| [names.name(step.group), or_dash(step.from)]);
+        let [group, from] = step
+            .source_names
+            .clone()
+            .unwrap_or_else(|| [names.name(step.group), or_dash(step.from)]);
         table.row([
             step.id.to_string(),
             of_move(step.plan.to_string()),
@@ -405,7 +407,11 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
             format!("plan {id}, which balances shards instead of groups\n")
         }
         0 if !plan.merges.is_empty() => {
-            format!("plan {id}, {} merges\n\n{}", plan.merges.len(), merges_table(&plan.merges, names))
+            format!(
+                "plan {id}, {} merges\n\n{}",
+                plan.merges.len(),
+                merges_table(&plan.merges, names)
+            )
         }
         0 => "nothing to do\n".to_owned(),
         _ => "no move can improve the balance with the current groups\n".to_owned(),

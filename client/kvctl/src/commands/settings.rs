@@ -167,7 +167,10 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
         Some(SettingName::MergeAfter) => {
             let growth = admin.growth().await?;
             if growth.merge_after_ms.is_none() {
-                return Err(Error::bad_request("name", "the manager's release cannot merge groups"));
+                return Err(Error::bad_request(
+                    "name",
+                    "the manager's release cannot merge groups",
+                ));
             }
             Some(growth)
         }

@@ -254,7 +254,13 @@ mod tests {
         sample.growth.blocked = "growth is off".to_owned();
         assert_eq!(sample.verdict(), Verdict::Balanced);
         assert_eq!(
-            text(&WaitView { balanced: true, splits: 0, moves: 3, merges: 0, notes: sample.notes() }),
+            text(&WaitView {
+                balanced: true,
+                splits: 0,
+                moves: 3,
+                merges: 0,
+                notes: sample.notes()
+            }),
             "The cluster is as balanced as moves can make it (splits done: 0, moves done: 3).\n  \
              2 splits are needed, but they do not start: growth is off\n"
         );

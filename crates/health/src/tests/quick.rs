@@ -65,7 +65,8 @@ fn sealed_group_is_unavailable_only_if_its_shards_get_no_new_group() {
     let merged = |child_ms: u64| {
         planted(|ms, it| {
             let group = it.status.nodes[0].replicas[0].group;
-            let shard = it.status.table.iter().flat_map(|it| &it.shards).find(|it| it.group == group);
+            let shard =
+                it.status.table.iter().flat_map(|it| &it.shards).find(|it| it.group == group);
             let shard = shard.unwrap().id;
             for node in &mut it.status.nodes {
                 node.replicas[0].is_sealed = true;

@@ -198,7 +198,8 @@ impl Base {
         let parts: Vec<Sealed> = std::iter::once(first).chain(second).collect();
         let group_time_ms = parts.iter().map(|(_, seal)| seal.group_time_ms).max().unwrap_or(0);
         let version = parts.iter().map(|(_, seal)| seal.machine_version).max();
-        let machine_version = version.and_then(|it| u16::try_from(it).ok()).unwrap_or(MERGE_VERSION);
+        let machine_version =
+            version.and_then(|it| u16::try_from(it).ok()).unwrap_or(MERGE_VERSION);
         let caught_up = parts.iter().all(|(group, _)| group.replica.progress.is_caught_up());
 
         let (mut batch, mut checksum) = (Batch::default(), crc32fast::Hasher::new());

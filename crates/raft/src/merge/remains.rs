@@ -103,7 +103,8 @@ impl Remains {
             }
         }
         let mut doubtful = stores.wal.streams();
-        doubtful.retain(|&it| !explained.contains(&it) && self.is_in_doubt(it) && age(it) >= ASK_AFTER);
+        doubtful
+            .retain(|&it| !explained.contains(&it) && self.is_in_doubt(it) && age(it) >= ASK_AFTER);
         *self.since.lock() = since;
         let searches = doubtful.into_iter().map(|source| self.search(source, owners));
         for answers in join_all(searches).await {
@@ -130,7 +131,8 @@ impl Remains {
 
     fn may_be_source(&self, stream: StreamId) -> bool {
         // The next round reads the row again after an error.
-        stream.group != GroupId::MANAGER && !self.retirement.stores.is_frozen(stream).unwrap_or(true)
+        stream.group != GroupId::MANAGER
+            && !self.retirement.stores.is_frozen(stream).unwrap_or(true)
     }
 
     /// This node's replicas of the groups that the merge has ended, in the order of their destruction. The sources of a
@@ -139,7 +141,8 @@ impl Remains {
         let stored = self.retirement.stores.wal.streams();
         let mut sources = Vec::new();
         for group in ended(origin).map(|source| GroupId(source.group)) {
-            if let Some(earlier) = self.retirement.registry.group(group).and_then(|it| it.origin()) {
+            if let Some(earlier) = self.retirement.registry.group(group).and_then(|it| it.origin())
+            {
                 sources.extend(self.sources_of(&earlier));
             }
             let own = stored.iter().copied().filter(|stream| stream.group == group);
@@ -223,7 +226,8 @@ impl Remains {
     /// A voter of a source in this data directory, and the replica of the child that the merge has assigned to it.
     fn own_pair(&self, origin: &v1::AppliedMerge) -> Option<(StreamId, StreamId)> {
         let stored = self.retirement.stores.wal.streams();
-        let stream = |group, replica| StreamId { group: GroupId(group), replica: ReplicaId(replica) };
+        let stream =
+            |group, replica| StreamId { group: GroupId(group), replica: ReplicaId(replica) };
         ended(origin).find_map(|source| {
             let mut pairs = source.replicas.iter();
             let own = pairs.find(|pair| stored.contains(&stream(source.group, pair.parent)))?;

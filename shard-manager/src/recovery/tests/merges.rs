@@ -8,7 +8,10 @@ use crate::merge_reports::Parties;
 const LAST_INDEX: u64 = 50;
 
 /// Adds what the test has set for the replica. A seal that is not applied yet shows only after a freeze.
-pub(super) fn with_details(all: &BTreeMap<u64, v1::GroupReport>, mut report: v1::GroupReport) -> v1::GroupReport {
+pub(super) fn with_details(
+    all: &BTreeMap<u64, v1::GroupReport>,
+    mut report: v1::GroupReport,
+) -> v1::GroupReport {
     let Some(details) = all.get(&report.replica).cloned() else { return report };
     let v1::GroupReport { seal, origin, applied_index, halted, seats, .. } = details;
     let seal = seal.filter(|_| report.frozen || applied_index > LAST_INDEX);
@@ -51,11 +54,13 @@ impl Scene {
         let (replica, details) = self.replica(node, group);
         replica.log.index += 1;
         details.applied_index = LAST_INDEX + u64::from(is_applied);
-        details.seal = Some(v1::AppliedSeal { command, second_after: LAST_INDEX, ..Default::default() });
+        details.seal =
+            Some(v1::AppliedSeal { command, second_after: LAST_INDEX, ..Default::default() });
     }
 
     fn child(&self) -> v1::HostedShards {
-        let member = |node| v1::MemberRoute { node, replica: CHILD + u64::from(node), learner: false };
+        let member =
+            |node| v1::MemberRoute { node, replica: CHILD + u64::from(node), learner: false };
         let shards = self.shards.iter().map(|&shard| v1::ShardEpoch { shard, epoch: 2 }).collect();
         let members = (1..=3).map(member).collect();
         v1::HostedShards { group: CHILD, membership_index: 1, members, shards }
@@ -72,7 +77,8 @@ impl Scene {
         let id = CHILD + u64::from(node);
         let child = Replica { group: CHILD, id, log, is_frozen: false, leads: false };
         self.world.nodes.get_mut(&node).unwrap().push(child);
-        let origin = v1::AppliedMerge { child: CHILD, sources: self.sources().into(), ..Default::default() };
+        let origin =
+            v1::AppliedMerge { child: CHILD, sources: self.sources().into(), ..Default::default() };
         let voter = |it: &v1::MemberRoute| v1::SeatReport {
             node: it.node,
             replica: it.replica,
@@ -176,7 +182,10 @@ fn child_survives_the_loss_of_a_source_only_once_it_has_committed_an_entry() {
         scene.world.send_heartbeats();
         let (_, start) = scene.world.survey().assess(&v1::RecoverRequest::default()).unwrap();
         let has = |id| start.groups.contains(&id);
-        assert_eq!([scene.merge.first, scene.merge.second, CHILD].map(has), [true, is_lost, is_lost]);
+        assert_eq!(
+            [scene.merge.first, scene.merge.second, CHILD].map(has),
+            [true, is_lost, is_lost]
+        );
     }
 }
 
@@ -215,7 +224,9 @@ fn sealed_group_is_lost_once_a_forgotten_recovery_has_replaced_the_other_source(
     assert!(scene.world.recover(&[], false).is_empty(), "the merge can still finish");
     let mut rebuilt = v1::HostedShards { group: 800, ..scene.child() };
     let state = &mut scene.world.state;
-    rebuilt.shards.retain(|it| state.shards.iter().any(|route| (route.id, route.group) == (it.shard, second)));
+    rebuilt.shards.retain(|it| {
+        state.shards.iter().any(|route| (route.id, route.group) == (it.shard, second))
+    });
     publish(state, &rebuilt);
     scene.world.nodes.values_mut().for_each(|all| all.retain(|it| it.group != second));
     assert_eq!(scene.recover(&[]), [true, false, true]);

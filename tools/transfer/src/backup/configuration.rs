@@ -155,7 +155,14 @@ impl Settings {
         };
         let merge_after_ms = status.as_ref().and_then(|it| it.merge_after_ms);
         let (growth, max_group_bytes) = status.map(|it| (it.enabled, it.max_group_bytes)).unzip();
-        Ok(Self { down_after_ms, rebalance_manual, paused, growth, max_group_bytes, merge_after_ms })
+        Ok(Self {
+            down_after_ms,
+            rebalance_manual,
+            paused,
+            growth,
+            max_group_bytes,
+            merge_after_ms,
+        })
     }
 }
 

@@ -171,7 +171,8 @@ fn merge(first: u64, second: u64) -> v1::Merge {
 #[test]
 fn merge_is_listed_with_the_names_that_its_groups_had() {
     let aborted = v1::Merge { state: v1::MergeState::Aborted.into(), ..merge(7, 8) };
-    let views = MoveView::list(&[], &v1::GrowthStatus { merges: vec![aborted], ..Default::default() });
+    let views =
+        MoveView::list(&[], &v1::GrowthStatus { merges: vec![aborted], ..Default::default() });
     assert!(views[0].has_finished());
     assert_eq!(
         to_value(&views[0]).unwrap(),

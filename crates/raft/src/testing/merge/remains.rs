@@ -17,7 +17,8 @@ impl Sources {
     }
 
     async fn destroys_sources(&self, nodes: &[u32], limit: Duration) -> bool {
-        self.run(nodes, limit, || nodes.iter().all(|node| !self.stored(*node).contains(&FIRST))).await
+        self.run(nodes, limit, || nodes.iter().all(|node| !self.stored(*node).contains(&FIRST)))
+            .await
     }
 }
 

@@ -60,7 +60,8 @@ fn finished_changes_are_listed_latest_first() {
 #[test]
 fn merges_are_listed_among_the_changes() {
     let source = |group| Some(v1::MergeSource { group, shards: vec![group], ..Default::default() });
-    let command = Some(v1::MergeGroups { first: source(7), second: source(8), ..Default::default() });
+    let command =
+        Some(v1::MergeGroups { first: source(7), second: source(8), ..Default::default() });
     let planned = v1::Merge { command, home: 2, second_lane: 1, ..Default::default() };
     let merges = vec![v1::Merge { state: v1::MergeState::Aborted.into(), ..planned.clone() }];
     let growth = v1::GrowthStatus { merges, planned_merges: vec![planned], ..Default::default() };
