@@ -32,7 +32,7 @@ const EQUAL: Run = Run {
     is_gradual: true,
     sizes: &[4, 10, 30, 50, 10, 3],
 };
-const RUNS: [Run; 7] = [
+const RUNS: [Run; 6] = [
     EQUAL,
     Run { name: "equal, at once", is_gradual: false, sizes: &[50, 3], ..EQUAL },
     Run { name: "three zones", node: |id| (100, id % 3), sizes: &[12, 48, 50, 3], ..EQUAL },
@@ -43,8 +43,13 @@ const RUNS: [Run; 7] = [
         ..EQUAL
     },
     Run { name: "both", node: |id| (100 + id % 2 * 100, id % 3), sizes: &[12, 48, 50, 3], ..EQUAL },
-    Run { name: "1,024 shards", shards: 1_024, sizes: &[50, 250], ..EQUAL },
-    Run { name: "1,024, at once", shards: 1_024, is_gradual: false, sizes: &[250], ..EQUAL },
+    Run {
+        name: "1,024 shards, at once",
+        shards: 1_024,
+        is_gradual: false,
+        sizes: &[125, 250],
+        ..EQUAL
+    },
 ];
 
 fn main() -> Result<(), PlanError> {

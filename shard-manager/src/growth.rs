@@ -5,15 +5,14 @@
 //! 1. A group above `max_group_bytes` is halved, unless it has only one shard.
 //! 2. A group that no node may lead is cut into equal shares. Below [`EXCESS_PERCENT`] of a share, it gives away only
 //!    its excess, which is then all that has to move.
-//! 3. While the planner would leave a node above a limit, or with far too little to lead, one more group is halved. This
-//!    stops at six groups per node.
+//! 3. If neither applies, and the planner would leave a node above a limit or with far too little to lead, one of the
+//!    busiest node's groups is halved. This stops at six groups per node.
 //!
 //! Nodes that are down still count, and step 3 waits for them, so an outage causes no split. An upgraded cluster that
 //! keeps its quotas gets only step 1. A split sorts the group's shards by their first node on the ring before it cuts,
 //! so that the planner can place each part near its shards' ring positions.
 //!
-//! The policy depends only on the stored state. It runs again after each split, and step 3 may then choose
-//! differently.
+//! The policy depends only on the stored state. It runs again after each split, until it asks for none.
 //!
 //! `draft` holds the planned groups, `splitter` runs the splits one at a time, `readiness` says whether a group can
 //! split now, and `status` describes both to operators.
@@ -45,10 +44,10 @@ use crate::state::{StateExt, is_up, members_on};
 const EXCESS_PERCENT: u64 = 170;
 /// Balance never calls for more groups per node than this.
 const MAX_GROUPS_PER_NODE: usize = 6;
-/// Each round of planning splits one group for this many missed limits, which bounds the rounds in a large cluster.
+/// One group is split for this many missed limits, which saves predictions for large clusters most of their rounds.
 const MISSES_PER_SPLIT: usize = 4;
 
-/// The splits that balance and group sizes require, in order, whether or not growth is enabled.
+/// The next splits that balance and group sizes require, in order, whether or not growth is enabled.
 #[must_use]
 pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split> {
     // At time 0, no node has been down for long enough to count as dead.
@@ -81,14 +80,10 @@ pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split>
     let is_steady =
         state.unfinished().all(|it| it.group == 0 || it.state() == v1::MoveState::Retire)
             && state.nodes.iter().all(|node| node.state() != v1::NodeState::Down || node.draining);
-    let rules = Rules { replication: state.replication, lanes: state.lanes };
-    let cuts = draft.splits.len();
-    while is_steady && draft.groups.len() < MAX_GROUPS_PER_NODE * up.len() {
-        let halved = draft.splits.len() - cuts;
+    if is_steady && draft.splits.is_empty() && draft.groups.len() < MAX_GROUPS_PER_NODE * up.len() {
+        let rules = Rules { replication: state.replication, lanes: state.lanes };
         let planned = plan_shards(&nodes, &draft.groups, &rules, &limits).apply(&draft.groups);
-        if !relieve(&mut draft, &planned, &up, &limits, halved) {
-            break;
-        }
+        relieve(&mut draft, &planned, &up, &limits);
     }
     draft.splits
 }
@@ -117,14 +112,8 @@ fn cut_to_shares(draft: &mut Draft<'_>, limit: Limit) {
     }
 }
 
-/// Splits groups for the nodes that miss their limits in the `planned` table. Returns whether it split any.
-fn relieve(
-    draft: &mut Draft<'_>,
-    planned: &[PlanGroup],
-    up: &[PlanNode],
-    limits: &Limits,
-    halved: usize,
-) -> bool {
+/// Splits groups for the nodes that miss their limits in the `planned` table.
+fn relieve(draft: &mut Draft<'_>, planned: &[PlanGroup], up: &[PlanNode], limits: &Limits) {
     let mut misses = Vec::new();
     for (at, id) in up.iter().map(|node| node.id).enumerate() {
         let groups = |has: &dyn Fn(&PlanGroup) -> bool| -> (u64, Vec<usize>) {
@@ -158,17 +147,14 @@ fn relieve(
         }
     }
     misses.sort_by_key(|(usage, ..)| Reverse(*usage));
-    let before = draft.splits.len();
-    for (_, own, rule) in
-        misses.iter().cycle().take(misses.len().max(halved).div_ceil(MISSES_PER_SPLIT))
-    {
-        let size = |at: &usize| Reverse(draft.groups[*at].shards);
+    for (_, own, rule) in &misses[..misses.len().div_ceil(MISSES_PER_SPLIT)] {
+        // Halving the smallest soonest yields the small groups that fill the gaps on other nodes.
+        let size = |at: &usize| draft.groups[*at].shards;
         let own = own.iter().copied().filter(|at| draft.groups[*at].shards > 1).min_by_key(size);
         if let Some(at) = own.or_else(|| draft.largest(shards, |_| true)) {
             draft.halve(at, rule.clone());
         }
     }
-    draft.splits.len() > before
 }
 
 /// The state after all [`needed`] splits, and their number.

@@ -153,7 +153,7 @@ fn above_limits(cluster: &Cluster<'_>, after: &[PlannedGroup], limits: &Limits) 
                     "zone diversity and one replica per node take priority"
                 }
                 _ if !cluster.all_have_majority() => "groups without a majority cannot be moved",
-                _ => "the groups are too large to be spread more evenly",
+                _ => "the planner finds no better placement for groups of these sizes",
             };
             let fair = limit.fair;
             lines.push(format!(

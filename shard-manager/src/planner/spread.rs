@@ -2,8 +2,8 @@
 //!
 //! Groups differ in size, so this is bin packing, and a local search solves it. Each group first gets the right number
 //! of members in the right zones, and keeps as many as it can. Then every node outside its limits gives or takes the
-//! replica that evens out the load most. If no such move is left, a node above its limit swaps a replica for a smaller
-//! one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
+//! replica that evens out the load most for each shard copied. If no such move is left, a node above its limit swaps a
+//! replica for a smaller one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
 //!
 //! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
 //! therefore ends, and finds nothing to change in its own result.
@@ -217,7 +217,8 @@ impl<'a> Spread<'a> {
         }
         let ring = |it: Move| self.cost(it.group, it.to).1 - self.cost(it.group, it.from).1;
         let drift = source.drift(from, left) + target.drift(to, got);
-        Some((self.copied(exchange).signum(), drift, moves(exchange).map(ring).sum()))
+        let copied = self.copied(exchange);
+        Some((copied.signum(), drift / copied.max(1), moves(exchange).map(ring).sum()))
     }
 
     /// How many more shards the plan copies with this exchange.

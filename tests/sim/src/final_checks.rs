@@ -99,22 +99,35 @@ async fn await_idle(world: &Arc<World>) {
     let Some(state) = state else { return };
     world.trace.line("world", "the cluster is idle");
     world.count_moves(&state);
-    let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
-    for record in &state.groups {
-        loads.entry(NodeId(record.home)).or_default().homes += 1;
-    }
     let leaders = idle::leaders(&world.processes());
-    for (_, leader) in leaders.iter().filter(|(group, _)| **group != GroupId::MANAGER) {
-        for member in &leader.members {
-            loads.entry(member.node).or_default().replicas += 1;
+    let loads = |size: &dyn Fn(u64) -> u64| {
+        let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
+        for record in &state.groups {
+            loads.entry(NodeId(record.home)).or_default().homes += size(record.id);
         }
-    }
+        for (group, leader) in leaders.iter().filter(|(group, _)| **group != GroupId::MANAGER) {
+            for member in &leader.members {
+                loads.entry(member.node).or_default().replicas += size(group.0);
+            }
+        }
+        loads
+    };
     let taking = state.nodes.iter().filter(|node| !node.draining);
     let active_nodes: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
     let groups = u64::try_from(state.groups.len()).unwrap_or(u64::MAX);
-    if let Some(violation) =
-        quotas::check(&loads, &active_nodes, groups, u64::from(world.plan.size.voters))
+    let voters = u64::from(world.plan.size.voters);
+    let mut violation = quotas::check(&loads(&|_| 1), &active_nodes, groups, voters);
+    // A cluster that has not stored the change may still keep its quotas.
+    if state
+        .growth
+        .as_ref()
+        .is_some_and(|it| it.enabled && (it.counts_shards || violation.is_some()))
     {
+        let shards = |group| state.shards.iter().filter(|it| it.group == group).count() as u64;
+        violation =
+            quotas::check_shares(&loads(&shards), &active_nodes, state.shards_total.into(), voters);
+    }
+    if let Some(violation) = violation {
         world.violation(violation);
     }
 }

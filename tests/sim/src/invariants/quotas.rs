@@ -1,5 +1,7 @@
 //! Placement rule 3: in an idle cluster, each node has exactly its quota of replicas and of preferred leaders (homes).
 //!
+//! A cluster with growth keeps every node within the limits for its share of shards instead.
+//!
 //! Simulated nodes have equal weights and no zones. A drained node has a quota of zero.
 
 use std::collections::BTreeMap;
@@ -51,6 +53,23 @@ pub(crate) fn check(
         .then(|| Violation::new(RULE, format!("loads are {loads:?}, but quotas are {expected:?}")))
 }
 
+/// Checks `loads` that count shards, of which the cluster has `shards`.
+pub(crate) fn check_shares(
+    loads: &BTreeMap<NodeId, Load>,
+    active_nodes: &[NodeId],
+    shards: u64,
+    replication: u64,
+) -> Option<Violation> {
+    let count = active_nodes.len() as u64;
+    let limit = |total: u64| (total * 115 / (100 * count)).max(total.div_ceil(count));
+    let most = Load { homes: limit(shards), replicas: limit(shards * replication.min(count)) };
+    let is_within = |(node, load): (&NodeId, &Load)| {
+        active_nodes.contains(node) && load.homes <= most.homes && load.replicas <= most.replicas
+    };
+    (!loads.iter().all(is_within))
+        .then(|| Violation::new(RULE, format!("loads are {loads:?}, but the limit is {most:?}")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,6 +79,16 @@ mod tests {
         let loads = (1..).map(NodeId).zip(loads.iter().map(load)).collect();
         let active_nodes: Vec<NodeId> = active_nodes.iter().copied().map(NodeId).collect();
         check(&loads, &active_nodes, 3, 3).is_some()
+    }
+
+    #[test]
+    fn load_above_the_limit_or_on_a_drained_node_is_a_violation() {
+        let is_violation = |homes, replicas, node| {
+            let loads = [(NodeId(node), Load { homes, replicas })].into();
+            check_shares(&loads, &[1, 2, 3, 4].map(NodeId), 128, 3).is_some()
+        };
+        assert!(!is_violation(36, 110, 1));
+        assert!(is_violation(37, 110, 1) && is_violation(36, 111, 1) && is_violation(0, 1, 5));
     }
 
     #[test]
