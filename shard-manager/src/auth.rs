@@ -19,7 +19,7 @@ use crate::manager::Manager;
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
 use crate::state::id_of;
 
-/// How long a change waits for the responding nodes to report the new policy.
+/// How long a change waits for the nodes that are up to report the new policy.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(2);
 const DISTRIBUTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -30,7 +30,7 @@ impl Manager {
         self.observed_auth(term, &state, state.auth.clone().unwrap_or_default())
     }
 
-    /// Changes the policy, and waits until the responding nodes enforce it. `is_admin` says whether the caller has the
+    /// Changes the policy, and waits until the nodes that are up enforce it. `is_admin` says whether the caller has the
     /// admin role, which proves that somebody can still get in once the policy is enabled.
     ///
     /// # Errors

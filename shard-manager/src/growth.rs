@@ -8,7 +8,7 @@
 //! 3. If neither applies, and the planner would leave a node above a limit or with far too little to lead, one of the
 //!    busiest node's groups is halved. This stops at six groups per node.
 //!
-//! Nodes that are down still count, and step 3 waits for them, so an outage causes no split. An upgraded cluster that
+//! Nodes that are down still count, and step 3 waits for them, so nothing splits during an outage. An upgraded cluster that
 //! keeps its quotas gets only step 1. A split sorts the group's shards by their first node on the ring before it cuts,
 //! so that the planner can place each part near its shards' ring positions.
 //!

@@ -19,7 +19,7 @@ use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::command::splits::counts_shards;
+use crate::command::splits::{COUNTING_VERSION, counts_shards};
 use crate::command::{SURPLUS_VERSION, apply};
 use crate::growth::{self, MIN_VERSION};
 use crate::manager::Manager;
@@ -185,7 +185,7 @@ impl Manager {
         settings: v1::GrowthChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
-        self.read().await?;
+        let (_, state) = self.read().await?;
         let version = self.group.machine_version();
         if version < MIN_VERSION {
             let message = format!(
@@ -194,7 +194,16 @@ impl Manager {
             );
             return Err(Error::bad_request("growth", message));
         }
-        self.change(growth_command(Growth::Settings(settings)), dry_run).await
+        let starts = settings.enabled == Some(true) && !growth::is_enabled(&state);
+        let reply = self.change(growth_command(Growth::Settings(settings)), dry_run).await?;
+        // Whoever turns growth on wants its balance, even if the groups meet their quotas.
+        let can_store = version >= COUNTING_VERSION;
+        if starts && !dry_run && (can_store || !state.settings().rebalance_manual) {
+            let adopt = if can_store { Growth::CountShards(true) } else { Growth::Approve(true) };
+            let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
+            self.change(growth_command(adopt), false).await.map_err(applied)?;
+        }
+        Ok(reply)
     }
 
     /// The state, its plan, and whether applying it must approve further work. If splits come first, the plan has only

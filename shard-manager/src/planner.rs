@@ -49,8 +49,9 @@
 //!   smaller and no safer.
 //!
 //! Invariants: the plan is a pure function of the nodes, groups and rules, uses only integers, and does not depend on
-//! the input order. Planning again after all steps gives an empty plan. Data moves only as a copy of a whole group
-//! (H1).
+//! the input order. Planning again after all steps gives an empty plan, except that a plan by shards with several zones
+//! leaves the sound members of a group that it repairs or drains to the next plan. Data moves only as a copy of a whole
+//! group (H1).
 //!
 //! Out of scope: timing, pacing and operator approval (see the executor); the current leaders; the voters of the
 //! manager's own group (H9); moving shards between groups.
@@ -75,11 +76,12 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-pub use limits::{Limit, Limits, MAX_PERCENT};
+pub use limits::{Limit, Limits};
 pub use model::{
     Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Step,
     StepKind,
 };
+pub(crate) use outcome::TOO_COARSE;
 pub use outcome::{Load, NodeSummary};
 pub use rule::Rule;
 
@@ -118,7 +120,7 @@ pub fn limits_of(nodes: &[PlanNode], shards: u64, replication: u32) -> Limits {
     Limits::new(&up, &quotas::zones(&up, size), shards, size)
 }
 
-/// Whether [`plan`] would leave the groups where they are, apart from repairs on the same nodes.
+/// Whether every home and replica is on a node that is up, and within the quotas of [`plan`].
 pub(crate) fn meets_quotas(nodes: &[PlanNode], groups: &[PlanGroup], replication: u32) -> bool {
     let up = cluster::up_nodes(nodes);
     let size = up.len().min(replication.max(1) as usize);

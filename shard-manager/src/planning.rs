@@ -1,7 +1,7 @@
 //! The adapter between the manager's records and moves and the planner's input and steps.
 //!
 //! It decides which nodes are dead (down for `down_after_ms`), which weights and zones to use, and what the planner
-//! counts: shards if growth is on, and otherwise groups.
+//! counts: shards once growth has been on, and otherwise groups.
 //! Automatic plans use the values that an operator has applied. A plan shown to an operator uses the latest configured
 //! values.
 //!
@@ -76,6 +76,12 @@ pub(crate) fn plan_where(
             "skipped {left_out} of {all} groups because they have an unfinished move"
         ));
     }
+    let down = state.nodes.iter().find(|it| it.state() == v1::NodeState::Down && !it.draining);
+    if let Some(id) = down.map(id_of).filter(|_| is_enabled(state))
+        && planned.unmet.iter().any(|goal| goal.ends_with(planner::TOO_COARSE))
+    {
+        planned.unmet.push(format!("further splits wait until node {id} is up or removed"));
+    }
     let steps: Vec<v1::Move> =
         planned.steps.iter().map(|step| move_of(state, corrupt, step)).collect();
     let (mut before, mut after) = (Vec::new(), Vec::new());
@@ -94,7 +100,7 @@ pub(crate) fn plan_steps(
     groups: &[PlanGroup],
 ) -> Plan {
     let rules = Rules { replication: state.replication, lanes: state.lanes };
-    if is_enabled(state) && !keeps_quotas(state, nodes, groups) {
+    if counts_shards(state) || (is_enabled(state) && !keeps_quotas(state, nodes, groups)) {
         let limits = planner::limits_of(nodes, state.shards.len() as u64, state.replication);
         planner::plan_shards(nodes, groups, &rules, &limits)
     } else {

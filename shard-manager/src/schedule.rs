@@ -32,8 +32,9 @@ use crate::planning::{WeightSource, is_dead, plan};
 use crate::state::{StateExt, is_up};
 use crate::voters;
 
-/// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0 and drain is 1.
+/// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
 pub(crate) const REBALANCE: u32 = 2;
+pub(crate) const DRAIN: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {

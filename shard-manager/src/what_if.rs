@@ -101,6 +101,7 @@ pub fn predict(
         let hosts = state.groups.iter().flat_map(voters).map(|member| member.node);
         let blocker = hosts.filter(|id| cannot_split.contains(id) && !lost.contains(id)).min();
         if let (Some(growth), Some(_)) = (&mut changed.growth, blocker) {
+            growth.counts_shards |= growth.enabled;
             growth.enabled = false;
         }
         work = converge(&mut changed, corrupt, later_ms);

@@ -46,7 +46,7 @@ pub use crate::forecast::{
 pub use crate::report::{Report, diagnose};
 pub use crate::sample::Sample;
 pub use crate::setup::memory_shortage;
-pub use crate::shard_count::{MAX_LEADERS_PERCENT, too_few_shards, too_large_shards};
+pub use crate::shard_count::{too_few_shards, too_large_shards};
 
 /// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
 pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";

@@ -12,7 +12,7 @@ use crate::sample::Sample;
 use crate::text::human_bytes;
 
 /// The most shards that a node should lead, as a percentage of its share.
-pub const MAX_LEADERS_PERCENT: u64 = 150;
+const MAX_LEADERS_PERCENT: u64 = 150;
 
 /// Gives advice if `shards` cannot be spread over storage nodes with these weights.
 #[must_use]

@@ -22,7 +22,7 @@ use crate::executor::{Action, Now};
 use crate::node_command::NodeCommand;
 use crate::observed::{CommandStatus, ObservedState};
 use crate::planning::{WeightSource, is_coarse};
-use crate::schedule::{Schedule, is_manual, is_unblocked};
+use crate::schedule::{DRAIN, Schedule, is_manual, is_unblocked};
 use crate::state::{StateExt, is_recovering};
 
 /// How long a split may run before it fails.
@@ -35,6 +35,11 @@ const RETRY_INTERVAL_MS: u64 = 1_000;
 fn proposal(command: Growth) -> v1::ManagerCommand {
     let command = v1::GrowthCommand { command: Some(command) };
     v1::ManagerCommand { command: Some(Change::Growth(command)) }
+}
+
+fn starts_drain(proposal: &v1::ManagerCommand) -> bool {
+    let is_drain = |step: &v1::Move| step.group != 0 && step.priority == DRAIN;
+    matches!(&proposal.command, Some(Change::AddMoves(plan)) if plan.moves.iter().any(is_drain))
 }
 
 /// A command that records a reported shard whose epoch is higher than the table's, if there is one.
@@ -157,17 +162,22 @@ impl Splitter {
         corrupt: &BTreeSet<u64>,
         now_ms: u64,
     ) -> Vec<v1::ManagerCommand> {
-        // A repair in progress can exceed a quota for a moment.
-        let can_store = self.version >= COUNTING_VERSION && state.unfinished().next().is_none();
-        if can_store
-            && is_enabled(state)
+        let is_unstored = is_enabled(state)
             && !counts_shards(state)
-            && !is_coarse(state, now_ms, WeightSource::Applied)
-        {
+            && !is_coarse(state, now_ms, WeightSource::Applied);
+        // A repair can miss the quotas for a moment, and so can a node that is down but cannot be replaced.
+        let is_calm = state.unfinished().next().is_none()
+            && state.nodes.iter().all(|node| node.state() != v1::NodeState::Down);
+        if is_unstored && is_calm && self.version >= COUNTING_VERSION {
             return vec![proposal(Growth::CountShards(true))];
         }
         self.schedule.wait_for_splits(matches!(turn, Turn::Wait | Turn::Start(_)));
-        let proposals = self.schedule.next(state, corrupt, now_ms);
+        let mut proposals = self.schedule.next(state, corrupt, now_ms);
+        // A drain can end in a table that meets the quotas. The approval then keeps the cluster going until it is even.
+        let may_approve = self.version >= MIN_VERSION && !is_approved(state) && !is_manual(state);
+        if is_unstored && may_approve && proposals.iter().any(starts_drain) {
+            proposals.push(proposal(Growth::Approve(true)));
+        }
         if !proposals.is_empty() {
             return proposals;
         }

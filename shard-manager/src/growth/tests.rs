@@ -243,7 +243,8 @@ fn cluster_is_balanced_after_every_join_and_drain() {
 
 #[test]
 fn upgraded_cluster_keeps_its_groups_until_a_node_joins_or_a_plan_is_applied() {
-    let triggers: [(fn(&mut World), u32); 3] = [
+    type Trigger = fn(&mut World);
+    let triggers: [(Trigger, u32); 3] = [
         (|world| world.resize(5), 5),
         (|world| world.resize(3), 3),
         (|world| world.put(growth(Growth::Approve(true))), 4),
@@ -259,6 +260,28 @@ fn upgraded_cluster_keeps_its_groups_until_a_node_joins_or_a_plan_is_applied() {
         world.assert_balanced(nodes);
         assert_eq!(counts_shards(&world.state), version == 5);
     }
+}
+
+#[test]
+fn drain_that_ends_within_the_quotas_still_evens_out_the_cluster() {
+    for version in [4, 5] {
+        let mut world = World { version, ..World::new(4) };
+        world.resize(3);
+        world.run();
+        world.assert_balanced(3);
+    }
+}
+
+#[test]
+fn turning_growth_off_moves_nothing() {
+    let mut world = World { version: 5, ..World::new(3) };
+    world.resize(4);
+    world.run();
+    world.put(growth(Growth::Settings(v1::GrowthChange {
+        enabled: Some(false),
+        ..Default::default()
+    })));
+    assert!(!world.round());
 }
 
 #[test]

@@ -10,13 +10,13 @@ use annulus_ring::PlacementNode;
 use super::quotas::{Quotas, Zone};
 
 /// The most that a node should have, as a percentage of its share. It may always have its share rounded up.
-pub const MAX_PERCENT: u64 = 115;
+const MAX_PERCENT: u64 = 115;
 /// A node below this percentage of its share receives more.
 const MIN_PERCENT: u64 = 87;
 /// A node that leads less than this percentage of its share, less one shard, is worth a copy or a split.
 const LEAST_PERCENT: u64 = 75;
 /// Shares of the copies are the quotas in a cluster with this many groups per node.
-const RESOLUTION: usize = 256;
+const RESOLUTION: usize = 64;
 const MILLI: u64 = 1_000;
 
 /// A node's limits for either the shards that it leads or its shard copies.

@@ -12,6 +12,10 @@ use super::model::{
 };
 use super::steps::Drafts;
 
+/// The reason for an unmet limit that splits would remove.
+pub(crate) const TOO_COARSE: &str =
+    "the planner finds no better placement for groups of these sizes";
+
 pub(super) fn assemble(
     cluster: &Cluster<'_>,
     choices: &[Option<Choice>],
@@ -153,7 +157,7 @@ fn above_limits(cluster: &Cluster<'_>, after: &[PlannedGroup], limits: &Limits) 
                     "zone diversity and one replica per node take priority"
                 }
                 _ if !cluster.all_have_majority() => "groups without a majority cannot be moved",
-                _ => "the planner finds no better placement for groups of these sizes",
+                _ => TOO_COARSE,
             };
             let fair = limit.fair;
             lines.push(format!(

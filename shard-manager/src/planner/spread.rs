@@ -34,6 +34,8 @@ pub(super) struct Spread<'a> {
     zone_of: Vec<usize>,
     /// Each group's members by node index, ascending. A group without a majority has none, because it cannot change.
     pub members: Vec<Vec<usize>>,
+    /// Whether a group has too few members on nodes that are up.
+    is_short: Vec<bool>,
     copies: Vec<u64>,
 }
 
@@ -50,7 +52,8 @@ impl<'a> Spread<'a> {
             up.iter().for_each(|node| copies[*node] += view.shards());
             members.push(if view.has_lost_majority() { Vec::new() } else { up });
         }
-        let mut spread = Self { cluster, limits, zone_of, members, copies };
+        let is_short = members.iter().map(|up| up.len() < cluster.size).collect();
+        let mut spread = Self { cluster, limits, zone_of, members, is_short, copies };
         cluster.changeable().into_iter().for_each(|group| spread.complete(group));
         spread
     }
@@ -194,7 +197,10 @@ impl<'a> Spread<'a> {
     fn is_allowed(&self, Move { group, from, to }: Move) -> bool {
         let keeps_zones = self.zone_of[from] == self.zone_of[to]
             || (self.spare(group, from) > 0 && self.room(group, to) > 0);
-        keeps_zones && !self.members[group].contains(&to)
+        // A repair or drain may run long before the rebalance, and must not rely on it to spread the group over zones.
+        let must_stay =
+            self.cluster.zones.len() > 1 && self.is_short[group] && self.cost(group, from).0 == 0;
+        keeps_zones && !must_stay && !self.members[group].contains(&to)
     }
 
     /// The best of the allowed exchanges that reduce the penalty.

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_types::NodeId;
 
+use crate::command::splits::counts_shards;
 use crate::growth;
 use crate::planner::{Member, NodeState, PlanNode, Priority, StepKind};
 use crate::planning::{WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps};
@@ -33,16 +34,22 @@ pub struct Work {
 /// Applies to `state` the splits and moves that the manager would make. `corrupt` holds the corrupt replicas.
 pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Work {
     let mut work = Work::default();
-    if !is_coarse(state, now_ms, WeightSource::Applied) {
+    if growth::is_enabled(state) && !is_coarse(state, now_ms, WeightSource::Applied) {
         state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
     }
-    if growth::is_enabled(state) && !growth::needed(state, WeightSource::Applied).is_empty() {
+    // With zones, the plan that repairs or drains a group is not the last.
+    let is_zoned = |nodes: Vec<PlanNode>| nodes.iter().any(|node| node.zone != nodes[0].zone);
+    let takes_two =
+        counts_shards(state) && is_zoned(nodes_of(state, now_ms, WeightSource::Applied));
+    let can_split = growth::is_enabled(state);
+    if takes_two || (can_split && !growth::needed(state, WeightSource::Applied).is_empty()) {
         apply_plan(state, corrupt, now_ms, Priority::Drain, &mut work);
         // A split needs every voter of its group, so a member that could not be replaced prevents it.
         let is_gone = |member: &v1::MemberRoute| {
             state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
         };
-        let mut may_split = !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
+        let mut may_split =
+            can_split && !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
         while may_split {
             let (split, count) = growth::with_splits(state, WeightSource::Applied);
             (*state, may_split) = (split, count > 0);

@@ -121,7 +121,7 @@ async fn await_idle(world: &Arc<World>) {
     if state
         .growth
         .as_ref()
-        .is_some_and(|it| it.enabled && (it.counts_shards || violation.is_some()))
+        .is_some_and(|it| it.counts_shards || (it.enabled && violation.is_some()))
     {
         let shards = |group| state.shards.iter().filter(|it| it.group == group).count() as u64;
         violation =

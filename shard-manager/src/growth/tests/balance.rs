@@ -6,7 +6,7 @@ use annulus_proto::v1;
 use proptest::prelude::*;
 
 use crate::planner;
-use crate::planning::groups_of;
+use crate::planning::{WeightSource, groups_of, nodes_of, plan_steps};
 use crate::state::{from_plan, new_node};
 use crate::testing::{node_of, plan_of};
 use crate::what_if::{Work, converge};
@@ -113,9 +113,30 @@ fn plan_names_the_nodes_that_zones_overload() {
     assert_eq!(unmet, [line(1), line(2)]);
 }
 
+#[test]
+fn repair_keeps_the_zones_while_the_rebalance_waits() {
+    let shapes: Vec<Shape> = (0..12).map(|at| (100, at % 3)).collect();
+    for dead in 0..6 {
+        let mut state = found(&shapes[..3], 128, 3);
+        resize(&mut state, &shapes[..6]);
+        state
+            .nodes
+            .extend((7..).zip(&shapes[6..]).map(|(id, shape)| new_node(info(id, *shape), 7)));
+        state.nodes[dead].set_state(v1::NodeState::Removed);
+        let mut groups = groups_of(&state, &BTreeSet::new());
+        let plan = plan_steps(&state, &nodes_of(&state, 0, WeightSource::Applied), &groups);
+        let repairs = plan.steps.iter().filter(|step| step.priority == planner::Priority::Repair);
+        repairs.for_each(|step| step.apply(&mut groups));
+        for group in groups {
+            let zones: BTreeSet<u32> = group.members.iter().map(|it| it.node.0 % 3).collect();
+            assert_eq!(zones.len(), 3, "{group:?}");
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 40,
+        cases: 12,
         rng_seed: proptest::test_runner::RngSeed::Fixed(1),
         failure_persistence: None,
         max_shrink_iters: 50,

@@ -8,7 +8,9 @@ use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
 use super::{equal_nodes, fresh, group, members, node};
-use crate::planner::{Member, NodeState, PlanGroup, PlanNode, Rules, StepKind, plan};
+use crate::planner::{
+    Member, NodeState, Plan, PlanGroup, PlanNode, Rules, StepKind, limits_of, plan, plan_shards,
+};
 
 const ZONES: [&str; 4] = ["", "a", "b", "c"];
 /// The node states to draw from. Most are `Up`, so that most groups have a majority.
@@ -65,6 +67,15 @@ fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value =
             .collect();
         Case { nodes, groups, rules: Rules { replication, lanes: 4 } }
     })
+}
+
+fn by_shards(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules) -> Plan {
+    let shards = groups.iter().map(|group| u64::from(group.shards)).sum();
+    plan_shards(nodes, groups, rules, &limits_of(nodes, shards, rules.replication))
+}
+
+fn any_planner() -> impl Strategy<Value = fn(&[PlanNode], &[PlanGroup], &Rules) -> Plan> {
+    prop::sample::select(vec![plan as fn(&_, &_, &_) -> _, by_shards])
 }
 
 fn state(nodes: &[PlanNode], id: NodeId) -> NodeState {
@@ -153,7 +164,7 @@ proptest! {
     }
 
     #[test]
-    fn no_step_reduces_the_availability_of_a_group(case in any_case(STATES, true)) {
+    fn no_step_reduces_the_availability_of_a_group(case in any_case(STATES, true), plan in any_planner()) {
         let Case { nodes, groups, rules } = case;
         let size = up(&nodes).len().min(rules.replication as usize);
         let mut table = groups.clone();
@@ -183,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn steps_are_sorted_by_priority(case in any_case(STATES, true)) {
+    fn steps_are_sorted_by_priority(case in any_case(STATES, true), plan in any_planner()) {
         let plan = plan(&case.nodes, &case.groups, &case.rules);
         prop_assert!(plan.steps.is_sorted_by_key(|step| step.priority));
     }
@@ -206,6 +217,16 @@ proptest! {
         prop_assert!(second.is_empty(), "{:?}", second.steps);
         prop_assert_eq!(second.after, first.after);
         prop_assert_eq!(second.shares, first.shares);
+    }
+
+    #[test]
+    fn plan_by_shards_is_the_last_unless_it_repairs_across_zones(case in any_case(STATES, true)) {
+        let Case { nodes, mut groups, rules } = case;
+        let zones: BTreeSet<String> = up(&nodes).into_iter().map(|node| node.zone).collect();
+        for _ in 0..zones.len().clamp(1, 2) {
+            groups = by_shards(&nodes, &groups, &rules).apply(&groups);
+        }
+        prop_assert_eq!(by_shards(&nodes, &groups, &rules).steps, []);
     }
 
     #[test]
@@ -243,6 +264,7 @@ proptest! {
 
     #[test]
     fn plan_does_not_depend_on_the_order_of_its_input(
+        plan in any_planner(),
         (case, nodes, groups) in any_case(STATES, true).prop_flat_map(|case| {
             let (nodes, groups) = (case.nodes.clone(), case.groups.clone());
             (Just(case), Just(nodes).prop_shuffle(), Just(groups).prop_shuffle())
