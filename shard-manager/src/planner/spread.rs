@@ -2,8 +2,8 @@
 //!
 //! Groups differ in size, so this is bin packing, and a local search solves it. Each group first gets the right number
 //! of members in the right zones, and keeps as many as it can. Then every node outside its limits gives or takes the
-//! replica that evens out the load most. If no such move is left, a node above its limit swaps a replica for a smaller
-//! one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
+//! replica that evens out the load most for each shard copied. If no such move is left, a node above its limit swaps a
+//! replica for a smaller one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
 //!
 //! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
 //! therefore ends, and finds nothing to change in its own result.
@@ -34,6 +34,8 @@ pub(super) struct Spread<'a> {
     zone_of: Vec<usize>,
     /// Each group's members by node index, ascending. A group without a majority has none, because it cannot change.
     pub members: Vec<Vec<usize>>,
+    /// Whether a group has too few members on nodes that are up.
+    is_short: Vec<bool>,
     copies: Vec<u64>,
 }
 
@@ -50,7 +52,8 @@ impl<'a> Spread<'a> {
             up.iter().for_each(|node| copies[*node] += view.shards());
             members.push(if view.has_lost_majority() { Vec::new() } else { up });
         }
-        let mut spread = Self { cluster, limits, zone_of, members, copies };
+        let is_short = members.iter().map(|up| up.len() < cluster.size).collect();
+        let mut spread = Self { cluster, limits, zone_of, members, is_short, copies };
         cluster.changeable().into_iter().for_each(|group| spread.complete(group));
         spread
     }
@@ -194,7 +197,10 @@ impl<'a> Spread<'a> {
     fn is_allowed(&self, Move { group, from, to }: Move) -> bool {
         let keeps_zones = self.zone_of[from] == self.zone_of[to]
             || (self.spare(group, from) > 0 && self.room(group, to) > 0);
-        keeps_zones && !self.members[group].contains(&to)
+        // A repair or drain may run long before the rebalance, and must not rely on it to spread the group over zones.
+        let must_stay =
+            self.cluster.zones.len() > 1 && self.is_short[group] && self.cost(group, from).0 == 0;
+        keeps_zones && !must_stay && !self.members[group].contains(&to)
     }
 
     /// The best of the allowed exchanges that reduce the penalty.
@@ -217,7 +223,8 @@ impl<'a> Spread<'a> {
         }
         let ring = |it: Move| self.cost(it.group, it.to).1 - self.cost(it.group, it.from).1;
         let drift = source.drift(from, left) + target.drift(to, got);
-        Some((self.copied(exchange).signum(), drift, moves(exchange).map(ring).sum()))
+        let copied = self.copied(exchange);
+        Some((copied.signum(), drift / copied.max(1), moves(exchange).map(ring).sum()))
     }
 
     /// How many more shards the plan copies with this exchange.
