@@ -18,6 +18,8 @@
 //! - Commands from an earlier epoch are rejected permanently. Commands from a later epoch are rejected until that epoch
 //!   is persisted, which a table push, a heartbeat reply, a peer's ping or an adoption triggers.
 //! - Group fences are cleared when the epoch advances, because all commands of the old epoch are rejected anyway.
+//! - Splits and merges use up group ids, so a large file drops the fences of earlier terms. One row, for group
+//!   `u64::MAX`, then rejects these terms for all groups. No command that was stale becomes acceptable.
 //! - If the two copies differ, a write was interrupted, and the higher fences win.
 //! - Loaded fences are rewritten before use, because the previous process may have exited before its sync.
 //!
@@ -44,8 +46,12 @@ const VERSION_WITHOUT_INCARNATION: u8 = 1;
 /// The size of a fence file without its groups: version, era, incarnation and checksum.
 const FRAME_BYTES: usize = 1 + 8 + 4 + 4;
 const GROUP_BYTES: usize = 32;
-/// The maximum number of groups in a file, far above that of any real cluster.
-const MAX_GROUPS: usize = 65_536;
+/// The maximum number of groups in a file, far above what splits and merges can create in one term of the manager.
+const MAX_GROUPS: usize = 1 << 22;
+/// The fences of earlier terms are dropped once there are more than this many in all.
+const PRUNE_ABOVE: usize = 1_024;
+/// The row whose term is the lowest that any group accepts.
+const ALL_GROUPS: GroupId = GroupId(u64::MAX);
 
 /// The fencing token of a command. Fences are ordered by manager epoch, then term, then generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,7 +129,8 @@ impl FenceState {
             }
             Ordering::Equal => {}
         }
-        let known = self.groups.get(&group).copied().unwrap_or_default();
+        let fence_of = |id: GroupId| self.groups.get(&id).copied().unwrap_or_default();
+        let known = fence_of(group).max(Fence { generation: 0, ..fence_of(ALL_GROUPS) });
         if received < known {
             return Err(FenceError::Superseded { group, received, known });
         }
@@ -132,6 +139,10 @@ impl FenceState {
         }
         let mut next = self.clone();
         next.groups.insert(group, received);
+        if next.groups.len() > PRUNE_ABOVE {
+            next.groups.retain(|_, fence| fence.term >= received.term);
+            next.groups.insert(ALL_GROUPS, Fence { generation: 0, ..received });
+        }
         Ok(Some(next))
     }
 

@@ -162,3 +162,35 @@ fn file_format_is_stable() {
     assert_eq!(FenceState::decode(&bytes), Some(state));
     assert_eq!(FenceState::decode(&bytes[..bytes.len() - 1]), None);
 }
+
+/// A state in which the groups 1 to `count` are fenced at term 5 and generation 2.
+fn with_groups(count: u64) -> FenceState {
+    let groups = (1..=count).map(|id| (GroupId(id), fence(1, 5, 2))).collect();
+    FenceState { epoch: epoch(1), groups }
+}
+
+#[test]
+fn large_file_opens_and_shrinks_in_the_next_term_without_admitting_stale_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    replace_file(&RealDisk, dir.path(), COPIES[0], &with_groups(70_000).encode()).unwrap();
+    open(dir.path()).unwrap().accept(GroupId(1), fence(1, 6, 3)).unwrap();
+    let fences = open(dir.path()).unwrap();
+    assert_eq!(fences.state.lock().groups.len(), 2);
+    let stale_field = |group, received| fences.check(group, received).unwrap_err().field();
+    assert_eq!(stale_field(GROUP, fence(1, 5, 1)), Some("term"));
+    assert_eq!(stale_field(GroupId(1), fence(1, 6, 2)), Some("generation"));
+    fences.accept(GROUP, fence(1, 6, 0)).unwrap();
+    fences.accept_epoch(epoch(2)).unwrap();
+    fences.accept(GROUP, fence(2, 1, 0)).unwrap();
+}
+
+#[test]
+fn pruning_keeps_the_fences_of_the_current_term_and_survives_an_interrupted_write() {
+    let full = with_groups(PRUNE_ABOVE as u64);
+    let same_term = full.accept(GroupId(5_000), fence(1, 5, 9)).unwrap().unwrap();
+    assert_eq!(same_term.accept(GROUP, fence(1, 5, 1)).unwrap_err().field(), Some("generation"));
+    assert!(same_term.accept(GroupId(5_001), fence(1, 5, 1)).unwrap().is_some());
+    let pruned = same_term.accept(GroupId(1), fence(1, 6, 1)).unwrap().unwrap();
+    let merged = same_term.merge(pruned);
+    assert_eq!(merged.accept(GROUP, fence(1, 5, 2)).unwrap_err().field(), Some("term"));
+}
