@@ -182,14 +182,14 @@ impl<'a> Paused<'a> {
         Ok(())
     }
 
-    /// Proposes a seal and waits until it is applied or discarded. It does not advance the group's clock (W5).
+    /// Proposes a seal and waits until it is applied or discarded.
     async fn seal(
         &self,
         after: u64,
         second_after: u64,
         command: v1::MergeGroups,
     ) -> Result<(), Error> {
-        let header = self.group.control_header(self.group.machine_version());
+        let header = self.group.handover_header(self.group.machine_version());
         let entry = SealEntry { header, after, second_after, command };
         self.group.propose_control(entry.encode()).await.map(drop)
     }

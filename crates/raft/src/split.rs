@@ -24,12 +24,22 @@ use annulus_types::{Error, ErrorKind, GroupId};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::entry::{SPLIT_VERSION, SplitEntry};
+use crate::entry::{ControlEntry, MERGE_VERSION, SPLIT_VERSION, SplitEntry};
 use crate::group::Group;
 use crate::weaken::Weaken;
 
 /// The longest time for which writes are paused before the entry is proposed, excluding network latency.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+impl Group {
+    /// The header of a split or a seal, whose time starts the child's clock (W5). From version 5 on, it has the time of
+    /// the leader's running clock, so the child does not lose the interval since the last entry.
+    pub(crate) fn handover_header(&self, version: u16) -> ControlEntry {
+        let header = self.control_header(version);
+        let now_ms = self.clock_ms().filter(|_| version >= MERGE_VERSION);
+        ControlEntry { group_time_ms: now_ms.unwrap_or(header.group_time_ms), ..header }
+    }
+}
 
 /// One attempt to split a group that this node leads.
 pub(crate) struct Split {
@@ -77,8 +87,7 @@ impl Split {
         let _paused = group.batcher.pause();
         let synced = timeout(MAX_PAUSE + group.links.round_trip() * 4, self.wait_for_all_voters());
         let after = synced.await.map_err(|_| Error::not_ready("a voter is behind the leader"))?;
-        // The clock does not advance, so the child's starts where the parent's stands (W5).
-        let header = group.control_header(version);
+        let header = group.handover_header(version);
         let entry = SplitEntry { header, after, command: self.command.clone() };
         group.propose_control(entry.encode()).await?;
         if !self.is_applied() {

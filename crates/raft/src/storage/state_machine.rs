@@ -203,6 +203,12 @@ impl StateMachine {
         self.lag.as_ref().filter(|_| leads).map(ApplyLag::pause)
     }
 
+    /// Advances the group time to a reading of a leader's running clock (W5).
+    fn advance_time(&mut self, time_ms: u64) {
+        self.state.group_time_ms = self.state.group_time_ms.max(time_ms);
+        self.replica.note_group_time(self.state.group_time_ms);
+    }
+
     fn operate(
         &mut self,
         id: LogId,
@@ -210,8 +216,7 @@ impl StateMachine {
         needs_replies: bool,
         batch: &mut Batch,
     ) -> io::Result<Vec<Bytes>> {
-        self.state.group_time_ms = self.state.group_time_ms.max(body.group_time_ms);
-        self.replica.note_group_time(self.state.group_time_ms);
+        self.advance_time(body.group_time_ms);
         let is_sealed =
             self.state.seal.is_some() && !self.children.weaken.is(Weaken::SealedCreatesShards);
         let at = ApplyContext {

@@ -1,7 +1,8 @@
-//! Tests of merges: `seals` covers M1 to M7, and `remains` covers M8 and M9.
+//! Tests of merges: `seals` covers M1 to M7, `remains` covers M8 and M9, and `clock` covers W5.
 //!
 //! The first source has shard 1 and the second has shard 2. A replica's id is its group's id plus its node's.
 
+mod clock;
 mod remains;
 mod seals;
 
@@ -155,7 +156,7 @@ impl Sources {
     async fn seal_first(&self, behind: u64) {
         let first = self.group(1, FIRST);
         let seal = SealEntry {
-            header: first.control_header(MERGE_VERSION),
+            header: first.handover_header(MERGE_VERSION),
             after: first.applied_index() - behind,
             second_after: self.group(1, SECOND).applied_index(),
             command: self.command(),

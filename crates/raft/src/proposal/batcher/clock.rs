@@ -2,7 +2,7 @@
 //!
 //! A new leader continues from the last applied time, plus the interval since it applied that entry, opened the replica
 //! or installed a snapshot. An entry is stamped before it is applied, so the clock never runs ahead, and no key expires
-//! early. Only entries of operations or time restart the interval; the blank entry of a new term does not.
+//! early. Only entries that this clock has stamped restart the interval; the blank entry of a new term does not.
 //!
 //! The step is limited, so that writers and leases survive an outage of any length. While anything has a deadline,
 //! entries are at most 10 s apart, so a leader change delays an expiry by no more than the time without a leader.

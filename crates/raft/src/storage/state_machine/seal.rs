@@ -22,6 +22,7 @@ impl StateMachine {
             return false;
         }
         tracing::info!(%group, child, index, "group sealed");
+        self.advance_time(entry.header.group_time_ms);
         self.machine.seal(batch);
         self.state.seal = Some(Arc::new(v1::AppliedSeal {
             command: Some(entry.command),

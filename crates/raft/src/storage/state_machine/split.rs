@@ -7,7 +7,7 @@ use annulus_proto::v1;
 use annulus_types::{NodeId, ReplicaId, ShardId};
 
 use super::StateMachine;
-use crate::entry::SplitEntry;
+use crate::entry::{MERGE_VERSION, SplitEntry};
 use crate::storage::children::{base_state, child_of};
 use crate::weaken::Weaken;
 
@@ -20,6 +20,9 @@ impl StateMachine {
         {
             tracing::info!(%group, child, reason, "split rejected");
             return None;
+        }
+        if entry.header.version >= MERGE_VERSION {
+            self.advance_time(entry.header.group_time_ms);
         }
         let v1::SplitGroup { replicas, give, .. } = entry.command;
         tracing::info!(%group, child, index, shards = give.len(), "group split");
