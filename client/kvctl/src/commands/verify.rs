@@ -6,8 +6,12 @@
 //!
 //! A group that cannot be checked, including for lack of time, is reported as unknown, and the other groups are still
 //! reported. The exit code reflects the worst verdict, and a difference is worse than unknown.
+//!
+//! A shard counts as compared only if the leader's digest includes it. A split or a merge may have moved it meanwhile,
+//! so unchecked shards are looked up in a new routing table, and checked in their new groups.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
@@ -44,6 +48,10 @@ const MANAGER: u64 = 0;
 /// A group is skipped if less time than this remains.
 const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+/// A shard is checked in at most this many groups, if it keeps moving.
+const MAX_ROUNDS: u32 = 3;
+/// How long the routing table may take to show the child of a split or a merge.
+const MAX_ROUTES_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct Verify {
@@ -77,6 +85,13 @@ struct GroupView {
     reason: Option<String>,
 }
 
+impl GroupView {
+    /// Whether this view has shards for which no replica was compared.
+    fn is_unchecked(&self) -> bool {
+        self.verdict == Verdict::Unknown && self.members.is_empty() && !self.shards.is_empty()
+    }
+}
+
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct MemberView {
     node: u32,
@@ -97,26 +112,103 @@ struct MemberView {
 pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let table = client.routes().await?;
+    let mut names = GroupNames::of(&table);
+    let mut pending = groups_to_check(&table, args.shard)?;
     let mut views = Vec::new();
-    for (group, shards) in groups_to_check(&table, args.shard)? {
-        let budget = context.budget();
-        if budget < MIN_TIME_PER_GROUP {
-            let reason = "out of time; increase --timeout".to_owned();
-            views.push(view(group, shards, args.shard, Err(reason)));
-            continue;
+    for round in 1..=MAX_ROUNDS {
+        for (group, shards) in pending {
+            views.extend(Box::pin(check(context, &client, group, shards, args.shard)).await?);
         }
-        let admin = client.admin().deadline(budget);
-        views.push(tokio::select! {
-            reply = Box::pin(admin.verify(group)) => match reply {
-                Err(error) if exit_code(&error) == exit::DENIED => return Err(error),
-                reply => view(group, shards, args.shard, reply.map_err(|error| error.to_string())),
-            },
-            reason = Box::pin(corrupt_replica(&client, group)) => {
-                GroupView { verdict: Verdict::Different, ..view(group, shards, args.shard, Err(reason)) }
-            }
-        });
+        if round == MAX_ROUNDS || !views.iter().any(GroupView::is_unchecked) {
+            break;
+        }
+        let limit = MAX_ROUTES_WAIT.min(context.budget() / 2);
+        let Some(table) = Box::pin(await_new_owners(&client, &views, limit)).await else { break };
+        names.add_new(&table);
+        pending = take_moved(&mut views, &table);
+        if pending.is_empty() {
+            break;
+        }
     }
-    Ok(answer(context.format, &views, args.shard, &GroupNames::of(&table)))
+    Ok(answer(context.format, &views, args.shard, &names))
+}
+
+/// Compares the replicas of one group. Fails only if access is denied.
+async fn check(
+    context: &Context,
+    client: &Client,
+    group: u64,
+    shards: Vec<u64>,
+    shard: Option<u64>,
+) -> Result<Vec<GroupView>, Error> {
+    let budget = context.budget();
+    if budget < MIN_TIME_PER_GROUP {
+        let reason = "out of time; increase --timeout".to_owned();
+        return Ok(vec![view(group, shards, shard, Err(reason))]);
+    }
+    let admin = client.admin().deadline(budget);
+    tokio::select! {
+        reply = Box::pin(admin.verify(group)) => match reply {
+            Ok(reply) => Ok(views_of(group, shards, shard, reply)),
+            Err(error) if exit_code(&error) == exit::DENIED => Err(error),
+            Err(error) => Ok(vec![view(group, shards, shard, Err(error.to_string()))]),
+        },
+        reason = Box::pin(corrupt_replica(client, group)) => {
+            let unknown = view(group, shards, shard, Err(reason));
+            Ok(vec![GroupView { verdict: Verdict::Different, ..unknown }])
+        }
+    }
+}
+
+/// Rereads the routing table until all unchecked shards have another group, or for `limit`. Returns the last table.
+async fn await_new_owners(
+    client: &Client,
+    views: &[GroupView],
+    limit: Duration,
+) -> Option<Arc<RoutingTable>> {
+    let mut latest = None;
+    let poll = async {
+        loop {
+            if let Ok(table) = client.routes().await {
+                let have_moved = views.iter().filter(|view| view.is_unchecked()).all(|view| {
+                    view.shards.iter().all(|id| new_owner(&table, view.group, *id).is_some())
+                });
+                latest = Some(table);
+                if have_moved {
+                    return;
+                }
+            }
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        }
+    };
+    // The shards that have not moved by then remain unknown.
+    let _ = tokio::time::timeout(limit, poll).await;
+    latest
+}
+
+/// The group of `shard`, unless that is still `group`.
+fn new_owner(table: &RoutingTable, group: u64, shard: u64) -> Option<u64> {
+    let owner = table.shards.iter().find(|it| it.id.0 == shard)?.group.0;
+    (owner != group).then_some(owner)
+}
+
+/// Removes the unchecked shards that now belong to other groups from `views`, and returns them with those groups.
+fn take_moved(views: &mut Vec<GroupView>, table: &RoutingTable) -> Vec<(u64, Vec<u64>)> {
+    let mut moved = BTreeMap::<u64, Vec<u64>>::new();
+    views.retain_mut(|view| {
+        if !view.is_unchecked() {
+            return true;
+        }
+        for id in std::mem::take(&mut view.shards) {
+            match new_owner(table, view.group, id) {
+                Some(owner) => moved.entry(owner).or_default().push(id),
+                None => view.shards.push(id),
+            }
+        }
+        !view.shards.is_empty()
+    });
+    moved.values_mut().for_each(|shards| shards.sort_unstable());
+    moved.into_iter().collect()
 }
 
 /// Waits until a replica of the group is distrusted, and describes it. A leader that cannot read its own rows gives no
@@ -155,6 +247,29 @@ fn groups_to_check(
     Ok(std::iter::once(MANAGER).chain(groups).map(of_group).collect())
 }
 
+/// The result for the shards that the leader held, and an unknown one for the others, if there are any.
+fn views_of(
+    group: u64,
+    shards: Vec<u64>,
+    shard: Option<u64>,
+    reply: v1::VerifyReply,
+) -> Vec<GroupView> {
+    let (missing, held): (Vec<u64>, Vec<u64>) = shards.into_iter().partition(|id| {
+        reply.leader.as_ref().is_some_and(|leader| leader.files.iter().all(|file| file.id != *id))
+    });
+    let compared = view(group, held, shard, Ok(reply));
+    if missing.is_empty() {
+        return vec![compared];
+    }
+    let reason = format!("the leader of group {group} does not hold shards {}", commas(&missing));
+    let unchecked = view(group, missing, shard, Err(reason));
+    // A difference counts even without shards, because the leader may be the replica that has lost them.
+    if compared.shards.is_empty() && compared.verdict != Verdict::Different {
+        return vec![unchecked];
+    }
+    vec![compared, unchecked]
+}
+
 fn view(
     group: u64,
     shards: Vec<u64>,
@@ -174,11 +289,6 @@ fn view(
         Ok(_) => return unknown("the reply has no leader digest".to_owned()),
         Err(reason) => return unknown(reason),
     };
-    if let Some(id) = shard
-        && !leader.files.iter().any(|file| file.id == id)
-    {
-        return unknown(format!("the leader of group {group} does not hold shard {id}"));
-    }
     let followers = others.iter().map(|other| member(other, &leader, shard, "follower"));
     let members: Vec<MemberView> =
         std::iter::once(member(&leader, &leader, shard, "leader")).chain(followers).collect();

@@ -136,7 +136,6 @@ fn shard_filter_ignores_differences_in_other_shards() {
         (corrupt.verdict, &corrupt.members[1].different_shards[..]),
         (Verdict::Different, &[2][..])
     );
-    assert_eq!(compared(others(), Some(5)).verdict, Verdict::Unknown, "the leader lacks the shard");
 }
 
 #[test]
@@ -158,4 +157,69 @@ fn unreachable_group_is_reported_as_unknown() {
     let text = String::from_utf8(printed.out).unwrap();
     assert_eq!(printed.code, 3);
     assert!(text.contains("\n1/0  ") && text.contains("unknown: no majority"), "{text}");
+}
+
+/// The reply of a leader that holds only those of the shards 0 and 2 that are in `held`.
+fn holding(held: &[u64], others: Vec<v1::ReplicaDigest>) -> v1::VerifyReply {
+    let mut leader = replica(1, EQUAL, 9, [1, 2]);
+    leader.files.retain(|file| held.contains(&file.id));
+    v1::VerifyReply { index: 40, leader: Some(leader), others }
+}
+
+fn outline(views: &[GroupView]) -> Vec<(u64, Vec<u64>, Verdict)> {
+    views.iter().map(|view| (view.group, view.shards.clone(), view.verdict)).collect()
+}
+
+#[test]
+fn shards_that_the_leader_does_not_hold_are_unknown() {
+    let check = |held: &[u64]| views_of(10, vec![0, 2], None, holding(held, Vec::new()));
+    assert_eq!(outline(&check(&[0, 2])), [(10, vec![0, 2], Verdict::Equal)]);
+    let split = [(10, vec![0], Verdict::Equal), (10, vec![2], Verdict::Unknown)];
+    assert_eq!(outline(&check(&[0])), split);
+    let sealed = check(&[]);
+    assert_eq!(outline(&sealed), [(10, vec![0, 2], Verdict::Unknown)]);
+    assert_eq!(answer(Format::Table, &sealed, None, &names()).code, 3);
+
+    let one = views_of(10, vec![2], Some(2), holding(&[0], Vec::new()));
+    assert_eq!(outline(&one), [(10, vec![2], Verdict::Unknown)]);
+    let manager = views_of(MANAGER, Vec::new(), None, holding(&[], Vec::new()));
+    assert_eq!(outline(&manager), [(MANAGER, Vec::new(), Verdict::Equal)]);
+}
+
+#[test]
+fn leader_that_lacks_the_shards_of_its_followers_is_a_difference() {
+    let reply = holding(&[], vec![replica(2, DIFFERENT, 8, [1, 2])]);
+    let views = views_of(10, vec![0, 2], None, reply);
+    assert_eq!(answer(Format::Table, &views, None, &names()).code, 1);
+}
+
+#[test]
+fn unchecked_shards_of_both_sources_are_checked_once_in_the_child_of_a_merge() {
+    let mut views = views_of(10, vec![0, 2], None, holding(&[], Vec::new()));
+    views.push(view(11, vec![1, 3], None, Err("the cluster has no group 11".to_owned())));
+    let mut table = routes();
+    assert!(take_moved(&mut views, &table).is_empty(), "the child is not published yet");
+    let unknown = [(10, vec![0, 2], Verdict::Unknown), (11, vec![1, 3], Verdict::Unknown)];
+    assert_eq!(outline(&views), unknown);
+    for shard in &mut table.shards {
+        shard.group = GroupId(12);
+    }
+    assert_eq!(take_moved(&mut views, &table), [(12, vec![0, 1, 2, 3])]);
+    assert!(views.is_empty(), "{views:?}");
+}
+
+#[test]
+fn split_keeps_the_results_of_the_parent_and_of_other_groups() {
+    let mut views = views_of(10, vec![0, 2], None, holding(&[0], Vec::new()));
+    views.push(view(11, vec![1, 3], None, Err("no majority".to_owned())));
+    views.push(view(MANAGER, Vec::new(), None, Err("no majority".to_owned())));
+    let mut table = routes();
+    table.shards[2].group = GroupId(12);
+    assert_eq!(take_moved(&mut views, &table), [(12, vec![2])]);
+    let kept = [
+        (10, vec![0], Verdict::Equal),
+        (11, vec![1, 3], Verdict::Unknown),
+        (MANAGER, Vec::new(), Verdict::Unknown),
+    ];
+    assert_eq!(outline(&views), kept);
 }
