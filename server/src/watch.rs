@@ -130,7 +130,8 @@ impl WatchService {
         budget_bytes: usize,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
-        let parts = IntGauge::new("annulus_watch_parts", "Open watches, counted once per group.")?;
+        let help = "Open parts of watches. A watch has at least one in each group that it covers.";
+        let parts = IntGauge::new("annulus_watch_parts", help)?;
         let events = IntCounter::new("annulus_watch_events_total", "Events sent to watchers.")?;
         registry.register(Box::new(parts.clone()))?;
         registry.register(Box::new(events.clone()))?;

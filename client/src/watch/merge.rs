@@ -2,7 +2,7 @@
 //!
 //! A part's next update is taken only when all earlier ones were delivered. Its failure therefore arrives when the
 //! position is exactly where the part ended. The shards of a failed part are grouped again by the current routes, which
-//! also follows splits.
+//! also follows splits. Parts are never joined, so a watch can have several in one group after a merge.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
