@@ -21,7 +21,7 @@ use super::steps::until;
 use crate::intents::{Attempt, Part, SHARING_VERSION};
 use crate::operation::{Finish, Op, Prepare, Vote};
 use crate::outcome::Outcome;
-use crate::serving::Serving;
+use crate::serving::{Serving, stale_route};
 use crate::transactions::locked_key;
 use crate::turns::{Claim, Turn};
 
@@ -96,6 +96,10 @@ impl Coordinator {
     }
 
     async fn grant(&self) -> Result<ReadGrant, Error> {
+        // A sealed group keeps its leader, but the home has left it, so a `Decide` would be void (M2).
+        if self.group.seal().is_some() {
+            return Err(stale_route());
+        }
         match self.group.read_grant_now() {
             Some(grant) => Ok(grant),
             None => Box::pin(self.group.read_grant(false, until(self.deadline))).await,
@@ -191,7 +195,7 @@ impl Coordinator {
     /// Collects a vote from every participant. If a failed step stores an intent after all, the resolver aborts it.
     pub(super) async fn prepare(&mut self, parts: &BTreeMap<Token, Part>) -> Result<(), Error> {
         self.queue(parts).await?;
-        // A coordinator that was deposed meanwhile would lock in vain.
+        // A coordinator that was deposed or sealed meanwhile would lock in vain.
         self.grant().await?;
         let (attempt, deadline) = (self.attempt, self.step_deadline());
         let steps = parts.iter().map(|(token, part)| {
