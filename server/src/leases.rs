@@ -18,7 +18,7 @@ mod driver;
 mod polls;
 mod timers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
@@ -68,6 +68,21 @@ impl Leadership {
         timers.confirm_leadership(now_ms);
         Some(timers)
     }
+}
+
+/// Ends the leaderships that are not in `current`, and forgets those of the groups that are not `present` on this node.
+/// A delayed call cannot start one of the latter afresh, because its lease table is gone.
+fn end_leaderships(
+    homes: &mut BTreeMap<(GroupId, ShardId), Leadership>,
+    current: &BTreeSet<(GroupId, ShardId)>,
+    present: &BTreeSet<GroupId>,
+) {
+    homes.retain(|id, leadership| {
+        if !current.contains(id) {
+            leadership.timers = None;
+        }
+        present.contains(&id.0)
+    });
 }
 
 /// The rights of the caller of a lease call.

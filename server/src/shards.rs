@@ -446,6 +446,8 @@ impl ShardMachine {
         let state = shards.engine.get(&[&state_key(group)])?.into_iter().next().flatten();
         let heads = states.iter().map(|(shard, shard_state)| (*shard, shard_state.head));
         let cache = Arc::new(HeadCache::new(group_time_of(state.as_deref())?, heads));
+        // The cache of a destroyed replica is empty, and no state machine holds it.
+        shards.cache.write().retain(|_, it| Arc::strong_count(it) > 1 || it.highest_revision() > 0);
         let old = shards.cache.write().insert(group, Arc::clone(&cache));
         if let Some(old) = old {
             // The old cache gets no more updates, but a reader may still hold it.

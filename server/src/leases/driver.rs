@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::polls::{Job, Polls, Report};
 use super::timers::Timers;
-use super::{ask_home, local_ms};
+use super::{ask_home, end_leaderships, local_ms};
 use crate::lease_table::LeaseKey;
 use crate::operation::{EndLease, ExtendLease, Op, PurgeLease};
 use crate::serving::Serving;
@@ -94,11 +94,9 @@ impl<'a> Driver<'a> {
         self.ticks += 1;
         // Roles are read under the lock, so that a leadership which a call has just begun is not taken for an old one.
         let mut homes = serving.leases.homes.lock();
-        let Survey { leaderships, led, is_active } = survey(serving);
+        let Survey { present, leaderships, led, is_active } = survey(serving);
         let now_ms = local_ms(serving);
-        for (_, over) in homes.iter_mut().filter(|(id, _)| !leaderships.contains(id)) {
-            over.timers = None;
-        }
+        end_leaderships(&mut homes, &leaderships, &present);
         let is_over = |shard: &ShardId, since: &mut (GroupId, u64)| {
             led.get(shard).is_none_or(|led| (led.shard.group, led.term) != *since)
         };
@@ -205,6 +203,8 @@ impl<'a> Driver<'a> {
 
 #[derive(Default)]
 struct Survey {
+    /// The groups that are open or have shards on this node.
+    present: BTreeSet<GroupId>,
     /// The shards of the groups that this node leads.
     leaderships: BTreeSet<(GroupId, ShardId)>,
     /// Those of them that are not just being replaced.
@@ -214,12 +214,15 @@ struct Survey {
 }
 
 fn survey(serving: &Serving) -> Survey {
-    let groups = serving.host.groups().into_iter().filter(|group| group.role().0 == Role::Leader);
+    let open = serving.host.groups();
+    let present = open.iter().map(|group| group.id()).collect();
+    let groups = open.into_iter().filter(|group| group.role().0 == Role::Leader);
     let groups: BTreeMap<_, _> =
         groups.map(|group| (group.id(), (group.status(), group))).collect();
-    let mut survey = Survey::default();
+    let mut survey = Survey { present, ..Survey::default() };
     // If two groups have a shard during a split, the one that serves it comes last (S8).
     for shard in serving.shards.all() {
+        survey.present.insert(shard.group);
         let table = serving.shards.leases(&shard);
         survey.is_active |= table.as_ref().is_some_and(|table| !table.is_empty());
         let Some((status, group)) = groups.get(&shard.group) else { continue };

@@ -1,12 +1,12 @@
 //! Tests of lease timers and polls.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_types::{Owner, Revision, ShardId, Token};
+use annulus_types::{GroupId, Owner, Revision, ShardId, Token};
 
 use super::polls::{Job, Polls, Report};
 use super::timers::{Now, Timers, Verdict};
-use super::{Leadership, check_owner};
+use super::{Leadership, check_owner, end_leaderships};
 use crate::lease_table::{Lease, LeaseKey};
 use crate::weaken::{Weaken, Weakened};
 
@@ -164,4 +164,14 @@ fn delayed_answer_does_not_hide_a_revocation() {
     polls.answered(A, Some(report(2, Some(30_000))), 30_010);
     polls.answered(B, Some(report(1, Some(30_000))), 30_010);
     assert_eq!(due(&mut polls, 30_010), [Job::Purge(A, vec![KEYS]), Job::Ask(B)]);
+}
+
+#[test]
+fn ended_leadership_is_remembered_only_while_its_group_is_on_the_node() {
+    let [led, deposed, gone] = [1, 2, 3].map(|group| (GroupId(group), KEYS));
+    let leading = |id| (id, Leadership { term: 1, timers: Some(Timers::new(0)) });
+    let mut homes = BTreeMap::from([led, deposed, gone].map(leading));
+    end_leaderships(&mut homes, &BTreeSet::from([led]), &BTreeSet::from([led.0, deposed.0]));
+    let left: Vec<_> = homes.iter_mut().map(|(id, it)| (*id, it.timers(1, 0).is_some())).collect();
+    assert_eq!(left, [(led, true), (deposed, false)]);
 }

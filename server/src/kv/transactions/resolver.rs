@@ -65,6 +65,10 @@ pub async fn resolve_transactions(serving: Arc<Serving>) {
             }
             _ = ticks.tick() => {
                 serving.transactions.tick();
+                if let Some(table) = serving.tables.current() {
+                    // No call waits for a group that a merge has ended, so none would remove it.
+                    serving.transactions.unavailable.lock().retain(|id| table.group(*id).is_some());
+                }
                 let due = serving.survey(&mut seen).into_iter().filter(|(id, _)| running.insert(*id));
                 jobs.extend(due.map(|(id, leftover)| serving.resolve(id, leftover)));
             }

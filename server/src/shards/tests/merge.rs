@@ -136,3 +136,21 @@ fn recovery_takes_its_shards_from_the_part_of_a_frozen_source() {
     assert_eq!(rebuilt.one(mutation), Outcome::WriterExpired);
     assert_eq!(version(&rebuilt.one(put("a", "2"))), (1 << 40) + 3);
 }
+
+#[test]
+fn head_cache_is_dropped_only_once_its_replica_is_both_destroyed_and_closed() {
+    let is_kept = |is_destroyed: bool, is_closed: bool| {
+        let mut source = Fixture::new();
+        source.one(put("a", "1"));
+        if is_destroyed {
+            source.machine.destroy(&mut Batch::default());
+        }
+        let shards = Arc::clone(&source.shards);
+        let _open = (!is_closed).then_some(source);
+        ShardMachine::open(CHILD, Arc::clone(&shards)).unwrap();
+        shards.cache.read().contains_key(&SOURCE)
+    };
+    assert!(is_kept(true, false), "a new replica destroys the old state, and keeps the machine");
+    assert!(is_kept(false, true), "a recovery needs the revisions");
+    assert!(!is_kept(true, true));
+}
