@@ -3,7 +3,8 @@
 //! Until its child works, a merge is one unit. A sealed source serves nothing, whatever its majority, and a slow node
 //! could build the child after its shards have been rebuilt. Therefore:
 //!
-//! - A lost child takes its sources with it. Their parts may be the only copies left.
+//! - A lost child takes its sources with it. Their parts may be the only copies left. This includes sources that
+//!   nobody reports, because only the recovery can still destroy their replicas on a node that returns.
 //! - A lost source takes the other source and the child with it, unless the child already works.
 //! - The second source is spared if it is known to carry on (M5). In doubt it is abandoned, which loses no write.
 //! - A sealed group is lost if it is the only group of its merge that the table still has.
@@ -35,14 +36,15 @@ pub(super) fn with_tied_groups(survey: Survey<'_>, mut lost: BTreeSet<u64>) -> B
         survey.reports().filter(|it| is_stranded(survey, &it.report)).map(|it| it.report.group),
     );
     let exists = |id: &u64| state.group(*id).is_some() || survey.reports_of(*id).next().is_some();
+    // The next merge has started only after all replicas of an earlier one's sources were gone.
+    merges.retain(|it| [it.first, it.second, it.child].iter().any(exists));
     loop {
         let count = lost.len();
         for &merge in &merges {
             let has_lost_source = merge.sources().iter().any(|id| lost.contains(id));
             if lost.contains(&merge.child) || (has_lost_source && is_forming(survey, merge)) {
                 let second = Some(merge.second).filter(|_| !carries_on(survey, merge));
-                lost.extend([merge.first].into_iter().chain(second).filter(exists));
-                lost.insert(merge.child);
+                lost.extend([merge.first, merge.child].into_iter().chain(second));
             }
         }
         if lost.len() == count {
@@ -71,7 +73,8 @@ fn works(survey: Survey<'_>, child: u64) -> bool {
 /// Whether the child does not work yet, but may come to.
 fn is_forming(survey: Survey<'_>, merge: Parties) -> bool {
     let is_open = survey.reports_of(merge.child).any(|seen| !seen.absent);
-    (is_open || survey.state.group(merge.first).is_some()) && !works(survey, merge.child)
+    let is_listed = [merge.first, merge.child].iter().any(|id| survey.state.group(*id).is_some());
+    (is_open || is_listed) && !works(survey, merge.child)
 }
 
 /// Whether the second source is known not to join the child.

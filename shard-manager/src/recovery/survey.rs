@@ -8,6 +8,7 @@ use annulus_types::{Error, GroupId};
 
 use super::merges::with_tied_groups;
 use crate::executor::MOVE_TIMEOUT_MS;
+use crate::merge_reports::sealed_groups;
 use crate::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
 use crate::state::{StateExt, id_of, is_up, members_on, reported_members};
 
@@ -159,6 +160,7 @@ impl<'a> Survey<'a> {
         let bad = self.observed.reported(self.state);
         let bad = bad.filter(|it| it.absent || !it.report.halted.is_empty()).map(|it| &it.report);
         let bad: BTreeMap<u64, &v1::GroupReport> = bad.map(|it| (it.replica, it)).collect();
+        let sealed = sealed_groups(self.state, self.observed);
         groups.retain(|&group| {
             let (mut voters, is_joint) = self.membership(group);
             voters.retain(|member| !member.learner);
@@ -169,7 +171,9 @@ impl<'a> Survey<'a> {
             // A report does not show which half of a joint membership a voter is in.
             let is_stuck = cannot_elect || (is_joint && !self.has_leader(group));
             // One voter of two cannot be replaced, and a corrupt leader cannot bring a stale replica up to date.
+            // A sealed group replaces no voter (M6).
             let cannot_heal = voters.len() == 2
+                || sealed.contains(&group)
                 || self.observed.unsettled_ms(group, self.now_ms) >= MOVE_TIMEOUT_MS;
             let is_corrupt = with_corrupt
                 && (cannot_elect || cannot_heal)

@@ -13,12 +13,22 @@ pub(super) fn with_details(
     mut report: v1::GroupReport,
 ) -> v1::GroupReport {
     let Some(details) = all.get(&report.replica).cloned() else { return report };
-    let v1::GroupReport { seal, origin, applied_index, halted, seats, .. } = details;
+    let v1::GroupReport { seal, origin, applied_index, halted, is_distrusted, seats, .. } = details;
     let seal = seal.filter(|_| report.frozen || applied_index > LAST_INDEX);
     if seal.is_some() && !report.frozen {
         report.part = std::mem::take(&mut report.shards);
     }
-    v1::GroupReport { seal, origin, applied_index, halted, seats, ..report }
+    v1::GroupReport { seal, origin, applied_index, halted, is_distrusted, seats, ..report }
+}
+
+fn voters(members: &[v1::MemberRoute]) -> Vec<v1::SeatReport> {
+    let voter = |it: &v1::MemberRoute| v1::SeatReport {
+        node: it.node,
+        replica: it.replica,
+        voter: true,
+        matched: 0,
+    };
+    members.iter().map(voter).collect()
 }
 
 struct Scene {
@@ -79,24 +89,35 @@ impl Scene {
         self.world.nodes.get_mut(&node).unwrap().push(child);
         let origin =
             v1::AppliedMerge { child: CHILD, sources: self.sources().into(), ..Default::default() };
-        let voter = |it: &v1::MemberRoute| v1::SeatReport {
-            node: it.node,
-            replica: it.replica,
-            voter: true,
-            matched: 0,
-        };
         let details = self.replica(node, CHILD).1;
         (details.origin, details.applied_index) = (Some(origin), applied_index);
-        details.seats = members.iter().map(voter).collect();
+        details.seats = voters(&members);
     }
 
     /// Leaves the group with an intact replica only on node 1.
     fn corrupt(&mut self, group: u64) {
         for node in [2, 3] {
-            let (replica, details) = self.replica(node, group);
-            replica.log.shards.clear();
-            details.halted = "corrupt".to_owned();
+            self.damage(node, group);
         }
+    }
+
+    /// Halts the replica, and returns the details of its report.
+    fn damage(&mut self, node: u32, group: u64) -> &mut v1::GroupReport {
+        let (replica, details) = self.replica(node, group);
+        replica.log.shards.clear();
+        details.halted = "corrupt".to_owned();
+        details
+    }
+
+    /// Makes the replica report its group's members, so that they are known after the group has left the table.
+    fn report_members(&mut self, node: u32, group: u64) {
+        let seats = voters(&self.world.state.group(group).unwrap().members);
+        self.replica(node, group).1.seats = seats;
+    }
+
+    fn publish_child(&mut self) {
+        let child = self.child();
+        publish(&mut self.world.state, &child);
     }
 
     /// Runs a recovery that loses no shard, and returns whether it abandoned the sources and the child.
@@ -129,8 +150,7 @@ fn survivor_gives_the_child_or_else_its_parts_or_sources_at_every_step() {
             scene.merge.sources()[..step].iter().for_each(|group| scene.seal(1, *group, true));
         }
         if is_published {
-            let child = scene.child();
-            publish(&mut scene.world.state, &child);
+            scene.publish_child();
         }
         scene.recover(&[2, 3]);
         assert_eq!(scene.rebuilt_from(), expected, "step {step}, published: {is_published}");
@@ -193,24 +213,14 @@ fn child_survives_the_loss_of_a_source_only_once_it_has_committed_an_entry() {
 fn lost_child_is_rebuilt_from_sources_that_still_have_their_majority() {
     let mut scene = Scene::new(3, &[]);
     for group in scene.merge.sources() {
-        let members = scene.world.state.group(group).unwrap().members.clone();
-        let voter = |it: &v1::MemberRoute| v1::SeatReport {
-            node: it.node,
-            replica: it.replica,
-            voter: true,
-            matched: 0,
-        };
         scene.seal(3, group, true);
-        scene.replica(3, group).1.seats = members.iter().map(voter).collect();
+        scene.report_members(3, group);
     }
     for node in [1, 2] {
         scene.build_child(node, 1);
-        let (child, details) = scene.replica(node, CHILD);
-        child.log.shards.clear();
-        details.halted = "corrupt".to_owned();
+        scene.damage(node, CHILD);
     }
-    let child = scene.child();
-    publish(&mut scene.world.state, &child);
+    scene.publish_child();
     assert_eq!(scene.recover(&[]), [true; 3]);
     assert_eq!(scene.rebuilt_from(), BTreeSet::from(scene.merge.sources().map(|group| (3, group))));
 }
@@ -229,5 +239,50 @@ fn sealed_group_is_lost_once_a_forgotten_recovery_has_replaced_the_other_source(
     });
     publish(state, &rebuilt);
     scene.world.nodes.values_mut().for_each(|all| all.retain(|it| it.group != second));
-    assert_eq!(scene.recover(&[]), [true, false, true]);
+    assert_eq!(scene.recover(&[]), [true; 3]);
+}
+
+#[test]
+fn published_child_is_lost_if_no_survivor_can_build_it() {
+    let mut scene = Scene::new(3, &[1]);
+    let Parties { first, second, .. } = scene.merge;
+    // Node 2 has lost a source, and node 3 has missed both seals.
+    for group in [first, second] {
+        scene.seal(2, group, true);
+        scene.report_members(3, group);
+    }
+    scene.damage(2, first);
+    scene.publish_child();
+    assert_eq!(scene.recover(&[1]), [true; 3]);
+    assert_eq!(scene.rebuilt_from(), BTreeSet::from([(3, first), (2, second)]));
+}
+
+#[test]
+fn sealed_sources_are_recovered_if_no_node_trusts_both() {
+    let mut scene = Scene::new(3, &[]);
+    let Parties { first, second, .. } = scene.merge;
+    for (node, distrusted) in [(1, first), (2, second), (3, second)] {
+        scene.seal(node, first, true);
+        scene.seal(node, second, true);
+        scene.damage(node, distrusted).is_distrusted = true;
+    }
+    assert_eq!(scene.recover(&[]), [true; 3]);
+    assert_eq!(scene.rebuilt_from(), BTreeSet::from([(2, first), (1, second)]));
+}
+
+#[test]
+fn sources_that_return_after_their_child_was_rebuilt_are_destroyed() {
+    let mut scene = Scene::new(3, &[2, 3]);
+    let sources = scene.merge.sources();
+    let is_source = |it: &Replica| sources.contains(&it.group);
+    scene.build_child(1, 2);
+    scene.publish_child();
+    scene.world.nodes.get_mut(&1).unwrap().retain(|it| !is_source(it));
+    assert_eq!(scene.recover(&[2, 3]), [true; 3]);
+
+    let mut remains = scene.world.nodes[&2].clone();
+    remains.retain(is_source);
+    scene.world.nodes.get_mut(&1).unwrap().extend(remains);
+    scene.world.run();
+    assert!(!scene.world.nodes[&1].iter().any(is_source));
 }
