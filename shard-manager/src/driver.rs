@@ -167,10 +167,11 @@ impl Driver {
         merger: &mut Merger,
     ) -> Result<RoundWork, Error> {
         let version = self.manager.group.machine_version();
+        let now_ms = self.manager.leader_state(term)?.1.group_ms;
         // The policies can take a while, so they run before the lock is taken.
         in_place(|| {
             splitter.prepare(state, version);
-            merger.prepare(state, version);
+            merger.prepare(state, version, now_ms);
         });
         let (leader_state, now) = self.manager.leader_state(term)?;
         let reported = state

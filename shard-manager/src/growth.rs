@@ -29,7 +29,7 @@ use annulus_types::ids::allocated_id;
 
 pub use crate::command::splits::{DEFAULT_MAX_GROUP_BYTES, MIN_VERSION, is_enabled};
 pub(crate) use readiness::lacks_checkpoints;
-pub(crate) use splitter::{Splitter, Turn, advance, unrecorded};
+pub(crate) use splitter::{Splitter, Turn, advance, proposal, send_if_due, unrecorded};
 pub(crate) use status::{leading_splits, status};
 
 use self::draft::Draft;

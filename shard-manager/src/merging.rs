@@ -13,9 +13,9 @@
 //!
 //! # Failure
 //!
-//! A merge whose child is not recorded in time fails, so that it blocks no other work. That only ends the record: a
-//! late child is still recorded. A merge is *aborted* if only the first source becomes the child. Both outcomes delay
-//! the next merge like a failed move.
+//! A merge fails if its child is not recorded in time, or if a voter goes down before the seal, so that it blocks no
+//! other work. That only ends the record: a late child is still recorded. A merge is *aborted* if only the first source
+//! becomes the child. Both outcomes delay the next merge like a failed move.
 //!
 //! `policy` chooses the groups, `readiness` says whether they may merge now, and `merger` runs the merges.
 //! [`merge_reports`](crate::merge_reports) reads their progress from the nodes' reports.

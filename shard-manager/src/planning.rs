@@ -32,6 +32,14 @@ pub enum WeightSource {
     Wanted,
 }
 
+/// Whether a node has a weight or zone that no operator has applied yet.
+pub(crate) fn has_unapplied_weights(state: &v1::ManagerState) -> bool {
+    state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed).any(|node| {
+        let applied = (node.planned_weight, &node.planned_zone);
+        node.info.as_ref().is_some_and(|info| (info.weight, &info.zone) != applied)
+    })
+}
+
 /// Whether a node is removed or has been down for `down_after_ms`, so that its replicas must be rebuilt elsewhere.
 #[must_use]
 pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> bool {

@@ -32,7 +32,7 @@ pub(super) const READY_TIMEOUT_MS: u64 = 15_000;
 /// The delay before a rejected command is resent.
 const RETRY_INTERVAL_MS: u64 = 1_000;
 
-fn proposal(command: Growth) -> v1::ManagerCommand {
+pub(crate) fn proposal(command: Growth) -> v1::ManagerCommand {
     let command = v1::GrowthCommand { command: Some(command) };
     v1::ManagerCommand { command: Some(Change::Growth(command)) }
 }
@@ -73,12 +73,24 @@ pub(crate) fn advance(
         return Some(Action::Propose(proposal(Growth::Fail(split.id))));
     };
     let node = observed.leaders(state, now.mono_ms).get(&parent.id)?.node;
+    send_if_due(state, observed, now, node, parent, v1::command_request::Command::Split(command))
+}
+
+/// Sends a command for `group` to `node`, unless it is in flight, has succeeded or has just been rejected.
+pub(crate) fn send_if_due(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+    node: u32,
+    group: &v1::GroupRecord,
+    command: v1::command_request::Command,
+) -> Option<Action> {
     let request = NodeCommand {
         node,
         incarnation: state.node(node)?.incarnation,
-        group: parent.id,
-        generation: parent.generation,
-        command: v1::command_request::Command::Split(command),
+        group: group.id,
+        generation: group.generation,
+        command,
     };
     let is_due = match observed.command_status(&request.key()) {
         CommandStatus::New => true,

@@ -7,7 +7,7 @@ use super::readiness::{Obstacle, first_ready};
 use crate::command::splits::{MIN_VERSION, is_enabled, max_group_bytes, running, stored};
 use crate::executor::Now;
 use crate::observed::ObservedState;
-use crate::planning::WeightSource;
+use crate::planning::{WeightSource, has_unapplied_weights};
 use crate::schedule::{has_delayed_moves, is_manual};
 use crate::state::{StateExt, is_up, members_on};
 
@@ -21,11 +21,7 @@ pub(crate) fn status(
     is_idle: bool,
 ) -> v1::GrowthStatus {
     let mut planned = needed(state, WeightSource::Applied);
-    let is_changed = |node: &v1::NodeRecord| {
-        let applied = (node.planned_weight, &node.planned_zone);
-        node.info.as_ref().is_some_and(|info| (info.weight, &info.zone) != applied)
-    };
-    let needs_apply = planned.is_empty() && state.nodes.iter().any(is_changed);
+    let needs_apply = planned.is_empty() && has_unapplied_weights(state);
     if needs_apply {
         planned = needed(state, WeightSource::Wanted);
     }

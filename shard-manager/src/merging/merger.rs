@@ -9,28 +9,21 @@ use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
 
-use super::readiness::{Readiness, check, due_at_ms};
+use super::policy::has_pairs;
+use super::readiness::{Readiness, check, cluster_blocker, due_at_ms, node_blocker};
 use super::{next, planned};
-use crate::command::merges::{merge_after_ms, running, stored};
-use crate::command::splits::{lowest_free, used_lanes};
+use crate::command::merges::{MERGE_VERSION, merge_after_ms, running, stored};
+use crate::command::splits::{self, lowest_free, used_lanes};
 use crate::executor::{Action, Now};
-use crate::growth::Turn;
+use crate::growth::{Turn, proposal, send_if_due};
 use crate::merge_reports::{Parties, sealed_groups};
-use crate::node_command::NodeCommand;
-use crate::observed::{CommandStatus, ObservedState};
+use crate::observed::ObservedState;
 use crate::planning::plan_id;
 use crate::schedule::REBALANCE;
-use crate::state::{StateExt, is_recovering};
+use crate::state::{StateExt, is_recovering, is_up};
 
 /// How long a merge may run before it fails.
 pub(super) const MERGE_TIMEOUT_MS: u64 = 30_000;
-/// The delay before a rejected command is resent.
-const RETRY_INTERVAL_MS: u64 = 500;
-
-fn proposal(command: Growth) -> v1::ManagerCommand {
-    let command = v1::GrowthCommand { command: Some(command) };
-    v1::ManagerCommand { command: Some(Change::Growth(command)) }
-}
 
 /// The next action for the running merge, if any.
 pub(crate) fn advance(
@@ -40,39 +33,27 @@ pub(crate) fn advance(
 ) -> Option<Action> {
     let merge = running(state)?;
     let mut command = merge.command.clone()?;
-    let unchanged = |source: Option<&v1::MergeSource>| {
+    let is_sealed = sealed_groups(state, observed).contains(&Parties::of(Some(&command)).first);
+    // The seal needs every voter (M1), and each attempt without one pauses both groups in vain.
+    let is_present = |it: &v1::MemberRoute| is_sealed || state.node(it.node).is_some_and(is_up);
+    let usable = |source: Option<&v1::MergeSource>| {
         let source = source?;
-        state.group(source.group).filter(|it| it.membership_index == source.membership_index)
+        state.group(source.group).filter(|it| {
+            it.membership_index == source.membership_index && it.members.iter().all(is_present)
+        })
     };
     let is_in_time = now.group_ms.saturating_sub(merge.started_ms) < MERGE_TIMEOUT_MS;
-    let sources = unchanged(command.first.as_ref()).zip(unchanged(command.second.as_ref()));
+    let sources = usable(command.first.as_ref()).zip(usable(command.second.as_ref()));
     let Some((first, second)) = sources.filter(|_| is_in_time) else {
         return Some(Action::Propose(proposal(Growth::FailMerge(merge.id))));
     };
     let leaders = observed.leaders(state, now.mono_ms);
     let node = leaders.get(&first.id)?.node;
-    if leaders.get(&second.id)?.node != node
-        || is_recovering(state)
-        || sealed_groups(state, observed).contains(&first.id)
-    {
+    if leaders.get(&second.id)?.node != node || is_recovering(state) || is_sealed {
         return None;
     }
     command.second_generation = second.generation;
-    let request = NodeCommand {
-        node,
-        incarnation: state.node(node)?.incarnation,
-        group: first.id,
-        generation: first.generation,
-        command: v1::command_request::Command::Merge(command),
-    };
-    let is_due = match observed.command_status(&request.key()) {
-        CommandStatus::New => true,
-        CommandStatus::Busy | CommandStatus::Done(..) => false,
-        CommandStatus::Failed { at_ms, .. } => {
-            now.mono_ms.saturating_sub(at_ms) >= RETRY_INTERVAL_MS
-        }
-    };
-    is_due.then_some(Action::NodeCommand(request))
+    send_if_due(state, observed, now, node, first, v1::command_request::Command::Merge(command))
 }
 
 /// Starts merges when they are due. It only caches the policy's choice, so it need not outlast a term.
@@ -86,11 +67,14 @@ pub(crate) struct Merger {
 }
 
 impl Merger {
-    /// Runs the merge policy if the state has changed, which can take a while.
-    pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
+    /// Runs the merge policy, which can take a while, unless no merge may start at `now_ms` on the replicated clock.
+    pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16, now_ms: u64) {
         self.version = version;
-        if !self.chosen_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
-            self.chosen = if running(state).is_some() { None } else { next(state) };
+        let is_busy = running(state).is_some() || splits::running(state).is_some();
+        if version < MERGE_VERSION || is_busy || cluster_blocker(state, now_ms).is_some() {
+            (self.chosen, self.chosen_for) = (None, None);
+        } else if !self.chosen_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
+            self.chosen = next(state);
             self.chosen_for = Some(Arc::clone(state));
         }
     }
@@ -151,7 +135,8 @@ pub(crate) fn add_status(
     version: u16,
 ) {
     status.merges = stored(state).to_vec();
-    status.planned_merges = planned(state);
+    let is_splitting = !status.planned.is_empty() || splits::running(state).is_some();
+    status.planned_merges = if is_splitting { Vec::new() } else { planned(state) };
     status.merge_after_ms = Some(merge_after_ms(state));
     status.merges_due_in_ms = due_at_ms(state).saturating_sub(now.group_ms);
     if running(state).is_some() {
@@ -163,5 +148,10 @@ pub(crate) fn add_status(
             Readiness::Ready | Readiness::Soon => status.settled = false,
             Readiness::Blocked(reason) => status.merges_blocked = reason,
         }
+    } else if has_pairs(state) {
+        // The planner expects a node that is down to return, and so has moves for it even after it was replaced.
+        status.merges_blocked = node_blocker(state).unwrap_or_else(|| {
+            "a split or move is due, or every merge would call for one".to_owned()
+        });
     }
 }

@@ -197,11 +197,16 @@ pub(crate) fn planned(state: &v1::ManagerState) -> Vec<v1::Merge> {
     merges
 }
 
+/// Whether any two groups qualify, whatever the split policy and the planner would say.
+pub(super) fn has_pairs(state: &v1::ManagerState) -> bool {
+    !Draft::new(state).pairs().is_empty()
+}
+
 /// Whether the manager would neither split nor move a group.
 fn is_at_rest(state: &v1::ManagerState) -> bool {
     let nodes = nodes_of(state, 0, WeightSource::Applied);
-    plan_steps(state, &nodes, &groups_of(state, &BTreeSet::new())).is_empty()
-        && growth::needed(state, WeightSource::Applied).is_empty()
+    growth::needed(state, WeightSource::Applied).is_empty()
+        && plan_steps(state, &nodes, &groups_of(state, &BTreeSet::new())).is_empty()
 }
 
 fn rehome(state: &mut v1::ManagerState, group: u64, home: u32) {

@@ -11,6 +11,7 @@ use crate::executor::Now;
 use crate::growth::lacks_checkpoints;
 use crate::merge_reports::Parties;
 use crate::observed::ObservedState;
+use crate::planning::has_unapplied_weights;
 use crate::schedule::is_manual;
 use crate::state::{StateExt, id_of, is_recovering, is_settled, is_up};
 
@@ -73,33 +74,15 @@ fn blocker(
     merge: &v1::Merge,
 ) -> Option<String> {
     let Parties { first, second, .. } = Parties::of(merge.command.as_ref());
-    let nodes = || state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
-    let is_changed = |node: &v1::NodeRecord| {
-        let applied = (node.planned_weight, &node.planned_zone);
-        node.info.as_ref().is_some_and(|info| (info.weight, &info.zone) != applied)
-    };
     let mut voters = state.group(first).into_iter().flat_map(|it| &it.members).map(|it| it.node);
     let to = Some(v1::MemberRoute { node: merge.home, ..Default::default() });
     let rehome = v1::Move { group: second, to, ..Default::default() };
-    let wait_s = |until_ms: u64| until_ms.saturating_sub(now.group_ms).div_ceil(1_000);
     Some(if let Some(node) = voters.find(|id| lacks_checkpoints(state, observed, now, *id)) {
         format!(
             "the storage engine of node {node} cannot merge groups; replace it with a node that uses fjall"
         )
-    } else if state.settings().paused {
-        "moves are paused; run `kvctl rebalance resume`".to_owned()
-    } else if is_recovering(state) {
-        "a recovery is running".to_owned()
-    } else if let Some(node) = nodes().find(|node| !is_up(node)).map(id_of) {
-        format!("node {node} is down; start it, or remove it")
-    } else if nodes().any(is_changed) {
-        "a weight or zone has changed; run `kvctl rebalance apply`".to_owned()
-    } else if now.group_ms < due_at_ms(state) {
-        format!("the nodes must stay unchanged for another {} s", wait_s(due_at_ms(state)))
-    } else if now.group_ms < retry_at_ms(state) {
-        format!("the last merge did not complete; retrying in {} s", wait_s(retry_at_ms(state)))
-    } else if is_manual(state) {
-        "the merges wait for an operator; run `kvctl rebalance apply`".to_owned()
+    } else if let Some(reason) = cluster_blocker(state, now.group_ms) {
+        reason
     } else if observed.has_slow_disk(merge.home) {
         format!("node {} must lead both groups, but its disk is slow", merge.home)
     } else if Backoff::of(state).is_delayed(&rehome, now.group_ms) {
@@ -107,6 +90,35 @@ fn blocker(
     } else {
         return None;
     })
+}
+
+/// A lasting reason that applies to every merge. `now_ms` is on the replicated clock.
+pub(super) fn cluster_blocker(state: &v1::ManagerState, now_ms: u64) -> Option<String> {
+    let wait_s = |until_ms: u64| until_ms.saturating_sub(now_ms).div_ceil(1_000);
+    Some(if state.settings().paused {
+        "moves are paused; run `kvctl rebalance resume`".to_owned()
+    } else if is_recovering(state) {
+        "a recovery is running".to_owned()
+    } else if let Some(reason) = node_blocker(state) {
+        reason
+    } else if now_ms < due_at_ms(state) {
+        format!("the nodes must stay unchanged for another {} s", wait_s(due_at_ms(state)))
+    } else if now_ms < retry_at_ms(state) {
+        format!("the last merge did not complete; retrying in {} s", wait_s(retry_at_ms(state)))
+    } else if is_manual(state) {
+        "the merges wait for an operator; run `kvctl rebalance apply`".to_owned()
+    } else {
+        return None;
+    })
+}
+
+/// A change of the nodes that an operator has yet to complete.
+pub(super) fn node_blocker(state: &v1::ManagerState) -> Option<String> {
+    if let Some(node) = state.nodes.iter().find(|node| node.state() == v1::NodeState::Down) {
+        return Some(format!("node {} is down; start it, or remove it", id_of(node)));
+    }
+    has_unapplied_weights(state)
+        .then(|| "a weight or zone has changed; run `kvctl rebalance apply`".to_owned())
 }
 
 /// A reason that normally goes away within seconds.
@@ -120,21 +132,25 @@ fn obstacle(
     if let Some(node) = up.find(|node| observed.supported_version(node, now.mono_ms).is_none()) {
         return Some(format!("node {} has not sent a heartbeat", id_of(node)));
     }
-    // A source that lags or was lost has no seal, so its absence from the table must count too.
-    let known: BTreeSet<u64> = state.all_groups().map(|group| group.id).collect();
-    let mut reports = observed.reported(state);
-    if let Some(seen) =
-        reports.find(|it| it.report.seal.is_some() || !known.contains(&it.report.group))
-    {
-        let (node, group) = (seen.node, seen.report.group);
-        return Some(format!("node {node} still has a replica of group {group}, which has ended"));
-    }
     let is_healthy = |member: &v1::MemberRoute| {
         let seen = observed.replica(member.node, member.replica, now.mono_ms);
         !member.learner && seen.is_some_and(|seen| !seen.absent && seen.report.halted.is_empty())
     };
     if let Some(group) = state.groups.iter().find(|group| !group.members.iter().all(is_healthy)) {
         return Some(format!("group {} has a replica that is not in service", group.id));
+    }
+    let known: BTreeSet<u64> = state.all_groups().map(|group| group.id).collect();
+    let reports = || observed.reported(state).map(|seen| (seen.node, &seen.report));
+    if let Some((_, it)) = reports().find(|(_, it)| it.seal.is_some() && known.contains(&it.group))
+    {
+        return Some(format!("group {} is in an unfinished merge; run `kvctl doctor`", it.group));
+    }
+    // This comes after the other groups' checks, because its remedy is safe only if no group needs the remains.
+    if let Some((node, it)) = reports().find(|(_, it)| !known.contains(&it.group)) {
+        return Some(format!(
+            "node {node} still has a replica of group {}, which has ended; if it stays, replace the node",
+            it.group
+        ));
     }
     let leaders = observed.leaders(state, now.mono_ms);
     let is_ready = |group: &v1::GroupRecord| {

@@ -18,7 +18,7 @@ use crate::backoff::INITIAL_BACKOFF_MS;
 use crate::command::merges::{DEFAULT_MERGE_AFTER_MS, MERGE_VERSION, running, stored};
 use crate::command::splits::{self, is_approved, publish};
 use crate::executor::{self, Action, Now};
-use crate::growth::{self, Splitter};
+use crate::growth::{self, Splitter, Turn};
 use crate::merge_reports::Parties;
 use crate::observed::ObservedState;
 use crate::state::{StateExt, check, from_plan, id_of, is_up, members_on};
@@ -182,7 +182,7 @@ impl World {
         proposals.retain(|it| !matches!(it.command, Some(Change::Note(_))));
         if proposals.is_empty() {
             self.splitter.prepare(&state, MERGE_VERSION);
-            self.merger.prepare(&state, MERGE_VERSION);
+            self.merger.prepare(&state, MERGE_VERSION, now.group_ms);
             let turn = self.splitter.turn(&state, &observed, now);
             let (turn, merge) = self.merger.turn(turn, &state, &observed, now);
             proposals = self.splitter.next(turn, &state, &observed.corrupt(&state), self.now_ms);
@@ -312,8 +312,11 @@ fn status_names_the_remedy_until_the_merges_may_start() {
 #[test]
 fn remains_and_lagging_replicas_hold_merges_back_but_not_those_who_wait() {
     let faults: [(fn(&mut v1::HeartbeatRequest), &str); 3] = [
-        (|it| it.absent.push(v1::GroupReport { group: 9, ..Default::default() }), "group 9, which"),
-        (|it| it.groups[0].seal = Some(v1::AppliedSeal::default()), "which has ended"),
+        (
+            |it| it.absent.push(v1::GroupReport { group: 9, ..Default::default() }),
+            "group 9, which has ended; if it stays, replace the node",
+        ),
+        (|it| it.groups[0].seal = Some(v1::AppliedSeal::default()), "in an unfinished merge"),
         (|it| it.groups.iter_mut().for_each(|it| it.machine_version = 4), "is behind"),
     ];
     for (fault, reason) in faults {
@@ -340,6 +343,50 @@ fn failed_merge_backs_off_and_yields_to_other_groups() {
     assert_eq!(world.outcomes(), [Failed, Done, Done, Done]);
     let retried = Parties::of(stored(&world.state)[1].command.as_ref());
     assert!(!Parties::of(Some(&command)).sources().contains(&retried.first));
+}
+
+#[test]
+fn merge_fails_at_once_if_a_voter_goes_down_before_the_seal() {
+    for (is_sealed, outcome) in [(false, Failed), (true, v1::MergeState::Running)] {
+        let (mut world, command) = World::stalled();
+        if is_sealed {
+            world.seal(&command);
+        }
+        world.put(Change::Silent(v1::NodeSilent { node: 3, incarnation: 7 }));
+        world.sent = 0;
+        world.round();
+        assert_eq!((world.outcomes(), world.sent), (vec![outcome], 0));
+    }
+}
+
+#[test]
+fn policy_runs_only_once_merges_are_due() {
+    let world = World::new(2);
+    let (state, (observed, now)) = (Arc::new(world.state.clone()), world.observe());
+    let mut merger = Merger::default();
+    for (prepared_ms, has_chosen) in [(now.group_ms - 1, false), (now.group_ms, true)] {
+        merger.prepare(&state, MERGE_VERSION, prepared_ms);
+        assert_eq!(merger.turn(Turn::Rebalance, &state, &observed, now).1.is_some(), has_chosen);
+    }
+}
+
+#[test]
+fn status_plans_no_merges_while_splits_are_planned() {
+    let world = World::new(2);
+    let (observed, now) = world.observe();
+    let mut status = v1::GrowthStatus { planned: vec![v1::Split::default()], ..Default::default() };
+    add_status(&mut status, &world.state, &observed, now, MERGE_VERSION);
+    assert!(status.planned_merges.is_empty() && status.merges_blocked.contains("a split or move"));
+}
+
+#[test]
+fn status_names_a_down_node_without_replicas_until_it_is_removed() {
+    let mut world = World::new(2);
+    world.put(admit(4));
+    world.put(Change::Silent(v1::NodeSilent { node: 4, incarnation: 7 }));
+    assert_eq!(world.status().merges_blocked, "node 4 is down; start it, or remove it");
+    world.state.nodes[3].set_state(v1::NodeState::Removed);
+    assert_eq!(world.status().planned_merges.len(), 3);
 }
 
 #[test]
