@@ -240,11 +240,13 @@ impl Manager {
         }
         let is_coarse = is_coarse(&state, now.group_ms, WeightSource::Wanted);
         if is_coarse {
-            planned.unmet.extend(in_place(|| finer_balance(&state, now.group_ms, planned.plan)));
+            let offer = in_place(|| finer_balance(&state, version, now.group_ms, planned.plan));
+            planned.unmet.extend(offer);
         }
         // The approval also tells the policy that the cluster no longer keeps its quotas.
-        let waits = state.settings().rebalance_manual || !counts_shards(&state);
-        let has_merges = waits && in_place(|| merging::next(&state)).is_some();
+        let is_manual = state.settings().rebalance_manual;
+        let waits = is_manual || !counts_shards(&state);
+        let has_merges = is_manual && in_place(|| merging::next(&state)).is_some();
         Ok((state, planned, is_coarse || (splits > 0 && waits) || has_merges))
     }
 
@@ -355,15 +357,17 @@ fn note(what: String, why: String) -> Result<v1::Decision, Error> {
 
 /// Offers the balance by shards to an upgraded cluster, unless it would change nothing. It is an unmet goal rather than
 /// steps, because `kvctl wait` of every release takes a plan with steps for an unbalanced cluster.
-fn finer_balance(state: &v1::ManagerState, now_ms: u64, plan: u64) -> Option<String> {
+fn finer_balance(state: &v1::ManagerState, version: u16, now_ms: u64, plan: u64) -> Option<String> {
     let mut state = state.clone();
     state.growth.as_mut()?.counts_shards = true;
     let work = converge(&mut state, &BTreeSet::new(), now_ms);
+    let merges = if version < MERGE_VERSION { 0 } else { merging::planned(&state).len() };
+    let later = if merges > 0 { format!(", and later {merges} merges") } else { String::new() };
     // `kvctl` recognizes this line by the text before the colon.
-    (work.splits + work.moves > 0).then(|| {
+    (work.splits + work.moves > 0 || merges > 0).then(|| {
         format!(
             "finer balance comes first: the cluster keeps the balance of an earlier release until its nodes change or \
-                you run `kvctl rebalance apply {plan}`, which starts {} splits and {} moves that copy {} bytes",
+                you run `kvctl rebalance apply {plan}`, which starts {} splits and {} moves that copy {} bytes{later}",
             work.splits, work.moves, work.bytes
         )
     })
@@ -440,6 +444,15 @@ mod tests {
         assert!(matches!(refused.kind, ErrorKind::NotReady { .. }));
         state.moves[0].set_state(v1::MoveState::Cancelled);
         assert!(check_plannable(&state).is_ok());
+    }
+
+    #[test]
+    fn finer_balance_offers_merges_if_the_version_has_them() {
+        let mut state = from_plan(&v1::Plan { lanes: 2, ..plan_of(3) }).unwrap();
+        state.growth = Some(v1::Growth { enabled: true, ..Default::default() });
+        let offer = finer_balance(&state, MERGE_VERSION, 0, 1).unwrap();
+        assert!(offer.ends_with("0 moves that copy 0 bytes, and later 3 merges"), "{offer}");
+        assert_eq!(finer_balance(&state, MERGE_VERSION - 1, 0, 1), None);
     }
 
     #[test]
