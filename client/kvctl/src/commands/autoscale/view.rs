@@ -60,7 +60,7 @@ pub struct View {
     pub replication: usize,
     /// How many nodes with the manager role can leave.
     pub spare_managers: usize,
-    /// Whether a move, split or merge is running or due.
+    /// Whether a move or split is running or due. Merges do not count, because they copy no data.
     pub is_moving: bool,
     /// Whether the manager knows a node that `nodes` lacks. This is also an obstacle.
     pub is_partial: bool,
@@ -79,7 +79,9 @@ impl View {
             return Err(Error::refused(ErrorKind::NotReady { reason }));
         };
         let admin = client.admin();
-        view.is_moving |= growth::fetch(&admin).await?.is_some_and(|growth| !growth.settled);
+        if let Some(growth) = growth::fetch(&admin).await?.filter(|growth| !growth.settled) {
+            view.is_moving = !is_only_merging(&growth, &admin.moves(true).await?);
+        }
         let (settings, version) = (admin.settings().await?, admin.upgrade_status().await?.version);
         for node in view.nodes.iter().filter(|it| it.replicas == 0 && leaving.contains(&it.id)) {
             forget(&mut evidence, node.id);
@@ -188,6 +190,23 @@ impl View {
     }
 }
 
+/// Whether a cluster is unsettled only because of merges, and of the changes of home that prepare them. `moves`
+/// includes the finished ones.
+fn is_only_merging(growth: &v1::GrowthStatus, moves: &[v1::Move]) -> bool {
+    let is_on = growth.enabled && growth.merge_after_ms.is_some_and(|ms| ms > 0);
+    let (rehomes, others): (Vec<&v1::Move>, Vec<&v1::Move>) =
+        moves.iter().partition(|it| it.kind() == v1::MoveKind::Rehome);
+    let is_quiet = growth.planned.is_empty()
+        && others
+            .iter()
+            .all(|it| matches!(it.state(), v1::MoveState::Done | v1::MoveState::Cancelled));
+    // No merge is planned during a change of home or after the last merge. All three kinds share one sequence of ids.
+    let merges = rehomes.iter().map(|it| it.id).chain(growth.merges.iter().map(|it| it.id));
+    let rest = others.iter().map(|it| it.id).chain(growth.splits.iter().map(|it| it.id));
+    let has_merges = !growth.planned_merges.is_empty() || merges.max() > rest.max();
+    is_on && growth.merges_due_in_ms == 0 && is_quiet && has_merges
+}
+
 /// `None` if the node's request metrics are off.
 fn requests(node: &v1::NodeDiagnostics) -> Option<u64> {
     Some(node.reads.as_ref()?.requests + node.writes.as_ref()?.requests)
@@ -247,6 +266,37 @@ mod tests {
         let view = View::of(sample).unwrap();
         assert_eq!((view.count(), view.is_partial), (3, true));
         assert_eq!(view.obstacle.unwrap(), "node 4 is joining or being removed");
+    }
+
+    #[test]
+    fn merges_and_their_changes_of_home_do_not_count_as_moves() {
+        use v1::MoveKind::{Rehome, Reseat};
+        use v1::MoveState::{Cancelled, Done, Planned};
+
+        let step = |id, kind: v1::MoveKind, state: v1::MoveState| v1::Move {
+            id,
+            kind: kind.into(),
+            state: state.into(),
+            ..Default::default()
+        };
+        let idle = v1::GrowthStatus { enabled: true, merge_after_ms: Some(1), ..Default::default() };
+        let due = v1::GrowthStatus { planned_merges: vec![v1::Merge::default()], ..idle.clone() };
+        let merges = vec![v1::Merge { id: 5, ..Default::default() }];
+        let begun = v1::GrowthStatus { merges, ..idle.clone() };
+        assert!(is_only_merging(&due, &[step(4, Reseat, Done)]));
+        assert!(is_only_merging(&idle, &[step(4, Reseat, Done), step(6, Rehome, Planned)]));
+        assert!(is_only_merging(&begun, &[step(4, Reseat, Done)]));
+
+        assert!(!is_only_merging(&idle, &[]));
+        assert!(!is_only_merging(&begun, &[step(6, Reseat, Planned), step(7, Rehome, Planned)]));
+        assert!(!is_only_merging(&begun, &[step(6, Reseat, Cancelled)]), "the move is retried");
+        for growth in [
+            v1::GrowthStatus { planned: vec![v1::Split::default()], ..begun.clone() },
+            v1::GrowthStatus { merges_due_in_ms: 1, ..begun.clone() },
+            v1::GrowthStatus { merge_after_ms: Some(0), ..begun },
+        ] {
+            assert!(!is_only_merging(&growth, &[]), "{growth:?}");
+        }
     }
 
     #[test]
