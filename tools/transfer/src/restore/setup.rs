@@ -214,17 +214,33 @@ impl Setup {
     async fn plan_settings(&mut self, job: &Job<'_>, wanted: Settings) -> Result<(), Error> {
         let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
         let current = retry(limit, |_| Settings::read(admin)).await?;
-        self.settings = setting_changes(wanted, current);
-        for change in &self.settings {
-            retry(limit, |_| change.submit(admin, true)).await?;
-            self.steps.push(change.text());
-        }
-        if self.settings.is_empty() {
+        let changes = setting_changes(wanted, current);
+        if changes.is_empty() {
             self.steps.push("keep the settings, which match the backup".to_owned());
+        }
+        for change in changes {
+            let dry_run = retry(limit, |_| change.submit(admin, true)).await;
+            self.add_setting(change, dry_run.map(drop))?;
         }
         if wanted.paused && !current.paused {
             self.notes
                 .push("note: moves were paused at the backup, and are not paused here".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Adds a change whose dry run has this result. A cluster that cannot merge yet gets a note instead of the setting.
+    fn add_setting(&mut self, change: Setting, dry_run: Result<(), Error>) -> Result<(), Error> {
+        match (change, dry_run) {
+            (_, Ok(())) => {
+                self.settings.push(change);
+                self.steps.push(change.text());
+            }
+            (
+                Setting::MergeAfterMs(_),
+                Err(Error { kind: ErrorKind::BadRequest { message, .. }, .. }),
+            ) => self.notes.push(format!("note: cannot {}: {message}", change.text())),
+            (_, Err(error)) => return Err(error),
         }
         Ok(())
     }
@@ -327,13 +343,12 @@ impl Setting {
 
 /// Leaves out `paused`, which belongs to maintenance of the old cluster and would stop repairs in this one.
 fn setting_changes(wanted: Settings, current: Settings) -> Vec<Setting> {
-    let can_merge = current.merge_after_ms.is_some();
     let [wanted, current] = [wanted, current].map(|it| {
         [
             Some(Setting::DownAfterMs(it.down_after_ms)),
             Some(Setting::RebalanceManual(it.rebalance_manual)),
             it.max_group_bytes.map(Setting::MaxGroupBytes),
-            it.merge_after_ms.filter(|_| can_merge).map(Setting::MergeAfterMs),
+            it.merge_after_ms.map(Setting::MergeAfterMs),
             it.growth.map(Setting::Growth),
         ]
     });
@@ -358,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn merge_after_is_restored_only_if_both_releases_have_it() {
+    fn merge_after_is_restored_if_the_backup_has_it() {
         let of = |merge_after_ms| Settings {
             down_after_ms: 1_000,
             rebalance_manual: false,
@@ -372,6 +387,21 @@ mod tests {
         };
         assert_eq!(changes(Some(0), Some(600_000)), ["set merge_after to off"]);
         assert_eq!(changes(Some(90_000), Some(0)), ["set merge_after to 90s"]);
-        assert!(changes(Some(0), None).is_empty() && changes(None, Some(0)).is_empty());
+        assert_eq!(changes(Some(0), None), ["set merge_after to off"]);
+        assert!(changes(None, Some(0)).is_empty());
+    }
+
+    #[test]
+    fn only_a_refused_merge_after_is_skipped_with_a_note() {
+        let refusal = || Err(Error::bad_request("growth", "finish the upgrade"));
+        let mut setup = Setup::default();
+        setup.add_setting(Setting::MergeAfterMs(0), refusal()).unwrap();
+        assert_eq!(setup.notes, ["note: cannot set merge_after to off: finish the upgrade"]);
+        assert!(setup.add_setting(Setting::Growth(true), refusal()).is_err());
+        let unavailable = Err(Error::not_ready("no leader"));
+        assert!(setup.add_setting(Setting::MergeAfterMs(0), unavailable).is_err());
+        assert!(setup.is_empty() && setup.steps.is_empty());
+        setup.add_setting(Setting::MergeAfterMs(0), Ok(())).unwrap();
+        assert_eq!(setup.steps, ["set merge_after to off"]);
     }
 }
