@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn finer_balance_offers_merges_if_the_version_has_them() {
-        let mut state = from_plan(&v1::Plan { lanes: 2, ..plan_of(3) }).unwrap();
+        let mut state = from_plan(&v1::Plan { lanes: 2, growth: true, ..plan_of(3) }).unwrap();
         state.growth = Some(v1::Growth { enabled: true, ..Default::default() });
         let offer = finer_balance(&state, MERGE_VERSION, 0, 1).unwrap();
         assert!(offer.ends_with("0 moves that copy 0 bytes, and later 3 merges"), "{offer}");

@@ -261,10 +261,12 @@ fn published_child_is_lost_if_no_survivor_can_build_it() {
 fn sealed_sources_are_recovered_if_no_node_trusts_both() {
     let mut scene = Scene::new(3, &[]);
     let Parties { first, second, .. } = scene.merge;
-    for (node, distrusted) in [(1, first), (2, second), (3, second)] {
+    for node in 1..=3 {
         scene.seal(node, first, true);
         scene.seal(node, second, true);
-        scene.damage(node, distrusted).is_distrusted = true;
+    }
+    for (node, group) in [(1, first), (2, second), (3, first), (3, second)] {
+        scene.damage(node, group).is_distrusted = true;
     }
     assert_eq!(scene.recover(&[]), [true; 3]);
     assert_eq!(scene.rebuilt_from(), BTreeSet::from([(2, first), (1, second)]));
