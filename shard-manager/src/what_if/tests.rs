@@ -196,10 +196,10 @@ fn oversized_groups_are_named_only_if_they_cannot_split() {
 
 #[test]
 fn merges_are_predicted_after_the_moves_unless_they_are_off() {
-    let mut state = cluster(&[""; 4], true);
-    let reply = ask(&state, &lose(&[4]));
-    assert_eq!(reply.after.unwrap().groups - reply.merges, 3);
-    assert!(has_note(&reply, "600 s after the lost nodes are removed"), "{:?}", reply.notes);
+    let mut state = cluster(&[""; 3], true);
+    let reply = ask(&state, &add(1));
+    assert_eq!((reply.after.unwrap().groups, reply.merges), (6, 1));
+    assert!(has_note(&reply, "600 s after the nodes have joined"), "{:?}", reply.notes);
     state.growth.as_mut().unwrap().merge_after_ms = Some(0);
-    assert_eq!(ask(&state, &lose(&[4])).merges, 0);
+    assert_eq!(ask(&state, &add(1)).merges, 0);
 }

@@ -110,6 +110,10 @@ fn corrupt_source_drops_its_part_but_keeps_the_data_for_a_salvage() {
     let mut source = Fixture::new();
     source.one(put("a", "1"));
     source.seal();
+    // The fixture's state row holds only a time.
+    let mut batch = Batch::default();
+    batch.delete(state_key(SOURCE));
+    source.engine.apply(batch).unwrap();
     source.shards.condemn(SOURCE).unwrap();
     source.shards.set_aside_if_condemned(SOURCE).unwrap();
     let copy = DamagedCopy::stored(source.engine.as_ref(), SOURCE).unwrap().unwrap();

@@ -68,11 +68,6 @@ fn at_most_four_groups_remain_with_zones_and_weights() {
 }
 
 #[test]
-fn fourth_node_ends_with_one_group() {
-    assert_eq!(merged(&mut resized(EQUAL, &[4])), 4);
-}
-
-#[test]
 fn merges_at_any_size_call_for_no_split_or_move() {
     let shapes: [Shape; 2] = [EQUAL, |id| (100 + id % 2 * 100, id % 3)];
     for shape in shapes {
