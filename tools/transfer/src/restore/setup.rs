@@ -398,7 +398,7 @@ mod tests {
         setup.add_setting(Setting::MergeAfterMs(0), refusal()).unwrap();
         assert_eq!(setup.notes, ["note: cannot set merge_after to off: finish the upgrade"]);
         assert!(setup.add_setting(Setting::Growth(true), refusal()).is_err());
-        let unavailable = Err(Error::not_ready("no leader"));
+        let unavailable = Err(Error::refused(ErrorKind::Overloaded));
         assert!(setup.add_setting(Setting::MergeAfterMs(0), unavailable).is_err());
         assert!(setup.is_empty() && setup.steps.is_empty());
         setup.add_setting(Setting::MergeAfterMs(0), Ok(())).unwrap();
