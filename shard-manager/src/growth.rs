@@ -3,7 +3,7 @@
 //! Few groups batch writes better, so a cluster keeps as few as balance allows:
 //!
 //! 1. A group above `max_group_bytes` is halved, unless it has only one shard.
-//! 2. A group that no node may lead is cut into equal shares. Below [`EXCESS_PERCENT`] of a share, it gives away only
+//! 2. A group that no node may lead is cut into equal shares. Below 1.7 shares, it gives away only
 //!    its excess, which is then all that has to move.
 //! 3. If neither applies, and the planner would leave a node above a limit or with far too little to lead, one of the
 //!    busiest node's groups is halved. This stops at six groups per node.
