@@ -1,5 +1,5 @@
 //! Exhaustive model checks of the protocol that merges two groups. `docs/decisions/0021-merging-groups.md` states its
-//! rules, M1 to M9. The product does not merge groups yet.
+//! rules, M1 to M9.
 //!
 //! # The model
 //!

@@ -14,7 +14,7 @@ use crate::secure::Operator;
 const GROUP_BYTES: u64 = 1 << 20;
 const FILLER_KEYS: usize = 12;
 const FILLER_VALUE_BYTES: usize = 128 << 10;
-/// Groups never merge, and all of them run on this machine.
+/// A run is too short for groups to merge, and all of them run on this machine.
 const MAX_GROUPS: usize = 32;
 
 pub(super) async fn step(context: &mut StepContext<'_>) -> Result<Step> {
