@@ -132,6 +132,8 @@ impl Host {
         });
         let child_builder =
             Arc::new(ChildBuilder { stores: stores.clone(), registry: registry(), weaken });
+        let limits = Arc::clone(&disk_limits);
+        let oldest_wanted = Box::new(move || limits.oldest_wanted_segment());
         Self {
             opener: Opener {
                 env: env.clone(),
@@ -144,7 +146,7 @@ impl Host {
                 leader_changes: Arc::default(),
                 weaken,
             },
-            remains: Remains::new(Arc::clone(&retirement), Arc::clone(&child_builder)),
+            remains: Remains::new(Arc::clone(&retirement), Arc::clone(&child_builder), oldest_wanted),
             retirement,
             child_builder,
             recovery: Recovery {

@@ -36,6 +36,7 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
 use super::build::ChildBuilder;
+use crate::entry::MERGE_VERSION;
 use crate::group::Group;
 use crate::membership::retire::{Keep, REPLY_TIMEOUT, Retirement, proves_removal};
 use crate::storage::children::BASE;
@@ -50,6 +51,9 @@ const KEEP_FOR: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 60 });
 /// Lists the nodes that may have a group's shards, in addition to the members that its replica knows.
 type Owners<'a> = &'a (dyn Fn(GroupId) -> Vec<NodeId> + Sync);
 
+/// Returns the oldest log segment to keep, if the node wants to free the older ones.
+type OldestWantedSegment = Box<dyn Fn() -> Option<u64> + Send + Sync>;
+
 /// Another node's description of a child. It has the child's origin.
 type Answer = (NodeId, v1::MembershipReply);
 
@@ -57,13 +61,21 @@ type Answer = (NodeId, v1::MembershipReply);
 pub struct Remains {
     retirement: Arc<Retirement>,
     builder: Arc<ChildBuilder>,
+    oldest_wanted_segment: OldestWantedSegment,
     /// Since when each child has been settled with its sources in place, and each other replica has been in doubt.
     since: Mutex<BTreeMap<StreamId, BootTime>>,
 }
 
 impl Remains {
-    pub(crate) fn new(retirement: Arc<Retirement>, builder: Arc<ChildBuilder>) -> Self {
-        Self { retirement, builder, since: Mutex::default() }
+    /// The lowest state machine version at which groups merge.
+    pub const MIN_VERSION: u16 = MERGE_VERSION;
+
+    pub(crate) fn new(
+        retirement: Arc<Retirement>,
+        builder: Arc<ChildBuilder>,
+        oldest_wanted_segment: OldestWantedSegment,
+    ) -> Self {
+        Self { retirement, builder, oldest_wanted_segment, since: Mutex::default() }
     }
 
     /// Runs one round, and returns the groups whose replicas it has destroyed. Call it about once a second, and only
@@ -93,12 +105,17 @@ impl Remains {
         let (mut finished, mut explained) = (Vec::new(), BTreeSet::new());
         for child in registry.groups().into_iter().filter(|group| self.is_settled(group)) {
             let Some(origin) = child.origin() else { continue };
-            let sources = self.sources_of(&origin);
+            let sources = self.sources_of(&origin).unwrap_or_else(|error| {
+                tracing::warn!(child = origin.child, %error, "cannot list the sources of a merge");
+                Vec::new()
+            });
             if sources.is_empty() {
                 continue;
             }
+            let is_due =
+                age(child.stream()) >= KEEP_FOR || sources.iter().any(|it| self.pins_log(*it));
             explained.extend(sources);
-            if age(child.stream()) >= KEEP_FOR || self.all_members_have(&child, &origin).await {
+            if is_due || self.all_members_have(&child, &origin).await {
                 finished.push(Arc::unwrap_or_clone(origin));
             }
         }
@@ -118,37 +135,48 @@ impl Remains {
         (child.applied_index() > BASE.index || is_early) && child.check_trusted().is_ok()
     }
 
+    /// Whether the source keeps log segments that the node wants to free. Entries before a seal are purged as usual.
+    fn pins_log(&self, source: StreamId) -> bool {
+        let Retirement { stores, registry, .. } = &*self.retirement;
+        let Some(segment) = (self.oldest_wanted_segment)() else { return false };
+        // A corrupt log keeps all segments.
+        let Ok(log) = stores.wal.log(source) else { return true };
+        let seal = registry.replica(source).and_then(|group| group.seal());
+        log.last_below(segment) >= Some(seal.map_or(0, |seal| seal.index))
+    }
+
     /// Whether a merge may have ended the replica's group without this node having a settled child.
     fn is_in_doubt(&self, stream: StreamId) -> bool {
-        let Retirement { env, registry, links, .. } = &*self.retirement;
+        let Retirement { env, stores, registry, links, .. } = &*self.retirement;
         let is_working = |group: Arc<Group>| {
             let has_leader = group.replica.lease.is_valid(env.clock.boot())
                 || group.has_heard_leader(links.options().timing.lease);
             has_leader && group.seal().is_none() && group.check_trusted().is_ok()
         };
-        !registry.replica(stream).is_some_and(is_working) && self.may_be_source(stream)
-    }
-
-    fn may_be_source(&self, stream: StreamId) -> bool {
         // The next round reads the row again after an error.
         stream.group != GroupId::MANAGER
-            && !self.retirement.stores.is_frozen(stream).unwrap_or(true)
+            && !registry.replica(stream).is_some_and(is_working)
+            && !stores.is_frozen(stream).unwrap_or(true)
     }
 
     /// This node's replicas of the groups that the merge has ended, in the order of their destruction. The sources of a
-    /// source come before it, because nothing else names them.
-    fn sources_of(&self, origin: &v1::AppliedMerge) -> Vec<StreamId> {
-        let stored = self.retirement.stores.wal.streams();
+    /// source come before it, because nothing else names them. They survive until a later merge if, for example, a
+    /// crash interrupts their destruction after the node has stopped reporting them.
+    fn sources_of(&self, origin: &v1::AppliedMerge) -> io::Result<Vec<StreamId>> {
+        let Retirement { stores, registry, .. } = &*self.retirement;
+        let stored = stores.wal.streams();
         let mut sources = Vec::new();
         for group in ended(origin).map(|source| GroupId(source.group)) {
-            if let Some(earlier) = self.retirement.registry.group(group).and_then(|it| it.origin())
-            {
-                sources.extend(self.sources_of(&earlier));
+            if let Some(earlier) = registry.group(group).and_then(|it| it.origin()) {
+                sources.extend(self.sources_of(&earlier)?);
             }
-            let own = stored.iter().copied().filter(|stream| stream.group == group);
-            sources.extend(own.filter(|stream| self.may_be_source(*stream)));
+            for stream in stored.iter().copied().filter(|stream| stream.group == group) {
+                if !stores.is_frozen(stream)? {
+                    sources.push(stream);
+                }
+            }
         }
-        sources
+        Ok(sources)
     }
 
     /// Whether all of the child's other members have its shards, so that none of them needs the sources any more.
@@ -197,7 +225,7 @@ impl Remains {
         let origin = answers.first()?.1.origin.as_ref()?;
         let applied = answers.iter().filter_map(|(_, reply)| reply.work.as_ref());
         let is_settled = applied.map(|work| work.applied_index).any(|index| index > BASE.index);
-        let Some((source, child)) = self.own_pair(origin) else {
+        let Some(child) = self.own_child(origin) else {
             // The local replicas were not among the last voters of their groups.
             return is_settled.then(|| origin.clone());
         };
@@ -209,8 +237,7 @@ impl Remains {
             || self.builder.has_lost_a_source(origin)
             || weaken.is(Weaken::EmptyChildTooEarly);
         if is_due && !weaken.is(Weaken::NoEmptyChild) {
-            let is_open = self.retirement.registry.replica(source).is_some();
-            match self.retirement.stores.children.add_empty(child, is_open) {
+            match self.retirement.stores.children.add_empty(child, self.has_open_voter(origin)) {
                 Ok(true) => {
                     tracing::info!(group = %child.group, "opening an empty replica of a merged group");
                 }
@@ -223,15 +250,23 @@ impl Remains {
         None
     }
 
-    /// A voter of a source in this data directory, and the replica of the child that the merge has assigned to it.
-    fn own_pair(&self, origin: &v1::AppliedMerge) -> Option<(StreamId, StreamId)> {
+    /// The replica of the child that the merge has assigned to a voter of a source in this data directory.
+    fn own_child(&self, origin: &v1::AppliedMerge) -> Option<StreamId> {
         let stored = self.retirement.stores.wal.streams();
         let stream =
             |group, replica| StreamId { group: GroupId(group), replica: ReplicaId(replica) };
         ended(origin).find_map(|source| {
             let mut pairs = source.replicas.iter();
             let own = pairs.find(|pair| stored.contains(&stream(source.group, pair.parent)))?;
-            Some((stream(source.group, own.parent), stream(origin.child, own.child)))
+            Some(stream(origin.child, own.child))
+        })
+    }
+
+    /// Whether a voter that the merge names is open on this node. Every such voter is older than the child.
+    fn has_open_voter(&self, origin: &v1::AppliedMerge) -> bool {
+        origin.sources.iter().any(|source| {
+            let open = self.retirement.registry.group(GroupId(source.group));
+            open.is_some_and(|it| source.replicas.iter().any(|pair| pair.parent == it.replica().0))
         })
     }
 
@@ -241,7 +276,7 @@ impl Remains {
         destroyed: &mut Vec<GroupId>,
     ) -> io::Result<()> {
         self.retirement.stores.sync_engine().await?;
-        for source in self.sources_of(origin) {
+        for source in self.sources_of(origin)? {
             self.retirement.destroy(source, Keep::IfFrozen).await.map_err(io::Error::other)?;
             destroyed.push(source.group);
         }

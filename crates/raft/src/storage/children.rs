@@ -10,7 +10,7 @@
 //! - A base state is written only if the node has no trace of the group: no rows, log or tombstone, and no attempt to
 //!   open or destroy a replica. One lock covers that check and the write.
 //! - Corruption that may have hidden unknown replicas is no such trace. It closes every replica that existed then, so
-//!   a parent that still runs is younger, and so are its children. A recovery uses ids that the manager has just issued.
+//!   a parent that still runs is younger, and so are its children. A recovery uses newly issued ids.
 //! - Apply never waits for a child to open.
 //!
 //! # Failure
@@ -71,7 +71,7 @@ pub(crate) struct Children {
 struct Known {
     /// Each waiting replica, and whether it starts the first election.
     pending: BTreeMap<GroupId, (ReplicaId, bool)>,
-    /// The groups of which this process has begun to open or destroy a replica.
+    /// The groups of which this process has begun to open or destroy a replica, or has refused to open one.
     claimed: BTreeSet<GroupId>,
 }
 
@@ -156,14 +156,18 @@ impl Children {
         is_parent_open: bool,
     ) -> Result<bool, EngineError> {
         let mut known = self.known.lock();
-        // A closed parent may be older than corruption that hides the child's votes.
-        let is_new =
-            self.is_new(&known, child)? && (is_parent_open || self.wal.damage(child).is_none());
-        if is_new {
-            known.pending.insert(child.group, (child.replica, false));
-            self.added.notify_one();
+        if !self.is_new(&known, child)? {
+            return Ok(false);
         }
-        Ok(is_new)
+        // A closed parent may be older than corruption that hides the child's votes.
+        if !is_parent_open && self.wal.damage(child).is_some() {
+            // The node then reports the replica as missing, even if another replica still has the child's shards.
+            known.claimed.insert(child.group);
+            return Ok(false);
+        }
+        known.pending.insert(child.group, (child.replica, false));
+        self.added.notify_one();
+        Ok(true)
     }
 
     /// The applied index of the child that `split` gives to replica `parent`; 0 while that child is empty. `None` if

@@ -1,6 +1,13 @@
 //! Tests of the nodes that cannot build the child, and of the destruction of the sources (M8, M9).
 
+use std::path::Path;
+
+use annulus_engine::Batch;
+use annulus_runtime::{Disk as _, Open};
+use annulus_wal::StreamId;
+
 use super::*;
+use crate::storage::ownership;
 
 /// Long enough for a node to ask the others, or to stop waiting for a slow voter.
 const ASK_TIME: Duration = Duration::from_secs(8);
@@ -67,6 +74,32 @@ async fn m8_only_a_node_that_lost_a_source_joins_an_unsettled_child() {
     assert!(Box::pin(joins_a_lone_child(false, Weakened::by(Weaken::EmptyChildTooEarly))).await);
 }
 
+/// Whether node 3 opens an empty child although its log was corrupt once, and the `lost` sources are closed.
+async fn joins_after_corruption(lost: &[GroupId]) -> bool {
+    let mut sources = Box::pin(Sources::merged_without_node_3(Weakened::default())).await;
+    assert!(sources.destroys_sources(&[1, 2], ASK_TIME).await);
+    // This unreadable segment is older than all replicas, so it closes none of them.
+    let path = Path::new("/log/00000000000000000000.wal");
+    let segment = sources.0.disk(3).process().open(path, Open::CreateNew).unwrap();
+    segment.write_all_at(b"garbage", 0).unwrap();
+    sources.restart(3, Rows::Kept).await;
+    let host = sources.0.host(3);
+    assert!(host.wal().damage(StreamId { group: CHILD, replica: replica(CHILD, 3) }).is_some());
+    for &group in lost {
+        sources.group(3, group).distrust("a test");
+        host.close_failed_replica(group, ReplicaId(1)).await.unwrap();
+    }
+    // The node reports a replica as missing once it can no longer create it.
+    assert!(sources.run(&[3], ASK_TIME * 3, || !host.can_create_child(CHILD)).await);
+    sources.stored(3).contains(&CHILD)
+}
+
+#[tokio::test(start_paused = true)]
+async fn m8_empty_child_needs_any_open_source_if_corruption_may_hide_its_votes() {
+    assert!(Box::pin(joins_after_corruption(&[FIRST])).await);
+    assert!(!Box::pin(joins_after_corruption(&[FIRST, SECOND])).await);
+}
+
 async fn destroys_the_sources_of_a_lone_child(weaken: Weakened) -> bool {
     let sources = Sources::new(3, weaken).await;
     sources.merge().await.unwrap();
@@ -79,6 +112,38 @@ async fn m9_sources_stay_until_the_child_is_settled() {
     assert!(!Box::pin(destroys_the_sources_of_a_lone_child(Weakened::default())).await);
     let early = Weakened::by(Weaken::RetireBeforeSettled);
     assert!(Box::pin(destroys_the_sources_of_a_lone_child(early)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m9_sources_that_keep_the_log_above_its_budget_do_not_wait_for_a_dead_voter() {
+    let mut sources = Box::pin(Sources::merged_without_node_3(Weakened::default())).await;
+    until("node 2 has the write", || sources.values(2, CHILD) == [(1, 1), (2, 7)]).await;
+    sources.0.stop(2, Crash::Kill).await;
+    sources.0.set_log_budget(2, 1 << 20);
+    sources.restart(2, Rows::Kept).await;
+    // Each write takes at least 4 KiB of log.
+    for number in 0..500 {
+        sources.0.write_unguarded_at(&[1, 2], "register", number).await;
+    }
+    let nobody = |_: GroupId| -> Vec<NodeId> { Vec::new() };
+    assert!(sources.0.host(1).remains().resolve(&nobody).await.is_empty(), "it has no budget");
+    assert_eq!(sources.0.host(2).remains().resolve(&nobody).await, [FIRST, SECOND]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn m9_second_source_stays_while_the_first_cannot_be_examined() {
+    let sources = Sources::new(1, Weakened::default()).await;
+    sources.merge().await.unwrap();
+    sources.open_children(&[1]).await;
+    set(&*sources.leader(CHILD, &[1]).await, 2, 7).await;
+    let (mut corrupt, mut mend) = (Batch::default(), Batch::default());
+    corrupt.put(ownership::frozen_key(FIRST), "garbage");
+    mend.delete(ownership::frozen_key(FIRST));
+
+    sources.0.host(1).engine().apply(corrupt).unwrap();
+    assert!(!sources.run(&[1], ASK_TIME, || sources.stored(1) != [FIRST, SECOND, CHILD]).await);
+    sources.0.host(1).engine().apply(mend).unwrap();
+    assert!(sources.run(&[1], ASK_TIME, || sources.stored(1) == [CHILD]).await);
 }
 
 #[tokio::test(start_paused = true)]
