@@ -195,11 +195,10 @@ impl Base {
     fn write(self, children: &Children) -> Result<(), EngineError> {
         let Self { child, mut listed, first, second } = self;
         let (is_aborted, campaigns) = (second.is_none(), first.0.is_leader());
+        // Both sources had the same version when they were sealed. They may have been upgraded since.
+        let machine_version = u16::try_from(first.1.machine_version).unwrap_or(MERGE_VERSION);
         let parts: Vec<Sealed> = std::iter::once(first).chain(second).collect();
         let group_time_ms = parts.iter().map(|(_, seal)| seal.group_time_ms).max().unwrap_or(0);
-        let version = parts.iter().map(|(_, seal)| seal.machine_version).max();
-        let machine_version =
-            version.and_then(|it| u16::try_from(it).ok()).unwrap_or(MERGE_VERSION);
         let caught_up = parts.iter().all(|(group, _)| group.replica.progress.is_caught_up());
 
         let (mut batch, mut checksum) = (Batch::default(), crc32fast::Hasher::new());
