@@ -15,6 +15,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_types::{GroupId, GroupRoute, MemberRole, NodeId, Role, RoutingTable};
+use annulus_wal::StreamId;
 
 use super::catch_up::CatchUp;
 use crate::data_dir::records;
@@ -106,14 +107,18 @@ impl StartupCheck {
 /// Returns a group in which this node's voter is not running, and which has other voters to rebuild it from.
 fn broken_voter(node: NodeId, store: &Store, host: &Host, table: &RoutingTable) -> Option<GroupId> {
     let unsplit = store.unsplit_children(host, table);
+    let tombstones = host.wal().tombstones();
     let is_broken = |route: &&GroupRoute| {
         let voters = || route.members.iter().filter(|it| it.role == MemberRole::Voter);
         let running = host.group(route.id).filter(|it| it.status().halted.is_none());
         let running = running.map(|group| group.replica());
         let mut own = voters().filter(|it| it.node == node).map(|it| it.replica);
-        // Frozen replicas never serve again (H8).
-        voters().count() > 1
-            && own.any(|own| running != Some(own) && !host.recovery().is_frozen(route.id, own))
+        // Frozen replicas never serve again (H8). A table that lists a destroyed replica is outdated (H4, M9).
+        let has_ended = |replica| {
+            host.recovery().is_frozen(route.id, replica)
+                || tombstones.contains(&StreamId { group: route.id, replica })
+        };
+        voters().count() > 1 && own.any(|own| running != Some(own) && !has_ended(own))
     };
     table.groups.iter().filter(|route| !unsplit.contains(&route.id)).find(is_broken).map(|it| it.id)
 }
