@@ -311,7 +311,8 @@ fn status_names_the_remedy_until_the_merges_may_start() {
 
 #[test]
 fn remains_and_lagging_replicas_hold_merges_back_but_not_those_who_wait() {
-    let faults: [(fn(&mut v1::HeartbeatRequest), &str); 3] = [
+    type Fault = fn(&mut v1::HeartbeatRequest);
+    let faults: [(Fault, &str); 3] = [
         (
             |it| it.absent.push(v1::GroupReport { group: 9, ..Default::default() }),
             "group 9, which has ended; if it stays, replace the node",

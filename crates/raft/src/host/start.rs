@@ -146,7 +146,11 @@ impl Host {
                 leader_changes: Arc::default(),
                 weaken,
             },
-            remains: Remains::new(Arc::clone(&retirement), Arc::clone(&child_builder), oldest_wanted),
+            remains: Remains::new(
+                Arc::clone(&retirement),
+                Arc::clone(&child_builder),
+                oldest_wanted,
+            ),
             retirement,
             child_builder,
             recovery: Recovery {

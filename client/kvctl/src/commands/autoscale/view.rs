@@ -279,7 +279,8 @@ mod tests {
             state: state.into(),
             ..Default::default()
         };
-        let idle = v1::GrowthStatus { enabled: true, merge_after_ms: Some(1), ..Default::default() };
+        let idle =
+            v1::GrowthStatus { enabled: true, merge_after_ms: Some(1), ..Default::default() };
         let due = v1::GrowthStatus { planned_merges: vec![v1::Merge::default()], ..idle.clone() };
         let merges = vec![v1::Merge { id: 5, ..Default::default() }];
         let begun = v1::GrowthStatus { merges, ..idle.clone() };
