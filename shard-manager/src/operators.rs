@@ -193,16 +193,16 @@ impl Manager {
     ) -> Result<v1::ChangeReply, Error> {
         let (_, state) = self.read().await?;
         let version = self.group.machine_version();
-        let (what, needed) = match settings.merge_after_ms {
-            Some(_) => ("merges", MERGE_VERSION),
-            None => ("splits", MIN_VERSION),
+        let (field, what, needed) = match settings.merge_after_ms {
+            Some(_) => ("merge_after", "merges", MERGE_VERSION),
+            None => ("growth", "splits", MIN_VERSION),
         };
         if version < needed {
             let message = format!(
                 "{what} need state machine version {needed}, but the cluster uses {version}; upgrade all \
                     nodes and run `kvctl upgrade finish`"
             );
-            return Err(Error::bad_request("growth", message));
+            return Err(Error::bad_request(field, message));
         }
         let starts = settings.enabled == Some(true) && !growth::is_enabled(&state);
         let reply = self.change(growth_command(Growth::Settings(settings)), dry_run).await?;
@@ -301,8 +301,19 @@ impl Manager {
     /// Cancels a move and rolls it back.
     ///
     /// # Errors
-    /// `BadRequest` if the move has started to change the voters. It then completes or times out.
+    /// `BadRequest` if the move has started to change the voters. It then completes or times out. A split or merge
+    /// cannot be cancelled either.
     pub async fn cancel_move(&self, id: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
+        let has_id = |growth: &v1::Growth| {
+            growth.splits.iter().any(|it| it.id == id) || growth.merges.iter().any(|it| it.id == id)
+        };
+        if self.state().is_ok_and(|state| state.growth.as_ref().is_some_and(has_id)) {
+            let message = format!(
+                "{id} is a split or merge, which cannot be cancelled; to stop further ones, run \
+                    `kvctl rebalance pause`, or `kvctl settings set merge_after off` for merges only"
+            );
+            return Err(Error::bad_request("id", message));
+        }
         self.change(Command::Cancel(v1::CancelMove { id }), dry_run).await
     }
 

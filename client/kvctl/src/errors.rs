@@ -223,7 +223,9 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::DiskFull => "free disk space (deletes are still accepted)",
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
         ErrorKind::BadRequest { field, .. } if field == "path" => "check the path and try again",
-        ErrorKind::BadRequest { field, .. } if field == "upgrade" || field == "growth" => {
+        ErrorKind::BadRequest { field, .. }
+            if field == "upgrade" || field == "growth" || field == "merge_after" =>
+        {
             "check `kvctl upgrade status`"
         }
         ErrorKind::BadRequest { field, .. } if field == "force" => "add --force to go ahead",

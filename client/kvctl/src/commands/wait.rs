@@ -110,6 +110,10 @@ impl Sample {
         if !self.growth.blocked.is_empty() {
             notes.push(growth::blocked_note(self.growth.planned.len(), &self.growth.blocked));
         }
+        let (merges, why) = (self.growth.planned_merges.len(), &self.growth.merges_blocked);
+        if merges > 0 && !why.is_empty() {
+            notes.push(format!("planned merges: {merges}; they do not start yet: {why}"));
+        }
         notes
     }
 }
@@ -225,6 +229,8 @@ mod tests {
         sample.growth.planned_merges = vec![v1::Merge::default()];
         sample.growth.merges_blocked = "the nodes must stay unchanged for another 9 s".to_owned();
         assert_eq!((sample.verdict(), sample.due_merges()), (Verdict::Balanced, 0));
+        let why = &sample.growth.merges_blocked;
+        assert_eq!(sample.notes(), [format!("planned merges: 1; they do not start yet: {why}")]);
     }
 
     #[test]
