@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use annulus_types::NodeId;
+use annulus_types::{NodeId, ReplicaId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -17,13 +17,16 @@ const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
 pub(crate) enum FailedAt {
     /// In the checks of both nodes, before any snapshot file was written.
     Check,
+    /// In the checks, because the receiving node does not run this replica. That says nothing about its other replica
+    /// of the group, which may be the replacement.
+    Absent(ReplicaId),
     /// While writing or sending the snapshot files.
     Export,
 }
 
 /// The backoff state of one replica's snapshot transfers, per receiving node. A success resets it.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotRetries(Mutex<BTreeMap<NodeId, Retry>>);
+pub(crate) struct SnapshotRetries(Mutex<BTreeMap<(NodeId, Option<ReplicaId>), Retry>>);
 
 #[derive(Debug, Default)]
 struct Retry {
@@ -36,29 +39,32 @@ struct Retry {
 
 impl SnapshotRetries {
     /// The time of the next attempt, while it is in the future.
-    pub(crate) fn delayed_until(&self, node: NodeId) -> Option<Instant> {
-        self.0.lock().get(&node)?.not_before.filter(|at| *at > Instant::now())
+    pub(crate) fn delayed_until(&self, node: NodeId, target: ReplicaId) -> Option<Instant> {
+        let retries = self.0.lock();
+        let times = [None, Some(target)].map(|replica| retries.get(&(node, replica))?.not_before);
+        times.into_iter().flatten().max().filter(|at| *at > Instant::now())
     }
 
     pub(crate) fn failed(&self, node: NodeId, stage: FailedAt) {
-        let max_delay = match stage {
-            FailedAt::Check => MAX_CHECK_DELAY,
-            FailedAt::Export => MAX_EXPORT_DELAY,
+        let (replica, max_delay) = match stage {
+            FailedAt::Check => (None, MAX_CHECK_DELAY),
+            FailedAt::Absent(replica) => (Some(replica), MAX_CHECK_DELAY),
+            FailedAt::Export => (None, MAX_EXPORT_DELAY),
         };
         let mut retries = self.0.lock();
-        let retry = retries.entry(node).or_default();
+        let retry = retries.entry((node, replica)).or_default();
         retry.delay = (retry.delay * 2).clamp(MIN_DELAY, max_delay);
         retry.not_before = Some(Instant::now() + retry.delay);
     }
 
     pub(crate) fn succeeded(&self, node: NodeId) {
-        self.0.lock().remove(&node);
+        self.0.lock().retain(|(to, _), _| *to != node);
     }
 
     /// Records a snapshot's real size, so that a low estimate does not pass the free space checks twice.
     pub(crate) fn exported(&self, node: NodeId, estimated_bytes: u64, actual_bytes: u64) {
         let mut retries = self.0.lock();
-        let retry = retries.entry(node).or_default();
+        let retry = retries.entry((node, None)).or_default();
         retry.estimated_bytes = estimated_bytes;
         retry.excess_bytes = actual_bytes.saturating_sub(estimated_bytes);
     }
@@ -66,8 +72,26 @@ impl SnapshotRetries {
     /// Adds the last snapshot's excess to a size estimate, unless the state has since shrunk by an eighth.
     pub(crate) fn expected_bytes(&self, node: NodeId, estimated_bytes: u64) -> u64 {
         let retries = self.0.lock();
-        let last =
-            retries.get(&node).filter(|last| estimated_bytes >= last.estimated_bytes / 8 * 7);
+        let last = retries
+            .get(&(node, None))
+            .filter(|last| estimated_bytes >= last.estimated_bytes / 8 * 7);
         estimated_bytes + last.map_or(0, |last| last.excess_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn absent_replica_does_not_delay_its_replacement_on_the_same_node() {
+        let (retries, node) = (SnapshotRetries::default(), NodeId(3));
+        let delayed = || [1, 2].map(|id| retries.delayed_until(node, ReplicaId(id)).is_some());
+        retries.failed(node, FailedAt::Absent(ReplicaId(1)));
+        assert_eq!(delayed(), [true, false]);
+        retries.failed(node, FailedAt::Check);
+        assert_eq!(delayed(), [true, true]);
+        retries.succeeded(node);
+        assert_eq!(delayed(), [false, false]);
     }
 }

@@ -480,7 +480,7 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let group = replica.group;
         // Fail instead of waiting, which would keep this snapshot's engine views open. openraft retries with a new one.
         let later = || StreamingError::Unreachable(Unreachable::new(&SendError::Busy));
-        if replica.snapshot_retries.delayed_until(self.node).is_some() {
+        if replica.snapshot_retries.delayed_until(self.node, self.target).is_some() {
             return Err(later());
         }
         let SnapshotContent::View(view) = snapshot.snapshot else { return Err(later()) };

@@ -68,7 +68,7 @@ impl Group {
     /// unreachable or rejects the snapshot. `DeadlineExceeded` if the copy stalls; the snapshot may have arrived.
     pub async fn seed(&self, to: (ReplicaId, NodeId), limit: Duration) -> Result<u64, Error> {
         let (target, node) = to;
-        if let Some(retry_at) = self.replica.snapshot_retries.delayed_until(node) {
+        if let Some(retry_at) = self.replica.snapshot_retries.delayed_until(node, target) {
             tokio::time::sleep_until(retry_at).await;
         }
         let watch = CopyWatch::new(&self.links, &self.replica, &self.snapshots, to);

@@ -40,6 +40,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Releases without probe support treat a probe as a truncated snapshot. They return this text, which has no status
 /// code of its own, only after all other checks have passed.
 const LEGACY_PROBE_ACCEPTED: &str = "it ends early";
+/// The reason with which every release rejects a snapshot for a replica that it does not run.
+const NO_SUCH_REPLICA: &str = "no such replica";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
@@ -119,7 +121,13 @@ impl SnapshotSender {
         }
         let retries = &self.replica.snapshot_retries;
         let checked = Box::pin(self.check(view)).await;
-        checked.inspect_err(|_| retries.failed(self.node, FailedAt::Check))?;
+        let stage = |error: &SendError| match error {
+            SendError::Refused(reason) if reason == NO_SUCH_REPLICA => {
+                FailedAt::Absent(self.target)
+            }
+            _ => FailedAt::Check,
+        };
+        checked.inspect_err(|error| retries.failed(self.node, stage(error)))?;
         watch.set_total_bytes(view.min_bytes());
         let export = Box::pin(view.files());
         let exported = self.replica.retain_log_for(self.target, view.last_index(), export).await;
