@@ -125,6 +125,7 @@ pub(crate) fn all() -> Vec<Vec<Act>> {
     }
     cases.push(vec![
         Await(Sealed),
+        Isolate(Leader),
         Stop(Leader),
         AwaitAll(Retired),
         IsAborted(true),
