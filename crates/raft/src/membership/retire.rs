@@ -448,8 +448,12 @@ impl Retirement {
 
         let machine = group.map(|group| Arc::clone(&group.machine));
         let engine = Arc::clone(&self.stores.engine);
+        let was_last = self.stores.wal.streams().iter().all(|it| it.group != stream.group);
         let remove = move || {
-            let removed = ownership::remove(engine.as_ref(), stream, machine.as_deref());
+            let mut removed = ownership::remove(engine.as_ref(), stream, machine.as_deref());
+            if was_last && removed.is_ok() {
+                removed = ownership::remove_ownerless(engine.as_ref(), stream.group);
+            }
             removed.map_err(io::Error::other)
         };
         self.stores.snapshots.run(remove).await?;

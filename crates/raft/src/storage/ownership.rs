@@ -22,6 +22,7 @@
 //!   replica, or one with a corrupt log or lost state, can be superseded. A halted or distrusted replica is closed on
 //!   request and can then be superseded too.
 //! - A replica's rows are deleted only after its tombstone is durable or it is superseded, and only while it owns them.
+//!   Rows that have lost their owner go with the node's last replica of the group.
 //!
 //! # Failure
 //!
@@ -35,7 +36,7 @@ use annulus_types::{GroupId, ReplicaId};
 use annulus_wal::StreamId;
 use bytes::Bytes;
 
-use crate::machine::Machine;
+use crate::machine::{Machine, state_key};
 
 /// The key suffix of the row that names the replica owning a group's rows.
 const OWNER: u8 = 1;
@@ -115,6 +116,19 @@ pub(crate) fn clear(
     Ok(())
 }
 
+/// Deletes the group's rows if corruption has taken their owner and their state (E7). The node must have no replica of
+/// the group. Blocks on the engine.
+pub(crate) fn remove_ownerless(engine: &dyn Engine, group: GroupId) -> Result<(), EngineError> {
+    if engine.get(&[&owner_key(group), &state_key(group)])? != [None, None]
+        || engine.rows(key::group_range(group), 1)?.is_empty()
+    {
+        return Ok(());
+    }
+    let mut batch = Batch::default();
+    clear(engine, group, &mut batch)?;
+    engine.apply(batch)
+}
+
 /// Deletes the rows of a destroyed replica, unless another replica now owns them. `machine` is `None` if the replica
 /// was not open. Blocks on the engine.
 pub(crate) fn remove(
@@ -176,5 +190,17 @@ mod tests {
         left.sort();
         assert_eq!(left, others);
         assert_eq!(owner(&engine, GROUP).expect("the owner row is readable"), None);
+    }
+
+    #[test]
+    fn rows_without_an_owner_are_removed_unless_they_have_a_state() {
+        let (group, row) = (GroupId(7), key::group(GroupId(7), 4, &[]));
+        for other in [None, Some(owner_key(group)), Some(state_key(group))] {
+            let (engine, mut batch) = (MemoryEngine::new(), Batch::default());
+            other.iter().chain([&row]).for_each(|key| batch.put(key.clone(), "value"));
+            engine.apply(batch).unwrap();
+            remove_ownerless(&engine, group).unwrap();
+            assert_eq!(engine.get(&[&row]).unwrap()[0].is_some(), other.is_some());
+        }
     }
 }
