@@ -35,7 +35,11 @@ pub(crate) fn advance(
     let mut command = merge.command.clone()?;
     let is_sealed = sealed_groups(state, observed).contains(&Parties::of(Some(&command)).first);
     // The seal needs every voter (M1), and each attempt without one pauses both groups in vain.
-    let is_present = |it: &v1::MemberRoute| is_sealed || state.node(it.node).is_some_and(is_up);
+    let corrupt = observed.corrupt(state);
+    let is_present = |it: &v1::MemberRoute| {
+        let is_intact = !corrupt.contains(&it.replica) && !state.is_lost(it.replica);
+        is_sealed || (is_intact && state.node(it.node).is_some_and(is_up))
+    };
     let usable = |source: Option<&v1::MergeSource>| {
         let source = source?;
         state.group(source.group).filter(|it| {

@@ -361,6 +361,15 @@ fn merge_fails_at_once_if_a_voter_goes_down_before_the_seal() {
 }
 
 #[test]
+fn merge_makes_way_for_the_repair_of_a_voter_that_is_lost_before_the_seal() {
+    let (mut world, command) = World::stalled();
+    let voter = command.second.unwrap().replicas[1];
+    world.state.nodes[voter.node as usize - 1].lost.push(voter.parent);
+    world.round();
+    assert_eq!(world.outcomes(), [Failed]);
+}
+
+#[test]
 fn policy_runs_only_once_merges_are_due() {
     let world = World::new(2);
     let (state, (observed, now)) = (Arc::new(world.state.clone()), world.observe());

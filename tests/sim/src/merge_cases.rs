@@ -40,6 +40,8 @@ const WARM_UP: Duration = Duration::from_secs(1);
 /// How long the harness's workloads run, which covers the merge and an outage.
 const WORKLOAD_TIME: Duration = Duration::from_secs(6);
 const REPEAT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the command is repeated. Each attempt pauses the groups, so endless ones would starve a repair.
+const REPEATS: usize = 100;
 
 /// A voter of the sources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -241,7 +243,7 @@ async fn play(world: &Arc<World>, library: &Library, acts: &[Act]) -> Result<()>
         Ok(())
     };
     let repeating = async {
-        loop {
+        for _ in 0..REPEATS {
             sleep(REPEAT_INTERVAL).await;
             for host in world.processes().iter().filter_map(|process| process.host()) {
                 // Most nodes refuse. The invariants show whether one has wrongly accepted.
@@ -249,6 +251,7 @@ async fn play(world: &Arc<World>, library: &Library, acts: &[Act]) -> Result<()>
                     timeout(REPEAT_INTERVAL, Box::pin(host.merge(target.command.clone()))).await;
             }
         }
+        std::future::pending().await
     };
     tokio::select! {
         biased;
