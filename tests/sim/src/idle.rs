@@ -14,7 +14,7 @@ use annulus_shard_manager::{Manager, voters};
 use annulus_types::{GroupId, ReplicaId, ShardId};
 
 use crate::corruption;
-use crate::merges::MERGE_AFTER;
+use crate::plan::MERGE_AFTER;
 use crate::process::Process;
 use crate::world::World;
 

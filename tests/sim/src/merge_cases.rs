@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::clients::find_cluster;
 use crate::directed::{self, TIMEOUT};
-use crate::merges::{self, MERGE_AFTER, STAGE_POLL_INTERVAL, Stage, Target};
-use crate::plan::{Fault, Growth, MIN_SEGMENT_BYTES, Part, Plan, Span};
+use crate::merges::{self, STAGE_POLL_INTERVAL, Stage, Target};
+use crate::plan::{Fault, Growth, MERGE_AFTER, MIN_SEGMENT_BYTES, Part, Plan, Span};
 use crate::routes::{Size, client_addr};
 use crate::scans::Scans;
 use crate::trace::Trace;

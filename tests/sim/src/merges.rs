@@ -22,12 +22,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::invariants::Violation;
 use crate::invariants::merges::BASE_INDEX;
-use crate::plan::{Fault, Growth, Part, Plan, Step};
+use crate::plan::{Fault, Growth, MERGE_AFTER, Part, Plan, Step};
 use crate::process::Process;
 use crate::world::World;
 use crate::{faults, idle, split_faults};
 
-pub(crate) const MERGE_AFTER: Duration = Duration::from_millis(500);
 /// A run with a shorter fault phase has no merges.
 const MIN_ACTIVE: Duration = Duration::from_secs(12);
 /// The time in which the spare groups merge.

@@ -259,6 +259,7 @@ pub(crate) const LARGE_BYTES: Span = Span { min: 50_000, max: 90_000 };
 /// One value in this many is large.
 pub(crate) const LARGE_ODDS: u64 = 30;
 
+pub(crate) const MERGE_AFTER: Duration = Duration::from_millis(500);
 const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 64 << 10;
