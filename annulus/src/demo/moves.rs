@@ -1,8 +1,8 @@
 //! Watches the manager split groups and rebalance after a node joins.
 //!
 //! The splits and moves are those that `kvctl moves --all` lists, and each node's share comes from the routing table.
-//! Rebalancing is complete when the manager has nothing left to do, and the nodes differ by at most one in replicas and
-//! in preferred leaderships.
+//! Rebalancing is complete when the manager has nothing left to do, and every node leads shards, and none leads or holds
+//! more than its limit.
 //!
 //! Failed requests are retried. If rebalancing takes too long, it is paused and the running moves get a short time to
 //! finish, so that the tour continues with a stable routing table.
@@ -28,12 +28,12 @@ const UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long running moves may take to finish after rebalancing is paused.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node's share of the groups.
+/// A node's share of the shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Share {
-    /// The number of voting replicas on the node.
+    /// The number of shards in the node's voting replicas.
     pub(super) replicas: u32,
-    /// The number of groups whose preferred leader is this node.
+    /// The number of shards whose preferred leader is this node.
     pub(super) homes: u32,
 }
 
@@ -41,9 +41,10 @@ pub(super) fn shares(table: &RoutingTable) -> BTreeMap<NodeId, Share> {
     let mut shares: BTreeMap<NodeId, Share> =
         table.nodes.iter().map(|node| (node.id, Share::default())).collect();
     for group in &table.groups {
-        shares.entry(group.home).or_default().homes += 1;
+        let shards = table.shards.iter().filter(|shard| shard.group == group.id).count() as u32;
+        shares.entry(group.home).or_default().homes += shards;
         for member in group.members.iter().filter(|member| member.role == MemberRole::Voter) {
-            shares.entry(member.node).or_default().replicas += 1;
+            shares.entry(member.node).or_default().replicas += shards;
         }
     }
     shares
@@ -52,8 +53,9 @@ pub(super) fn shares(table: &RoutingTable) -> BTreeMap<NodeId, Share> {
 /// Whether there are `nodes` nodes and their shares are balanced.
 fn is_balanced(shares: &BTreeMap<NodeId, Share>, nodes: usize) -> bool {
     let is_level = |of: fn(&Share) -> u32| {
-        let (least, most) = (shares.values().map(of).min(), shares.values().map(of).max());
-        least.zip(most).is_some_and(|(least, most)| most - least <= 1)
+        let (total, count) = (shares.values().map(of).sum::<u32>(), nodes as u32);
+        let limit = (total * 115 / (100 * count)).max(total.div_ceil(count));
+        shares.values().map(of).all(|has| (1..=limit).contains(&has))
     };
     shares.len() == nodes && is_level(|share| share.replicas) && is_level(|share| share.homes)
 }
@@ -270,7 +272,7 @@ pub(super) fn before_and_after(
     let line = |node: NodeId| {
         let (was, is) = (of(before, node), of(after, node));
         format!(
-            "node {node}: replicas {:>2} -> {:>2}, home groups {} -> {}",
+            "node {node}: shard copies {:>3} -> {:>3}, home shards {:>2} -> {:>2}",
             was.replicas, is.replicas, was.homes, is.homes
         )
     };

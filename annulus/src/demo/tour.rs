@@ -277,7 +277,7 @@ fn report_join(report: &mut Report, id: u32, joined: &Joined, load: &Load) {
     }
     let found = if *splits == 0 { vec!["no group was split".to_owned()] } else { Vec::new() };
     report.check(&format!("a group is split, so that node {id} can lead one"), &found);
-    let guarantee = format!("node {id} gets its share of replicas and home groups");
+    let guarantee = format!("node {id} gets its share of shard copies and homes");
     if *timed_out && *finished > 0 {
         // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
         let left = counted(moves.saturating_sub(*finished), "move");
@@ -324,7 +324,7 @@ mod tests {
         };
         assert_eq!(run(3, 1), (true, "3 checks passed, none failed".to_owned()));
         let verdict = "2 checks passed, none failed, 1 SKIPPED\n  skipped    node 4 gets its share of \
-                       replicas and home groups: rebalancing ran out of time with 2 moves left";
+                       shard copies and homes: rebalancing ran out of time with 2 moves left";
         assert_eq!(run(1, 1), (false, verdict.to_owned()));
         let (is_success, verdict) = run(3, 0);
         assert!(

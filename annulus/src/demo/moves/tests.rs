@@ -1,10 +1,13 @@
 //! Tests of how the demo interprets moves and routing tables.
 
-use annulus_types::{GroupId, GroupRoute, MemberRoute, NodeInfo, ReplicaId};
+use annulus_types::{
+    Epoch, GroupId, GroupRoute, MemberRoute, NodeInfo, ReplicaId, ShardId, ShardRoute,
+};
 
 use super::*;
 
-/// A routing table with four nodes. Each group has three members, and the first is its preferred leader.
+/// A routing table with four nodes. Each group has one shard and three members, of which the first is
+/// its preferred leader.
 fn table(groups: &[[u32; 3]]) -> RoutingTable {
     let member = |node: &u32| MemberRoute {
         node: NodeId(*node),
@@ -20,7 +23,15 @@ fn table(groups: &[[u32; 3]]) -> RoutingTable {
         term: 1,
         membership_index: 1,
     };
+    let shard = |id: u64| ShardRoute {
+        id: ShardId(id),
+        slice: id as u32,
+        parent: None,
+        epoch: Epoch(1),
+        group: GroupId(id),
+    };
     RoutingTable {
+        shards: (1..=groups.len() as u64).map(shard).collect(),
         groups: (1..).zip(groups).map(group).collect(),
         nodes: (1..=4).map(|id| NodeInfo { id: NodeId(id), ..NodeInfo::default() }).collect(),
         ..RoutingTable::default()
@@ -119,8 +130,8 @@ fn before_and_after_table_lists_every_node() {
     assert_eq!(
         before_and_after(&before, &after),
         [
-            "node 1: replicas 12 ->  9, home groups 4 -> 3",
-            "node 4: replicas  0 ->  9, home groups 0 -> 3"
+            "node 1: shard copies  12 ->   9, home shards  4 ->  3",
+            "node 4: shard copies   0 ->   9, home shards  0 ->  3"
         ]
     );
 }
