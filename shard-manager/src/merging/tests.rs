@@ -451,12 +451,12 @@ fn repairs_wait_for_a_running_merge_and_never_start_on_a_sealed_group() {
         [first, second]
             .map(|id| world.state.moves.iter().find(|it| it.group == id).unwrap().state())
     };
+    world.seal(&command);
     world.run();
     assert_eq!(states(&world), [v1::MoveState::Planned; 2]);
     let pin = Change::Transfer(v1::TransferTo { group: second, node: 1 });
     assert!(put(&mut world.state, pin, 0).unwrap_err().to_string().contains("ends this group"));
 
-    world.seal(&command);
     world.run_after(MERGE_TIMEOUT_MS);
     assert_eq!(states(&world), [v1::MoveState::Planned, v1::MoveState::Create]);
     world.build_child(&command);
