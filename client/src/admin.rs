@@ -285,21 +285,35 @@ impl Admin {
         self.call(Access::Read, v1::GetGrowthRequest::default(), rpc!(get_growth)).await
     }
 
-    /// Changes whether the manager splits groups, the size at which it does, or when it merges them.
-    ///
-    /// # Errors
-    /// `BadRequest` for `merge_after_ms` if the manager runs a release that cannot merge groups.
+    /// Changes whether the manager splits groups, or the size at which it does.
     pub async fn change_growth(
         &self,
         settings: v1::GrowthChange,
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
-        // An older manager would ignore the field and report success.
-        if settings.merge_after_ms.is_some() && self.growth().await?.merge_after_ms.is_none() {
+        let settings = Some(settings);
+        let message = v1::ChangeGrowthRequest { settings, dry_run, ..Default::default() };
+        self.call(access(dry_run), message, rpc!(change_growth)).await
+    }
+
+    /// Sets how long the nodes must have been unchanged before groups merge. Zero turns merging off.
+    ///
+    /// # Errors
+    /// `BadRequest` if the manager runs a release that cannot merge groups.
+    pub async fn set_merge_after(
+        &self,
+        time: Duration,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        // An older manager would only report that `settings` is missing.
+        if self.growth().await?.merge_after_ms.is_none() {
             let message = "the manager runs a release that cannot merge groups; upgrade it first";
-            return Err(Error::bad_request("merge_after_ms", message));
+            return Err(Error::bad_request("merge_after", message));
         }
-        let message = v1::ChangeGrowthRequest { header: None, settings: Some(settings), dry_run };
+        // Rounding down could turn merging off.
+        let ms = u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
+        let message =
+            v1::ChangeGrowthRequest { merge_after_ms: Some(ms), dry_run, ..Default::default() };
         self.call(access(dry_run), message, rpc!(change_growth)).await
     }
 

@@ -145,8 +145,7 @@ pub use annulus_proto::v1::StatusReply;
 pub use annulus_proto::v1::node_change::Change as NodeChangeKind;
 /// A message type used by [`Admin`].
 pub use annulus_proto::v1::{
-    GrowthChange, Move, MoveKind, MoveState, NodeChange, NodeOverview, NodeState, OverviewReply,
-    SettingsChange,
+    Move, MoveKind, MoveState, NodeChange, NodeOverview, NodeState, OverviewReply, SettingsChange,
 };
 pub use annulus_tls::{ClientTls, TlsError};
 pub use annulus_types::{

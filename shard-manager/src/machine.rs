@@ -77,8 +77,9 @@ fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejec
     let needed = match &command.command {
         Some(Command::Growth(growth)) => match &growth.command {
             Some(Growth::CountShards(_)) => COUNTING_VERSION,
-            Some(Growth::StartMerge(_) | Growth::FailMerge(_)) => MERGE_VERSION,
-            Some(Growth::Settings(it)) if it.merge_after_ms.is_some() => MERGE_VERSION,
+            Some(Growth::StartMerge(_) | Growth::FailMerge(_) | Growth::MergeAfterMs(_)) => {
+                MERGE_VERSION
+            }
             _ => MIN_VERSION,
         },
         Some(Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
@@ -364,8 +365,7 @@ mod tests {
     #[test]
     fn merge_setting_needs_its_state_machine_version() {
         let (engine, machine) = open_machine(true);
-        let off = v1::GrowthChange { merge_after_ms: Some(0), ..Default::default() };
-        let command = Some(Growth::Settings(off));
+        let command = Some(Growth::MergeAfterMs(0));
         let set =
             [v1::ManagerCommand { command: Some(Command::Growth(v1::GrowthCommand { command })) }];
         assert!(entry_of(&engine, &machine, &set, MERGE_VERSION - 1)[0].is_err());

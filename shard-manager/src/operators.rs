@@ -182,7 +182,7 @@ impl Manager {
         }))
     }
 
-    /// Changes whether the manager splits groups, the size at which it does, or when it merges them.
+    /// Changes whether the manager splits groups, or the size at which it does.
     ///
     /// # Errors
     /// `BadRequest` if the setting needs an upgrade that is not finished, or the size is too small.
@@ -192,21 +192,10 @@ impl Manager {
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let (_, state) = self.read().await?;
-        let version = self.group.machine_version();
-        let (field, what, needed) = match settings.merge_after_ms {
-            Some(_) => ("merge_after", "merges", MERGE_VERSION),
-            None => ("growth", "splits", MIN_VERSION),
-        };
-        if version < needed {
-            let message = format!(
-                "{what} need state machine version {needed}, but the cluster uses {version}; upgrade all \
-                    nodes and run `kvctl upgrade finish`"
-            );
-            return Err(Error::bad_request(field, message));
-        }
+        let version = self.version_for("growth", "splits", MIN_VERSION)?;
         let starts = settings.enabled == Some(true) && !growth::is_enabled(&state);
         let reply = self.change(growth_command(Growth::Settings(settings)), dry_run).await?;
-        // Whoever turns growth on wants its balance, even if the groups meet their quotas.
+        // Turning growth on adopts the balance by shards, even if the groups meet their quotas.
         let can_store = version >= COUNTING_VERSION;
         if starts && !dry_run && (can_store || !state.settings().rebalance_manual) {
             let adopt = if can_store { Growth::CountShards(true) } else { Growth::Approve(true) };
@@ -214,6 +203,29 @@ impl Manager {
             self.change(growth_command(adopt), false).await.map_err(applied)?;
         }
         Ok(reply)
+    }
+
+    /// Sets how long the nodes must have been unchanged before groups merge. Zero turns merging off.
+    ///
+    /// # Errors
+    /// `BadRequest` if the setting needs an upgrade that is not finished.
+    pub async fn set_merge_after(&self, ms: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
+        self.read().await?;
+        self.version_for("merge_after", "merges", MERGE_VERSION)?;
+        self.change(growth_command(Growth::MergeAfterMs(ms)), dry_run).await
+    }
+
+    /// Returns the state machine version, or an error if it is too old for a feature.
+    fn version_for(&self, field: &'static str, feature: &str, needed: u16) -> Result<u16, Error> {
+        let version = self.group.machine_version();
+        if version >= needed {
+            return Ok(version);
+        }
+        let message = format!(
+            "{feature} need state machine version {needed}, but the cluster uses {version}; upgrade all \
+                nodes and run `kvctl upgrade finish`"
+        );
+        Err(Error::bad_request(field, message))
     }
 
     /// The state, its plan, and whether applying it must approve further work. If splits come first, the plan has only

@@ -7,6 +7,7 @@ use annulus_client::{
     Client, Committed, Error, Explainer, Explanation, Limit, ListedLease, LockHolder, LockStatus,
     MayHaveApplied, Stage, Transaction, TxnError, TxnResult, TxnValue,
 };
+use annulus_proto::v1;
 use futures_util::TryStreamExt as _;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -107,4 +108,12 @@ async fn stage_times(client: &Client) -> Result<(), Error> {
     let traced = client.traced("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")?;
     traced.get("lib:a").await?;
     Ok(())
+}
+
+/// Compiles only while the messages that callers of `Admin` must build have exactly the fields of the release.
+#[expect(dead_code, clippy::unneeded_field_pattern, reason = "the compiler makes the check")]
+fn arguments(growth: v1::GrowthChange, settings: v1::SettingsChange, node: v1::NodeChange) {
+    let v1::GrowthChange { enabled: _, max_group_bytes: _ } = growth;
+    let v1::SettingsChange { down_after_ms: _, rebalance_manual: _, paused: _ } = settings;
+    let v1::NodeChange { node: _, change: _ } = node;
 }

@@ -290,9 +290,14 @@ impl Admin for AdminService {
         add_note(AddNoteRequest) -> ChangeReply: |manager, parsed| manager.add_note(parsed.what, parsed.why).await;
         finish_upgrade(FinishUpgradeRequest) -> UpgradeStatus: |manager, _| manager.finish_upgrade().await;
         get_growth(GetGrowthRequest) -> GrowthStatus: |manager, _| manager.growth().await;
-        change_growth(ChangeGrowthRequest) -> ChangeReply: |manager, parsed| match parsed.settings {
-            Some(settings) => manager.change_growth(settings, parsed.dry_run).await,
-            None => Err(missing("settings")),
+        change_growth(ChangeGrowthRequest) -> ChangeReply: |manager, parsed|
+        match (parsed.settings, parsed.merge_after_ms) {
+            (Some(settings), None) => manager.change_growth(settings, parsed.dry_run).await,
+            (None, Some(ms)) => manager.set_merge_after(ms, parsed.dry_run).await,
+            (Some(_), Some(_)) => {
+                Err(Error::bad_request("merge_after_ms", "cannot be combined with `settings`; send two requests"))
+            }
+            (None, None) => Err(missing("settings")),
         };
         what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
         recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;

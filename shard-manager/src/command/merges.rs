@@ -70,11 +70,15 @@ pub(super) fn apply(change: &mut Change, command: &Command) -> Result<(), Reject
     match command {
         Command::StartMerge(merge) => start(change, merge),
         Command::FailMerge(id) => fail(change, *id),
+        Command::MergeAfterMs(ms) => {
+            set_merge_after(change, *ms);
+            Ok(())
+        }
         _ => Err(Rejection::Malformed("the growth command is not supported".to_owned())),
     }
 }
 
-pub(super) fn set_merge_after(change: &mut Change, ms: u64) {
+fn set_merge_after(change: &mut Change, ms: u64) {
     if ms == merge_after_ms(&change.state) {
         return;
     }

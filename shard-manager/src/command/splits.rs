@@ -190,9 +190,6 @@ fn settings(change: &mut Change, wanted: &v1::GrowthChange) -> Result<(), Reject
     for what in changed {
         change.decide(Subject::default(), what, "an operator changed the setting");
     }
-    if let Some(ms) = wanted.merge_after_ms {
-        merges::set_merge_after(change, ms);
-    }
     Ok(())
 }
 

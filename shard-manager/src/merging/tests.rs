@@ -24,7 +24,7 @@ use crate::observed::ObservedState;
 use crate::state::{StateExt, check, from_plan, id_of, is_up, members_on};
 use crate::testing::{node_of, plan_of, put};
 
-/// What the nodes do with a merge command.
+/// The nodes' reaction to a merge command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reaction {
     Merge,
@@ -244,8 +244,7 @@ fn growth_change(command: Growth) -> Change {
 }
 
 fn merge_after(ms: u64) -> Change {
-    let change = v1::GrowthChange { merge_after_ms: Some(ms), ..Default::default() };
-    growth_change(Growth::Settings(change))
+    growth_change(Growth::MergeAfterMs(ms))
 }
 
 fn admit(id: u32) -> Change {

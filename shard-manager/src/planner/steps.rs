@@ -54,7 +54,7 @@ pub(super) fn draft(cluster: &Cluster<'_>, choices: &[Option<Choice>]) -> Drafts
     drafts
 }
 
-/// What each node has and should have, by node index, in shards or in groups as the plan counts.
+/// The actual and the target counts by node index, in the plan's unit: shards or groups.
 struct Counts {
     homes: Vec<(u64, u64)>,
     replicas: Vec<(u64, u64)>,

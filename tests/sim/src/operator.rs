@@ -73,12 +73,15 @@ pub(crate) async fn join(world: &Arc<World>, node: NodeId) {
 
 /// Retries until the manager has a leader and the newest state machine version.
 pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) {
-    let merge_after_ms = merge_after.map(|time| time.as_millis() as u64);
     loop {
         if let Some((_, manager)) = idle::manager(world) {
-            let change =
-                v1::GrowthChange { enabled: Some(true), max_group_bytes: None, merge_after_ms };
-            let pending = Box::pin(manager.change_growth(change, false));
+            let pending = Box::pin(async {
+                if let Some(time) = merge_after {
+                    manager.set_merge_after(time.as_millis() as u64, false).await?;
+                }
+                let change = v1::GrowthChange { enabled: Some(true), max_group_bytes: None };
+                manager.change_growth(change, false).await
+            });
             if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, pending).await {
                 return;
             }

@@ -26,8 +26,10 @@ pub enum AdminChange {
     Balance,
     /// Changes cluster settings.
     Settings(v1::SettingsChange),
-    /// Changes the settings for splits and merges.
+    /// Changes the settings for splits.
     Growth(v1::GrowthChange),
+    /// Sets `merge_after`, in milliseconds.
+    MergeAfter(u64),
 }
 
 impl AdminChange {
@@ -53,6 +55,9 @@ impl AdminChange {
             Self::Balance => admin.balance_leaders(dry_run).await,
             Self::Settings(settings) => admin.change_settings(*settings, dry_run).await,
             Self::Growth(settings) => admin.change_growth(*settings, dry_run).await,
+            Self::MergeAfter(ms) => {
+                admin.set_merge_after(std::time::Duration::from_millis(*ms), dry_run).await
+            }
         }
     }
 }
@@ -96,11 +101,9 @@ impl fmt::Display for AdminChange {
                 if let Some(bytes) = settings.max_group_bytes {
                     write!(f, " max_group_bytes to {}", ByteSize(bytes))?;
                 }
-                if let Some(ms) = settings.merge_after_ms {
-                    write!(f, " merge_after to {}", time_or_off(ms))?;
-                }
                 Ok(())
             }
+            Self::MergeAfter(ms) => write!(f, "set merge_after to {}", time_or_off(*ms)),
         }
     }
 }

@@ -95,13 +95,9 @@ impl SettingsSet {
             Err(Error::bad_request("value", format!("expected {expected}, got {value:?}")))
         };
         let growth = |enabled, max_group_bytes| {
-            let merge_after_ms = None;
-            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes, merge_after_ms }))
+            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes }))
         };
-        let merge_after = |ms| {
-            let change = v1::GrowthChange { merge_after_ms: Some(ms), ..Default::default() };
-            Ok(AdminChange::Growth(change))
-        };
+        let merge_after = |ms| Ok(AdminChange::MergeAfter(ms));
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
             (SettingName::DownAfterMs, _) => match value.parse() {

@@ -183,7 +183,7 @@ impl ChildBuilder {
     }
 }
 
-/// What a node knows about the second source of a merge.
+/// The outcome of a merge for its second source, as far as this node knows it.
 enum Outcome {
     Unknown,
     Joined(Sealed),

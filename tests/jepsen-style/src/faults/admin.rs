@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use annulus_client::{
-    Admin, Client, GrowthChange, MoveKind, MoveState, NodeChange, NodeChangeKind, NodeId, NodeState,
+    Admin, Client, MoveKind, MoveState, NodeChange, NodeChangeKind, NodeId, NodeState,
 };
 use annulus_runtime::Random;
 use annulus_types::{GroupId, MemberRole};
@@ -54,10 +54,8 @@ pub async fn retire(cluster: &mut Cluster, client: &Client, node: u16) -> Result
 
 /// Sets how long the nodes must have been unchanged before groups merge. Zero turns merging off.
 pub async fn set_merge_after(client: &Client, time: Duration) -> Result<()> {
-    let merge_after_ms = Some(u64::try_from(time.as_millis())?);
-    let change = GrowthChange { merge_after_ms, ..GrowthChange::default() };
     wait_for("the manager accepts merge_after", READY, || async {
-        client.admin().change_growth(change, false).await?;
+        client.admin().set_merge_after(time, false).await?;
         Ok(())
     })
     .await

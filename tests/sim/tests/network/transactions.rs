@@ -176,11 +176,7 @@ async fn waiters_restart_after_a_split() {
     let keys: Vec<_> = per_shard.into_values().collect();
     assert!(keys.len() > 1, "a group with one shard cannot split");
     let split = async {
-        let growth = v1::GrowthChange {
-            enabled: Some(true),
-            max_group_bytes: Some(1 << 20),
-            merge_after_ms: None,
-        };
+        let growth = v1::GrowthChange { enabled: Some(true), max_group_bytes: Some(1 << 20) };
         Box::pin(bank.client.admin().change_growth(growth, false)).await.unwrap();
         let has_moved = || keys.iter().any(|key| shard(key).group != parent);
         reach("a locked key is in a new group", has_moved).await;

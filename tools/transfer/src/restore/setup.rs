@@ -315,7 +315,9 @@ impl Setting {
             Self::DownAfterMs(ms) => settings.down_after_ms = Some(ms),
             Self::RebalanceManual(manual) => settings.rebalance_manual = Some(manual),
             Self::MaxGroupBytes(bytes) => growth.max_group_bytes = Some(bytes),
-            Self::MergeAfterMs(ms) => growth.merge_after_ms = Some(ms),
+            Self::MergeAfterMs(ms) => {
+                return admin.set_merge_after(Duration::from_millis(ms), dry_run).await;
+            }
             Self::Growth(enabled) => growth.enabled = Some(enabled),
         }
         if growth == v1::GrowthChange::default() {
