@@ -110,10 +110,14 @@ async fn stage_times(client: &Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Compiles only while the messages that callers of `Admin` must build have exactly the fields of the release.
+/// Compiles only while these arguments of `Admin`, which callers must build, have exactly the fields of the release.
 #[expect(dead_code, clippy::unneeded_field_pattern, reason = "the compiler makes the check")]
 fn arguments(growth: v1::GrowthChange, settings: v1::SettingsChange, node: v1::NodeChange) {
     let v1::GrowthChange { enabled: _, max_group_bytes: _ } = growth;
     let v1::SettingsChange { down_after_ms: _, rebalance_manual: _, paused: _ } = settings;
     let v1::NodeChange { node: _, change: _ } = node;
+    let v1::WhatIfRequest { header: _, add_nodes: _, lose_nodes: _, lose_zones: _ } =
+        v1::WhatIfRequest::default();
+    let v1::RecoverRequest { header: _, lost: _, allow_empty: _, dry_run: _ } =
+        v1::RecoverRequest::default();
 }

@@ -28,7 +28,7 @@ pub struct Limit {
     pub least: u64,
     pub low: u64,
     pub high: u64,
-    /// What `high` would be if only weights mattered.
+    /// The value of `high` if only weights mattered.
     pub fair: u64,
 }
 

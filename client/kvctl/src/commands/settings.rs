@@ -97,7 +97,6 @@ impl SettingsSet {
         let growth = |enabled, max_group_bytes| {
             Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes }))
         };
-        let merge_after = |ms| Ok(AdminChange::MergeAfter(ms));
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
             (SettingName::DownAfterMs, _) => match value.parse() {
@@ -119,10 +118,12 @@ impl SettingsSet {
                     Err(why) => Err(Error::bad_request("value", why)),
                 };
             }
-            (SettingName::MergeAfter, "off") => return merge_after(0),
+            (SettingName::MergeAfter, "off") => return Ok(AdminChange::MergeAfter(0)),
             (SettingName::MergeAfter, _) => {
                 return match parse_duration(value) {
-                    Ok(time) => merge_after(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+                    Ok(time) => Ok(AdminChange::MergeAfter(
+                        u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
+                    )),
                     Err(_) => wrong("off, or a time above zero such as 30s, 10m or 1h"),
                 };
             }

@@ -73,6 +73,12 @@ impl Host {
             // Finish cleaning up replicas whose destruction was interrupted by a crash.
             for destroyed in wal.tombstones() {
                 ownership::remove(engine.as_ref(), destroyed, None)?;
+                if created.iter().all(|it| it.group != destroyed.group)
+                    && let Err(error) =
+                        ownership::remove_ownerless(engine.as_ref(), destroyed.group)
+                {
+                    tracing::warn!(group = %destroyed.group, %error, "failed to delete a damaged copy");
+                }
             }
         }
         let mut own = options.own.clone();

@@ -54,6 +54,7 @@ enum ReceiveError {
     LeaseMismatch(String),
     #[error("the sending replica is a member on a different node")]
     WrongNode,
+    /// Senders compare this text, so it must not change.
     #[error("no such replica")]
     NoSuchReplica,
     #[error("{0}")]
