@@ -33,10 +33,14 @@ fn corrupt_data(cluster: &Cluster<'_>, id: u32, node: &v1::NodeDiagnostics) -> O
     groups.sort_unstable();
     groups.dedup();
     let problem = format!(
-        "Node {id} found corrupt data {} in {}. Groups affected: {}.",
+        "Node {id} found corrupt data {} in {}.{}",
         if hours == 0 { "within the last hour".to_owned() } else { format!("{hours} h ago") },
         some_of(node.corruptions.iter().rev().map(|it| &it.place)),
-        if groups.is_empty() { "none".to_owned() } else { commas(&groups) },
+        if groups.is_empty() {
+            String::new()
+        } else {
+            format!(" Groups affected: {}.", commas(&groups))
+        },
     );
     let is_repaired = cluster.unrepaired_groups(id).is_some_and(|groups| groups.is_empty());
     let step = match cluster.group_that_needs(id) {

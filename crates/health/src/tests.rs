@@ -333,8 +333,7 @@ fn healed_corruption_and_its_leftovers_are_findings_of_a_healthy_cluster() {
     }));
     let report = report.unwrap();
     let problems: Vec<&str> = report.findings.iter().map(|it| it.problem.as_str()).collect();
-    let found =
-        r"Node 2 found corrupt data 24 h ago in 7\n, 7\n, 7\n and 1 more. Groups affected: none.";
+    let found = r"Node 2 found corrupt data 24 h ago in 7\n, 7\n, 7\n and 1 more.";
     assert_eq!(problems, [found, "Node 2 keeps 1.0 GiB of corrupt files: old."]);
     assert_eq!(report.verdict, Verdict::Healthy);
 }

@@ -189,7 +189,7 @@ fn fail(change: &mut Change, id: u64) -> Result<(), Rejection> {
     merge.set_state(MergeState::Failed);
     merge.ended_ms = change.now_ms.max(1);
     let group = sources_of(merge).next().map(|source| source.group);
-    let why = "it timed out, a node went down, a replica was lost, or its groups changed; it still completes if a \
+    let why = "a replica was lost or stayed behind, a node went down, or its groups changed; it still completes if a \
         group is already sealed";
     change.decide(Subject { node: 0, group, move_id: id }, format!("merge {id} failed"), why);
     Ok(())

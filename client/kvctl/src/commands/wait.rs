@@ -26,6 +26,10 @@ use crate::output::Answer;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the manager may take to start work that is due.
 const START_GRACE: Duration = Duration::from_secs(2);
+/// How long the manager may be unsettled without any step before the progress line says why.
+const QUIET_GRACE: Duration = Duration::from_secs(10);
+const QUIET: &str = "no step is running, but a node lacks the latest routing table or a group lacks its leader; \
+    run `kvctl doctor`";
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
 /// The time between checks for a lost majority. Two in a row must find one, so that a quick restart is tolerated.
 const MAJORITY_INTERVAL: Duration = Duration::from_secs(5);
@@ -84,6 +88,13 @@ impl Sample {
         if self.growth.merges_blocked.is_empty() { self.growth.planned_merges.len() } else { 0 }
     }
 
+    /// Whether the manager has not settled, although it has no step to run or start.
+    fn is_quiet(&self) -> bool {
+        let has_steps = self.planned_splits() + self.due_merges() > 0
+            || !self.listed.iter().all(MoveView::has_finished);
+        !self.growth.settled && !has_steps
+    }
+
     fn verdict(&self) -> Verdict {
         let v1::ClusterSettings { paused, rebalance_manual, .. } = self.settings;
         let is_running = |step: &MoveView| !step.has_finished() && step.state != "planned";
@@ -125,6 +136,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
         (Screen::new(), Tally::default(), GroupNames::default());
     let (mut answered, mut stuck_since) = (Instant::now(), None);
     let (mut checked, mut had_no_majority) = (Instant::now(), false);
+    let mut quiet_since = None;
     let (balanced, notes) = loop {
         match Sample::take(&admin).await.map_err(nothing_applied) {
             Ok(sample) => {
@@ -142,7 +154,12 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                         }
                     }
                 }
-                screen.show(&tally, &sample.listed, &names);
+                quiet_since = sample.is_quiet().then(|| quiet_since.unwrap_or(answered));
+                if quiet_since.is_some_and(|since| since.elapsed() >= QUIET_GRACE) {
+                    screen.show_status(QUIET.to_owned());
+                } else {
+                    screen.show(&tally, &sample.listed, &names);
+                }
             }
             Err(error)
                 if exit_code(&error) == exit::UNAVAILABLE && answered.elapsed() < MAX_OUTAGE =>
@@ -270,5 +287,15 @@ mod tests {
             "The cluster is as balanced as moves can make it (splits done: 0, moves done: 3).\n  \
              2 splits are needed, but they do not start: growth is off\n"
         );
+    }
+
+    #[test]
+    fn only_an_unsettled_manager_without_steps_is_quiet() {
+        let mut sample = Sample::default();
+        assert!(sample.is_quiet());
+        sample.growth.planned_merges.push(v1::Merge::default());
+        assert!(!sample.is_quiet());
+        sample.growth = v1::GrowthStatus { settled: true, ..Default::default() };
+        assert!(!sample.is_quiet());
     }
 }

@@ -149,7 +149,11 @@ impl View {
         Some(Self {
             cluster: hex::encode(&table.cluster_id),
             nodes,
-            replication: table.groups.iter().map(|group| group.members.len()).max()?,
+            replication: table
+                .groups
+                .iter()
+                .map(|group| group.members.iter().filter(|it| !it.learner).count())
+                .max()?,
             spare_managers: managers.saturating_sub(overview.manager.len().min(MANAGER_VOTERS)),
             is_moving: !overview.moves.is_empty(),
             is_partial: obstacle.is_some(),
