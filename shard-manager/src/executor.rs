@@ -33,6 +33,7 @@
 //! | the majority needs a replica that is to be replaced on its node | cancel after [`MOVE_TIMEOUT_MS`] |
 //! | a command keeps failing | roll back after [`MOVE_TIMEOUT_MS`]; RETIRE completes instead |
 //! | the learner makes no progress | roll back after [`STALL_TIMEOUT_MS`]; a copy in progress is awaited |
+//! | its node reports the learner as out of service | roll back at once |
 //! | a copy or a digest comparison stalls | the group's leader fails the command; progress has no time limit |
 //! | no voter accepts leadership | try all voters, then roll back or cancel after [`MOVE_TIMEOUT_MS`] |
 //! | the new replica is unhealthy in SWAP | roll back after [`MOVE_TIMEOUT_MS`]; cancel if it already votes |

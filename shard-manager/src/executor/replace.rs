@@ -153,8 +153,11 @@ impl Round<'_> {
             };
         };
         let target_index = leader.previous_index;
+        let own = self.view.observations.replica(to.node, to.replica, self.view.now.mono_ms);
         if target_index > 0 && member.matched >= target_index && is_caught_up(report, member) {
             self.advance(step, MoveState::Verify, "the learner has caught up");
+        } else if own.is_some_and(|seen| seen.absent || !seen.report.halted.is_empty()) {
+            self.abort(step, "the learner is out of service");
         } else if self.view.has_stalled(step.group, member) {
             self.abort(step, "the learner has stalled");
         } else {

@@ -274,6 +274,16 @@ fn stalled_learner_is_rolled_back_but_a_slow_one_is_not() {
 }
 
 #[test]
+fn learner_that_is_out_of_service_is_rolled_back_at_once() {
+    let (mut world, _, id, to) = stopped_in(MoveState::CatchUp, 2);
+    world.slow.insert(to.replica, 0);
+    world.nodes.get_mut(&to.node).unwrap().replicas.get_mut(&to.replica).unwrap().halted = true;
+    until(&mut world, 30_000, ended(id));
+    assert_eq!(move_of(&world, id).state(), MoveState::Cancelled);
+    until(&mut world, 30_000, is_clean);
+}
+
+#[test]
 fn replica_that_lost_its_log_is_destroyed_if_it_is_not_a_member() {
     // Case 1: the new replica of a move that is rolled back.
     let (mut world, _, id, to) = stopped_in(MoveState::Verify, 2);
