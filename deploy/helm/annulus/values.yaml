@@ -76,6 +76,22 @@ backup:
   tlsSecret: ""
   # A backup that takes longer fails, so that it cannot block later ones.
   deadlineSeconds: 21600
+  # Also runs `kvctl backup --follow`, for `restore --at` and standbys. It shares the destination, credentials,
+  # compression and encryption above. See docs/operations/backup-log.md for its costs.
+  log:
+    enabled: false
+    # The time between restorable moments, from 100ms to 1h, with one unit. Defaults to 10s.
+    interval: ""
+    # The log and the job must mount backup.claim at once, so the chart looks for the access mode ReadWriteMany.
+    # Set this to skip the check, if Helm cannot see the claim or all pods run on one machine.
+    claimIsShared: false
+    # Serves the metrics without TLS on port 7402, behind the Service NAME-backup-log. Use "[::]" for IPv6.
+    listenHost: 0.0.0.0
+    # Up to 256 MiB of changes wait in memory while the destination is unavailable.
+    resources:
+      requests:
+        cpu: 100m
+        memory: 512Mi
 
 # Redis gateways, behind the Service NAME-redis. See docs/redis.md.
 redis:
@@ -114,12 +130,13 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Restricts incoming connections to the nodes and Redis gateways. The chart's own pods can always reach the nodes.
+# Restricts incoming connections to the nodes, the Redis gateways and the backup log. The chart's own pods can always
+# reach the nodes.
 networkPolicy:
   enabled: false
   # Further sources, as entries of a NetworkPolicy's `from`, such as `podSelector: {matchLabels: {app: shop}}`.
   # An empty list allows none. Clients may reach port 7400, and monitoring may reach the metrics and console on 7402.
-  # On the gateways, clients may reach port 6379, and monitoring 7402.
+  # On the gateways, clients may reach port 6379, and monitoring 7402. On the log, monitoring may reach 7402.
   clients: []
   monitoring: []
 

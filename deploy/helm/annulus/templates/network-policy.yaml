@@ -21,7 +21,7 @@ spec:
             matchLabels: {{- $nodes | nindent 14 }}
     - ports: [{port: 7400}]
       from:
-        {{- range list "init" "check-auth" "drain" "remove" "backup" "autoscale" }}
+        {{- range list "init" "check-auth" "drain" "remove" "backup" "backup-log" "autoscale" }}
         - podSelector:
             matchLabels: {{- include "annulus.labels" (list $ .) | nindent 14 }}
         {{- end }}
@@ -56,5 +56,24 @@ spec:
     - ports: [{port: 7402}]
       from: {{- toYaml . | nindent 8 }}
     {{- end }}
+{{- end }}
+{{- if (.Values.backup.log | default dict).enabled }}
+{{- $log := include "annulus.labels" (list . "backup-log") }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "annulus.name" . }}-backup-log
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- $log | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- $log | nindent 6 }}
+  policyTypes: [Ingress]
+  {{- with $policy.monitoring }}
+  ingress:
+    - ports: [{port: 7402}]
+      from: {{- toYaml . | nindent 8 }}
+  {{- end }}
 {{- end }}
 {{- end }}
