@@ -298,9 +298,10 @@ async fn reader_checks_only_its_own_ranges(fixture: &Fixture) {
 
 /// The matrix shows that these roles may call `Control` with other actions.
 async fn only_nodes_pause_writes_for_a_backup(fixture: &Fixture) {
+    use v1::BackupAction::{Cut, Drain, Hold, HoldMark, Mark};
     for role in [Role::Auditor, Role::Boss, Role::Admin] {
         let stub = fixture.stub(role, 1).await;
-        for action in [v1::BackupAction::Drain, v1::BackupAction::Hold, v1::BackupAction::Cut] {
+        for action in [Drain, Hold, Cut, HoldMark, Mark] {
             let request =
                 v1::ControlBackupRequest { node: 1, action: action.into(), ..Default::default() };
             assert_forbidden(stub.unary::<()>("/annulus.v1.Backup/Control", request).await);

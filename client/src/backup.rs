@@ -1,9 +1,11 @@
 //! Online backups: [`Client::backup`] takes a consistent cut, and [`Backup::read`] copies it shard by shard.
 //!
 //! A node coordinates each attempt, so the pause of writes does not depend on the client's network. The leaders then
-//! keep their shards in temporary files, which the client reads at its own pace. `nodes` sends the requests.
+//! keep their shards in temporary files, which the client reads at its own pace. `nodes` sends the requests,
+//! and `marks` takes cuts without a copy.
 
 mod epochs;
+mod marks;
 mod nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +18,7 @@ use annulus_types::{ClusterId, ErrorKind, NodeId, Revision, ShardId, Token};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 
+pub use self::marks::{Mark, MarkError, MarkShard, Marks};
 use self::nodes::Nodes;
 use crate::{Client, Error};
 
@@ -31,6 +34,7 @@ pub struct Backup {
     attempts: u32,
     shards: Vec<BackupShard>,
     recovery_epochs: BTreeMap<ShardId, u64>,
+    times_ms: BTreeMap<ShardId, u64>,
 }
 
 /// A shard at the instant of a [`Backup`].
@@ -118,7 +122,9 @@ impl Client {
         let write_pause = Duration::from_micros(reply.write_pause_us);
         let epoch = |shard: &v1::BackupShard| Some((ShardId(shard.id), shard.recovery_epoch?));
         let recovery_epochs = reply.shards.iter().filter_map(epoch).collect();
-        Ok(Backup { nodes, cluster, write_pause, attempts, shards, recovery_epochs })
+        let time = |shard: &v1::BackupShard| Some((ShardId(shard.id), shard.time_ms?));
+        let times_ms = reply.shards.iter().filter_map(time).collect();
+        Ok(Backup { nodes, cluster, write_pause, attempts, shards, recovery_epochs, times_ms })
     }
 }
 
@@ -155,6 +161,14 @@ impl Backup {
     #[must_use]
     pub fn recovery_epoch(&self, shard: &BackupShard) -> Option<u64> {
         self.recovery_epochs.get(&shard.id).copied()
+    }
+
+    /// The shard's own clock at the cut. Adding [`BackupEntry::expires_in`] gives a key's deadline. `None` if the
+    /// shard's node runs a release without marks. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shard_time_ms(&self, shard: &BackupShard) -> Option<u64> {
+        self.times_ms.get(&shard.id).copied()
     }
 
     /// Reads all keys of a shard. For an incremental backup, `omit_up_to` omits the values of keys with a version up to

@@ -153,6 +153,8 @@ pub use annulus_types::{
     NodeId, Receipt, Revision, Role, RoutingTable, ServedBy, ShardId, Token,
 };
 pub use backup::{Backup, BackupEntry, BackupPage, BackupShard};
+#[doc(hidden)]
+pub use backup::{Mark, MarkError, MarkShard, Marks};
 pub use cache::{Cache, CacheBuilder, CacheStats, Cached, Source};
 pub use calls::*;
 pub use client::{Builder, Client};

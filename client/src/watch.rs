@@ -218,6 +218,7 @@ pub struct Change {
     /// False if more changes of the same atomic write follow. Changes from other shards may arrive in between.
     pub ends_revision: bool,
     has_lease: bool,
+    deadline_ms: u64,
 }
 
 impl Change {
@@ -225,6 +226,14 @@ impl Change {
     #[must_use]
     pub fn has_lease(&self) -> bool {
         self.has_lease
+    }
+
+    /// When the TTL of a put ends, on its shard's own clock. `None` without a TTL, and also if the change has passed a
+    /// node whose release has no marks. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deadline_ms(&self) -> Option<u64> {
+        (self.deadline_ms > 0).then_some(self.deadline_ms)
     }
 
     pub(crate) fn new(event: v1::WatchEvent) -> Self {
@@ -243,6 +252,7 @@ impl Change {
             is_initial: event.initial,
             ends_revision: !event.more,
             has_lease: event.has_lease,
+            deadline_ms: event.deadline_ms,
         }
     }
 }

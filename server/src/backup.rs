@@ -1,6 +1,6 @@
 //! The `Backup` service, which takes one consistent cut across all shards (R6) and serves it in pages.
 //!
-//! - `coordinator` takes a cut by draining transactions, and then holding and capturing all groups.
+//! - `coordinator` takes a cut or a mark by draining transactions, and then holding and capturing all groups.
 //! - `copies` is one node's part: its holds, and the files that it keeps until they are released or abandoned.
 //! - `pages` turns the rows of those files into replies.
 //! - `peers` reaches the other nodes.
@@ -88,6 +88,30 @@ impl BackupService {
         taken.await.unwrap_or_else(|_| Err(Error::not_ready("the node is stopping")))
     }
 
+    async fn serve_mark(
+        &self,
+        request: v1::MarkRequest,
+        deadline: Instant,
+    ) -> Result<v1::MarkReply, Error> {
+        let serving = self.serving(request.header.as_ref())?;
+        let hold = match request.hold_ms {
+            0 => mark_hold(serving.host.round_trip()),
+            hold_ms => hold_limit(hold_ms)?,
+        };
+        let coordinator = Coordinator::new(self, serving, hold, deadline);
+        let (done, marked) = oneshot::channel();
+        serving.env.tasks.spawn("mark coordinator", OnEnd::Ignore, async move {
+            let result = Box::pin(coordinator.mark()).await;
+            let has_failed = result.as_ref().is_ok_and(|reply| !reply.failure.is_empty());
+            // The caller may have disconnected.
+            let _ = done.send(result);
+            if has_failed {
+                Box::pin(coordinator.release()).await;
+            }
+        });
+        marked.await.unwrap_or_else(|_| Err(Error::not_ready("the node is stopping")))
+    }
+
     /// Acts on this node, or on the node that the request names.
     async fn serve_control(
         &self,
@@ -169,6 +193,16 @@ fn hold_limit(hold_ms: u32) -> Result<Duration, Error> {
     Ok(Duration::from_millis(if hold_ms == 0 { DEFAULT_HOLD_MS } else { hold_ms }.into()))
 }
 
+/// The default hold of a mark, which is never doubled. It lasts through two rounds and a read grant.
+fn mark_hold(round_trip: Duration) -> Duration {
+    let hold = Duration::from_millis(DEFAULT_HOLD_MS.into()) + round_trip * 3;
+    hold.min(Duration::from_millis(MAX_HOLD_MS.into()))
+}
+
+fn micros(span: Duration) -> u64 {
+    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+}
+
 fn late(node: NodeId) -> Error {
     Error::refused(ErrorKind::DeadlineExceeded { stage: format!("waiting for node {node}") })
 }
@@ -200,6 +234,17 @@ impl Backup for BackupService {
         taken.map(Response::new).map_err(|error| status_of(&error))
     }
 
+    // A log takes a mark every few seconds, so only refusals are audited. Its watch of all keys is audited too.
+    async fn mark(
+        &self,
+        request: Request<v1::MarkRequest>,
+    ) -> Result<Response<v1::MarkReply>, Status> {
+        let deadline = deadline(&request);
+        authorize(&caller_of(&request), request.get_ref().header.as_ref())?;
+        let marked = self.serve_mark(request.into_inner(), deadline).await;
+        marked.map(Response::new).map_err(|error| status_of(&error))
+    }
+
     async fn read(
         &self,
         request: Request<v1::ReadBackupRequest>,
@@ -223,7 +268,11 @@ impl Backup for BackupService {
         if caller.is_enforced()
             && matches!(
                 request.get_ref().action(),
-                BackupAction::Drain | BackupAction::Hold | BackupAction::Cut
+                BackupAction::Drain
+                    | BackupAction::Hold
+                    | BackupAction::Cut
+                    | BackupAction::HoldMark
+                    | BackupAction::Mark
             )
         {
             caller.check("backup", Requirement::Node).map_err(|error| status_of(&error))?;

@@ -560,6 +560,10 @@ impl Machine for ShardMachine {
         snapshot::files(self.group, &self.applied.lock().states)
     }
 
+    fn first_rows(&self) -> Vec<(u64, Row)> {
+        snapshot::first_rows(&self.applied.lock().states)
+    }
+
     fn min_snapshot_bytes(&self) -> u64 {
         snapshot::min_bytes(&self.applied.lock().states)
     }

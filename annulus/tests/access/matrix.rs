@@ -42,7 +42,7 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
             &[Boss, Admin, Node]
         }
         ("Kv", "TxnStep") => &[Node],
-        ("Backup", "Take" | "Read" | "Control") => &[Auditor, Boss, Admin, Node],
+        ("Backup", "Take" | "Read" | "Control" | "Mark") => &[Auditor, Boss, Admin, Node],
         ("Routes", "Get") | ("ServerReflection", "ServerReflectionInfo") => USERS,
         ("Health", "Check") => &ROLES,
         ("Admin", "WhoAmI") => &[
@@ -104,6 +104,7 @@ fn request_for(method: &Method, lease: &str, on_behalf_of: &str) -> Vec<u8> {
             return v1::WatchShardsRequest { commands, share_updates: false }.encode_to_vec();
         }
         ("Backup", "Take") => request!(TakeBackupRequest { hold_ms: u32::MAX }),
+        ("Backup", "Mark") => request!(MarkRequest { hold_ms: u32::MAX }),
         ("Admin", "AdoptNodes") => request!(AdoptNodesRequest { dry_run: true }),
         ("Admin", "BalanceLeaders") => request!(BalanceLeadersRequest { dry_run: true }),
         // A permitted caller gets a decoding error instead of changing the cluster.

@@ -205,23 +205,27 @@ impl Nodes {
 
 /// The addresses through which a request can be sent, and the one to try next.
 #[derive(Debug)]
-struct Addresses {
+pub(super) struct Addresses {
     all: Vec<String>,
     turn: AtomicUsize,
 }
 
 impl Addresses {
     fn new(client: &Client, node: Option<NodeId>) -> Self {
-        Self { all: client.addresses_for(node), turn: AtomicUsize::new(0) }
+        Self::of(client.addresses_for(node))
+    }
+
+    pub(super) fn of(all: Vec<String>) -> Self {
+        Self { all, turn: AtomicUsize::new(0) }
     }
 
     /// The address that was tried last.
-    fn current(&self) -> &str {
+    pub(super) fn current(&self) -> &str {
         &self.all[self.turn.load(Relaxed) % self.all.len()]
     }
 
     /// Sends one request, to the first address from the current one on that accepts a connection.
-    async fn call<R>(
+    pub(super) async fn call<R>(
         &self,
         client: &Client,
         work: Duration,
@@ -261,6 +265,6 @@ fn reason_of(error: &annulus_types::Error) -> String {
     }
 }
 
-fn not_ready(reason: String) -> Error {
+pub(super) fn not_ready(reason: String) -> Error {
     Error::refused(ErrorKind::NotReady { reason })
 }

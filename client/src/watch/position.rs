@@ -8,7 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use annulus_proto::v1;
-use annulus_types::ClusterId;
+use annulus_types::{ClusterId, Revision};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use prost::Message as _;
@@ -35,6 +35,23 @@ impl Position {
             cursors: vec![v1::WatchCursor { revision: None, delivered: 0, listing }; shards],
             listing: request.initial,
         })
+    }
+
+    /// The position of a watch of all keys after one revision per shard, in token order. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_all_keys(cluster: ClusterId, revisions: impl IntoIterator<Item = Revision>) -> Self {
+        let request = v1::WatchRequest { prefix: true, ..Default::default() };
+        let cursor = |it: Revision| v1::WatchCursor { revision: Some(it.0), ..Default::default() };
+        let mut position = Self::new(cluster, &request, 0);
+        position.0.cursors.extend(revisions.into_iter().map(cursor));
+        position
+    }
+
+    /// The last revision of each shard that was delivered whole, in token order. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn revisions(&self) -> impl Iterator<Item = Revision> + '_ {
+        self.0.cursors.iter().map(|cursor| Revision(cursor.revision.unwrap_or(0)))
     }
 
     /// Moves back to the start of each revision that was delivered in part. Not part of the stable API.

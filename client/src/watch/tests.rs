@@ -5,7 +5,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_proto::v1::watch_command::Command;
 use annulus_runtime::Random;
-use annulus_types::ClusterId;
+use annulus_types::{ClusterId, Revision};
 use futures_util::FutureExt as _;
 use tokio::sync::{Semaphore, watch};
 
@@ -47,6 +47,15 @@ fn position_fits_only_its_own_cluster_and_target() {
     {
         assert!(own.check(&fresh(cluster, key, prefix, initial)).is_err());
     }
+}
+
+#[test]
+fn position_from_revisions_resumes_a_watch_of_all_keys() {
+    let revisions = [Revision(0), Revision(7)];
+    let position = Position::of_all_keys(ClusterId([1; 16]), revisions);
+    assert_eq!(position.check(&fresh(1, "", true, false)), Ok(()));
+    assert!(position.revisions().eq(revisions));
+    assert_eq!(position.to_string().parse(), Ok(position));
 }
 
 #[test]

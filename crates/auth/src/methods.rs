@@ -64,7 +64,7 @@ pub fn requirement(path: &str) -> Option<Requirement> {
         | ("annulus.v1.Routes", "Get") => User,
         ("annulus.v1.Kv", method) => kv(method)?,
         ("annulus.v1.Watch", "Watch" | "WatchShards") => Keys,
-        ("annulus.v1.Backup", "Take" | "Read" | "Control") => ReadAll,
+        ("annulus.v1.Backup", "Take" | "Read" | "Control" | "Mark") => ReadAll,
         ("annulus.v1.Admin", method) => admin(method)?,
         (
             "annulus.v1.Peer",

@@ -2,7 +2,8 @@
 //!
 //! A coordinator asks every leader for a [`Hold`], which keeps new operations in the group's queue. Once all leaders
 //! have confirmed, there is an instant *T* at which all groups are held, and the coordinator calls [`Hold::cut`] on
-//! each. The cut is a linearizable read of the whole group: it writes nothing to the log.
+//! each. The cut is a linearizable read of the whole group: it writes nothing to the log. A *mark* is a cut that keeps
+//! only the first row of each file, so it opens no view and needs neither a permit nor disk space.
 //!
 //! # Invariants
 //!
@@ -11,6 +12,7 @@
 //!   before *T*, so no later leader contributed to it. That leadership has dequeued nothing since the hold began.
 //! - The views have each transaction completely or not at all. Its commit record exists from its first applied write
 //!   until all its writes are acknowledged, and no view has such a record.
+//! - Cuts and marks are totally ordered, because the holds of a group exclude each other.
 //! - A hold lapses by itself, because the batcher knows its end.
 //! - The views are exported to files, and slow readers get only the files (E2).
 //!
@@ -63,8 +65,7 @@ impl Cuts {
     /// # Errors
     /// `NotReady` if the node has no room for their views or files.
     pub async fn prepare(&self) -> Result<Vec<GroupId>, Error> {
-        let mut groups = self.registry.groups();
-        groups.retain(|group| group.id() != GroupId::MANAGER && group.can_grant_reads());
+        let groups = self.led_groups();
         if !groups.is_empty() {
             drop(self.cut_permit()?);
             let bytes = groups.iter().map(|group| group.machine.min_snapshot_bytes()).sum();
@@ -74,21 +75,41 @@ impl Cuts {
         Ok(groups.iter().map(|group| group.id()).collect())
     }
 
+    /// The storage groups that this node could hold for a mark now.
+    #[must_use]
+    pub fn prepare_mark(&self) -> Vec<GroupId> {
+        self.led_groups().iter().map(|group| group.id()).collect()
+    }
+
+    fn led_groups(&self) -> Vec<Arc<Group>> {
+        let mut groups = self.registry.groups();
+        groups.retain(|group| group.id() != GroupId::MANAGER && group.can_grant_reads());
+        groups
+    }
+
     /// Pauses the writes of `groups` for at most `limit`. Entries in flight continue.
     ///
     /// # Errors
     /// `NotReady` if this node does not lead one of the groups, or if other cuts are in the way.
     pub fn hold(&self, groups: &[GroupId], limit: Duration) -> Result<Hold, Error> {
         let permit = Arc::new(self.cut_permit()?);
+        let groups = self.hold_for_mark(groups, limit)?;
+        Ok(Hold { store: Arc::clone(&self.snapshots), groups, permit })
+    }
+
+    /// Like [`Self::hold`], but it also succeeds while other cuts are being copied.
+    ///
+    /// # Errors
+    /// `NotReady` if this node does not lead one of the groups, or if one is already held.
+    pub fn hold_for_mark(&self, groups: &[GroupId], limit: Duration) -> Result<HeldGroups, Error> {
         let hold = |&id: &GroupId| {
             let group = self.registry.group(id).ok_or_else(|| leader_changed(id))?;
             let vote = group.replica.lease.view().leading.ok_or_else(|| leader_changed(id))?;
-            let busy = || Error::not_ready(format!("another backup is holding group {id}"));
+            let busy = || Error::not_ready(format!("another backup or mark is holding group {id}"));
             let guard = group.batcher.hold(limit).ok_or_else(busy)?;
-            Ok(HeldGroup { group, vote, guard, permit: Arc::clone(&permit) })
+            Ok(HeldGroup { group, vote, guard })
         };
-        let groups = groups.iter().map(hold).collect::<Result<_, Error>>()?;
-        Ok(Hold { store: Arc::clone(&self.snapshots), groups })
+        groups.iter().map(hold).collect::<Result<_, Error>>().map(HeldGroups)
     }
 
     fn cut_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
@@ -105,10 +126,11 @@ fn lapsed(group: GroupId) -> Error {
     Error::refused(ErrorKind::DeadlineExceeded { stage: format!("holding group {group}") })
 }
 
-/// The paused groups of one node.
+/// The paused groups of one node, with a permit to open their views.
 pub struct Hold {
     store: Arc<SnapshotStore>,
-    groups: Vec<HeldGroup>,
+    groups: HeldGroups,
+    permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl Hold {
@@ -118,11 +140,46 @@ impl Hold {
     /// `DeadlineExceeded` if the hold has lapsed; `NotReady` if a leadership has changed, a replica has failed or a
     /// transaction is partly applied.
     pub async fn cut(self) -> Result<Cut, Error> {
-        let times_ms = self.groups.iter().map(|held| held.group.estimated_time_ms()).collect();
-        let captures = self.groups.into_iter().map(|held| Box::pin(held.cut()));
-        let (views, pauses): (_, Vec<_>) = try_join_all(captures).await?.into_iter().unzip();
-        let pause = pauses.into_iter().max().unwrap_or_default();
-        Ok(Cut { store: self.store, views, times_ms, pause })
+        let Self { store, groups, permit } = self;
+        let times_ms = groups.0.iter().map(|held| held.group.estimated_time_ms()).collect();
+        let open = move |group: &Group, machine: &StateMachine| {
+            let StateMachine { store, engine, machine, state, .. } = machine;
+            let open =
+                || SnapshotView::open(store, engine.as_ref(), machine, group.id(), state, permit);
+            in_place(open).map_err(|error| Error::not_ready(error.to_string()))
+        };
+        let (views, pause) = groups.capture(open).await?;
+        Ok(Cut { store, views, times_ms, pause })
+    }
+}
+
+/// The paused groups of one node.
+pub struct HeldGroups(Vec<HeldGroup>);
+
+impl HeldGroups {
+    /// Like [`Hold::cut`], but returns only the start of each file, and the longest pause of a group.
+    ///
+    /// # Errors
+    /// See [`Hold::cut`].
+    pub async fn mark(self) -> Result<(Vec<FileStart>, Duration), Error> {
+        let read = |group: &Group, machine: &StateMachine| {
+            let group_time_ms = machine.state.group_time_ms.max(group.estimated_time_ms());
+            let start = |(file, first_row)| FileStart { file, first_row, group_time_ms };
+            Ok(machine.machine.first_rows().into_iter().map(start).collect::<Vec<_>>())
+        };
+        let (starts, pause) = self.capture(read).await?;
+        Ok((starts.concat(), pause))
+    }
+
+    /// Returns what `read` finds in the state of each group, and the longest pause.
+    async fn capture<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&Group, &StateMachine) -> Result<T, Error> + Clone + Send + 'static,
+    ) -> Result<(Vec<T>, Duration), Error> {
+        let captures: Vec<_> =
+            self.0.into_iter().map(|held| Box::pin(held.cut(read.clone()))).collect();
+        let (found, pauses): (_, Vec<_>) = try_join_all(captures).await?.into_iter().unzip();
+        Ok((found, pauses.into_iter().max().unwrap_or_default()))
     }
 }
 
@@ -131,11 +188,13 @@ struct HeldGroup {
     /// The leadership that is held.
     vote: Vote,
     guard: HoldGuard,
-    permit: Arc<OwnedSemaphorePermit>,
 }
 
 impl HeldGroup {
-    async fn cut(self) -> Result<(Arc<SnapshotView>, Duration), Error> {
+    async fn cut<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&Group, &StateMachine) -> Result<T, Error> + Send + 'static,
+    ) -> Result<(T, Duration), Error> {
         let group = Arc::clone(&self.group);
         if !group.weaken.is(Weaken::CutWithoutGrant) {
             let granted = group.read_grant(false, self.guard.left()).await;
@@ -148,16 +207,20 @@ impl HeldGroup {
         let (done, captured) = oneshot::channel();
         let requested = group.raft.external_state_machine_request(move |machine| {
             // The receiver is gone if the cut of another group has failed.
-            let _ = done.send(self.capture(machine));
+            let _ = done.send(self.capture(machine, read));
             Box::pin(std::future::ready(()))
         });
         requested.await.map_err(|_| group.stopped())?;
         captured.await.map_err(|_| group.stopped())?
     }
 
-    /// Opens the view, and returns it with the length of the pause. Nothing is applied during the call.
-    fn capture(self, machine: &StateMachine) -> Result<(Arc<SnapshotView>, Duration), Error> {
-        let Self { group, vote, guard, permit } = self;
+    /// Returns the result of `read` with the length of the pause. Nothing is applied during the call.
+    fn capture<T>(
+        self,
+        machine: &StateMachine,
+        read: impl FnOnce(&Group, &StateMachine) -> Result<T, Error>,
+    ) -> Result<(T, Duration), Error> {
+        let Self { group, vote, guard } = self;
         if guard.left().is_zero() && !group.weaken.is(Weaken::CutAfterLapse) {
             return Err(lapsed(group.id()));
         }
@@ -174,12 +237,9 @@ impl HeldGroup {
         // The next entry can already be replicated, because it is applied only after this call.
         let since_us = guard.since_us;
         drop(guard);
-        let StateMachine { store, engine, machine, state, .. } = machine;
-        let open =
-            || SnapshotView::open(store, engine.as_ref(), machine, group.id(), state, permit);
-        let view = in_place(open).map_err(|error| Error::not_ready(error.to_string()))?;
+        let found = read(&group, machine)?;
         let pause_us = group.env.clock.monotonic_us().saturating_sub(since_us);
-        Ok((view, Duration::from_micros(pause_us)))
+        Ok((found, Duration::from_micros(pause_us)))
     }
 }
 

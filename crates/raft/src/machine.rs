@@ -161,6 +161,11 @@ pub trait Machine: Send + Sync + 'static {
     /// The snapshot files that make up the current state.
     fn files(&self) -> Vec<FileSpec>;
 
+    /// The first row that each snapshot file would have now, by file id. A mark consists of these rows (R6).
+    fn first_rows(&self) -> Vec<(u64, Row)> {
+        Vec::new()
+    }
+
     /// A cheap lower bound on the size of a snapshot, used to check for free space before writing one.
     fn min_snapshot_bytes(&self) -> u64 {
         0

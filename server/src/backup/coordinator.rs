@@ -7,6 +7,8 @@
 //! 3. *Hold* pauses the writes of all groups.
 //! 4. *Cut* captures the groups, and resumes writes and transactions.
 //!
+//! A mark has the same rounds without a copy. They use their own actions, which an older node refuses.
+//!
 //! # Invariants
 //!
 //! - No cut is requested before every hold is confirmed.
@@ -30,7 +32,7 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{BackupService, DRAIN_HOLDS};
+use super::{BackupService, DRAIN_HOLDS, micros};
 use crate::serving::Serving;
 
 /// How long a node may take to prepare or release, in addition to the time on the network.
@@ -59,11 +61,41 @@ impl Coordinator {
     }
 
     pub(super) async fn take(&self) -> Result<v1::TakeBackupReply, Error> {
-        *self.leaders.lock() = self.prepare().await?;
+        *self.leaders.lock() = self.prepare(BackupAction::Prepare).await?;
+        self.pause(BackupAction::Hold).await?;
+        self.capture(BackupAction::Cut, self.deadline).await
+    }
+
+    /// Returns an error only if nothing was paused. After a failure in the reply, the nodes must be released.
+    pub(super) async fn mark(&self) -> Result<v1::MarkReply, Error> {
+        *self.leaders.lock() = self.prepare(BackupAction::PrepareMark).await?;
+        let started = Instant::now();
+        let paused = self.pause(BackupAction::HoldMark).await;
+        // Nodes resume when the next request reaches them, and at the latest when their drain lapses.
+        let pause = started.elapsed().min(self.hold * (DRAIN_HOLDS + 1));
+        let cut = match paused {
+            Ok(()) => {
+                let deadline = self.deadline.min(self.node_deadline() + self.hold);
+                self.capture(BackupAction::Mark, deadline).await
+            }
+            Err(error) => Err(error),
+        };
+        Ok(mark_reply(cut, pause, self.hold))
+    }
+
+    /// Drains the transactions, and then holds all groups with the action `hold`.
+    async fn pause(&self, hold: BackupAction) -> Result<(), Error> {
         let within = |limit| self.deadline.min(Instant::now() + limit);
         self.round(BackupAction::Drain, within(self.hold * DRAIN_HOLDS)).await?;
-        self.round(BackupAction::Hold, within(self.hold)).await?;
-        let cuts = self.round(BackupAction::Cut, self.deadline).await?;
+        self.round(hold, within(self.hold)).await.map(drop)
+    }
+
+    async fn capture(
+        &self,
+        action: BackupAction,
+        deadline: Instant,
+    ) -> Result<v1::TakeBackupReply, Error> {
+        let cuts = self.round(action, deadline).await?;
         let write_pause_us = cuts.iter().map(|cut| cut.write_pause_us).max().unwrap_or_default();
         let mut shards: Vec<_> = cuts.into_iter().flat_map(|cut| cut.shards).collect();
         shards.sort_unstable_by_key(|shard| shard.first_token);
@@ -88,14 +120,14 @@ impl Coordinator {
     }
 
     /// Returns the groups that each node leads.
-    async fn prepare(&self) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
+    async fn prepare(&self, action: BackupAction) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
         let no_table = || Error::not_ready("this node has not received the routing table yet");
         let table = self.serving.tables.current().ok_or_else(no_table)?;
         let mut missing: BTreeSet<u64> = table.shards.iter().map(|shard| shard.group.0).collect();
         let deadline = self.deadline.min(self.node_deadline());
         let storage = table.nodes.iter().filter(|node| node.storage);
         let mut replies: FuturesUnordered<_> = storage
-            .map(|node| self.ask(node.id, BackupAction::Prepare, Vec::new(), deadline))
+            .map(|node| self.ask(node.id, action, Vec::new(), deadline))
             .collect();
         let (mut leaders, mut failures) = (BTreeMap::new(), BTreeMap::new());
         while let Some((node, reply)) = replies.next().await {
@@ -110,7 +142,7 @@ impl Coordinator {
                 return Ok(leaders);
             }
         }
-        Err(unprepared(&missing, &failures))
+        Err(unprepared(action, &missing, &failures))
     }
 
     /// Sends `action` to all leaders that need it, and returns their replies if all succeed.
@@ -159,6 +191,24 @@ impl Coordinator {
     }
 }
 
+/// The reply to a mark whose drain and hold rounds took `pause`.
+fn mark_reply(
+    cut: Result<v1::TakeBackupReply, Error>,
+    pause: Duration,
+    hold: Duration,
+) -> v1::MarkReply {
+    let (pause, failure) = match cut {
+        Ok(v1::TakeBackupReply { cluster_id, shards, write_pause_us, .. }) => {
+            let pause_us = micros(pause).max(write_pause_us);
+            return v1::MarkReply { cluster_id, shards, pause_us, write_pause_us, failure: String::new() };
+        }
+        Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => (pause, reason),
+        // A hold may have lasted until it lapsed.
+        Err(error) => (pause.max(hold), error.to_string()),
+    };
+    v1::MarkReply { pause_us: micros(pause).max(1), failure, ..Default::default() }
+}
+
 /// Whether `shards`, in token order, have neither a gap nor an overlap.
 fn covers_all_tokens(shards: &[v1::BackupShard]) -> bool {
     let end = shards.iter().try_fold(0, |next, shard| {
@@ -168,9 +218,19 @@ fn covers_all_tokens(shards: &[v1::BackupShard]) -> bool {
 }
 
 /// The error for groups whose leader did not prepare.
-fn unprepared(groups: &BTreeSet<u64>, failures: &BTreeMap<NodeId, Error>) -> Error {
-    let old = failures.iter().filter(|(_, error)| error.kind == ErrorKind::Unimplemented);
+fn unprepared(
+    action: BackupAction,
+    groups: &BTreeSet<u64>,
+    failures: &BTreeMap<NodeId, Error>,
+) -> Error {
+    let old = failures.iter().filter(|(_, error)| match &error.kind {
+        ErrorKind::BadRequest { field, .. } => field == "action",
+        kind => *kind == ErrorKind::Unimplemented,
+    });
     let old = list(old.map(|(node, _)| format!("node {node}")));
+    if !old.is_empty() && action == BackupAction::PrepareMark {
+        return Error::not_ready(format!("the release on {old} has no marks; upgrade every node first"));
+    }
     if !old.is_empty() {
         let message = format!("the release on {old} has no backups; upgrade every node first");
         return Error::bad_request("backup", message);
@@ -210,7 +270,7 @@ fn list(items: impl Iterator<Item = impl ToString>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::late;
+    use crate::backup::{late, mark_hold};
 
     #[test]
     fn shards_must_cover_every_token_exactly_once() {
@@ -244,10 +304,40 @@ mod tests {
         assert_eq!(interrupted(BackupAction::Cut, &failures, hold), Error::not_ready(reasons));
         let groups = BTreeSet::from([5, 7]);
         let reasons = format!("no leader is available for groups 5, 7; {reasons}");
-        assert_eq!(unprepared(&groups, &failures), Error::not_ready(reasons));
+        assert_eq!(unprepared(BackupAction::Prepare, &groups, &failures), Error::not_ready(reasons));
 
         failures.insert(NodeId(4), Error::refused(ErrorKind::Unimplemented));
         let message = "the release on node 4 has no backups; upgrade every node first";
-        assert_eq!(unprepared(&groups, &failures), Error::bad_request("backup", message));
+        assert_eq!(unprepared(BackupAction::Prepare, &groups, &failures), Error::bad_request("backup", message));
+    }
+
+    #[test]
+    fn mark_names_a_node_that_does_not_know_its_actions() {
+        let refusal = Error::bad_request("action", "must be RENEW or RELEASE");
+        let failures = BTreeMap::from([(NodeId(2), refusal), (NodeId(3), late(NodeId(3)))]);
+        assert_eq!(
+            unprepared(BackupAction::PrepareMark, &BTreeSet::from([5]), &failures),
+            Error::not_ready("the release on node 2 has no marks; upgrade every node first")
+        );
+    }
+
+    #[test]
+    fn mark_reports_its_pause_whether_it_fails_or_not() {
+        let (ms, hold) = (Duration::from_millis, mark_hold(Duration::ZERO));
+        let cut = v1::TakeBackupReply { write_pause_us: 9_000, ..Default::default() };
+        let reply = mark_reply(Ok(cut), ms(3), hold);
+        assert_eq!((reply.pause_us, reply.failure.as_str()), (9_000, ""));
+
+        let failures = BTreeMap::from([(NodeId(2), late(NodeId(2)))]);
+        let stuck = mark_reply(Err(interrupted(BackupAction::Drain, &failures, hold)), ms(750), hold);
+        assert!(stuck.pause_us == 750_000 && stuck.failure.contains("transactions on node 2"));
+        let killed = mark_reply(Err(Error::not_ready("unreachable")), Duration::ZERO, hold);
+        assert_eq!((killed.pause_us, killed.failure.as_str()), (1, "unreachable"));
+    }
+
+    #[test]
+    fn hold_of_a_mark_grows_with_the_round_trip() {
+        let hold_ms = |round_trip_ms| mark_hold(Duration::from_millis(round_trip_ms)).as_millis();
+        assert_eq!([0, 150, 900].map(hold_ms), [250, 700, 1_000]);
     }
 }

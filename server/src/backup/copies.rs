@@ -1,6 +1,7 @@
 //! This node's part of each backup: first a drain and a hold, then a copy of the groups that it led at the cut.
 //!
-//! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2).
+//! One task per copy exports the views and then keeps the files, so a slow reader pins only disk space (E2). A mark
+//! ends with its hold, and leaves nothing behind.
 //!
 //! # Failure
 //!
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
-use annulus_raft::cut::{Cut, CutFiles, Hold};
+use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
 use annulus_runtime::{OnEnd, Tasks};
 use annulus_types::{Error, ErrorKind, GroupId};
 use parking_lot::Mutex;
@@ -23,7 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::pages::{self, ShardReader};
-use super::{DRAIN_HOLDS, hold_limit};
+use super::{DRAIN_HOLDS, hold_limit, micros};
 use crate::intents;
 use crate::serving::Serving;
 use crate::transactions::Paused;
@@ -38,8 +39,13 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub struct Copies {
     drains: Mutex<BTreeMap<u64, Paused>>,
-    holds: Mutex<BTreeMap<u64, Hold>>,
+    holds: Mutex<BTreeMap<u64, Held>>,
     copies: Mutex<BTreeMap<u64, Arc<NodeCopy>>>,
+}
+
+enum Held {
+    ForCopy(Hold),
+    ForMark(HeldGroups),
 }
 
 struct NodeCopy {
@@ -52,6 +58,19 @@ struct NodeCopy {
 /// The error for a backup that can no longer be read.
 pub(super) fn lost(reason: impl Into<String>) -> Error {
     Error::bad_request("backup_id", reason)
+}
+
+fn lapsed() -> Error {
+    Error::refused(ErrorKind::DeadlineExceeded { stage: "waiting for the coordinator".to_owned() })
+}
+
+fn prepared(serving: &Serving, led: &[GroupId]) -> v1::ControlBackupReply {
+    let groups = serving.host.groups();
+    v1::ControlBackupReply {
+        groups: led.iter().map(|id| id.0).collect(),
+        needs_drain: groups.iter().any(|it| it.machine_version() >= intents::MIN_VERSION),
+        ..Default::default()
+    }
 }
 
 impl Copies {
@@ -72,14 +91,13 @@ impl Copies {
         match request.action() {
             BackupAction::Prepare => {
                 self.check_room()?;
-                reply.groups = serving.host.cuts().prepare().await?.iter().map(|id| id.0).collect();
-                let groups = serving.host.groups();
-                reply.needs_drain =
-                    groups.iter().any(|it| it.machine_version() >= intents::MIN_VERSION);
+                reply = prepared(serving, &serving.host.cuts().prepare().await?);
             }
+            BackupAction::PrepareMark => reply = prepared(serving, &serving.host.cuts().prepare_mark()),
             BackupAction::Drain => self.drain(serving, request).await?,
-            BackupAction::Hold => self.hold(serving, request)?,
+            BackupAction::Hold | BackupAction::HoldMark => self.hold(serving, request)?,
             BackupAction::Cut => return self.cut(serving, id).await,
+            BackupAction::Mark => return self.mark(serving, id).await,
             BackupAction::Renew => drop(self.touch(id)?),
             BackupAction::Release => {
                 self.drains.lock().remove(&id);
@@ -130,10 +148,14 @@ impl Copies {
         serving: &Serving,
         request: &v1::ControlBackupRequest,
     ) -> Result<(), Error> {
-        self.check_room()?;
         let (id, limit) = (request.backup_id, hold_limit(request.hold_ms)?);
         let groups: Vec<GroupId> = request.groups.iter().copied().map(GroupId).collect();
-        let hold = serving.host.cuts().hold(&groups, limit)?;
+        let hold = if request.action() == BackupAction::HoldMark {
+            Held::ForMark(serving.host.cuts().hold_for_mark(&groups, limit)?)
+        } else {
+            self.check_room()?;
+            Held::ForCopy(serving.host.cuts().hold(&groups, limit)?)
+        };
         self.holds.lock().insert(id, hold);
         // Writes resume without this task. It frees the hold's permit for views.
         let copies = Arc::clone(self);
@@ -144,21 +166,32 @@ impl Copies {
         Ok(())
     }
 
+    fn take_hold(&self, id: u64) -> Option<Held> {
+        // All groups are held by now, so a new transaction cannot reach any view.
+        self.drains.lock().remove(&id);
+        self.holds.lock().remove(&id)
+    }
+
+    async fn mark(&self, serving: &Serving, id: u64) -> Result<v1::ControlBackupReply, Error> {
+        let Some(Held::ForMark(groups)) = self.take_hold(id) else { return Err(lapsed()) };
+        let (starts, pause) = groups.mark().await?;
+        let described = pages::describe(serving.node, starts);
+        let (shards, _) = described.map_err(|error| Error::not_ready(error.to_string()))?;
+        Ok(v1::ControlBackupReply { shards, write_pause_us: micros(pause), ..Default::default() })
+    }
+
     async fn cut(
         self: &Arc<Self>,
         serving: &Serving,
         id: u64,
     ) -> Result<v1::ControlBackupReply, Error> {
-        // All groups are held by now, so a new transaction cannot reach any view.
-        self.drains.lock().remove(&id);
-        let stage = "waiting for the coordinator".to_owned();
-        let hold = self.holds.lock().remove(&id);
-        let cut = hold.ok_or(Error::refused(ErrorKind::DeadlineExceeded { stage }))?.cut().await?;
+        let Some(Held::ForCopy(hold)) = self.take_hold(id) else { return Err(lapsed()) };
+        let cut = hold.cut().await?;
         let starts = cut.starts().await;
         let described = starts.and_then(|starts| pages::describe(serving.node, starts));
         let (shards, shard_times_ms) =
             described.map_err(|error| Error::not_ready(error.to_string()))?;
-        let write_pause_us = u64::try_from(cut.pause().as_micros()).unwrap_or(u64::MAX);
+        let write_pause_us = micros(cut.pause());
         tracing::info!(
             backup = id,
             shards = shards.len(),

@@ -29,7 +29,8 @@ pub(super) fn describe(
     for FileStart { file, first_row, group_time_ms } in starts {
         let head = exported_head(first_row).map_err(io::Error::other)?;
         let bounds = |micro_slice: u16| slice_bounds(micro_slice.into(), MICRO_SLICES);
-        times_ms.insert(file, head.shard_time_ms(group_time_ms));
+        let time_ms = head.shard_time_ms(group_time_ms);
+        times_ms.insert(file, time_ms);
         shards.push(v1::BackupShard {
             id: file,
             first_token: bounds(head.first).0.0,
@@ -39,6 +40,7 @@ pub(super) fn describe(
             bytes: head.bytes,
             node: node.0,
             recovery_epoch: Some(head.epoch.0 / RECOVERY_EPOCH_GAP),
+            time_ms: Some(time_ms),
         });
     }
     Ok((shards, times_ms))

@@ -42,6 +42,12 @@ pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> V
     shards.iter().map(file).collect()
 }
 
+/// The metadata row that starts each shard's file.
+pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Row)> {
+    let row = |head: ShardHead| (tagged(RECORD, &[HEAD]), ShardHead { prefix: Prefix(0), ..head }.encode());
+    shards.iter().map(|(shard, state)| (shard.0, row(state.head))).collect()
+}
+
 /// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the reserved rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
     /// The two length fields, the fixed part of the key, and the header of a stored value.

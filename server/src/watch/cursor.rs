@@ -14,7 +14,7 @@ use crate::history::{Change, Commit, Event, Subscriptions};
 /// A listing reads this many micro-slices at a time. Positions depend on it.
 pub(super) const BLOCK_SLICES: u16 = 8;
 /// The maximum encoded size of an event besides its key and value.
-const EVENT_OVERHEAD_BYTES: usize = 48;
+const EVENT_OVERHEAD_BYTES: usize = 56;
 
 /// The key or prefix of a watch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -187,6 +187,8 @@ fn to_wire(event: &Event, revision: Revision, shard_time_ms: u64) -> v1::WatchEv
                 0 => 0,
                 _ => deadline_ms.saturating_sub(shard_time_ms).max(1),
             },
+            // A stored deadline is 1 ms later than its TTL requires, which a restore would add again.
+            deadline_ms: deadline_ms.saturating_sub(1),
             ..bare(WatchEventKind::Put)
         },
         Change::Delete => bare(WatchEventKind::Delete),

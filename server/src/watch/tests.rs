@@ -92,11 +92,11 @@ fn key_watch_ignores_longer_keys_and_reports_the_remaining_ttl() {
         change: Change::Put { value: Bytes::new(), crc: 0, deadline_ms, has_lease: false },
     };
     let filter = Filter::new(b"k", false).unwrap();
-    for (deadline_ms, expected) in [(0, 0), (1_500, 500), (900, 1)] {
+    for (deadline_ms, expected) in [(0, (0, 0)), (1_500, (500, 1_499)), (900, (1, 899))] {
         let events = vec![put("k", deadline_ms), put("k2", 0)];
         let commit = Commit { revision: Revision(1), time_ms: 0, events };
         let events = all_events(v1::WatchCursor::default(), &filter, &commit);
-        let events: Vec<_> = events.iter().map(|it| (it.expires_in_ms, it.more)).collect();
+        let events: Vec<_> = events.iter().map(|it| ((it.expires_in_ms, it.deadline_ms), it.more)).collect();
         assert_eq!(events, [(expected, false)]);
     }
     assert!(filter.range().contains(b"k") && !filter.range().contains(b"k\0"));

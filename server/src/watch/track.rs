@@ -160,6 +160,10 @@ impl Track {
             initial: true,
             more: false,
             has_lease: entry.has_lease,
+            deadline_ms: match entry.expires_in_ms {
+                0 => 0,
+                left_ms => scanned.shard_time_ms + left_ms,
+            },
         });
         Ok(Page { revision: scanned.head.revision, events: events.collect(), next })
     }

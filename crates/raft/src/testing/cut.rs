@@ -10,9 +10,10 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
-use crate::cut::{CutFiles, FileCursor, Hold};
+use crate::cut::{CutFiles, FileCursor, HeldGroups, Hold};
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, GROUP, Rows};
+use crate::testing::support::registers::COMMIT_RECORD;
 use crate::weaken::{Weaken, Weakened};
 
 async fn cluster_with_a_write(seed: u64, weaken: Weakened) -> TestCluster {
@@ -242,4 +243,53 @@ async fn pages_return_every_row_once_and_are_checked_against_the_file_checksum()
     assert!(files.rows(1, FileCursor { crc: !last.crc, ..last }).is_err());
     assert!(files.rows(1, FileCursor { offset: u64::MAX, ..last }).is_err());
     assert!(files.rows(9, FileCursor::default()).is_err());
+}
+
+fn hold_for_mark(cluster: &TestCluster) -> Result<HeldGroups, Error> {
+    cluster.host(1).cuts().hold_for_mark(&[GROUP], ms(250))
+}
+
+#[tokio::test(start_paused = true)]
+async fn mark_needs_neither_disk_space_nor_a_permit_and_excludes_later_writes() {
+    let cluster = cluster_with_a_write(312, Weakened::default()).await;
+    let first = hold(&cluster, ms(250)).cut().await.unwrap();
+    let _second = hold(&cluster, ms(250)).cut().await.unwrap();
+    cluster.disk(1).set_space(200 << 20, 1 << 30);
+    assert_eq!(cluster.host(1).cuts().prepare_mark(), [GROUP]);
+    assert_eq!(cluster.host(2).cuts().prepare_mark(), []);
+
+    let held = hold_for_mark(&cluster).unwrap();
+    let marking = async {
+        pass(ms(100)).await;
+        held.mark().await.unwrap()
+    };
+    let (written, (starts, pause)) =
+        tokio::join!(cluster.propose(1, "before", 2, TIMEOUT), marking);
+    written.expect("the write is only delayed");
+    assert!((ms(50)..ms(250)).contains(&pause), "{pause:?}");
+    assert_eq!(starts[0].first_row, ("before".into(), "1".into()));
+    assert!(starts[0].group_time_ms > first.starts().await.unwrap()[0].group_time_ms);
+    let (starts, _) = hold_for_mark(&cluster).unwrap().mark().await.unwrap();
+    assert_eq!(starts[0].first_row.1, "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn marks_and_cuts_exclude_each_other_only_while_they_hold() {
+    let cluster = cluster_with_a_write(313, Weakened::default()).await;
+    let held = hold_for_mark(&cluster).unwrap();
+    assert!(hold_for_mark(&cluster).is_err());
+    assert!(cluster.host(1).cuts().hold(&[GROUP], ms(250)).is_err());
+    held.mark().await.unwrap();
+    let held = hold(&cluster, ms(250));
+    assert!(hold_for_mark(&cluster).is_err());
+    assert_eq!(names(held).await.unwrap(), ["before"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn mark_fails_with_a_stuck_transaction_and_resumes_writes() {
+    let cluster = cluster_with_a_write(314, Weakened::default()).await;
+    cluster.propose(1, COMMIT_RECORD, 1, TIMEOUT).await.unwrap();
+    let error = hold_for_mark(&cluster).unwrap().mark().await.unwrap_err();
+    assert!(error.to_string().contains("still being applied"), "{error}");
+    cluster.propose(1, "later", 2, ms(100)).await.expect("the failure ends the hold");
 }

@@ -8,6 +8,7 @@ use super::dedup::{open, with_id};
 use super::split::{CHILD, rebuild};
 use super::*;
 use crate::shards::damage::DamagedCopy;
+use crate::shards::snapshot::exported_head;
 
 const SOURCE: GroupId = GroupId(9);
 
@@ -77,6 +78,21 @@ fn ttl_continues_in_a_child_whose_clock_is_hours_ahead() {
     assert!(due_in_ms <= 100, "{due_in_ms}");
     child.idle_for(100);
     assert_eq!(child.read("a").value, None);
+}
+
+#[test]
+fn mark_has_the_same_revision_and_clock_after_a_merge() {
+    let mark = |it: &Fixture| {
+        let head = exported_head(it.machine.first_rows().remove(0).1).unwrap();
+        assert_eq!(head, ShardHead { prefix: Prefix(0), ..it.read("a").head });
+        (head.revision, head.shard_time_ms(it.time_ms()))
+    };
+    let mut source = Fixture::new();
+    source.one(put("a", "1"));
+    let before = mark(&source);
+    source.seal();
+    assert!(source.machine.first_rows().is_empty());
+    assert_eq!(mark(&source.build_child(3 * 3_600_000).0), before);
 }
 
 #[test]

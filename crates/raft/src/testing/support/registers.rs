@@ -21,6 +21,8 @@ const PREFIX: Prefix = Prefix(1);
 pub(crate) const EXPIRY: &str = "ends";
 /// While this register exists, [`EXPIRY`] stays overdue, which simulates a backlog of expired keys.
 pub(crate) const BACKLOG: &str = "backlog";
+/// While this register exists, a transaction counts as partly applied.
+pub(crate) const COMMIT_RECORD: &str = "commit record";
 
 pub(crate) struct Registers(pub(crate) Arc<dyn Engine>);
 
@@ -87,6 +89,15 @@ impl Machine for Registers {
     fn next_expiry_ms(&self) -> Option<u64> {
         // The engine fails only after its process has ended.
         self.ends_ms().unwrap_or_default()
+    }
+
+    fn has_partial_commit(&self) -> bool {
+        self.0.get(&[&row_of(COMMIT_RECORD.as_bytes())]).is_ok_and(|found| found != [None])
+    }
+
+    fn first_rows(&self) -> Vec<(u64, Row)> {
+        let first = all(self.0.as_ref()).pop_first();
+        first.map(|(name, value)| (1, (name.into(), value.to_string().into()))).into_iter().collect()
     }
 
     fn files(&self) -> Vec<FileSpec> {

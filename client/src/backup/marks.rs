@@ -1,0 +1,187 @@
+//! Marks: cuts without a copy, which divide a watch of all keys into consistent steps. Not part of the stable API.
+//!
+//! Invariant: one call makes one attempt, because each may pause the cluster. The caller paces them by that pause.
+
+use std::time::Duration;
+
+use annulus_proto::convert::cluster_of;
+use annulus_proto::v1;
+use annulus_proto::v1::backup_client::BackupClient;
+use annulus_types::{ClusterId, ErrorKind, Revision, ShardId, Token};
+use parking_lot::Mutex;
+
+use super::invalid;
+use super::nodes::{Addresses, not_ready};
+use crate::channels::{ReplyFuture, timed};
+use crate::retry::Failure;
+use crate::{Client, Error};
+
+/// Takes marks, and prefers the nodes at which none has failed recently.
+#[derive(Debug)]
+pub struct Marks {
+    client: Client,
+    /// The addresses at which an attempt has failed, the most recent last.
+    failed: Mutex<Vec<String>>,
+}
+
+/// The revisions of a consistent cut. The marks and backups of a cluster are totally ordered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Mark {
+    /// The cluster that the revisions belong to.
+    pub cluster: ClusterId,
+    /// How long transactions or writes were paused.
+    pub pause: Duration,
+    /// The longest time for which any shard paused all its writes.
+    pub write_pause: Duration,
+    /// The shards in token order. They cover every token exactly once.
+    pub shards: Vec<MarkShard>,
+}
+
+/// A shard at the instant of a [`Mark`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MarkShard {
+    /// The shard's id.
+    pub id: ShardId,
+    /// The lowest token of the shard.
+    pub first_token: Token,
+    /// The highest token of the shard.
+    pub last_token: Token,
+    /// The shard's revision.
+    pub revision: Revision,
+    /// As in [`Backup::recovery_epoch`](crate::Backup::recovery_epoch).
+    pub recovery_epoch: u64,
+    /// The shard's own clock, on which its keys have their deadlines.
+    pub time_ms: u64,
+}
+
+/// A failed attempt to take a [`Mark`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct MarkError {
+    /// The reason.
+    pub error: Error,
+    /// How long the attempt paused transactions or writes. Zero if it failed before that, or if no node replied.
+    pub pause: Duration,
+}
+
+impl From<Error> for MarkError {
+    fn from(error: Error) -> Self {
+        Self { error, pause: Duration::ZERO }
+    }
+}
+
+impl Client {
+    /// Returns a handle that takes marks. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn marks(&self) -> Marks {
+        Marks { client: self.clone(), failed: Mutex::default() }
+    }
+}
+
+impl Marks {
+    /// Makes one attempt. It needs the same right as a backup. Cancel-safe.
+    ///
+    /// # Errors
+    /// `NotReady` names the nodes that are slow, missing or of a release without marks.
+    pub async fn take(&self) -> Result<Mark, MarkError> {
+        let mut all = self.client.addresses_for(None);
+        {
+            let mut failed = self.failed.lock();
+            failed.retain(|addr| all.contains(addr));
+            all.sort_by_key(|addr| failed.iter().position(|it| it == addr));
+        }
+        let coordinators = Addresses::of(all);
+        let mark = Box::pin(self.attempt(&coordinators)).await;
+        if mark.is_err() {
+            // The coordinator may be the node that is slow or isolated.
+            let (addr, mut failed) = (coordinators.current(), self.failed.lock());
+            failed.retain(|it| it != addr);
+            failed.push(addr.to_owned());
+        }
+        mark
+    }
+
+    async fn attempt(&self, coordinators: &Addresses) -> Result<Mark, MarkError> {
+        let send = |channel, header, limits| -> ReplyFuture<_> {
+            let request = timed(v1::MarkRequest { header: Some(header), hold_ms: 0 }, limits);
+            Box::pin(async move { BackupClient::new(channel).mark(request).await })
+        };
+        let span = self.client.default_deadline();
+        let error = match coordinators.call(&self.client, span, span, send).await {
+            Ok(reply) => return mark_of(reply),
+            Err(failure) => failure.into_error(),
+        };
+        let is_older = match &error.kind {
+            ErrorKind::BadRequest { field, .. } => field == "backup",
+            // Under access control, a node forbids the methods that it does not know.
+            ErrorKind::Forbidden => self.may_back_up(coordinators).await,
+            _ => false,
+        };
+        if is_older {
+            let addr = coordinators.current();
+            let reason = format!("the release at {addr} has no marks; upgrade every node first");
+            return Err(not_ready(reason).into());
+        }
+        Err(Error::from(error).into())
+    }
+
+    /// Sends an invalid request that needs the same right as a mark, and returns false if it is forbidden too.
+    async fn may_back_up(&self, coordinators: &Addresses) -> bool {
+        let send = |channel, header, limits| -> ReplyFuture<_> {
+            let message = v1::ControlBackupRequest { header: Some(header), ..Default::default() };
+            let request = timed(message, limits);
+            Box::pin(async move { BackupClient::new(channel).control(request).await })
+        };
+        let span = self.client.default_deadline();
+        let reply = coordinators.call(&self.client, span, span, send).await;
+        !reply.map_err(Failure::into_error).is_err_and(|error| error.kind == ErrorKind::Forbidden)
+    }
+}
+
+fn mark_of(reply: v1::MarkReply) -> Result<Mark, MarkError> {
+    let pause = Duration::from_micros(reply.pause_us);
+    let failed = |error| MarkError { error, pause };
+    if !reply.failure.is_empty() {
+        return Err(failed(not_ready(reply.failure)));
+    }
+    let shard = |shard: &v1::BackupShard| {
+        Some(MarkShard {
+            id: ShardId(shard.id),
+            first_token: Token(shard.first_token),
+            last_token: Token(shard.last_token),
+            revision: Revision(shard.revision),
+            recovery_epoch: shard.recovery_epoch?,
+            time_ms: shard.time_ms?,
+        })
+    };
+    let shards: Option<Vec<_>> = reply.shards.iter().map(shard).collect();
+    let (Ok(cluster), Some(shards)) =
+        (cluster_of(&reply.cluster_id), shards.filter(|shards| !shards.is_empty()))
+    else {
+        return Err(failed(invalid("incomplete reply to a mark".to_owned())));
+    };
+    Ok(Mark { cluster, pause, write_pause: Duration::from_micros(reply.write_pause_us), shards })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_or_incomplete_reply_is_an_error_with_its_pause() {
+        let reply = |time_ms, failure: &str| v1::MarkReply {
+            cluster_id: vec![1; 16].into(),
+            shards: vec![v1::BackupShard { recovery_epoch: Some(0), time_ms, ..Default::default() }],
+            pause_us: 7_000,
+            write_pause_us: 0,
+            failure: failure.to_owned(),
+        };
+        assert_eq!(mark_of(reply(Some(9), "")).unwrap().shards[0].time_ms, 9);
+        assert!(mark_of(reply(None, "")).is_err());
+        let MarkError { error, pause } = mark_of(reply(Some(9), "stuck")).unwrap_err();
+        assert_eq!((error, pause), (not_ready("stuck".to_owned()), Duration::from_millis(7)));
+    }
+}
