@@ -6,6 +6,7 @@ use annulus_types::GroupId;
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::Sample;
+use crate::standby;
 use crate::text::human_bytes;
 
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
@@ -13,7 +14,8 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     findings.extend(under_replicated(sample, cluster));
     let full = sample.all_reported().filter(|(_, node)| node.is_disk_full());
     findings.extend(full.map(|(id, node)| disk_full(id, node, unwritable_shards(sample, cluster))));
-    findings.extend((has_restore_marker(sample) == Some(true)).then(incomplete_restore));
+    let marked = marker_shard(sample).filter(|shard| shard.has_restore_marker == Some(true));
+    findings.extend(marked.map(|it| it.standby.map_or_else(incomplete_restore, standby::finding)));
     findings
 }
 
@@ -63,13 +65,14 @@ fn disk_full(id: u32, node: &v1::NodeStatus, unwritable_shards: usize) -> Findin
     Finding::new("disk-full", Some(id), problem, action).critical_if(true).degrades_if(true)
 }
 
-/// The answer of the most advanced replica. `None` if none has one. Spare copies of a recovery do not count.
-pub fn has_restore_marker(sample: &Sample) -> Option<bool> {
+/// The most advanced replica that says whether it has the restore marker. Spare copies of a recovery do not count.
+pub fn marker_shard(sample: &Sample) -> Option<&v1::ShardStatus> {
     let shards = sample.status.nodes.iter().flat_map(|node| &node.shards);
     let answers = shards.filter(|shard| {
         shard.has_restore_marker.is_some() && sample.groups().any(|group| group.id == shard.group)
     });
-    answers.max_by_key(|shard| shard.revision)?.has_restore_marker
+    // An older release cannot tell a standby from a restore.
+    answers.max_by_key(|shard| (shard.revision, shard.standby.is_some()))
 }
 
 fn incomplete_restore() -> Finding {

@@ -35,6 +35,8 @@ pub enum Severity {
     /// Requests fail now, or will soon.
     Critical,
     Warning,
+    /// Not a problem, but an operator should know it.
+    Info,
 }
 
 impl Severity {
@@ -43,6 +45,7 @@ impl Severity {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
+            Self::Info => "info",
         }
     }
 }
@@ -71,6 +74,12 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// Whether the finding needs attention.
+    #[must_use]
+    pub fn is_problem(&self) -> bool {
+        self.severity != Severity::Info
+    }
+
     /// Creates a warning that does not change the verdict.
     pub(crate) fn new(
         check: &'static str,

@@ -46,6 +46,7 @@ pub fn reply() -> v1::StatusReply {
             keys: 7,
             bytes: 70,
             has_restore_marker: (shard == 0).then_some(false),
+            standby: None,
         });
         v1::NodeStatus {
             info: Some(info(id)),

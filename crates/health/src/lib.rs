@@ -4,7 +4,8 @@
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
 //! for machines, `setup` for their configuration, `corruption` for their files, `capacity` for load, `transactions` for
-//! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full.
+//! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full, and
+//! `standby` how old a standby's data is.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -28,6 +29,7 @@ mod report;
 mod sample;
 mod setup;
 mod shard_count;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -47,6 +49,10 @@ pub use crate::report::{Report, diagnose};
 pub use crate::sample::Sample;
 pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
+pub use crate::standby::{STANDBY_PREFIX, standby_as_of_ms, standby_status};
 
 /// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
 pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";
+
+/// A key that replaces the restore marker when a standby is promoted. It is never copied to another cluster.
+pub const PROMOTED_KEY: &[u8] = b"annulus/{standby}/promoted";

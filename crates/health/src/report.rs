@@ -77,6 +77,7 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
             "link-down" => format!("node {id} lacks a link"),
             "disk-full" => format!("the disk of node {id} is full"),
             "restore-incomplete" => "a restore is incomplete".to_owned(),
+            "standby" => "the standby's first copy is incomplete".to_owned(),
             "stuck-transaction" => "a transaction is stuck".to_owned(),
             "certificate-expiry" => format!("a certificate of node {id} has expired"),
             other => other.to_owned(),
@@ -90,13 +91,13 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
         reasons.insert(0, format!("{} {are} down", name_nodes(&down)));
     }
     let reasons: String = reasons.iter().flat_map(|reason| ["; ", reason]).collect();
-    let has = |check| findings.iter().any(|it| it.check == check);
+    let has = |check| findings.iter().any(|it| it.check == check && it.verdict != Verdict::Healthy);
     let well = "All data is available, and all replicas are up to date.";
-    match (verdict, findings.len()) {
+    match (verdict, findings.iter().filter(|it| it.is_problem()).count()) {
         (Verdict::Healthy, 0) => well.to_owned(),
         (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
         (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
-        (Verdict::Degraded, _) if has("restore-incomplete") || has("stuck-transaction") => {
+        (Verdict::Degraded, _) if has("restore-incomplete") || has("standby") || has("stuck-transaction") => {
             format!("Every shard has a leader{reasons}.")
         }
         (Verdict::Degraded, _) if has("disk-full") => format!("All data can be read{reasons}."),
@@ -144,7 +145,7 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
             "number of copies (the manager's nodes did not respond, or run an older release)",
         ),
         (
-            data::has_restore_marker(last).is_none(),
+            data::marker_shard(last).is_none(),
             "unfinished restore (its shard did not respond, or a node runs an older release)",
         ),
         (evidence.plan.is_none(), balance),

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_health::RESTORE_MARKER;
+use annulus_health::{RESTORE_MARKER, standby_status};
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_proto::v1;
 use annulus_raft::Host;
@@ -135,6 +135,7 @@ impl StatusReporter {
             .iter()
             .filter_map(|shard| {
                 let head = self.store.shards.head(shard).ok().flatten()?;
+                let (has_restore_marker, standby) = self.restore_marker(shard).unzip();
                 Some(v1::ShardStatus {
                     shard: shard.id.0,
                     group: shard.group.0,
@@ -142,7 +143,8 @@ impl StatusReporter {
                     epoch: head.epoch.0,
                     keys: head.keys,
                     bytes: head.bytes,
-                    has_restore_marker: self.has_restore_marker(shard),
+                    has_restore_marker,
+                    standby: standby.flatten(),
                 })
             })
             .collect();
@@ -159,14 +161,16 @@ impl StatusReporter {
         }
     }
 
-    /// Reveals only that the key exists, so it needs no access to keys. `None` if `shard` does not own the key.
-    fn has_restore_marker(&self, shard: &Shard) -> Option<bool> {
+    /// Reveals only that the key exists, and a standby's age, so it needs no access to keys. `None` if `shard` does not
+    /// own the key.
+    fn restore_marker(&self, shard: &Shard) -> Option<(bool, Option<v1::StandbyStatus>)> {
         if !shard.owns(token_of(RESTORE_MARKER)) {
             return None;
         }
         let found =
             self.store.shards.read(shard, NamespaceId::default(), RESTORE_MARKER).ok()??;
-        Some(found.value.is_some())
+        let now_ms = self.local.env.clock.wall_ms();
+        Some((found.value.is_some(), found.value.and_then(|it| standby_status(&it.value, now_ms))))
     }
 }
 

@@ -27,8 +27,8 @@ Examples:
   kvctl doctor -o json
 
 Exit codes:
-  0  no findings; there may be advice
-  1  at least one finding
+  0  no warning or critical finding; there may be advice
+  1  at least one warning or critical finding
 See `kvctl --help` for the other codes.";
 
 const SAMPLES: usize = 4;
@@ -69,7 +69,7 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
             .skipped
             .push("shard count (the manager did not report its growth settings)".to_owned());
     }
-    let code = if report.findings.is_empty() { exit::DONE } else { exit::NO };
+    let code = if report.findings.iter().any(Finding::is_problem) { exit::NO } else { exit::DONE };
     let mirrors =
         mirrors(context, &client, context.limit, report.verdict, &mut report.skipped).await;
     let answer = Answer::one(context.format, &View { report, mirrors }, |view| {
@@ -81,7 +81,7 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
 }
 
 fn text(report: &Report) -> String {
-    let mut out = match report.findings.len() {
+    let mut out = match report.findings.iter().filter(|it| it.is_problem()).count() {
         0 => "No problems found.\n".to_owned(),
         1 => "Found 1 problem.\n".to_owned(),
         count => format!("Found {count} problems.\n"),

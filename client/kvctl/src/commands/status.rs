@@ -192,7 +192,7 @@ fn status_table(diagnosis: &Diagnosis) -> String {
     let advice = diagnosis.advice.as_ref().map(|advice| format!("{advice}\n\n"));
     let line = |it: &Finding| format!("  {}: {}: {}\n", it.severity.name(), it.check, it.problem);
     let mut findings: String = diagnosis.findings.iter().map(line).collect();
-    if !findings.is_empty() {
+    if diagnosis.findings.iter().any(Finding::is_problem) {
         findings.push_str("  `kvctl doctor` says what to do.\n");
     }
     findings.extend(diagnosis.skipped.iter().map(|it| ["  not checked: ", it, "\n"].concat()));

@@ -161,6 +161,21 @@ fn restore_marker_is_read_from_the_most_advanced_replica_in_use() {
 }
 
 #[test]
+fn standby_replaces_the_incomplete_restore_and_is_no_problem_while_it_is_fresh() {
+    let report = |as_of_ms, age_ms| {
+        let evidence = evidence(3, |it| {
+            it.status.nodes.iter_mut().for_each(|it| it.shards[0].has_restore_marker = Some(true));
+            it.status.nodes[0].shards[0].standby = Some(v1::StandbyStatus { as_of_ms, age_ms });
+        });
+        assert_eq!(summary(&evidence), "standby");
+        diagnose(&evidence).unwrap().headline
+    };
+    assert_eq!(report(1, 9_000), "All data is available, and all replicas are up to date.");
+    assert!(report(1, 900_000).ends_with("1 problem needs attention."));
+    assert_eq!(report(0, 0), "Every shard has a leader; the standby's first copy is incomplete.");
+}
+
+#[test]
 fn checks_that_older_releases_cannot_answer_are_skipped() {
     assert_eq!(diagnose(&evidence(3, |_| {})).unwrap().skipped, [""; 0]);
     let older = evidence(3, |it| {
