@@ -3,7 +3,7 @@
 rule_files: [alerts.yml]
 group_eval_order:
   [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
-   annulus-budgets, annulus-mirror, annulus-autoscale]
+   annulus-budgets, annulus-mirror, annulus-autoscale, annulus-backup-log]
 
 tests:
   - name: an idle cluster without backups is quiet

@@ -14,7 +14,7 @@ groups:
       - record: annulus:up
         expr: |
           (
-            up{job=~"annulus.*|.*-annulus-peers", job!~".*-(redis|mirror|autoscale)"}
+            up{job=~"annulus.*|.*-annulus-peers", job!~".*-(redis|mirror|autoscale|backup-log|restore-follow)"}
             or up and on (cluster, namespace, job, instance, pod) last_over_time(annulus_node_info[1d])
           ) unless (up == 0 and on (cluster, namespace, pod) annulus_node_ready{pod!=""})
 
@@ -84,11 +84,12 @@ groups:
           summary: "{{ $labels.instance }} cannot reach node {{ $labels.peer }}, although both are running."
           runbook: docs/operations/alerts.md#annuluslinkdown
 
-      # Leaves out the findings that another alert covers.
+      # Leaves out the findings that another alert covers. A standby that is up to date has the severity info.
       - alert: AnnulusHealthFinding
         expr: |
           max by (cluster, namespace, job, check, node) (
             annulus:findings{
+              severity!="info",
               check!~"node-down|link-down|no-leader|no-manager|certificate-expiry|stuck-transaction",
               check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full"
             }
@@ -298,9 +299,11 @@ groups:
           summary: "Compaction on {{ $labels.instance }} does not keep up with writes."
           runbook: docs/operations/alerts.md#annuluscompactionbacklog
 
-      # Assumes daily backups. A cluster that has never had a backup stays quiet.
+      # Assumes daily backups. A cluster that has never had a backup stays quiet, and so does a standby, which has none.
       - alert: AnnulusBackupTooOld
-        expr: time() - max by (cluster, namespace, job) (annulus_backup_last_success_timestamp_seconds > 0) > 26 * 3600
+        expr: |
+          time() - max by (cluster, namespace, job) (annulus_backup_last_success_timestamp_seconds > 0) > 26 * 3600
+          unless on (cluster, namespace, job) annulus:findings{check="standby"}
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -548,3 +551,63 @@ groups:
         annotations:
           summary: "The load needs {{ $value }} nodes, which is more than max-nodes."
           runbook: docs/operations/alerts.md#annulusautoscaleatlimit
+
+  # An idle source takes one mark per minute, so healthy ages reach about a minute. Raise the thresholds if --interval
+  # is longer. The short memory of the ages covers a process that keeps restarting.
+  - name: annulus-backup-log
+    rules:
+      - alert: AnnulusBackupLogDown
+        expr: |
+          up{job=~".*annulus.*-backup-log"} == 0
+          or up == 0 and on (cluster, namespace, job, instance) last_over_time(annulus_log_age_seconds[7d])
+          or group by (cluster, namespace, job) (last_over_time(annulus_log_age_seconds[1h]))
+          unless on (cluster, namespace, job) up
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape the backup log {{ or $labels.instance $labels.job }}."
+          runbook: docs/operations/alerts.md#annulusbackuplogdown
+
+      # The age is infinite until the first backup is complete, which may take an hour if steps are being stored.
+      - alert: AnnulusBackupLogTooOld
+        expr: |
+          last_over_time(annulus_log_age_seconds[2m]) > 180 unless (
+            increase(annulus_log_steps_total[5m]) > 0
+            unless last_over_time(annulus_log_age_seconds[1h] offset 1h)
+            unless on (cluster, namespace, job) min_over_time(annulus_log_age_seconds[1h]) < +Inf
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The backup log {{ $labels.instance }} {{ if lt $value 1e300 }}lacks the last {{ $value | humanizeDuration }}
+            {{- else }}has no restorable state{{ end }}.
+          runbook: docs/operations/alerts.md#annulusbackuplogtooold
+
+      - alert: AnnulusStandbyDown
+        expr: |
+          up{job=~".*annulus.*-restore-follow"} == 0
+          or up == 0 and on (cluster, namespace, job, instance) last_over_time(annulus_standby_age_seconds[7d])
+          or group by (cluster, namespace, job) (last_over_time(annulus_standby_age_seconds[1h]))
+          unless on (cluster, namespace, job) up
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Prometheus cannot scrape the standby's follower {{ or $labels.instance $labels.job }}."
+          runbook: docs/operations/alerts.md#annulusstandbydown
+
+      # The age is infinite until the first copy is complete, which may take an hour if keys are being written.
+      - alert: AnnulusStandbyTooOld
+        expr: |
+          last_over_time(annulus_standby_age_seconds[2m]) > 300 unless (
+            increase(annulus_standby_changes_total[5m]) > 0
+            unless last_over_time(annulus_standby_age_seconds[1h] offset 1h)
+            unless on (cluster, namespace, job) min_over_time(annulus_standby_age_seconds[1h]) < +Inf
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The standby of {{ $labels.instance }} {{ if lt $value 1e300 }}is {{ $value | humanizeDuration }} old
+            {{- else }}has no complete state{{ end }}.
+          runbook: docs/operations/alerts.md#annulusstandbytooold

@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 group_eval_order:
   [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
-   annulus-budgets, annulus-mirror, annulus-autoscale]
+   annulus-budgets, annulus-mirror, annulus-autoscale, annulus-backup-log]
 
 tests:
   - name: the findings of a node that is cut off do not count while the manager's leader has a result

@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 group_eval_order:
   [annulus-availability, annulus-replication, annulus-requests, annulus-storage, annulus-tls, annulus-objectives,
-   annulus-budgets, annulus-mirror, annulus-autoscale]
+   annulus-budgets, annulus-mirror, annulus-autoscale, annulus-backup-log]
 
 tests:
   - name: a job with a prefix is quiet
