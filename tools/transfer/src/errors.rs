@@ -133,6 +133,10 @@ pub fn partly_applied(error: Error) -> Error {
     Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error }
 }
 
+pub fn internal(error: impl std::fmt::Display) -> Error {
+    Error::refused(ErrorKind::Internal { id: error.to_string() })
+}
+
 pub fn file_error(path: &Path, why: &str) -> Error {
     Error::bad_request("file", format!("{}: {why}", path.display()))
 }

@@ -2,7 +2,7 @@
 //!
 //! | module | entry points |
 //! | --- | --- |
-//! | [`backup`] | [`backup::take`], [`backup::list`], [`backup::verify()`] and [`backup::PrunePlan`] |
+//! | [`backup`] | [`backup::take`], [`backup::list`], [`backup::verify()`], [`backup::PrunePlan`], [`backup::Logger`] |
 //! | [`restore`] | [`restore::Plan`] |
 //! | [`import`] | [`import::run`] and [`import::redis::run`] |
 //! | [`export`] | [`export::run`] |

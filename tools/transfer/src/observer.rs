@@ -41,6 +41,8 @@ pub enum Stage {
     CheckingFiles,
     /// Reads all records of a backup. Counts bytes.
     Verifying,
+    /// Reads the steps of the log. Counts steps.
+    VerifyingLog,
     /// Writes a backup to the cluster. Counts bytes.
     Restoring,
     /// Compares the restored cluster with the backup. Counts keys.
@@ -58,7 +60,7 @@ impl Stage {
         match self {
             Self::BackingUp => "backing up",
             Self::CheckingFiles | Self::CheckingKeys => "checking",
-            Self::Verifying => "verifying",
+            Self::Verifying | Self::VerifyingLog => "verifying",
             Self::Restoring => "restoring",
             Self::Validating => "validating",
             Self::Importing => "importing",

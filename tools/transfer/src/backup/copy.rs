@@ -14,7 +14,8 @@ use prost::Message;
 use super::dest::Dest;
 use super::manifest::{BackupId, DATA_SUFFIX, DataFile, Manifest, Shard};
 use super::packing::Packing;
-use super::record::{Contents, Hash, RESTORE_MARKER, Record};
+use super::record::{Contents, RESTORE_MARKER, Record};
+use crate::errors::internal;
 use crate::observer::{Meter, Stage};
 
 const FULL_FILE_BYTES: usize = 8 << 20;
@@ -85,9 +86,11 @@ impl<'a> Files<'a> {
     ) -> Result<(), Error> {
         let shards = &manifest.shards;
         for Part { range, copied } in &mut *parts {
-            // A record has the TTL that remained at its own cut.
+            // A record has the TTL that remained at its own cut. Without TTLs, the shard's time does not matter.
+            let timeless = |shard: &Shard| Shard { time_ms: None, ..*shard };
             copied.take_if(|old| {
-                old.shards != shards[range.clone()] || old.contents.keys_with_ttl > 0
+                !old.shards.iter().map(timeless).eq(shards[range.clone()].iter().map(timeless))
+                    || old.contents.keys_with_ttl > 0
             });
         }
         let missing: Vec<&mut Part> = parts.iter_mut().filter(|part| !part.is_copied()).collect();
@@ -126,7 +129,7 @@ impl<'a> Files<'a> {
                 for record in page.entries.into_iter().map(record_of) {
                     if record.key == RESTORE_MARKER {
                         self.saw_restore.store(true, Ordering::Relaxed);
-                        return Err(restore_in_progress());
+                        return Err(restore_in_progress(&record.value.unwrap_or_default()));
                     }
                     contents.add(&record.key, record.value_crc32, record.ttl_ms > 0);
                     let length = record.encoded_len();
@@ -150,15 +153,18 @@ impl<'a> Files<'a> {
     }
 
     pub async fn store(&self, name: String, data: Vec<u8>) -> Result<DataFile, Error> {
-        let packing = self.packing.clone();
-        let pack = move || packing.pack(data).map(|data| (Hash::of(&data), data));
-        let (xxh3, data) = tokio::task::spawn_blocking(pack).await.map_err(internal)??;
+        let (xxh3, data) = self.packing.pack_and_hash(data).await?;
         let file = DataFile { name, bytes: data.len() as u64, xxh3 };
         self.dest.write(self.id, &file.name, data).await.map(|()| file)
     }
 }
 
-fn restore_in_progress() -> Error {
+fn restore_in_progress(marker: &[u8]) -> Error {
+    if annulus_health::standby_as_of_ms(marker).is_some() {
+        let message = "the cluster is a standby, and cannot be backed up until `kvctl restore DEST --promote` \
+                       has made it whole";
+        return Error::bad_request("cluster", message);
+    }
     let reason = format!(
         "a restore is running or was interrupted, so the cluster has only a part of its data; let it \
          finish, run it again with --force (which deletes all keys first), or accept the data with \
@@ -166,10 +172,6 @@ fn restore_in_progress() -> Error {
         RESTORE_MARKER.escape_ascii()
     );
     Error::refused(ErrorKind::NotReady { reason })
-}
-
-pub fn internal(error: impl std::fmt::Display) -> Error {
-    Error::refused(ErrorKind::Internal { id: error.to_string() })
 }
 
 fn record_of(entry: BackupEntry) -> Record {

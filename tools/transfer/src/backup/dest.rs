@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - A successful write is atomic and durable.
-//! - Only files with the names of a backup's files are listed or deleted.
+//! - Only files with the names of a backup's or the log's files are listed or deleted.
 //! - [`damage`] means that the store has answered, and that a backup's file is missing or damaged. Every other error is
 //!   a `StorageFailure`, a `BadRequest` for the field `dest`, or one for which [`is_archived`] holds. All of them name
 //!   the path.
@@ -28,13 +28,14 @@ use annulus_runtime::Clock;
 use bytes::Bytes;
 
 use self::local::{Claim, Writer};
-use self::place::{Address, Content, Entry, Place};
+use self::place::{Address, Entry};
+pub(crate) use self::place::{Content, Place};
 use super::manifest::{BackupId, MANIFEST, MARKER, is_backup_file, is_number};
 use crate::errors::{StorageFailure, is_denied};
 use crate::observer::{Meter, Observer, Stage};
 
 /// An unfinished backup counts as abandoned once none of its files has changed for this long.
-const ABANDONED_AFTER_MS: u64 = 6 * 3_600_000;
+pub(crate) const ABANDONED_AFTER_MS: u64 = 6 * 3_600_000;
 /// No count of backups reaches this number.
 const IMPLAUSIBLE_NUMBER: u64 = 1_000_000_000;
 
@@ -68,6 +69,11 @@ pub struct Dest {
 impl Dest {
     pub(crate) fn observer(&self) -> &dyn Observer {
         &*self.root.retries.observer
+    }
+
+    /// The directory of the log, which may be missing.
+    pub(crate) fn log(&self) -> Place {
+        self.root.join("log")
     }
 
     /// Starts a stage with a known total.

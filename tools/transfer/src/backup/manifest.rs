@@ -35,9 +35,9 @@ pub const NEWER_FORMAT: &str = "use a newer kvctl";
 pub const MAGIC: &str = "annulus-backup ";
 /// Version 2 adds [`Packing`], and is written only for a backup that uses it.
 const MAX_FORMAT_VERSION: u32 = 2;
-const MAX_REVISION: u64 = 1 << 62;
+pub const MAX_REVISION: u64 = 1 << 62;
 /// The end of the year 9999.
-const MAX_TIME_MS: u64 = 253_402_300_799_999;
+pub const MAX_TIME_MS: u64 = 253_402_300_799_999;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
@@ -68,6 +68,9 @@ pub struct Shard {
     /// Changes with every recovery of the shard. `None` if it was not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery_epoch: Option<u64>,
+    /// The shard's own clock at the cut, from which the TTLs of its records count. `None` if it was not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,17 +89,7 @@ impl Manifest {
 
     /// Decodes the manifest of backup `id`. An error continues a sentence whose subject is the file.
     pub fn decode(id: &BackupId, bytes: &[u8]) -> Result<Self, String> {
-        let (version, checksum, body) =
-            split_header(bytes).ok_or("is truncated or corrupt: it has no valid header")?;
-        if version > MAX_FORMAT_VERSION {
-            return Err(format!(
-                "has format version {version}, but this kvctl reads only versions up to \
-                 {MAX_FORMAT_VERSION}; {NEWER_FORMAT}"
-            ));
-        }
-        if checksum != Hash::of(body).to_string() {
-            return Err("is truncated or corrupt: its checksum does not match".to_owned());
-        }
+        let (version, body) = checked_body(MAGIC, MAX_FORMAT_VERSION, bytes)?;
         let manifest: Self =
             serde_json::from_slice(body).map_err(|error| format!("is invalid: {error}"))?;
         if version != 1 + u32::from(manifest.packing != Packing::default()) {
@@ -196,9 +189,29 @@ pub fn is_backup_file(name: &str) -> bool {
     NAMED_FILES.contains(&name) || is_data_file(name)
 }
 
-fn split_header(bytes: &[u8]) -> Option<(u32, &str, &[u8])> {
+/// Checks the header line of a manifest that starts with `magic`. Returns the format version and the JSON.
+pub fn checked_body<'a>(
+    magic: &str,
+    max_version: u32,
+    bytes: &'a [u8],
+) -> Result<(u32, &'a [u8]), String> {
+    let (version, checksum, body) =
+        split_header(magic, bytes).ok_or("is truncated or corrupt: it has no valid header")?;
+    if version > max_version {
+        return Err(format!(
+            "has format version {version}, but this kvctl reads only versions up to \
+             {max_version}; {NEWER_FORMAT}"
+        ));
+    }
+    if checksum != Hash::of(body).to_string() {
+        return Err("is truncated or corrupt: its checksum does not match".to_owned());
+    }
+    Ok((version, body))
+}
+
+fn split_header<'a>(magic: &str, bytes: &'a [u8]) -> Option<(u32, &'a str, &'a [u8])> {
     let (header, rest) = bytes.split_at(bytes.iter().position(|&byte| byte == b'\n')?);
-    let fields = std::str::from_utf8(header).ok()?.strip_prefix(MAGIC)?;
+    let fields = std::str::from_utf8(header).ok()?.strip_prefix(magic)?;
     let (version, checksum) = fields.split_once(' ')?;
     Some((version.parse().ok()?, checksum, &rest[1..]))
 }

@@ -13,6 +13,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::manifest::MAX_FILE_BYTES;
+use super::record::Hash;
+use crate::errors::internal;
 use crate::files::read_file;
 
 const MAX_RECIPIENTS: usize = 16;
@@ -74,6 +76,13 @@ impl Packing {
             writer.finish()
         };
         write().map_err(|error| error.to_string())
+    }
+
+    /// Packs on a thread of its own, and also returns the hash of the result.
+    pub(crate) async fn pack_and_hash(&self, data: Vec<u8>) -> Result<(Hash, Vec<u8>), Error> {
+        let packing = self.clone();
+        let pack = move || packing.pack(data).map(|data| (Hash::of(&data), data));
+        tokio::task::spawn_blocking(pack).await.map_err(internal)?
     }
 
     /// Reverses [`Self::pack`]. Returns `None` if none of `identities` decrypts the file.

@@ -1,4 +1,4 @@
-//! Deletes old and abandoned backups.
+//! Deletes old and abandoned backups, and the steps of the log that precede the others.
 //!
 //! Invariants:
 //! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
@@ -6,6 +6,7 @@
 //!   before anything is deleted. Once the cluster has grown again, only the latest such drop counts.
 //! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
 //! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
+//! - The steps of the log are deleted after the backups, and only if no remaining backup leads to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,6 +18,7 @@ use futures_util::{StreamExt, stream};
 
 use super::catalog::{self, Chain};
 use super::dest::{Dest, damage, with_remark};
+use super::log::Floors;
 use super::manifest::{BackupId, Manifest, NEWER_FORMAT};
 use super::reader;
 use super::survey::{CONCURRENT_LOOKUPS, Entry, list};
@@ -46,6 +48,9 @@ pub struct PrunePlan {
     pub kept: Vec<BackupId>,
     /// The space that the prune frees, which is none in a bucket that keeps versions.
     pub deleted_bytes: u64,
+    /// The number and the size of the log's steps that end before the kept backups.
+    pub deleted_steps: u64,
+    pub deleted_log_bytes: u64,
     /// Messages for the user, which [`Self::run`] adds.
     pub notes: Vec<String>,
     /// Says which backups or bytes stay against the retention, and why. [`Self::run`] may add more.
@@ -73,10 +78,35 @@ impl PrunePlan {
             }
         }
         let (retention, now_ms) = (*retention, Clock::real().wall_ms());
-        Ok(Self::of(
-            dest,
-            Inventory { entries, running, retention, now_ms, spared: BTreeSet::new() },
-        ))
+        let inventory = Inventory { entries, running, retention, now_ms, spared: BTreeSet::new() };
+        let mut plan = Self::of(dest, inventory);
+        plan.prune_log(dest, true).await?;
+        Ok(plan)
+    }
+
+    /// Deletes the steps that the kept backups do not need, or only counts them.
+    async fn prune_log(&mut self, dest: &Dest, is_dry_run: bool) -> Result<(), Error> {
+        let kept = self.inventory.entries.iter().filter(|entry| self.kept.contains(&entry.id));
+        let floors = Floors::of(kept);
+        let warnings = match Box::pin(floors.prune(dest, self.inventory.now_ms, is_dry_run)).await {
+            Ok(pruned) => {
+                self.deleted_steps = pruned.steps;
+                self.deleted_log_bytes = if dest.keeps_versions() { 0 } else { pruned.bytes };
+                pruned.warnings
+            }
+            // An unrelated directory of that name must not stop the deletion of backups.
+            Err(error) if is_dry_run || self.deleted_steps == 0 => match dest.obstacle(&error) {
+                Some(problem) => vec![format!("the log is not pruned: {problem}")],
+                None => return Err(error),
+            },
+            Err(error) => return Err(with_remark(error, "some old steps of the log remain")),
+        };
+        for warning in warnings {
+            if !self.warnings.contains(&warning) {
+                self.warnings.push(warning);
+            }
+        }
+        Ok(())
     }
 
     fn of(dest: &Dest, inventory: Inventory) -> Self {
@@ -112,6 +142,7 @@ impl PrunePlan {
             }
         }
         self.delete(dest).await?;
+        self.prune_log(dest, false).await?;
         // If all backups are older than the bucket's versioning, only the prune's own writes reveal it.
         self.allow_for_versions(dest);
         Ok(())

@@ -33,6 +33,7 @@ fn manifest(number: u64) -> Manifest {
             last_token: u32::MAX,
             revision: 10,
             recovery_epoch: Some(0),
+            time_ms: None,
         }],
         files: vec![DataFile { name: "000000.data".into(), bytes: 1, xxh3: Hash::of(b"x") }],
         configuration: None,

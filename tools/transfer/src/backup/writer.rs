@@ -15,7 +15,7 @@ use annulus_runtime::{Clock, Env};
 
 use super::catalog::{self, Chain, MAX_CHAIN};
 use super::configuration::capture;
-use super::copy::{Files, Part, internal};
+use super::copy::{Files, Part};
 use super::dest::{Dest, damage};
 use super::manifest::{
     BackupId, CONFIGURATION, DataFile, MANIFEST, MARKER, Manifest, REVISION_JUMP, Shard, Summary,
@@ -24,7 +24,7 @@ use super::packing::Packing;
 use super::record::Contents;
 use super::{prune, reader};
 use crate::connection::{Connection, take_cut};
-use crate::errors::StorageFailure;
+use crate::errors::{StorageFailure, internal};
 use crate::mirror::incomplete_note;
 
 /// The limit on cuts that bring the backup no further than an earlier one.
@@ -227,6 +227,7 @@ fn describe(cut: &Backup, id: &BackupId, packing: &Packing, configuration: &Data
         last_token: shard.last_token.0,
         revision: shard.revision.0,
         recovery_epoch: cut.recovery_epoch(shard),
+        time_ms: cut.shard_time_ms(shard),
     };
     Manifest {
         id: id.clone(),

@@ -1,0 +1,251 @@
+//! Tests of the log's files, of the choice of steps, and of its verification and pruning.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_runtime::{Clock, Random};
+use annulus_types::ClusterId;
+use prost::Message;
+
+use super::names::owner;
+use super::step::decode_changes;
+use super::timeline::Base;
+use super::*;
+use crate::backup::dest::ABANDONED_AFTER_MS;
+use crate::backup::manifest::{MANIFEST, Manifest, Shard};
+use crate::backup::{
+    BackupId, Check, Contents, Dest, Hash, Identities, Location, Packing, PrunePlan, Retention, list,
+};
+use crate::fuzzing::{self, mutate};
+use crate::observer::Silent;
+
+const HISTORY: History = History { cluster: ClusterId([7; 16]), epochs: 0 };
+
+/// The mark at a place has that many seconds as its time.
+fn mark(place: u64) -> Mark {
+    Mark { history: HISTORY, time_ms: place * 1_000, revisions: vec![place], shard_times_ms: vec![5] }
+}
+
+/// A step with one change and its data file, or the empty step that begins a run.
+fn step(folder: Arc<Folder>, from: u64, to: u64) -> (Step, Vec<u8>) {
+    let change = Change { key: "k".into(), version: to, deadline_ms: 9, value: Some("v".into()) };
+    let data = change.encode_length_delimited_to_vec();
+    let file = StepFile { bytes: data.len() as u64, xxh3: Hash::of(&data) };
+    let files = Vec::from_iter((from < to).then_some(file));
+    let id = StepId {
+        from: from.into(),
+        to: to.into(),
+        time_ms: to * 1_000,
+        folder,
+        token: to as u32,
+        files: files.len() as u32,
+        is_first: from == to,
+        is_damaged: false,
+    };
+    let changes = files.len() as u64;
+    (Step { id, from: vec![from], to: mark(to), changes, files, packing: Packing::default() }, data)
+}
+
+fn folder(place: u64) -> Arc<Folder> {
+    Arc::new(Folder { history: HISTORY, place: place.into(), number: place })
+}
+
+fn log(backups: &[u64], steps: &[(u64, u64)]) -> Log {
+    let id = |place: u64| Some(BackupId::new(place, 0, 0));
+    let base = |place: &u64| Base { id: id(*place), moment: mark(*place).moment(), is_damaged: false };
+    let mut steps: Vec<_> = steps.iter().map(|(from, to)| step(folder(0), *from, *to).0.id).collect();
+    listing::sort(&mut steps);
+    Log { backups: backups.iter().map(base).collect(), steps, ..Log::default() }
+}
+
+/// The base and the ends of the steps, or the refusal.
+fn outcome(log: &Log, when: When) -> String {
+    match log.path(when, None) {
+        Ok(Path { base, steps, warnings, .. }) => {
+            let ends: Vec<_> = steps.iter().map(|step| step.to).collect();
+            format!("{} {ends:?}{}", base.unwrap().number, warnings.concat())
+        }
+        Err(error) => error.to_string(),
+    }
+}
+
+/// Stores each step in a folder of its own.
+async fn store(backups: &[u64], steps: &[(u64, u64)]) -> (tempfile::TempDir, Dest, Vec<StepId>) {
+    let dir = tempfile::tempdir().unwrap();
+    let location = Location::new(dir.path());
+    let dest = Dest::open(&location, Duration::from_secs(60), Arc::new(Silent));
+    let (dest, mut ids) = (dest.await.unwrap(), Vec::new());
+    for &revision in backups {
+        let shard = Shard { id: 0, first_token: 0, last_token: u32::MAX, revision, recovery_epoch: None, time_ms: None };
+        let manifest = Manifest {
+            id: BackupId::new(revision, 0, 0),
+            base: None,
+            cluster: HISTORY.cluster.to_string(),
+            created_ms: revision * 1_000,
+            contents: Contents::default(),
+            shards: vec![shard],
+            files: Vec::new(),
+            configuration: None,
+            packing: Packing::default(),
+        };
+        dest.write(&manifest.id, MANIFEST, manifest.encode()).await.unwrap();
+    }
+    for &(from, to) in steps {
+        let (step, data) = step(folder(from), from, to);
+        if from < to {
+            data_file(&dest, &step.id).write(data.into()).await.unwrap();
+        }
+        step.id.manifest(&dest).write(step.encode().into()).await.unwrap();
+        ids.push(step.id);
+    }
+    (dir, dest, ids)
+}
+
+fn data_file(dest: &Dest, id: &StepId) -> crate::backup::dest::Place {
+    id.folder.dir(dest).join(&data_name(id.from, id.token, 0))
+}
+
+async fn verified(dest: &Dest) -> Survey {
+    let check = Check::Records(Identities::default());
+    Log::load(dest).await.unwrap().verify(dest, &check).await.unwrap()
+}
+
+#[test]
+fn time_is_restored_only_within_a_range() {
+    let log = log(&[12, 25, 52], &[(10, 10), (10, 20), (20, 30), (30, 40), (50, 50), (50, 59)]);
+    for (seconds, expected) in [
+        (11, "first restorable moment; the nearest time that works is --at 1970-01-01T00:00:12"),
+        (12, "12 []"),
+        (24, "12 [20]"),
+        (29, "25 []"),
+        (40, "25 [30, 40]"),
+        (45, "lies in a gap of the log"),
+        (50, "--at 1970-01-01T00:00:40.000Z and --at 1970-01-01T00:00:52.000Z"),
+        (60, "after the last restorable moment"),
+    ] {
+        let outcome = outcome(&log, When::At(seconds * 1_000));
+        assert!(outcome.contains(expected), "{seconds}: {outcome}");
+    }
+    assert_eq!(outcome(&log, When::Latest), "52 [59]");
+    assert_eq!(log.path(When::At(40_000), Some("12")).unwrap().steps.len(), 3);
+    assert!(log.path(When::Latest, Some("12")).is_err());
+    assert_eq!(log.path_from(&mark(20).moment(), When::At(40_000)).unwrap().base, None);
+    assert_eq!(log.path_from(&mark(20).moment(), When::Latest).unwrap().base.unwrap().number, 52);
+    let spans = log.survey().spans;
+    assert_eq!(Vec::from_iter(spans.iter().map(|it| it.steps)), [3, 0, 1]);
+}
+
+#[test]
+fn latest_does_not_settle_for_an_earlier_state() {
+    let outcome = outcome(&log(&[10], &[(10, 20), (30, 40)]), When::Latest);
+    assert!(outcome.contains("cannot be reached") && outcome.contains("--at 1970-01-01T00:00:20"), "{outcome}");
+}
+
+#[test]
+fn clock_that_goes_back_causes_a_warning_but_no_missed_step() {
+    let mut log = log(&[10], &[(10, 20), (20, 30), (30, 40), (40, 50)]);
+    log.steps[2].time_ms = 15_000;
+    assert!(outcome(&log, When::At(16_000)).contains("a clock has jumped"));
+    assert_eq!(outcome(&log, When::Latest), "10 [20, 30, 40, 50]");
+}
+
+#[test]
+fn any_overlapping_steps_give_a_connected_path() {
+    fuzzing::run(500, |random| {
+        let span = |_| {
+            let from = random.below(30);
+            (from, from + random.below(12))
+        };
+        let steps: Vec<_> = (0..14).map(span).collect();
+        let (base, end) = (random.below(10), steps.iter().map(|it| it.1).max().unwrap());
+        let extend = |reach, _| steps.iter().filter(|it| it.0 <= reach).map(|it| it.1).fold(reach, u64::max);
+        let reach = (0..steps.len()).fold(base, extend);
+        let path = log(&[base], &steps).path(When::Latest, None);
+        assert_eq!(path.is_ok(), reach >= end, "{base} {steps:?}");
+        let Ok(path) = path else { return false };
+        let apply = |place, step: &StepId| {
+            assert!(step.from <= place && place <= step.to, "{base} {steps:?}");
+            step.to
+        };
+        assert_eq!(path.steps.iter().fold(u128::from(base), apply), u128::from(reach));
+        true
+    });
+}
+
+#[test]
+fn parsers_accept_only_what_was_written() {
+    fuzzing::run(2_000, |random: &Random| {
+        let (step, mut data) = step(folder(3), 3, 300);
+        let mutated = |text: String| {
+            let mut bytes = text.into_bytes();
+            mutate(random, &mut bytes);
+            String::from_utf8_lossy(&bytes).into_owned()
+        };
+        let name = mutated(step.id.name());
+        if let Some(id) = StepId::parse(&step.id.folder, &name) {
+            assert_eq!(owner(&name), Some((id.from, id.token)));
+            assert_eq!(Step::decode(&id, &step.encode()).is_ok(), id == step.id, "{name}");
+        }
+        let name = mutated(step.id.folder.to_string());
+        assert!(Folder::parse(&name).is_none_or(|folder| folder.to_string() == name));
+        let text = String::from_utf8(step.encode()).unwrap();
+        let decoded = Step::decode(&step.id, mutated(text.clone()).as_bytes());
+        assert!(decoded.ok().is_none_or(|decoded| decoded == step));
+        let body = mutated(text.split_once('\n').unwrap().1.to_owned());
+        let forged = format!("annulus-step 1 {}\n{body}", Hash::of(body.as_bytes()));
+        let forged = Step::decode(&step.id, forged.as_bytes()).ok();
+        assert!(forged.is_none_or(|it| it.from == step.from && it.to.moment() == step.to.moment()));
+        mutate(random, &mut data);
+        let Ok(changes) = decode_changes(&data, &step.from, &step.to) else { return false };
+        assert!(changes.iter().all(|it| !it.key.is_empty() && (4..=300).contains(&it.version)));
+        true
+    });
+}
+
+#[tokio::test]
+async fn steps_after_a_state_stop_at_a_hole() {
+    let (_dir, dest, _) = store(&[], &[(0, 10), (10, 20), (20, 30), (25, 40), (50, 50), (50, 60)]).await;
+    let ahead = steps_after(&dest, &mark(15).moment()).await.unwrap();
+    assert_eq!(Vec::from_iter(ahead.steps.iter().map(|step| step.to)), [20, 30, 40]);
+    assert_eq!(ahead.beyond, Some(mark(60).moment()));
+    let ahead = steps_after(&dest, &mark(60).moment()).await.unwrap();
+    assert!(ahead.steps.is_empty() && ahead.beyond.is_none());
+    assert_eq!(newest_step(&dest, HISTORY.cluster).await.unwrap().unwrap().to, 60);
+}
+
+#[tokio::test]
+async fn verification_tells_damage_from_a_gap() {
+    let steps = [(10, 10), (10, 20), (20, 30), (30, 40), (50, 50), (50, 60)];
+    let (_dir, dest, ids) = store(&[10, 50], &steps).await;
+    assert_eq!(verified(&dest).await.problems, [""; 0]);
+    data_file(&dest, &ids[1]).write("x".into()).await.unwrap();
+    assert!(verified(&dest).await.problems[0].contains("is corrupt"));
+    assert_eq!(Log::load(&dest).await.unwrap().survey().damaged, 1);
+    assert!(!leads_to(&dest, &mark(10).moment(), &mark(40).moment()).await.unwrap());
+    data_file(&dest, &ids[1]).write(step(folder(10), 10, 20).1.into()).await.unwrap();
+    ids[5].manifest(&dest).remove().await.unwrap();
+    let survey = verified(&dest).await;
+    assert!(survey.damaged == 0 && survey.notes[0].contains("unfinished step"), "{survey:?}");
+    assert!(leads_to(&dest, &mark(10).moment(), &mark(40).moment()).await.unwrap());
+    ids[2].manifest(&dest).remove().await.unwrap();
+    assert!(verified(&dest).await.problems[0].contains("a step is missing"));
+}
+
+#[tokio::test]
+async fn prune_keeps_the_steps_after_the_oldest_kept_backup() {
+    let steps = [(10, 10), (10, 20), (20, 30), (30, 40), (40, 50), (50, 60)];
+    let (_dir, dest, ids) = store(&[10, 35, 45], &steps).await;
+    for unfinished in [&ids[1], &ids[5]] {
+        unfinished.manifest(&dest).remove().await.unwrap();
+    }
+    let retention = Retention { keep: Some(2), keep_within: None };
+    let mut plan = PrunePlan::new(&dest, &retention).await.unwrap();
+    assert_eq!((plan.deleted_steps, verified(&dest).await.steps), (2, 4));
+    plan.run(&dest).await.unwrap();
+    assert_eq!((plan.deleted_steps, verified(&dest).await.damaged), (2, 0));
+    assert_eq!(outcome(&Log::load(&dest).await.unwrap(), When::At(40_000)), "35 [40]");
+    let later_ms = Clock::real().wall_ms() + 2 * ABANDONED_AFTER_MS;
+    Floors::of(list(&dest).await.unwrap().iter()).prune(&dest, later_ms, false).await.unwrap();
+    let folders = listing::folders(&dest).await.unwrap();
+    assert_eq!(Vec::from_iter(folders.iter().map(|it| it.place)), [30, 40, 50]);
+}

@@ -1,0 +1,239 @@
+//! Writes the log: follows all changes of a cluster, and stores them in steps.
+//!
+//! Three activities share one task. `follow` reads a watch and takes marks, at the times that `pace` allows. `upload`
+//! stores the files behind a bounded queue. This module restarts both after a failure, and takes a backup whenever
+//! none leads to the end of the log.
+//!
+//! Invariants:
+//! - A *run* continues only from a stored step. If the cluster no longer has the changes after it, a new run begins.
+//! - The status reports only states that can be restored.
+//! - Once a step is stored, only a rollback or a replacement of the cluster ends the logger. It retries all else.
+
+mod follow;
+mod pace;
+mod status;
+mod upload;
+
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use annulus_client::{Error, ErrorKind};
+use annulus_runtime::Env;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use self::follow::{End, Resumption};
+use self::pace::Pace;
+pub use self::status::LoggerStatus;
+use self::status::{Activity, Cover};
+use super::dest::{Dest, damage};
+use super::log::{Mark, Moment, leads_to, newest_backup};
+use super::packing::Packing;
+use super::writer::{Options, take};
+use crate::connection::Connection;
+use crate::errors::{StorageFailure, internal};
+
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3_600);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The time for the last step.
+const STOP_TIME: Duration = Duration::from_secs(5);
+/// How often the logger looks whether a backup still leads to the end of the log.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The waits between backups that fail. Each attempt pauses writes, and copies data.
+const BACKUP_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
+
+/// Keeps the log of one cluster in a destination.
+#[derive(Debug)]
+pub struct Logger<'a> {
+    connection: &'a Connection,
+    dest: &'a Dest,
+    packing: Packing,
+    interval: Duration,
+    env: Env,
+    status: watch::Sender<LoggerStatus>,
+    is_stopping: AtomicBool,
+    /// Asks for a mark although no key has changed.
+    needs_mark: AtomicBool,
+}
+
+impl<'a> Logger<'a> {
+    /// Checks the time between two marks.
+    pub fn check_interval(interval: Duration) -> Result<(), Error> {
+        if INTERVALS.contains(&interval) {
+            return Ok(());
+        }
+        let interval = humantime::format_duration(interval);
+        Err(Error::bad_request("interval", format!("must be between 100ms and 1h, got {interval}")))
+    }
+
+    /// `dest` comes from [`Dest::create`].
+    pub fn new(
+        connection: &'a Connection,
+        dest: &'a Dest,
+        packing: Packing,
+        interval: Duration,
+    ) -> Result<Self, Error> {
+        Self::check_interval(interval)?;
+        let env = Env::real().map_err(internal)?;
+        let (status, is_stopping, needs_mark) = Default::default();
+        Ok(Self { connection, dest, packing, interval, env, status, is_stopping, needs_mark })
+    }
+
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<LoggerStatus> {
+        self.status.subscribe()
+    }
+
+    /// Runs until the destination's observer cancels it. It then succeeds if every write before that is restorable.
+    pub async fn run(&self) -> Result<(), Error> {
+        let work = async {
+            self.keep_following().await?;
+            let mut status = self.status();
+            let is_settled = |it: &LoggerStatus| matches!(it.cover, Cover::From(_) | Cover::Missing) && !it.is_taking_backup;
+            let cover = status.wait_for(is_settled).await.map_err(internal)?.cover;
+            match cover {
+                Cover::From(_) => Ok(()),
+                _ => Err(not_ready("stopped before a backup was complete, so the end of the log cannot be restored")),
+            }
+        };
+        let stop = async {
+            self.dest.observer().cancelled().await;
+            self.is_stopping.store(true, Relaxed);
+            sleep(STOP_TIME).await;
+            let cause = self.status.borrow().problem().map(|it| format!(": {it}")).unwrap_or_default();
+            Err(not_ready(format!("stopped without a last step, so the log may lack the latest writes{cause}")))
+        };
+        tokio::select! {
+            ended = Box::pin(work) => ended,
+            ended = stop => ended,
+            never = Box::pin(self.keep_backed_up()) => match never {},
+        }
+    }
+
+    /// Returns once the last step is stored.
+    async fn keep_following(&self) -> Result<(), Error> {
+        let (mut pace, mut resumption) = (Pace::new(self.interval), Resumption::default());
+        loop {
+            let (queue, jobs) = upload::queue();
+            // The queue is emptied even if the watch has ended.
+            let follow = async { Ok(Box::pin(follow::run(self, queue, &mut pace, &mut resumption)).await) };
+            let ended = tokio::try_join!(follow, Box::pin(upload::run(self, jobs)));
+            let error = match ended {
+                Ok((Ok(()), ())) => return Ok(()),
+                Ok((Err(End::Fatal(error)), ())) => return Err(*error),
+                Ok((Err(End::Failed(error)), ())) => *error,
+                Err(error) => error,
+            };
+            if self.is_final(&error) {
+                return Err(error);
+            }
+            self.set_problem(Activity::Following, Some(describe(&error)));
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Whether `error` ends the logger. A wrong setting or a missing right should show at the start, but must not end a
+    /// log that works again once it is put right.
+    fn is_final(&self, error: &Error) -> bool {
+        let is_mistake = match StorageFailure::of(error) {
+            Some((failure, _)) => failure == StorageFailure::Denied,
+            None => matches!(
+                error.kind,
+                ErrorKind::BadRequest { .. } | ErrorKind::Forbidden | ErrorKind::Unauthenticated
+            ),
+        };
+        matches!(error.kind, ErrorKind::WrongCluster { .. })
+            || (is_mistake && self.status.borrow().steps == 0)
+    }
+
+    fn set_problem(&self, activity: Activity, problem: Option<String>) {
+        self.status.send_if_modified(|status| status.set_problem(activity, problem));
+    }
+
+    async fn keep_backed_up(&self) -> Infallible {
+        let (mut status, mut delay) = (self.status(), Duration::ZERO);
+        loop {
+            let (start, end) = {
+                let status = status.borrow();
+                (status.starts, status.stored.map(|(moment, _)| moment))
+            };
+            let covered = match end {
+                Some(end) => self.ensure_cover(start, &end).await,
+                None => Ok(true),
+            };
+            let problem = covered.as_ref().err().filter(|error| error.kind != ErrorKind::Cancelled);
+            let problem = problem.map(|error| format!("the backup failed: {}", describe(error)));
+            self.set_problem(Activity::BackingUp, problem);
+            let wait = if covered == Ok(true) {
+                delay = Duration::ZERO;
+                CHECK_INTERVAL
+            } else {
+                let next = (delay * 2).clamp(*BACKUP_DELAYS.start(), *BACKUP_DELAYS.end());
+                let previous = std::mem::replace(&mut delay, next);
+                if covered.is_ok() { previous } else { next }
+            };
+            let _ = timeout(wait, status.wait_for(|it| it.starts != start)).await;
+        }
+    }
+
+    /// Returns whether a backup leads to `end`. If none does, it takes one first.
+    async fn ensure_cover(&self, start: u64, end: &Moment) -> Result<bool, Error> {
+        let cover = match self.newest_intact_backup(end).await? {
+            Some(base) if leads_to(self.dest, &base, end).await? => Cover::From(base),
+            _ => Cover::Missing,
+        };
+        let needs_backup = cover == Cover::Missing && !self.is_stopping.load(Relaxed);
+        self.status.send_modify(|status| {
+            status.set_cover(start, cover);
+            status.is_taking_backup = needs_backup;
+        });
+        if !needs_backup {
+            return Ok(cover != Cover::Missing);
+        }
+        let options = Options { incremental: true, trust_base: false, packing: self.packing.clone() };
+        let taken = Box::pin(take(self.connection, self.dest, &options)).await;
+        self.status.send_modify(|status| {
+            status.is_taking_backup = false;
+            if taken.is_ok() {
+                status.backups += 1;
+                status.set_cover(start, Cover::Taken);
+            }
+        });
+        let taken = taken?;
+        for note in taken.notes.iter().chain([&format!("created backup {}", taken.summary.id)]) {
+            self.dest.observer().notice(&format!("note: {}", note.replace(char::is_control, " ")));
+        }
+        self.needs_mark.store(true, Relaxed);
+        Ok(false)
+    }
+
+    /// The moment of the newest backup of the cluster of `end`, unless that backup cannot be restored.
+    async fn newest_intact_backup(&self, end: &Moment) -> Result<Option<Moment>, Error> {
+        let chain = self.unless_damaged(newest_backup(self.dest, end.history.cluster).await)?;
+        Ok(chain.filter(|chain| chain.marked.is_empty()).map(|chain| Mark::of(&chain.backup).moment()))
+    }
+
+    /// Turns the damage of a file into a warning. The logger then does without that file.
+    fn unless_damaged<T>(&self, found: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
+        let Err(error) = &found else { return found };
+        let Some(problem) = damage(error).or_else(|| self.dest.obstacle(error)) else { return found };
+        if self.status.send_if_modified(|status| status.note_warning(problem)) {
+            self.dest.observer().notice(&format!("warning: {}", problem.replace(char::is_control, " ")));
+        }
+        Ok(None)
+    }
+}
+
+fn not_ready(reason: impl Into<String>) -> Error {
+    Error::refused(ErrorKind::NotReady { reason: reason.into() })
+}
+
+/// Words a failure that is being retried.
+fn describe(error: &Error) -> String {
+    match &error.kind {
+        ErrorKind::BadRequest { message: text, .. } | ErrorKind::NotReady { reason: text } => text.clone(),
+        kind => format!("the cluster failed: {kind}"),
+    }
+}

@@ -1,0 +1,294 @@
+//! Reads a watch of all keys, and divides its changes into steps at the marks.
+//!
+//! Invariants:
+//! - The watch starts before the first mark, and is not read while a mark is requested. Every change that was read
+//!   before a mark therefore precedes it.
+//! - A step ends only once the watch has answered a request for progress that followed its mark.
+//! - No step ends while the cluster is being restored, because it then has only a part of its keys.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use annulus_client::{ChangeKind, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher};
+use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
+use prost::Message;
+use tokio::time::{Instant, timeout_at};
+
+use super::pace::Pace;
+use super::status::Activity;
+use super::upload::{Content, Job, Queue, persist};
+use super::{Logger, describe, not_ready};
+use crate::backup::log::{Change, History, Mark, Step, newest_backup, newest_step};
+use crate::errors::internal;
+
+const FILE_BYTES: usize = 8 << 20;
+/// How often an idle watch is left, to see whether the logger should stop.
+const TICK: Duration = Duration::from_millis(100);
+/// A longer wait for progress is reported as a problem.
+const QUIET_WAIT: Duration = Duration::from_secs(5);
+
+/// Why the watch was given up.
+pub enum End {
+    Failed(Box<Error>),
+    Fatal(Box<Error>),
+}
+
+impl From<Error> for End {
+    fn from(error: Error) -> Self {
+        Self::Failed(Box::new(error))
+    }
+}
+
+/// The outcome of earlier watches.
+#[derive(Default)]
+pub struct Resumption {
+    /// The cluster no longer has the changes after this state.
+    dead_end: Option<(History, u128)>,
+    /// The history in which the cluster was behind a watch.
+    lost: Option<History>,
+}
+
+/// The changes since a mark that are not queued yet.
+struct Draft {
+    from: Arc<Mark>,
+    token: u32,
+    data: Vec<u8>,
+    changes: u64,
+}
+
+impl Draft {
+    async fn add(&mut self, queue: &Queue, change: &Change) -> Result<(), Error> {
+        let length = change.encoded_len();
+        if self.data.len() + prost::length_delimiter_len(length) + length > FILE_BYTES {
+            self.flush(queue).await?;
+        }
+        self.changes += 1;
+        change.encode_length_delimited(&mut self.data).map_err(internal)
+    }
+
+    async fn flush(&mut self, queue: &Queue) -> Result<(), Error> {
+        let mut data = std::mem::take(&mut self.data);
+        if data.is_empty() {
+            return Ok(());
+        }
+        data.shrink_to_fit();
+        queue.push(self.job(Content::Data(data))).await
+    }
+
+    fn job(&self, content: Content) -> Job {
+        Job { from: Arc::clone(&self.from), token: self.token, content }
+    }
+}
+
+struct Follower<'a> {
+    logger: &'a Logger<'a>,
+    queue: Queue,
+    pace: &'a mut Pace,
+    resumption: &'a mut Resumption,
+    marks: Marks,
+    /// The stored states that no mark may precede: the end of the log, and the newest backup.
+    stored: Vec<Mark>,
+    has_log: bool,
+    /// `None` until the first mark of a new run.
+    draft: Option<Draft>,
+}
+
+/// Follows one watch. Succeeds once the logger is stopping and its last step is queued.
+pub async fn run(
+    logger: &Logger<'_>,
+    queue: Queue,
+    pace: &mut Pace,
+    resumption: &mut Resumption,
+) -> Result<(), End> {
+    let (client, dest) = (&logger.connection.client, logger.dest);
+    let cluster = client.routes().await?.cluster;
+    let newest = persist(logger, || newest_step(dest, cluster)).await?;
+    let step = match &newest {
+        Some(id) => logger.unless_damaged(Step::load(dest, id).await.map(Some))?,
+        None => None,
+    };
+    let backup = logger.unless_damaged(Box::pin(newest_backup(dest, cluster)).await)?;
+    let end = step.map(|step| step.to);
+    let stored = end.iter().cloned().chain(backup.map(|chain| Mark::of(&chain.backup))).collect();
+    let resumed = end.filter(|end| Some(end.moment().state()) > resumption.dead_end);
+    let (marks, has_log) = (client.marks(), newest.is_some());
+    let mut follower = Follower { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
+    follower.draft = resumed.map(|from| follower.draft(Arc::new(from)));
+    let ended = Box::pin(follower.run()).await;
+    if let Err(End::Failed(error)) = &ended {
+        if error.kind == ErrorKind::HistoryLost {
+            follower.resumption.lost = follower.draft.as_ref().map(|draft| draft.from.history);
+        }
+        if matches!(error.kind, ErrorKind::Compacted { .. } | ErrorKind::HistoryLost) {
+            return Err(follower.end_run("the cluster no longer has all changes since the last step"));
+        }
+    }
+    ended
+}
+
+impl Follower<'_> {
+    async fn run(&mut self) -> Result<(), End> {
+        let mut watcher = self.watch().await?;
+        self.logger.needs_mark.store(true, Relaxed);
+        loop {
+            self.read_until_due(&mut watcher).await?;
+            let is_last = self.logger.is_stopping.load(Relaxed);
+            let requested_at = self.logger.env.clock.boot();
+            let Some(mark) = self.take_mark().await? else {
+                if is_last {
+                    tokio::time::sleep(TICK).await;
+                }
+                continue;
+            };
+            let (to, is_first) = (Arc::new(mark), self.draft.is_none());
+            let mut next = self.draft(Arc::clone(&to));
+            if is_first {
+                // This empty step lets a restart continue the run.
+                self.draft = Some(self.draft(Arc::clone(&to)));
+                self.logger.status.send_modify(|status| status.gaps += u64::from(self.has_log));
+            } else {
+                self.read_until_progress(&mut watcher, &mut next).await?;
+            }
+            if let Some(mut done) = self.draft.replace(next) {
+                done.flush(&self.queue).await?;
+                let content = Content::Manifest { to, requested_at, changes: done.changes, is_first };
+                self.queue.push(done.job(content)).await?;
+            }
+            self.logger.set_problem(Activity::Following, None);
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn watch(&mut self) -> Result<Watcher, End> {
+        let watch = self.logger.connection.client.watch_prefix("");
+        if let Some(Draft { from, .. }) = &self.draft {
+            let revisions = from.revisions.iter().copied().map(Revision);
+            return Ok(watch.resume(Position::of_all_keys(from.history.cluster, revisions)).await?);
+        }
+        // A watch would slow a restore down. It reports only the restores that begin after its start.
+        self.check_not_restoring().await?;
+        let watcher = watch.await?;
+        self.check_not_restoring().await.map(|()| watcher)
+    }
+
+    async fn check_not_restoring(&mut self) -> Result<(), End> {
+        let marker = self.logger.connection.client.get(RESTORE_MARKER).await?.value;
+        match marker.map(|marker| standby_as_of_ms(&marker)) {
+            Some(Some(_)) => Err(self.end_run("the cluster is a standby that has not been promoted")),
+            Some(None) => Err(self.end_run("a restore into the cluster is unfinished")),
+            None => Ok(()),
+        }
+    }
+
+    fn draft(&self, from: Arc<Mark>) -> Draft {
+        Draft { from, token: self.logger.env.random.u64() as u32, data: Vec::new(), changes: 0 }
+    }
+
+    /// Makes the next watch begin a new run, unless another logger has come further.
+    fn end_run(&mut self, reason: &str) -> End {
+        if let Some(draft) = &self.draft {
+            self.resumption.dead_end = Some(draft.from.moment().state());
+        }
+        not_ready(reason).into()
+    }
+
+    async fn read_until_due(&mut self, watcher: &mut Watcher) -> Result<(), End> {
+        loop {
+            let has_changes = self.draft.as_ref().is_some_and(|draft| draft.changes > 0);
+            let due = self.pace.due(has_changes || self.logger.needs_mark.load(Relaxed));
+            let now = Instant::now();
+            if now >= due || self.logger.is_stopping.load(Relaxed) {
+                return Ok(());
+            }
+            if let Ok(event) = timeout_at(due.min(now + TICK), watcher.next()).await
+                && let WatchEvent::Change(change) = event?
+            {
+                self.add(change, None).await?;
+            }
+        }
+    }
+
+    /// Reads all changes up to the mark at which `next` starts.
+    async fn read_until_progress(&mut self, watcher: &mut Watcher, next: &mut Draft) -> Result<(), End> {
+        let (request, mut report_at) = (watcher.request_progress(), Instant::now() + QUIET_WAIT);
+        loop {
+            if Instant::now() >= report_at {
+                let problem = "the changes up to the last mark have not all arrived".to_owned();
+                self.logger.set_problem(Activity::Following, Some(problem));
+                report_at = Instant::now() + QUIET_WAIT;
+            }
+            let Ok(event) = timeout_at(report_at, watcher.next()).await else { continue };
+            match event? {
+                WatchEvent::Change(change) => self.add(change, Some(&mut *next)).await?,
+                WatchEvent::Progress(answered) if answered >= request => return Ok(()),
+                _ => {}
+            }
+        }
+    }
+
+    async fn add(&mut self, event: annulus_client::Change, next: Option<&mut Draft>) -> Result<(), End> {
+        if event.key == RESTORE_MARKER && event.kind == ChangeKind::Put {
+            return Err(self.end_run("a restore into the cluster has begun"));
+        }
+        let (key, version) = (&event.key, event.version.0);
+        let draft = next.filter(|next| !next.from.includes(key, version)).or(self.draft.as_mut());
+        // The watch of a new run starts before its first mark.
+        let Some(draft) = draft.filter(|draft| !draft.from.includes(key, version)) else { return Ok(()) };
+        // Backups omit the keys with a lease.
+        let is_put = event.kind == ChangeKind::Put && !event.has_lease();
+        let deadline_ms = event.deadline_ms().or_else(|| {
+            // An older node reports only the TTL. This estimate is late rather than early.
+            let ttl = event.expires_in?.saturating_add(self.logger.connection.timeout);
+            let elapsed_ms = self.logger.env.clock.wall_ms().saturating_sub(draft.from.time_ms);
+            let now_ms = draft.from.shard_time_ms(key)?.saturating_add(elapsed_ms);
+            Some(now_ms.saturating_add(ttl.as_millis() as u64))
+        });
+        let deadline_ms = deadline_ms.filter(|_| is_put).unwrap_or(0);
+        let change = Change { key: event.key, version, deadline_ms, value: is_put.then_some(event.value) };
+        Ok(draft.add(&self.queue, &change).await?)
+    }
+
+    /// Makes one attempt. Returns `None` if it is to be repeated.
+    async fn take_mark(&mut self) -> Result<Option<Mark>, End> {
+        let (logger, started) = (self.logger, Instant::now());
+        let was_needed = logger.needs_mark.swap(false, Relaxed);
+        let taken = Box::pin(self.marks.take()).await;
+        let (time_ms, now, jitter) = (logger.env.clock.wall_ms(), Instant::now(), logger.env.random.u64());
+        let taken = match taken {
+            Ok(taken) => taken,
+            Err(failure) if logger.is_final(&failure.error) => return Err(failure.error.into()),
+            Err(failure) => {
+                self.pace.failed(now, failure.pause, now - started, jitter);
+                logger.needs_mark.fetch_or(was_needed, Relaxed);
+                logger.status.send_modify(|status| status.mark_failures += 1);
+                let problem = format!("a mark failed: {}", describe(&failure.error));
+                logger.set_problem(Activity::Following, Some(problem));
+                return Ok(None);
+            }
+        };
+        self.pace.succeeded(now, taken.pause, jitter);
+        logger.status.send_modify(|status| status.write_pause += taken.write_pause);
+        let epochs = taken.shards.iter().map(|shard| shard.recovery_epoch).fold(0, u64::saturating_add);
+        let mark = Mark {
+            history: History { cluster: taken.cluster, epochs },
+            time_ms,
+            revisions: taken.shards.iter().map(|shard| shard.revision.0).collect(),
+            shard_times_ms: taken.shards.iter().map(|shard| shard.time_ms).collect(),
+        };
+        if self.resumption.lost == Some(mark.history) || self.stored.iter().any(|it| mark.is_rolled_back_from(it)) {
+            let message = format!(
+                "the cluster was rolled back: it lacks writes that {} has, and reuses their revisions; keep that \
+                 destination for a restore, and follow into a new one",
+                logger.dest.name
+            );
+            return Err(End::Fatal(Box::new(Error::bad_request("dest", message))));
+        }
+        match self.draft.as_ref().map(|draft| mark.continues(&draft.from)) {
+            Some(Err(reason)) => Err(self.end_run(reason)),
+            _ => Ok(Some(mark)),
+        }
+    }
+}
