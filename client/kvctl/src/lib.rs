@@ -30,6 +30,7 @@ mod receipt;
 mod session;
 mod signals;
 mod stages;
+mod status_lines;
 mod suggest;
 #[cfg(test)]
 mod testing;

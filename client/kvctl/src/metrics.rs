@@ -21,6 +21,18 @@ pub fn series(name: &str, kind: &str, help: &str, value: impl Display) -> String
     format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
 }
 
+/// The metrics of one command. Each has the name after `prefix`, a kind, a help text and a value.
+pub fn page<const N: usize>(prefix: &str, all: [(&str, &str, &str, String); N]) -> String {
+    String::from_iter(
+        all.map(|(name, kind, help, value)| series(&format!("{prefix}_{name}"), kind, help, value)),
+    )
+}
+
+/// The value of an age. An unknown one is infinite, so that it raises the same alerts.
+pub fn seconds(age: Option<Duration>) -> String {
+    age.map_or("+Inf".to_owned(), |age| age.as_secs_f64().to_string())
+}
+
 pub struct Server(Option<Arc<dyn Listener>>);
 
 impl Server {

@@ -40,6 +40,7 @@ impl Observer for Terminal {
         let bar = progress_line(match stage {
             Stage::Validating => "{msg}: {human_pos} keys",
             Stage::CheckingKeys => "{msg} {wide_bar} {human_pos}/{human_len} keys",
+            Stage::VerifyingLog => "{msg} {wide_bar} {human_pos}/{human_len} steps, {eta} left",
             Stage::Importing | Stage::Exporting => {
                 "{msg} {wide_bar} {human_pos}/{human_len} keys, {eta} left"
             }

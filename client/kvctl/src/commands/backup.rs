@@ -1,5 +1,6 @@
 //! `backup` and its subcommands.
 
+mod follow;
 mod list;
 mod no_room;
 mod prune;
@@ -9,6 +10,8 @@ use annulus_client::{Error, ErrorKind};
 use annulus_transfer::backup::{self as library, PrunePlan};
 use clap::{Args, Subcommand};
 
+use self::follow::Follow;
+use self::list::List;
 use self::prune::{Prune, Retention};
 use self::verify::Verify;
 use crate::context::Context;
@@ -21,6 +24,10 @@ pub const HELP: &str = "\
 A backup holds all keys as they were at one instant, and is taken while the cluster serves requests. DEST can
 hold many backups. An interrupted backup does not affect the others. --timeout applies to each request.
 
+With --follow, it keeps a log of the changes until Ctrl-C, and retries through outages. It takes a backup only if none
+leads to the end of the log, so schedule regular backups with --keep too, which also prune the log. It prints a line
+when its state changes, and every 10 s. It exits with 3 if it cannot store a last step.
+
 For s3://BUCKET/PATH, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and if needed AWS_SESSION_TOKEN,
 AWS_REGION and AWS_ENDPOINT_URL.
 
@@ -29,6 +36,7 @@ Examples:
   kvctl backup backups --incremental --keep 14
   kvctl backup backups --compress --encrypt-to \"$(age-keygen -y key.txt)\"
   kvctl backup s3://my-bucket/annulus
+  kvctl backup backups --follow
   kvctl backup list backups
   kvctl backup verify backups";
 
@@ -43,6 +51,8 @@ pub struct Backup {
     options: Options,
     #[command(flatten)]
     retention: Retention,
+    #[command(flatten)]
+    follow: Follow,
 }
 
 #[derive(Debug, Subcommand)]
@@ -51,8 +61,8 @@ enum BackupCommand {
     #[command(after_help = verify::HELP)]
     Verify(Verify),
     /// List the backups in DEST, oldest first
-    #[command(after_help = "Example:\n  kvctl backup list backups", visible_alias = "ls")]
-    List(Location),
+    #[command(after_help = list::HELP, visible_alias = "ls")]
+    List(List),
     /// Delete old backups, without breaking a chain
     #[command(after_help = prune::HELP)]
     Prune(Prune),
@@ -81,20 +91,31 @@ struct Packing {
 }
 
 pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
-    let has_options = args.options != Options::default() || args.retention != Retention::default();
+    let has_options = args.options != Options::default() || args.retention != Retention::default() || args.follow != Follow::default();
     match (&args.command, &args.location, has_options) {
+        (None, Some(location), _) if args.follow.follow => Box::pin(keep_log(context, location, args)).await,
         (None, Some(location), _) => Box::pin(take(context, location, args)).await,
         (Some(BackupCommand::Verify(args)), None, false) => verify::verify(context, args).await,
-        (Some(BackupCommand::Prune(args)), None, false) => prune::prune(context, args).await,
-        (Some(BackupCommand::List(location)), None, false) => {
-            let dest = location.open(context).await?;
-            Ok(list::answer(context.format, &library::list(&dest).await?))
-        }
+        (Some(BackupCommand::Prune(args)), None, false) => Box::pin(prune::prune(context, args)).await,
+        (Some(BackupCommand::List(args)), None, false) => Box::pin(list::list(context, args)).await,
         _ => Err(Error::bad_request(
             "arguments",
             "expected `backup DEST [OPTIONS]` or `backup verify|list|prune DEST [OPTIONS]`",
         )),
     }
+}
+
+async fn keep_log(context: &Context, location: &Location, args: &Backup) -> Result<Answer, Error> {
+    let Options { incremental, packing, .. } = &args.options;
+    if *incremental || args.retention != Retention::default() {
+        return Err(Error::bad_request(
+            "follow",
+            "takes no regular backups, so it cannot be combined with --incremental, --keep or --keep-within; \
+             schedule `kvctl backup DEST --keep N` beside it, which also prunes the log",
+        ));
+    }
+    let packing = library::Packing::new(packing.compressed, &packing.recipients)?;
+    follow::run(context, location, &args.follow, packing).await
 }
 
 async fn take(context: &Context, location: &Location, args: &Backup) -> Result<Answer, Error> {

@@ -1,6 +1,6 @@
 //! `mirror`: keeps a copy of some keys in another cluster, and reports its lag.
 
-use std::io::{IsTerminal as _, stderr, stdin, stdout};
+use std::io::{IsTerminal as _, stderr, stdin};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::RESTORE_MARKER;
 use annulus_runtime::{Clock, Env};
-use annulus_text::json::json_line;
 use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, Status};
 use rustix::process::Signal;
 use serde_json::json;
@@ -19,9 +18,10 @@ use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::credentials::Credentials;
 use crate::errors;
-use crate::metrics::{Server, series};
-use crate::output::{Answer, Format, notice, print};
+use crate::metrics::{Server, page, seconds};
+use crate::output::{Answer, Format, notice};
 use crate::signals::{Signals, setup_failed};
+use crate::status_lines::{self, Line, bound_ms, bound_text};
 use crate::transfer::keys_text;
 
 pub const HELP: &str = "\
@@ -37,7 +37,6 @@ Examples:
   kvctl mirror --to west:7400 --prefix orders/ --to-ca west.pem --to-token-file west.token";
 
 const TARGET: &str = "TLS and authentication of the target";
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -193,7 +192,7 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
 
 /// Prints the status. The mirror goes on if nobody reads it.
 async fn report(
-    mut status: Receiver<Status>,
+    status: Receiver<Status>,
     format: Format,
     clock: &Clock,
     warning: Option<String>,
@@ -203,35 +202,27 @@ async fn report(
         notice(&format!("warning: {warning}"));
     }
     let summary = |it: &Status| (it.is_copying, it.as_of.is_some(), it.resyncs, it.problem.clone());
-    let mut shown = summary(&Status::default());
-    loop {
-        let _ = timeout(REPORT_INTERVAL, status.wait_for(|it| summary(it) != shown)).await;
-        let now = status.borrow().clone();
-        let (lag, Status { changes, resyncs, problem, .. }) = (now.lag(clock), &now);
+    let line = |now: &Status| {
+        let (lag, Status { changes, resyncs, problem, .. }) = (now.lag(clock), now);
         let state = match now.is_copying {
             None => "starting",
             Some(true) => "copying",
             Some(false) => "following",
         };
-        let lag_ms = lag.map(|lag| lag.as_millis() + 1);
-        let line = if format == Format::Table {
-            let lag = lag_ms.map_or("unknown".to_owned(), |ms| format!("at most {ms} ms"));
-            let problem = problem.iter().flat_map(|it| ["; retrying, because ", it]);
-            let problem = String::from_iter(problem).replace(char::is_control, " ");
-            format!("{state}: {changes} changes, {resyncs} resyncs, lag {lag}{problem}\n")
-        } else {
-            json_line(&json!({
-                "state": state, "lag_ms": lag_ms, "changes": changes, "resyncs": resyncs, "problem": problem,
+        Line {
+            text: format!("{state}: {changes} changes, {resyncs} resyncs, lag {}", bound_text(lag)),
+            problem: problem.clone(),
+            json: json!({
+                "state": state, "lag_ms": bound_ms(lag), "changes": changes, "resyncs": resyncs, "problem": problem,
                 "warning": warning,
-            }))
-        };
-        let _ = print(stdout(), line.into()).await;
-        shown = summary(&now);
-    }
+            }),
+        }
+    };
+    status_lines::report(status, format, summary, line).await;
 }
 
 fn metrics(status: &Status, clock: &Clock) -> String {
-    let lag = status.lag(clock).map_or("+Inf".to_owned(), |lag| lag.as_secs_f64().to_string());
+    let lag = seconds(status.lag(clock));
     let copying = u8::from(status.is_copying != Some(false)).to_string();
     let all = [
         ("lag_seconds", "gauge", "An upper bound on the age of the copy", lag),
@@ -244,7 +235,5 @@ fn metrics(status: &Status, clock: &Clock) -> String {
             status.resyncs.to_string(),
         ),
     ];
-    String::from_iter(all.map(|(name, kind, help, value)| {
-        series(&format!("annulus_mirror_{name}"), kind, help, value)
-    }))
+    page("annulus_mirror", all)
 }

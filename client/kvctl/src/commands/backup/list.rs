@@ -1,12 +1,88 @@
-//! The output of `backup list` and `backup verify --all`.
+//! `backup list`, whose output `backup verify --all` shares.
+//!
+//! Invariant: without --log, standard output has only backups, because scripts read it.
 
+use annulus_client::Error;
 use annulus_text::table::{Table, numbers, words};
 use annulus_text::units::human_bytes;
-use annulus_transfer::backup::{BackupId, Entry, Summary};
+use annulus_transfer::backup::log::{Log, Span, Survey};
+use annulus_transfer::backup::{self, BackupId, Entry, Summary};
+use clap::Args;
 use serde::Serialize;
 
+use crate::context::Context;
 use crate::output::{Answer, Format};
-use crate::transfer::lines;
+use crate::transfer::{Location, lines};
+
+pub const HELP: &str = "\
+If DEST has a log, notes on standard error show the times that it can restore, and its gaps.
+
+Examples:
+  kvctl backup list backups
+  kvctl backup list backups --log";
+
+#[derive(Debug, Args)]
+pub struct List {
+    #[command(flatten)]
+    location: Location,
+    /// List the times that the log can restore, and its gaps, instead of the backups
+    #[arg(long)]
+    log: bool,
+}
+
+pub async fn list(context: &Context, args: &List) -> Result<Answer, Error> {
+    let (dest, format) = (args.location.open(context).await?, context.format);
+    let survey = Log::load_if_present(&dest).await.map(|log| log.map(|log| log.survey()));
+    if args.log {
+        let Some(survey) = survey? else {
+            let note = format!("{} has no log; `kvctl backup DEST --follow` keeps one", dest.name);
+            return Ok(Answer { err: lines("note", [note]), ..spans(format, &[]) });
+        };
+        return Ok(Answer { err: findings(&survey), ..spans(format, &survey.spans) });
+    }
+    let mut answer = answer(format, &backup::list(&dest).await?);
+    match survey {
+        Ok(None) => {}
+        Ok(Some(survey)) if format == Format::Table => answer.err += &(span_notes(&survey) + &findings(&survey)),
+        Ok(Some(survey)) => answer.err += &findings(&survey),
+        Err(error) => answer.err += &lines("warning", [format!("the log is not shown: {}", error.kind)]),
+    }
+    Ok(answer)
+}
+
+fn spans(format: Format, spans: &[Span]) -> Answer {
+    Answer::list(format, spans, |spans| {
+        let table = Table::of(
+            spans,
+            [
+                (words("STATE"), |span| span.state.to_owned()),
+                (words("FROM"), |span| span.from.clone()),
+                (words("TO"), |span| span.to.clone()),
+                (numbers("STEPS"), |span| span.steps.to_string()),
+                (words("CLUSTER"), |span| span.cluster[..8].to_owned()),
+            ],
+        );
+        table.to_string()
+    })
+}
+
+/// A note for each range and each gap of the log.
+pub fn span_notes(survey: &Survey) -> String {
+    let is_shared = survey.spans.windows(2).any(|pair| pair[0].cluster != pair[1].cluster);
+    let note = |Span { from, to, steps, cluster, .. }: &Span| {
+        let owner = if is_shared { format!(" of cluster {}", &cluster[..8]) } else { String::new() };
+        let verb = if *steps > 0 { "restores any time" } else { "has a gap" };
+        format!("the log{owner} {verb} from {from} to {to}")
+    };
+    lines("note", survey.spans.iter().map(note))
+}
+
+/// The unfinished steps and the damage of the log.
+pub fn findings(survey: &Survey) -> String {
+    let more = survey.damaged - survey.problems.len();
+    let more = (more > 0).then(|| format!("the log has {more} more such problems"));
+    lines("note", survey.notes.clone()) + &lines("warning", survey.problems.iter().cloned().chain(more))
+}
 
 /// Formats `entries`, with a warning for each problem.
 pub fn answer(format: Format, entries: &[Entry]) -> Answer {

@@ -1,7 +1,7 @@
 //! `backup prune`.
 
 use annulus_client::Error;
-use annulus_text::units::{Duration, human_bytes};
+use annulus_text::units::{Duration, counted, human_bytes};
 use annulus_transfer::backup::{self, BackupId, PrunePlan};
 use clap::Args;
 use serde::Serialize;
@@ -14,7 +14,8 @@ use crate::transfer::{Location, lines};
 pub const HELP: &str = "\
 A backup stays if either option keeps it, or if one that stays depends on it. Each cluster's backups are counted
 separately. Its newest one always stays, and so does the newest from before a drop to half the keys or fewer.
-These are checked before anything is deleted. Needs no cluster.
+These are checked before anything is deleted. The log loses the steps that end before the oldest backup that stays.
+Needs no cluster.
 
 Examples:
   kvctl backup prune backups --keep 7 --dry-run
@@ -55,6 +56,8 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
         deleted: &'a [BackupId],
         kept: &'a [BackupId],
         deleted_bytes: u64,
+        deleted_steps: u64,
+        deleted_log_bytes: u64,
         dry_run: bool,
     }
     if args.retention == Retention::default() {
@@ -65,14 +68,15 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
     let dry_run = args.consent.dry_run;
     if !dry_run {
         let (count, kept) = (plan.deleted.len(), plan.kept.len());
-        let change = format!("delete {count} of {} backups in {}", count + kept, dest.name);
-        if count > 0 && !consent::confirm(&args.consent, &change).await? {
+        let steps = (plan.deleted_steps > 0).then(|| format!(" and {} of the log", counted(plan.deleted_steps, "step")));
+        let change = format!("delete {count} of {} backups{} in {}", count + kept, steps.unwrap_or_default(), dest.name);
+        if (count > 0 || plan.deleted_steps > 0) && !consent::confirm(&args.consent, &change).await? {
             return Ok(consent::declined());
         }
         plan.run(&dest).await?;
     }
-    let PrunePlan { ref deleted, ref kept, deleted_bytes, .. } = plan;
-    let view = View { deleted, kept, deleted_bytes, dry_run };
+    let PrunePlan { ref deleted, ref kept, deleted_bytes, deleted_steps, deleted_log_bytes, .. } = plan;
+    let view = View { deleted, kept, deleted_bytes, deleted_steps, deleted_log_bytes, dry_run };
     let answer = Answer::one(context.format, &view, |_| {
         let verb = if dry_run { "would delete" } else { "deleted" };
         let ids = plan.deleted.iter().rev().map(|id| format!("{verb} {id}\n"));
@@ -83,5 +87,9 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
 
 pub fn summary(plan: &PrunePlan) -> String {
     let (count, size) = (plan.deleted.len(), human_bytes(plan.deleted_bytes));
-    format!("{count} of {} backups, {size}", count + plan.kept.len())
+    let log = match plan.deleted_steps + plan.deleted_log_bytes {
+        0 => String::new(),
+        _ => format!(", and {} of the log, {}", counted(plan.deleted_steps, "step"), human_bytes(plan.deleted_log_bytes)),
+    };
+    format!("{count} of {} backups, {size}{log}", count + plan.kept.len())
 }

@@ -1,6 +1,8 @@
 //! `backup verify`.
 
 use annulus_client::Error;
+use annulus_text::units::{counted, human_bytes};
+use annulus_transfer::backup::log::Log;
 use annulus_transfer::backup::{self, Chain, Check, Dest, Identities, damage, is_archived};
 use clap::Args;
 
@@ -12,7 +14,7 @@ use crate::{errors, exit};
 
 pub const HELP: &str = "\
 Reads every file of the backup and of the earlier backups that it depends on. Needs no cluster. A damaged backup
-is marked as such in DEST, until it passes again.
+is marked as such in DEST, until it passes again. Without --id, it also reads every step of the log.
 
 Examples:
   kvctl backup verify backups
@@ -21,8 +23,8 @@ Examples:
   kvctl backup verify backups --identity key.txt
 
 Exit codes:
-  0  the backup can be restored
-  1  it cannot, for example because a file is missing, truncated, corrupt or archived
+  0  the backup can be restored, and the log is undamaged
+  1  a file of either is missing, truncated, corrupt or archived
 See `kvctl --help` for the other codes.";
 
 #[derive(Debug, Args)]
@@ -43,13 +45,15 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         let dest = args.selection.location.open(context).await?;
         let check = if args.checksums_only { Check::Checksums } else { Check::Records(identities) };
         if args.all {
-            return verify_all(context, &dest, &check).await;
+            let answer = verify_all(context, &dest, &check).await?;
+            return verify_log(&dest, &check, answer).await;
         }
         let chain = Chain::find(&dest, args.selection.id.as_deref()).await?;
         let verb = if args.checksums_only { "verified the checksums of" } else { "verified" };
         let err = chain.warnings().into_iter().map(|line| line + "\n").collect();
         let answer = Answer { err, ..report(context, verb, &chain.summary(), None) };
-        backup::verify(&dest, chain, &check).await.map(|_| answer)
+        backup::verify(&dest, chain, &check).await?;
+        if args.selection.id.is_some() { Ok(answer) } else { verify_log(&dest, &check, answer).await }
     };
     match Box::pin(verified).await {
         Err(error) if damage(&error).is_some() || is_archived(&error) => {
@@ -57,6 +61,23 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         }
         verified => verified,
     }
+}
+
+/// Adds the result for the log, if there is one, to the `answer` for the backups.
+async fn verify_log(dest: &Dest, check: &Check, mut answer: Answer) -> Result<Answer, Error> {
+    let Some(log) = Box::pin(Log::load_if_present(dest)).await? else { return Ok(answer) };
+    let survey = Box::pin(log.verify(dest, check)).await?;
+    answer.err += &(list::span_notes(&survey) + &list::findings(&survey));
+    if survey.damaged == 0 {
+        let (steps, size) = (counted(survey.steps as u64, "step"), human_bytes(survey.verified_bytes));
+        answer.err += &lines("note", [format!("verified the log: {steps}, {size}")]);
+    } else {
+        let places = counted(survey.damaged as u64, "place");
+        let advice = "put the files back from a copy, or take a new backup and prune the older ones";
+        answer.err += &lines("error", [format!("the log is damaged in {places}; {advice}")]);
+        answer.code = exit::NO;
+    }
+    Ok(answer)
 }
 
 async fn verify_all(context: &Context, dest: &Dest, check: &Check) -> Result<Answer, Error> {
