@@ -54,6 +54,7 @@ use crate::import::directory::{CHECKPOINT_FILE, WORK_DIR};
 use crate::mirror::incomplete_note;
 use crate::observer::{Meter, Observer, Silent, Stage};
 use crate::record::{FIELD_NAMES, Record, quoted};
+use crate::standby::is_standby;
 
 /// The keys to export, and where they go.
 #[derive(Clone, Debug, Default)]
@@ -145,8 +146,8 @@ pub async fn run(
     }
     let mut notes = Vec::new();
     let copying = Box::pin(copy(client, export, cluster, observer, &mut notes));
-    let (copied, incomplete) =
-        tokio::join!(copying, Box::pin(incomplete_note(connection, &options.prefix)));
+    let incomplete = Box::pin(incomplete_note(connection, &options.prefix));
+    let (copied, incomplete, is_standby) = tokio::join!(copying, incomplete, is_standby(connection));
     notes.extend(incomplete);
     let (progress, resumed) = match copied {
         Ok(copied) => copied,
@@ -160,7 +161,10 @@ pub async fn run(
             progress.leased
         ));
     }
-    if progress.saw_restore {
+    if is_standby {
+        let note = "the cluster is a standby, so the keys may be a mix of two moments, or of an unfinished copy";
+        notes.push(note.to_owned());
+    } else if progress.saw_restore {
         notes.push("a restore is running or was interrupted, so keys may be missing".to_owned());
     }
     if progress.keys == 0 {

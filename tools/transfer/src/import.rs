@@ -54,6 +54,7 @@ pub use self::text::parse_encoding;
 use crate::connection::{Connection, may_write};
 use crate::errors::{CopyError, file_error, nothing_applied};
 use crate::observer::{Meter, Observer, Stage};
+use crate::standby;
 
 /// How often an import or export saves its progress.
 pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
@@ -127,6 +128,7 @@ pub async fn run(
     let Input { source, observer } = input;
     let (client, if_absent) = (&connection.client, options.if_absent);
     let cluster = client.routes().await.map_err(nothing_applied)?.cluster;
+    standby::refuse_writes(connection).await?;
     let checkpoint = Checkpoint::new(options.state_dir.clone(), cluster, source, if_absent);
     if options.restart && !options.dry_run {
         checkpoint.remove();

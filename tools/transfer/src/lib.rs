@@ -3,7 +3,7 @@
 //! | module | entry points |
 //! | --- | --- |
 //! | [`backup`] | [`backup::take`], [`backup::list`], [`backup::verify()`], [`backup::PrunePlan`], [`backup::Logger`] |
-//! | [`restore`] | [`restore::Plan`] |
+//! | [`restore`] | [`restore::Plan`], [`restore::Follower`] and [`restore::Promotion`] |
 //! | [`import`] | [`import::run`] and [`import::redis::run`] |
 //! | [`export`] | [`export::run`] |
 //! | [`mirror`] | [`mirror::Mirror`] |
@@ -37,6 +37,7 @@ pub mod backup;
 mod connection;
 mod errors;
 pub mod export;
+mod fenced;
 pub mod files;
 #[cfg(test)]
 #[path = "../../../tests/fuzz/driver.rs"]
@@ -46,6 +47,7 @@ pub mod mirror;
 mod observer;
 mod record;
 pub mod restore;
+mod standby;
 
 pub use self::connection::Connection;
 pub use self::errors::{CopyError, StorageFailure, nothing_applied};

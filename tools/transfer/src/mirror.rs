@@ -14,7 +14,7 @@
 mod follow;
 mod inbound;
 mod marker;
-mod recoveries;
+pub(crate) mod recoveries;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -31,9 +31,11 @@ use tokio::sync::watch;
 
 pub use self::inbound::{Inbound, inbound};
 pub(crate) use self::inbound::{incomplete_note, writing_to};
-pub(crate) use self::marker::is_local;
+pub(crate) use self::marker::{AUTOSCALER_KEYS, is_local};
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
+use crate::connection::Connection;
+use crate::standby;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -251,6 +253,9 @@ impl Mirror {
         if source == target {
             return Err(refusal("it is the source cluster itself; name another one"));
         }
+        // A target without TLS answers that it has no access control.
+        let connection = Connection { client: self.target.clone(), timeout: CHECK_INTERVAL, uses_tls: true };
+        standby::refuse_writes(&connection).await.map_err(at_target)?;
         self.trace_upstream(source.clone(), &target).await?;
         let of_source =
             recoveries::of_source(&self.source, &self.prefix).await.map_err(at_source)?;

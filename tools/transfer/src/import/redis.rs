@@ -28,6 +28,7 @@ use crate::connection::{Connection, may_write};
 use crate::errors::{CopyError, nothing_applied, partly_applied};
 use crate::observer::{Meter, Observer, Stage};
 use crate::record::Record;
+use crate::standby;
 
 /// The gateway's limit, which is the same in every database.
 const MAX_KEY_BYTES: usize = KEY_BYTES - "redis/15/".len();
@@ -60,6 +61,7 @@ pub async fn run(
     let (client, if_absent) = (&connection.client, options.if_absent);
     let databases = server.databases().await?;
     client.routes().await.map_err(nothing_applied)?;
+    standby::refuse_writes(connection).await?;
     let targets: Vec<_> =
         databases.keys().filter(|it| **it <= LAST_DATABASE).map(|it| prefix(*it)).collect();
     if let Some(caller) = connection.caller().await.filter(|it| it.enabled)

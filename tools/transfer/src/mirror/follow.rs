@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_client::{
     Change, ChangeKind, Error, ErrorKind, Position, RoutingTable, ShardId, WatchEvent, Watcher,
 };
-use annulus_health::RESTORE_MARKER;
+use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use annulus_runtime::BootTime;
 use annulus_types::limits::BATCH_ITEMS;
 use annulus_types::token_of;
@@ -22,8 +22,9 @@ use futures_util::TryStreamExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use super::marker::{Marker, is_local};
-use super::writer::{Write, Writer};
+use super::writer::Writer;
 use super::{Failure, Mirror, Side, at_source, at_target, recoveries};
+use crate::fenced::Write;
 
 /// How long changes are collected for one transaction, unless they have piled up during the last one.
 const ROUND: Duration = Duration::from_millis(50);
@@ -82,14 +83,16 @@ async fn check_source(mirror: &Mirror, marker: &Marker) -> Result<(), Failure> {
 /// A source that is being restored lacks keys, and an interrupted restore may never bring them back.
 async fn wait_for_restore(mirror: &Mirror) -> Result<(), Failure> {
     loop {
-        match mirror.source.get(RESTORE_MARKER).await {
-            Ok(found) if found.value.is_some() => {}
+        let problem = match mirror.source.get(RESTORE_MARKER).await.map(|found| found.value) {
+            Ok(Some(marker)) if standby_as_of_ms(&marker).is_some() => {
+                "the source is a standby that has not been promoted"
+            }
+            Ok(Some(_)) => "a restore of the source is unfinished",
             // The grants of a mirror need not cover this key.
             Err(error) if error.kind != ErrorKind::Forbidden => return Err(at_source(error)),
             _ => return Ok(()),
-        }
-        let problem = Some("a restore of the source is unfinished".to_owned());
-        mirror.status.send_modify(|status| status.problem = problem);
+        };
+        mirror.status.send_modify(|status| status.problem = Some(problem.to_owned()));
         tokio::time::sleep(RESTORE_POLL_INTERVAL).await;
     }
 }
@@ -229,8 +232,7 @@ impl Follower<'_, '_> {
             let shard = routes.shard_of(token_of(&entry.key));
             let limit = shard.and_then(|it| self.writer.marker.stale_up_to.get(&it.id.0));
             if limit.is_some_and(|limit| entry.version.0 <= *limit) && !is_local(&entry.key) {
-                let delete = Write { key: entry.key, value: None, expiry: None };
-                self.writer.add(vec![delete], &position).await?;
+                self.writer.add(vec![Write::delete(entry.key)], &position).await?;
             }
         }
         match next {

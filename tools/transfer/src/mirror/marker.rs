@@ -11,8 +11,9 @@ use super::{Failure, at_target};
 
 /// The tag makes their scan a single call.
 pub const MARKERS: &[u8] = b"annulus/{mirror}/";
+pub const AUTOSCALER_KEYS: &[u8] = b"annulus/{autoscale}/";
 /// Keys that belong to one cluster.
-pub const LOCAL_PREFIXES: [&[u8]; 2] = [MARKERS, b"annulus/{autoscale}/"];
+pub const LOCAL_PREFIXES: [&[u8]; 3] = [MARKERS, AUTOSCALER_KEYS, b"annulus/{standby}/"];
 const MAX_PREFIX_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
