@@ -116,7 +116,7 @@ pub enum Action {
     /// Take or verify a consistent backup of the whole cluster
     #[command(after_help = backup::HELP)]
     Backup(backup::Backup),
-    /// Restore a backup into an empty cluster, or its missing keys into one that is in use
+    /// Restore a backup, a moment or missing keys, or keep and promote a standby
     #[command(after_help = restore::HELP)]
     Restore(restore::Restore),
     /// Resolve a write whose outcome is unknown

@@ -38,7 +38,7 @@ struct Terminal {
 impl Observer for Terminal {
     fn start(&self, stage: Stage, resumed: u64) -> Arc<dyn Meter> {
         let bar = progress_line(match stage {
-            Stage::Validating => "{msg}: {human_pos} keys",
+            Stage::Validating | Stage::Replaying => "{msg}: {human_pos} keys",
             Stage::CheckingKeys => "{msg} {wide_bar} {human_pos}/{human_len} keys",
             Stage::VerifyingLog => "{msg} {wide_bar} {human_pos}/{human_len} steps, {eta} left",
             Stage::Importing | Stage::Exporting => {

@@ -45,6 +45,8 @@ pub enum Stage {
     VerifyingLog,
     /// Writes a backup to the cluster. Counts bytes.
     Restoring,
+    /// Writes the changes of the log to the cluster. Counts keys, and has no total.
+    Replaying,
     /// Compares the restored cluster with the backup. Counts keys.
     CheckingKeys,
     /// Reads the input of an import. Counts keys, and has no total.
@@ -62,6 +64,7 @@ impl Stage {
             Self::CheckingFiles | Self::CheckingKeys => "checking",
             Self::Verifying | Self::VerifyingLog => "verifying",
             Self::Restoring => "restoring",
+            Self::Replaying => "replaying",
             Self::Validating => "validating",
             Self::Importing => "importing",
             Self::Exporting => "exporting",

@@ -1,35 +1,53 @@
 //! Loads a backup with ordinary writes, so the number of nodes and shards may differ.
 //!
 //! `choice` checks that the latest backup is the one that the user means. `full` replaces all keys, and `prefix` puts
-//! some back into a live cluster. `setup` restores the access policy and the settings.
+//! some back into a live cluster. `setup` restores the access policy and the settings. `point` continues a full restore
+//! with steps of the log, which `replay` reads.
+//!
+//! A standby is a restore that has not finished. `follow` keeps one and `promote` ends it. Both write through
+//! `standby`, and have their own invariants.
 //!
 //! Invariants:
 //! - The cluster is not changed until the backup has been verified, and the cluster is known to accept the restore.
 //! - Keys are deleted or overwritten only with [`Options::force`].
 //! - The access policy is restored before the keys that it protects.
-//! - The keys of a mirror and of the autoscaler are never restored.
+//! - The keys of a mirror, of the autoscaler and of a promotion are never restored.
 //!
 //! A failure or a cancellation after the first change has an unknown outcome. The restore can then be run again.
 
 mod access;
 mod choice;
+mod follow;
 mod full;
 mod job;
+mod marker;
 mod pace;
+mod point;
 mod prefix;
+mod promote;
+mod replay;
 mod setup;
+mod standby;
+mod time;
 
 use annulus_client::{Error, KeyRange};
+use annulus_text::units::counted;
 
 use self::choice::keys_text;
+pub use self::follow::{Follower, FollowerStatus, Phase};
 use self::full::Target;
 use self::job::Job;
 pub use self::job::{Keys, Options};
+use self::point::Tail;
+pub use self::point::{Replayed, RestorePoint};
 use self::prefix::Comparison;
 pub use self::prefix::Counts;
+pub use self::promote::{Promotion, PromotionReport};
 use self::setup::Setup;
+pub use self::time::parse_when;
 use crate::backup::catalog::Chain;
 use crate::backup::dest::Dest;
+use crate::backup::log::{Path, StepId, time_text};
 use crate::backup::manifest::Summary;
 use crate::backup::reader;
 use crate::connection::Connection;
@@ -41,6 +59,8 @@ const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replac
     stop it first if that copy may be newer than the backup";
 const TARGET_WARNING: &str = "warning: a mirror writes to these keys and will not notice the restore, so its copy \
     will differ from its source; fail over first, or reset the mirror afterwards, which undoes the restore";
+const STANDBY_WARNING: &str = "warning: this cluster is a standby, which the restore destroys; stop its follower \
+    first, or use --promote instead to keep its keys";
 
 /// A restore that the cluster is known to accept.
 #[non_exhaustive]
@@ -53,6 +73,8 @@ pub struct Plan<'a> {
     pub notes: Vec<String>,
     job: Job<'a>,
     work: Work,
+    /// The way on from the backup, in a restore to a moment.
+    path: Option<Path>,
 }
 
 enum Work {
@@ -72,8 +94,11 @@ pub struct Report {
     pub steps: Vec<String>,
     /// Present with [`Keys::Missing`] and [`Keys::Prefix`].
     pub counts: Option<Counts>,
-    /// The backup's keys that belong to a mirror or the autoscaler. A dry run with [`Keys::All`] does not count them.
+    /// The backup's keys that belong to a mirror, the autoscaler or a promotion. A dry run with [`Keys::All`] does not
+    /// count them.
     pub left_out: u64,
+    /// Present after [`Plan::at`].
+    pub replayed: Option<Replayed>,
 }
 
 impl<'a> Plan<'a> {
@@ -101,16 +126,38 @@ impl<'a> Plan<'a> {
             Keys::None => {
                 let setup = Setup::plan(&job, &mut notes).await?;
                 let change = format!("restore no keys of {}{}", job.description, setup.text());
-                Ok(Self { change, needs_consent: true, notes, job, work: Work::Setup(setup) })
+                Ok(Self { change, needs_consent: true, notes, job, work: Work::Setup(setup), path: None })
             }
         }
+    }
+
+    /// Like [`Self::new`], for the state at a moment. It needs [`Keys::All`].
+    pub async fn at(
+        connection: &'a Connection,
+        dest: &'a Dest,
+        point: RestorePoint,
+        options: &'a Options,
+    ) -> Result<Self, Error> {
+        if !matches!(options.keys, Keys::All) {
+            let remedy = "restores all keys; restore into a spare cluster, and export from it";
+            return Err(Error::bad_request("at", remedy));
+        }
+        let RestorePoint { chain, path } = point;
+        let mut notes = path.warnings.iter().map(|it| format!("warning: {it}")).collect();
+        let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
+        let mut job = opened.map_err(nothing_applied)?;
+        let (time, steps) = (time_text(path.moment.time_ms), counted(path.steps.len() as u64, "step"));
+        job.description = format!("the state of {time} from {} and {steps}", job.description);
+        Ok(Self { path: Some(path), ..Box::pin(Self::full(job, notes)).await? })
     }
 
     /// Leaves the verification, which can take long, until after a refusal or a prompt.
     async fn full(job: Job<'a>, mut notes: Vec<String>) -> Result<Self, Error> {
         let target = Target::inspect(&job, job.options.force).await?;
         target.check(&job).await?;
-        if target.has_marker() {
+        if target.is_standby {
+            notes.push(STANDBY_WARNING.to_owned());
+        } else if target.has_marker() {
             let note = "note: this takes over from a restore that is running or was interrupted";
             notes.push(note.to_owned());
         }
@@ -119,11 +166,12 @@ impl<'a> Plan<'a> {
         if keys > 0 {
             notes.push(MIRROR_WARNING.to_owned());
         }
-        let delete = (keys > 0).then(|| format!("delete all {} and ", keys_text(keys)));
+        let whose = if target.is_standby { " of this standby" } else { "" };
+        let delete = (keys > 0).then(|| format!("delete all {}{whose} and ", keys_text(keys)));
         let change =
             format!("{}restore {}{}", delete.unwrap_or_default(), job.description, setup.text());
         let needs_consent = keys > 0 || job.options.access || job.options.settings;
-        Ok(Self { change, needs_consent, notes, job, work: Work::Full(target, setup) })
+        Ok(Self { change, needs_consent, notes, job, work: Work::Full(target, setup), path: None })
     }
 
     async fn prefix(
@@ -147,15 +195,18 @@ impl<'a> Plan<'a> {
             job.description
         );
         let needs_consent = job.options.force;
-        Ok(Self { change, needs_consent, notes, job, work: Work::Prefix(comparison) })
+        Ok(Self { change, needs_consent, notes, job, work: Work::Prefix(comparison), path: None })
     }
 
     /// Restores the backup. A dry run only completes its verification.
     pub async fn run(self) -> Result<Report, Error> {
-        let job = self.job;
+        let (job, mut replayed) = (self.job, None);
         let (steps, counts, left_out) = match self.work {
             Work::Full(target, setup) => {
-                let left_out = Box::pin(replace_all(&job, target, &setup)).await?;
+                let steps = self.path.as_ref().map_or(&[][..], |path| &path.steps);
+                let (left_out, changes) = Box::pin(replace_all(&job, target, &setup, steps)).await?;
+                let steps = steps.len() as u64;
+                replayed = self.path.map(|it| Replayed { moment_ms: it.moment.time_ms, steps, changes });
                 (setup.steps, None, left_out)
             }
             Work::Prefix(comparison) => {
@@ -175,15 +226,22 @@ impl<'a> Plan<'a> {
             steps,
             counts,
             left_out,
+            replayed,
         })
     }
 }
 
-/// Returns the number of keys left out.
-async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<u64, Error> {
+/// Returns the number of keys left out, and that of the writes from `steps`.
+async fn replace_all(
+    job: &Job<'_>,
+    before: Target,
+    setup: &Setup,
+    steps: &[StepId],
+) -> Result<(u64, u64), Error> {
     reader::verify_records(job.dest, &job.chain).await?;
+    let tail = Box::pin(Tail::verify(job, steps)).await?;
     if job.options.dry_run {
-        return Ok(0);
+        return Ok((0, 0));
     }
     let may_delete = job.options.force && (job.options.preapproved || before.keys() > 0);
     let target = before.refresh(job, may_delete).await?;
@@ -191,7 +249,7 @@ async fn replace_all(job: &Job<'_>, before: Target, setup: &Setup) -> Result<u64
         setup.apply(job).await?;
         let marked = target.mark(job).await;
         let marker = if setup.is_empty() { marked? } else { marked.map_err(partly_applied)? };
-        target.replace(job, marker).await.map_err(partly_applied)
+        target.replace(job, marker, &tail).await.map_err(partly_applied)
     };
     job.change("run it again with --force, which deletes all keys first", Box::pin(work)).await
 }

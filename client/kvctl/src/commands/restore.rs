@@ -1,10 +1,18 @@
 //! `restore`. A failure or a stop signal after the first change exits with 4, and the command can then be run again.
 
+mod follow;
+
 use std::io::{IsTerminal, Write};
+use std::net::SocketAddr;
 
 use annulus_client::{Error, MayHaveApplied};
+use annulus_runtime::Env;
+use annulus_text::units::counted;
+use annulus_transfer::backup::log::{When, time_text};
 use annulus_transfer::backup::{BackupId, Chain, Identities, damage};
-use annulus_transfer::restore::{Counts, Keys, Options, Plan, Report};
+use annulus_transfer::restore::{
+    Counts, Keys, Options, Plan, Promotion, Replayed, Report, RestorePoint, parse_when,
+};
 use clap::{ArgGroup, Args};
 use serde::Serialize;
 use serde_json::json;
@@ -12,7 +20,8 @@ use serde_json::json;
 use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::output::{Answer, Format};
-use crate::transfer::{Selection, connect, keys_text, report};
+use crate::signals::setup_failed;
+use crate::transfer::{Selection, connect, keys_text, lines, report};
 
 pub const HELP: &str = "\
 The cluster can have any number of nodes and shards. Stop its clients first. The backup is verified before
@@ -23,13 +32,21 @@ which deletes all keys first.
 With --prefix, clients can keep running. Only the missing keys with that prefix are created, and none is deleted.
 --missing does the same for all keys.
 
+--at, --follow and --promote use the log of `kvctl backup DEST --follow`. --at restores the last moment at or before
+a time, with whole transactions. --follow keeps an empty cluster as a standby until Ctrl-C, and retries through
+outages. Nothing else may write to a standby. --promote applies the rest of the log and makes it an ordinary cluster;
+if that is interrupted, run it again.
+
 --timeout applies to each request. See `kvctl backup --help` for the S3 settings.
 
 Examples:
   kvctl restore backups
   kvctl restore backups --id 3 --access --settings
   kvctl restore s3://my-bucket/annulus --force --yes
-  kvctl restore backups --prefix user: --dry-run";
+  kvctl restore backups --prefix user: --dry-run
+  kvctl restore backups --at 2027-01-31T14:04:00+01:00
+  kvctl restore s3://my-bucket/annulus --follow --endpoints west:7400
+  kvctl restore s3://my-bucket/annulus --promote --endpoints west:7400";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("setup").multiple(true).conflicts_with("live"))]
@@ -55,6 +72,18 @@ pub struct Restore {
     /// Restore only what --access and --settings select, and leave the keys alone
     #[arg(long, requires = "setup", conflicts_with_all = ["force", "live"])]
     no_keys: bool,
+    /// Restore the state at this time, such as 2027-01-31T14:04:00Z, or `latest`
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["live", "no_keys"])]
+    at: Option<String>,
+    /// Keep this cluster as a standby. If DEST has several clusters, --id names any backup of the one to follow
+    #[arg(long, conflicts_with_all = ["live", "setup", "force", "no_keys", "at", "promote", "dry_run", "yes"])]
+    follow: bool,
+    /// With --follow, serve /metrics at this IP address and port, without TLS
+    #[arg(long, value_name = "ADDR")]
+    http_listen: Option<SocketAddr>,
+    /// Fail over to this standby, at the latest moment or at --at. It stops following for good
+    #[arg(long, conflicts_with_all = ["live", "force", "no_keys", "id"])]
+    promote: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -63,6 +92,9 @@ impl Restore {
     /// Says what to do before a restore with an unknown outcome is run again.
     #[must_use]
     pub fn check_hint(&self) -> &'static str {
+        if self.follow || self.promote {
+            return "check `kvctl doctor`";
+        }
         let is_full = self.prefix.is_empty() && !self.missing && !self.no_keys;
         if is_full { "add --force, which deletes all keys first" } else { "check `kvctl status`" }
     }
@@ -91,7 +123,18 @@ impl Restore {
 }
 
 pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error> {
-    Box::pin(run(context, args)).await.map_err(|error| match damage(&error) {
+    if args.follow {
+        return Box::pin(follow::run(context, &args.selection, args.http_listen)).await;
+    }
+    // Clap does not enforce a requirement that conflicts with another argument.
+    if args.http_listen.is_some() {
+        return Err(Error::bad_request("http-listen", "needs --follow"));
+    }
+    let when = args.at.as_deref().map(parse_when).transpose()?;
+    if args.promote {
+        return Box::pin(promote(context, args, when.unwrap_or(When::Latest))).await;
+    }
+    Box::pin(run(context, args, when)).await.map_err(|error| match damage(&error) {
         Some(problem) if error.may_have_applied == MayHaveApplied::No => Error::bad_request(
             "file",
             format!("{problem}; find another backup with `kvctl backup list`, and pass its --id"),
@@ -100,20 +143,23 @@ pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error>
     })
 }
 
-async fn run(context: &Context, args: &Restore) -> Result<Answer, Error> {
+async fn run(context: &Context, args: &Restore, when: Option<When>) -> Result<Answer, Error> {
     let options = args.options(context)?;
     let identities = Identities::load(&args.selection.identity).await?;
     let dest = args.selection.location.open(context).await?;
-    let chain = Chain::find(&dest, args.selection.id.as_deref()).await?.unlock(&identities)?;
-    let connection = connect(context).await?;
-    let plan = Plan::new(&connection, &dest, chain, &options).await?;
+    let id = args.selection.id.as_deref();
+    let connection;
+    let plan = if let Some(when) = when {
+        let point = Box::pin(RestorePoint::find(&dest, when, id, &identities)).await?;
+        connection = connect(context).await?;
+        Plan::at(&connection, &dest, point, &options).await?
+    } else {
+        let chain = Chain::find(&dest, id).await?.unlock(&identities)?;
+        connection = connect(context).await?;
+        Plan::new(&connection, &dest, chain, &options).await?
+    };
 
-    let mut notes: String = plan.notes.iter().flat_map(|note| [note, "\n"]).collect();
-    // A user at a terminal reads the notes before the prompt.
-    let mut err = std::io::stderr();
-    if err.is_terminal() && err.write_all(notes.as_bytes()).is_ok() {
-        notes.clear();
-    }
+    let mut notes = unread(&plan.notes);
     let change = plan.change.clone();
     let answer = if plan.needs_consent && !consent::confirm(&args.consent, &change).await? {
         consent::declined()
@@ -121,11 +167,44 @@ async fn run(context: &Context, args: &Restore) -> Result<Answer, Error> {
         let done = plan.run().await?;
         if done.left_out > 0 {
             let keys = keys_text(done.left_out);
-            notes.extend([format!("note: left out {keys} of a mirror or the autoscaler\n")]);
+            notes.extend([format!("note: left out {keys} of a mirror, the autoscaler or a promotion\n")]);
         }
         answer(context, args, &change, &done)
     };
     Ok(Answer { err: notes + &answer.err, ..answer })
+}
+
+/// A user at a terminal reads the notes before the prompt. Returns those that were not shown.
+fn unread(notes: &[String]) -> String {
+    let text: String = notes.iter().flat_map(|note| [note, "\n"]).collect();
+    let mut err = std::io::stderr();
+    if err.is_terminal() && err.write_all(text.as_bytes()).is_ok() { String::new() } else { text }
+}
+
+async fn promote(context: &Context, args: &Restore, when: When) -> Result<Answer, Error> {
+    let (options, owner) = (args.options(context)?, Env::real().map_err(setup_failed)?.random.u64());
+    let identities = Identities::load(&args.selection.identity).await?;
+    let dest = args.selection.location.open(context).await?;
+    let connection = connect(context).await?;
+    let plan = Promotion::new(&connection, &dest, &identities, when, &options).await?;
+    let (notes, change, dry_run) = (unread(&plan.notes), plan.change.clone(), options.dry_run);
+    if plan.needs_consent && !consent::confirm(&args.consent, &change).await? {
+        let declined = consent::declined();
+        return Ok(Answer { err: notes + &declined.err, ..declined });
+    }
+    let done = Box::pin(plan.run(owner)).await?;
+    let (moment, steps) = (time_text(done.moment_ms), counted(done.steps, "more step"));
+    let text = match (done.was_promoted, dry_run) {
+        (true, _) => format!("already promoted at the state of {moment}\n"),
+        (false, true) => format!("would promote at the state of {moment}, after {steps}\n"),
+        (false, false) => format!("promoted at the state of {moment}, after {steps}\n"),
+    };
+    let view = json!({
+        "moment": moment, "moment_ms": done.moment_ms, "cluster": done.cluster, "steps": done.steps,
+        "changes": done.changes, "already_promoted": done.was_promoted, "dry_run": dry_run,
+    });
+    let setup = if dry_run { lines("dry run", [format!("would {change}")]) } else { lines("done", done.setup) };
+    Ok(Answer { err: notes + &setup, ..Answer::one(context.format, &view, |_| text) })
 }
 
 fn answer(context: &Context, args: &Restore, change: &str, done: &Report) -> Answer {
@@ -137,6 +216,18 @@ fn answer(context: &Context, args: &Restore, change: &str, done: &Report) -> Ans
         let view = json!({ "id": done.backup.id, "changes": done.steps, "dry_run": dry_run });
         let text = if dry_run { format!("would {change}\n") } else { steps };
         Answer::one(context.format, &view, |_| text)
+    } else if let Some(Replayed { moment_ms, steps: count, changes, .. }) = done.replayed {
+        let (moment, id) = (time_text(moment_ms), &done.backup.id);
+        let (verb, err) = match dry_run {
+            true => ("would restore", format!("dry run: would {change}\n")),
+            false => ("restored", steps),
+        };
+        let text = format!("{verb} the state of {moment} from backup {id} and {}\n", counted(count, "step"));
+        let view = json!({
+            "moment": moment, "moment_ms": moment_ms, "id": id, "cluster": done.backup.cluster, "steps": count,
+            "changes": changes, "dry_run": dry_run,
+        });
+        Answer { err, ..Answer::one(context.format, &view, |_| text) }
     } else if dry_run {
         let err = format!("dry run: would {change}\n");
         Answer { err, ..report(context, "would restore", &done.backup, None) }

@@ -43,14 +43,18 @@ impl Candidate {
 
     /// For example `3 hours old, from this cluster 5c1e..., 100 keys`.
     pub fn facts(&self, cluster: &str, now_ms: u64) -> String {
-        let age = match now_ms.saturating_sub(self.created_ms) / 1_000 {
-            seconds @ ..120 => counted(seconds, "second"),
-            seconds @ ..7_200 => counted(seconds / 60, "minute"),
-            seconds @ ..172_800 => counted(seconds / 3_600, "hour"),
-            seconds => counted(seconds / 86_400, "day"),
-        };
+        let age = age_text(now_ms.saturating_sub(self.created_ms));
         let which = if self.cluster == cluster { "this" } else { "another" };
         format!("{age} old, from {which} cluster {}, {}", self.cluster, keys_text(self.keys))
+    }
+}
+
+pub fn age_text(age_ms: u64) -> String {
+    match age_ms / 1_000 {
+        seconds @ ..120 => counted(seconds, "second"),
+        seconds @ ..7_200 => counted(seconds / 60, "minute"),
+        seconds @ ..172_800 => counted(seconds / 3_600, "hour"),
+        seconds => counted(seconds / 86_400, "day"),
     }
 }
 

@@ -6,22 +6,26 @@
 //! - The marker is written and removed by version. A restore that another one has taken over stops, and fails.
 //! - Revisions are advanced before the first put, so a version from before the restore never matches a restored key.
 //! - The restore succeeds only if a scan of the cluster has the backup's digest, apart from the keys that it leaves
-//!   out.
+//!   out. Steps of the log are replayed after that check, because their marks have no digest.
 
 use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind, KeyCount, KeyRange, Revision};
+use annulus_health::standby_as_of_ms;
 use annulus_runtime::Clock;
 use annulus_types::limits::MAX_ADVANCE_REVISION;
 use futures_util::TryStreamExt;
 
 use super::job::Job;
 use super::pace::{self, retry};
-use crate::backup::manifest::{REVISION_JUMP, time_text};
+use super::point::Tail;
+use crate::backup::manifest::{Manifest, REVISION_JUMP, time_text};
 use crate::backup::reader::Reader;
 use crate::backup::record::{Contents, RESTORE_MARKER};
+use crate::connection::Connection;
 use crate::errors::nothing_applied;
 use crate::observer::Stage;
+use crate::standby;
 
 /// How many recoveries and restores another cluster may have gone through since its backup, plus one.
 const UNSEEN_JUMPS: u64 = 16;
@@ -32,6 +36,7 @@ pub struct Target {
     counted: KeyCount,
     /// The version of an earlier restore's marker.
     marker: Option<Revision>,
+    pub is_standby: bool,
 }
 
 impl Target {
@@ -47,9 +52,13 @@ impl Target {
         };
         let counted = counted.map_err(nothing_applied)?;
         let found = retry(limit, |_| client.get(RESTORE_MARKER)).await?;
+        let is_standby = found.value.as_deref().and_then(standby_as_of_ms).is_some();
         let marker = found.value.map(|_| found.version);
         if counted.count == 0 || may_delete {
-            return Ok(Self { counted, marker });
+            return Ok(Self { counted, marker, is_standby });
+        }
+        if is_standby {
+            return Err(standby::refusal("take other writes"));
         }
         let message = match marker {
             Some(_) => {
@@ -68,7 +77,10 @@ impl Target {
 
     /// Inspects the cluster again. The user has not agreed to take over a restore that has started in the meantime.
     pub async fn refresh(self, job: &Job<'_>, may_delete: bool) -> Result<Self, Error> {
-        Ok(Self { marker: self.marker, ..Self::inspect(job, may_delete).await? })
+        let now = Self::inspect(job, may_delete).await?;
+        // A follower keeps rewriting its marker.
+        let marker = if self.is_standby && now.is_standby { now.marker } else { self.marker };
+        Ok(Self { marker, ..now })
     }
 
     pub fn has_marker(&self) -> bool {
@@ -83,17 +95,12 @@ impl Target {
     /// keys, a finished upgrade and a majority in every group.
     pub async fn check(&self, job: &Job<'_>) -> Result<(), Error> {
         self.first_revision(job)?;
-        advance(job, Revision(0)).await
+        advance(job.connection, Revision(0)).await
     }
 
     fn first_revision(&self, job: &Job<'_>) -> Result<Revision, Error> {
         let backup = &job.chain.backup;
-        // A shard uses less than one revision per microsecond.
-        let age_us =
-            Clock::real().wall_ms().saturating_sub(backup.created_ms).saturating_mul(1_000);
-        let source = backup.highest_revision().saturating_add(age_us);
-        let target = self.counted.receipts.iter().map(|receipt| receipt.revision.0).max();
-        first_revision(source, target.unwrap_or(0), backup.cluster == job.cluster)
+        revision_above(backup, &self.counted, backup.cluster == job.cluster)
     }
 
     /// Writes the marker, and returns its version.
@@ -104,11 +111,17 @@ impl Target {
         Ok(retry(job.connection.timeout, write).await.map_err(explain_conflict)?.version)
     }
 
-    /// Replaces the keys, and removes the marker with the version `marker`. Returns the number of keys left out.
-    pub async fn replace(&self, job: &Job<'_>, marker: Revision) -> Result<u64, Error> {
+    /// Replaces the keys, and removes the marker with the version `marker`. Returns the number of keys left out,
+    /// and that of the writes from `tail`.
+    pub async fn replace(
+        &self,
+        job: &Job<'_>,
+        marker: Revision,
+        tail: &Tail<'_>,
+    ) -> Result<(u64, u64), Error> {
         let (client, limit) = (&job.connection.client, job.connection.timeout);
         let replace = async {
-            advance(job, self.first_revision(job)?).await?;
+            advance(job.connection, self.first_revision(job)?).await?;
             if self.keys() > 0 {
                 // The marker is newer than the count, so it survives, and repeating the delete is safe.
                 let delete = |deadline| async move {
@@ -117,8 +130,9 @@ impl Target {
                 };
                 retry(limit, delete).await?;
             }
-            let left_out = load(job).await?;
-            retry(limit, |deadline| check(job, left_out, deadline)).await.map(|()| left_out.keys)
+            let left_out = load(job, tail).await?;
+            retry(limit, |deadline| check(job, left_out, deadline)).await?;
+            Box::pin(tail.replay(job)).await.map(|changes| (left_out.keys, changes))
         };
         let taken_over = async {
             // An error here means nothing: the removal below decides.
@@ -130,12 +144,12 @@ impl Target {
                 tokio::time::sleep(MARKER_CHECK_INTERVAL).await;
             }
         };
-        let left_out = tokio::select! {
+        let counts = tokio::select! {
             replaced = Box::pin(replace) => replaced?,
             () = Box::pin(taken_over) => return Err(conflict()),
         };
         let remove = |_| client.delete(RESTORE_MARKER).if_version(marker);
-        retry(limit, remove).await.map(|_| left_out).map_err(explain_conflict)
+        retry(limit, remove).await.map(|_| counts).map_err(explain_conflict)
     }
 }
 
@@ -147,6 +161,19 @@ fn conflict() -> Error {
 
 fn explain_conflict(error: Error) -> Error {
     if matches!(error.kind, ErrorKind::PreconditionFailed { .. }) { conflict() } else { error }
+}
+
+/// The revision from which the cluster that has `counted` its keys can take those of `backup`, and later ones.
+pub fn revision_above(
+    backup: &Manifest,
+    counted: &KeyCount,
+    is_same_cluster: bool,
+) -> Result<Revision, Error> {
+    // A shard uses less than one revision per microsecond.
+    let age_us = Clock::real().wall_ms().saturating_sub(backup.created_ms).saturating_mul(1_000);
+    let source = backup.highest_revision().saturating_add(age_us);
+    let target = counted.receipts.iter().map(|receipt| receipt.revision.0).max();
+    first_revision(source, target.unwrap_or(0), is_same_cluster)
 }
 
 /// A revision above any that the backed-up cluster or the `target` has used. `source` is the highest that writes alone
@@ -165,19 +192,20 @@ fn first_revision(source: u64, target: u64, is_same_cluster: bool) -> Result<Rev
     Ok(Revision(first))
 }
 
-async fn advance(job: &Job<'_>, min: Revision) -> Result<(), Error> {
+pub async fn advance(connection: &Connection, min: Revision) -> Result<(), Error> {
     let advance =
-        |_| async { job.connection.client.advance_revisions(min).await.map_err(nothing_applied) };
-    retry(job.connection.timeout, advance).await
+        |_| async { connection.client.advance_revisions(min).await.map_err(nothing_applied) };
+    retry(connection.timeout, advance).await
 }
 
 /// Returns the keys that it has left out.
-async fn load(job: &Job<'_>) -> Result<Contents, Error> {
+async fn load(job: &Job<'_>, tail: &Tail<'_>) -> Result<Contents, Error> {
     let (reader, limit) =
         (Reader::open(job.dest, &job.chain, Stage::Restoring).await?, job.connection.timeout);
     pace::for_each(reader, b"", limit, |record| async move {
+        let ttl_ms = tail.ttl_ms(&record);
         let put = job.connection.client.put(record.key, record.value.unwrap_or_default());
-        let put = match record.ttl_ms {
+        let put = match ttl_ms {
             0 => put,
             ttl_ms => put.ttl(Duration::from_millis(ttl_ms)),
         };

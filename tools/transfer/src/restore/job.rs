@@ -101,19 +101,25 @@ impl<'a> Job<'a> {
                 prefix={prefix:?}",
             self.description
         );
-        self.connection
-            .client
-            .admin()
-            .declare("restore", &detail)
-            .await
-            .map_err(nothing_applied)?;
-        self.dest.be_patient();
-        tokio::select! {
-            () = self.dest.observer().cancelled() => {
-                let reason = format!("the restore was interrupted and is incomplete; {remedy}");
-                Err(Error::unknown(ErrorKind::NotReady { reason }))
-            }
-            done = work => done,
+        change(self.connection, self.dest, &detail, remedy, work).await
+    }
+}
+
+/// Like [`Job::change`]. `detail` is for the audit log.
+pub async fn change<T>(
+    connection: &Connection,
+    dest: &Dest,
+    detail: &str,
+    remedy: &str,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    connection.client.admin().declare("restore", detail).await.map_err(nothing_applied)?;
+    dest.be_patient();
+    tokio::select! {
+        () = dest.observer().cancelled() => {
+            let reason = format!("the restore was interrupted and is incomplete; {remedy}");
+            Err(Error::unknown(ErrorKind::NotReady { reason }))
         }
+        done = work => done,
     }
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
 use annulus_types::limits::MAX_DEADLINE;
-use futures_util::{TryStreamExt, stream};
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -48,8 +49,7 @@ where
     }
 }
 
-/// Calls `work` for each record with `prefix`. Fewer calls run at once while they are slow compared with `limit`, so
-/// that they do not time out in a queue of their own making.
+/// Calls `work` for each record with `prefix`, at the pace of [`run`].
 ///
 /// It leaves out the cluster's own keys, and returns their contents. A restored marker would let a mirror overwrite a
 /// cluster that has taken over, and a restored step would make the autoscaler repeat it.
@@ -62,9 +62,6 @@ pub async fn for_each<F>(
 where
     F: Future<Output = Result<(), Error>>,
 {
-    let bytes = &Semaphore::new(MAX_BYTES_IN_FLIGHT);
-    let calls = &Semaphore::new(MIN_CALLS_IN_FLIGHT);
-    let (window, work) = (&AtomicUsize::new(MIN_CALLS_IN_FLIGHT), &work);
     let mut left_out = Contents::default();
     let records =
         stream::try_unfold((reader, &mut left_out), |(mut reader, left_out)| async move {
@@ -77,17 +74,36 @@ where
                 } else if record.key != RESTORE_MARKER {
                     let size =
                         record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
-                    // The semaphores are never closed.
-                    let permits =
-                        (bytes.acquire_many(size as u32).await.ok(), calls.acquire().await.ok());
-                    return Ok(Some(((record, permits), (reader, left_out))));
+                    return Ok(Some(((record, size), (reader, left_out))));
                 }
             }
             Ok(None)
         });
-    let done = records.try_for_each_concurrent(None, |(record, (memory, call))| async move {
+    run(records.boxed(), limit, work).await.map(|()| left_out)
+}
+
+/// Calls `work` for each item, which comes with its size in bytes. Fewer calls run at once while they are slow compared
+/// with `limit`, so that they do not time out in a queue of their own making.
+pub async fn run<T, F>(
+    items: BoxStream<'_, Result<(T, usize), Error>>,
+    limit: Duration,
+    work: impl Fn(T) -> F,
+) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>>,
+{
+    let bytes = &Semaphore::new(MAX_BYTES_IN_FLIGHT);
+    let calls = &Semaphore::new(MIN_CALLS_IN_FLIGHT);
+    let (window, work) = (&AtomicUsize::new(MIN_CALLS_IN_FLIGHT), &work);
+    let admitted = stream::try_unfold(items, |mut items| async move {
+        let Some((item, size)) = items.try_next().await? else { return Ok(None) };
+        // The semaphores are never closed.
+        let permits = (bytes.acquire_many(size as u32).await.ok(), calls.acquire().await.ok());
+        Ok(Some(((item, permits), items)))
+    });
+    let done = admitted.try_for_each_concurrent(None, |(item, (memory, call))| async move {
         let started = Instant::now();
-        work(record).await?;
+        work(item).await?;
         let is_fast = started.elapsed() < limit.min(MAX_DEADLINE) / 8;
         if is_fast && window.load(Relaxed) < MAX_CALLS_IN_FLIGHT {
             window.fetch_add(1, Relaxed);
@@ -101,8 +117,7 @@ where
         drop(memory);
         Ok(())
     });
-    let done: Result<(), Error> = done.await;
-    done.map(|()| left_out)
+    done.await
 }
 
 #[cfg(test)]

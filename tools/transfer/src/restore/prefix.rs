@@ -25,6 +25,7 @@ use crate::backup::record::Record;
 use crate::connection::may_write;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;
+use crate::standby;
 
 /// The backup's keys with the prefix, by outcome. The fields are part of the JSON output of `kvctl`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -53,6 +54,7 @@ impl Comparison {
     /// Fails if the backup has no key in `range`, which `text` names.
     pub async fn read(job: &Job<'_>, range: KeyRange, text: &str) -> Result<Self, Error> {
         check_access(job, range.key_prefix()).await?;
+        standby::refuse_writes(job.connection).await?;
         let mut replaceable = Replaceable::default();
         if job.options.force {
             let read = |deadline| Replaceable::read(job, &range, deadline);
@@ -62,7 +64,8 @@ impl Comparison {
             pass(job, &range, &replaceable, false).await.map_err(nothing_applied)?;
         if counts == Counts::default() && left_out > 0 {
             let message = format!(
-                "the keys with prefix {text:?} in {} belong to a mirror or the autoscaler, and are never restored",
+                "the keys with prefix {text:?} in {} belong to a mirror or the autoscaler, or record a \
+                 promotion, and are never restored",
                 job.description
             );
             return Err(Error::bad_request("prefix", message));

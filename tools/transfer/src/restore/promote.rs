@@ -1,0 +1,354 @@
+//! Ends a standby: applies what remains of the log, and replaces the marker by the key that records the promotion.
+//!
+//! Invariants:
+//! - The promoted state is a whole state of the source, and is the one that was asked for or none.
+//! - Only the last transaction ends the standby, so a promotion that stops anywhere can be run again.
+//! - A promotion that is refused leaves the standby as it was, and needs nothing from the source.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use annulus_client::{Error, ErrorKind};
+use annulus_runtime::Clock;
+
+use super::choice::age_text;
+use super::job::{Job, Keys, Options, change};
+use super::marker::{Promoted, Role, StandbyMarker, refusal};
+use super::pace::retry;
+use super::replay::Replay;
+use super::setup::Setup;
+use super::standby::Standby;
+use crate::backup::catalog::{self, Chain};
+use crate::backup::dest::{Dest, damage, with_remark};
+use crate::backup::log::{self, Log, Mark, Moment, StepId, When, time_text};
+use crate::backup::manifest::BackupId;
+use crate::backup::{Identities, reader};
+use crate::connection::Connection;
+use crate::errors::{nothing_applied, partly_applied};
+use crate::mirror::recoveries;
+
+/// A running follower may change the marker between its reading and the claim.
+const MAX_CLAIMS: u32 = 100;
+const REBUILD: &str = "`kvctl restore DEST --at TIME --force` replaces the standby by any restorable moment";
+
+/// A promotion that is known to reach a whole state.
+#[non_exhaustive]
+pub struct Promotion<'a> {
+    /// Says what [`Self::run`] does.
+    pub change: String,
+    /// Whether anything would change, so that a user should confirm it.
+    pub needs_consent: bool,
+    /// Lines for the user to read first. Each starts with `note:` or `warning:`.
+    pub notes: Vec<String>,
+    request: Request<'a>,
+    expected: PromotionReport,
+    verified: Option<BackupId>,
+    setup: Option<(Job<'a>, Setup)>,
+}
+
+/// The result of a promotion, or the expected result after a dry run.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PromotionReport {
+    pub moment_ms: u64,
+    /// The source.
+    pub cluster: String,
+    pub steps: u64,
+    pub changes: u64,
+    pub was_promoted: bool,
+    /// Describes the changes to the access policy and the settings.
+    pub setup: Vec<String>,
+}
+
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    connection: &'a Connection,
+    dest: &'a Dest,
+    identities: &'a Identities,
+    options: &'a Options,
+    when: When,
+}
+
+/// The way from the standby's state to the promoted one.
+struct Route {
+    base: Option<Chain>,
+    steps: Vec<StepId>,
+    moment: Moment,
+    warnings: Vec<String>,
+}
+
+impl<'a> Promotion<'a> {
+    /// Verifies all files that the promotion needs, and changes nothing. Of `options`, only `access`, `settings` and
+    /// `dry_run` apply.
+    pub async fn new(
+        connection: &'a Connection,
+        dest: &'a Dest,
+        identities: &'a Identities,
+        when: When,
+        options: &'a Options,
+    ) -> Result<Self, Error> {
+        if options.force || !matches!(options.keys, Keys::All) {
+            return Err(Error::bad_request("promote", "applies to all keys, and takes no --force"));
+        }
+        let request = Request { connection, dest, identities, options, when };
+        Box::pin(Self::plan(request)).await.map_err(nothing_applied)
+    }
+
+    async fn plan(request: Request<'a>) -> Result<Self, Error> {
+        let (mut notes, mut verified, mut limit) = (Vec::new(), None, None);
+        let (expected, change) = match Role::read(request.connection).await? {
+            Role::Standby(marker, _) => {
+                let route = Box::pin(request.route(&marker, true)).await?;
+                Box::pin(request.verify(&marker, &route)).await?;
+                notes.extend(route.warnings.iter().map(|warning| format!("warning: {warning}")));
+                verified = route.base.map(|chain| chain.backup.id);
+                notes.extend(verified.iter().map(|id| format!("note: backup {id} is applied first, which can take long")));
+                limit = Some(route.moment);
+                let (moment_ms, cluster) = (route.moment.time_ms, marker.source.cluster.to_string());
+                let (time, age) = (time_text(moment_ms), age_text(Clock::real().wall_ms().saturating_sub(moment_ms)));
+                let change = format!("promote this standby of cluster {cluster} at the state of {time} ({age} old)");
+                (PromotionReport { moment_ms, cluster, steps: route.steps.len() as u64, ..Default::default() }, change)
+            }
+            role => (request.repeated(role)?, "keep the keys of this promoted cluster".to_owned()),
+        };
+        let wants_setup = request.options.access || request.options.settings;
+        let mut setup = None;
+        if wants_setup || !expected.was_promoted {
+            match Box::pin(request.setup(&expected, limit, &mut notes)).await {
+                Ok(planned) => setup = Some(planned),
+                Err(error) if wants_setup => return Err(error),
+                // Without the flags, the backup only serves for notes.
+                Err(error) => notes.push(format!("note: the source's users and settings are unknown: {}", error.kind)),
+            }
+        }
+        let change = change + &setup.as_ref().map(|(_, setup)| setup.text()).unwrap_or_default();
+        let needs_consent = wants_setup || !expected.was_promoted;
+        Ok(Self { change, needs_consent, notes, request, expected, verified, setup })
+    }
+
+    /// Promotes the standby, also at steps that have arrived since the plan. `owner` must be random.
+    pub async fn run(self, owner: u64) -> Result<PromotionReport, Error> {
+        let Request { connection, dest, options, .. } = self.request;
+        let setup = self.setup.as_ref().map(|(_, setup)| setup.steps.clone()).unwrap_or_default();
+        if options.dry_run || !self.needs_consent {
+            return Ok(PromotionReport { setup, ..self.expected });
+        }
+        let detail = format!("promote=true access={} settings={} {}", options.access, options.settings, self.change);
+        let done = change(connection, dest, &detail, "run the same command again", Box::pin(self.promote(owner)));
+        Ok(PromotionReport { setup, ..done.await? })
+    }
+
+    async fn promote(&self, owner: u64) -> Result<PromotionReport, Error> {
+        let Request { connection, dest, .. } = self.request;
+        let changes = AtomicU64::new(0);
+        let count = |keys: u64| _ = changes.fetch_add(keys, Relaxed);
+        let mut claims = 0;
+        let (mut standby, was_promoting) = loop {
+            let (marker, version) = match Box::pin(Role::read(connection)).await? {
+                Role::Standby(marker, version) => (*marker, version),
+                role => {
+                    let report = self.request.repeated(role)?;
+                    return self.apply_setup().await.map(|()| report);
+                }
+            };
+            let was_promoting = marker.is_promoting;
+            let marker = StandbyMarker { owner, is_promoting: true, ..marker };
+            claims += 1;
+            match Standby::claim(connection, dest, marker, version, &count).await {
+                Ok(standby) => break (standby, was_promoting),
+                Err(error) if is_lost_fence(&error) && claims < MAX_CLAIMS => {}
+                Err(error) => return Err(explain(error)),
+            }
+        };
+        // The follower may have moved on since the plan.
+        let route = match Box::pin(self.request.route(&standby.marker, false)).await {
+            Ok(route) => route,
+            Err(error) => {
+                standby.marker.is_promoting = was_promoting;
+                standby.save().await.map_err(explain)?;
+                return Err(nothing_applied(with_remark(error, "if a follower was running, it has exited")));
+            }
+        };
+        let (steps, cluster) = (route.steps.len() as u64, standby.marker.source.cluster.to_string());
+        let moment_ms = route.moment.time_ms;
+        Box::pin(self.finish(standby, route)).await.map_err(explain)?;
+        Ok(PromotionReport { moment_ms, cluster, steps, changes: changes.load(Relaxed), ..Default::default() })
+    }
+
+    async fn finish(&self, mut standby: Standby<'_>, route: Route) -> Result<(), Error> {
+        if let Some(chain) = &route.base {
+            if self.verified.as_ref() != Some(&chain.backup.id) {
+                reader::verify_records(self.request.dest, chain).await?;
+            }
+            Box::pin(standby.copy(chain)).await?;
+        }
+        let mut steps = &route.steps[..];
+        while !steps.is_empty() {
+            standby.apply_some(&mut steps, self.request.identities).await?;
+        }
+        assert!(standby.marker.applying.is_none(), "a route ends at a whole state");
+        self.apply_setup().await?;
+        Box::pin(self.request.whole_state(&standby.marker)).await?;
+        let cluster = standby.marker.source.cluster.to_string();
+        standby.end(Some(&Promoted { moment_ms: route.moment.time_ms, cluster })).await
+    }
+
+    async fn apply_setup(&self) -> Result<(), Error> {
+        let Some((job, setup)) = &self.setup else { return Ok(()) };
+        Box::pin(setup.apply(job)).await
+    }
+}
+
+impl<'a> Request<'a> {
+    /// The result for a cluster that is no standby.
+    fn repeated(&self, role: Role) -> Result<PromotionReport, Error> {
+        let Role::Promoted(promoted) = role else {
+            return Err(refusal("it is no standby; check --endpoints, or use `kvctl restore DEST --at latest`"));
+        };
+        if matches!(self.when, When::At(time_ms) if time_ms < promoted.moment_ms) {
+            return Err(Error::bad_request("at", format!("the cluster is beyond that time: {}", promoted.describe())));
+        }
+        let Promoted { moment_ms, cluster } = promoted;
+        Ok(PromotionReport { moment_ms, cluster, was_promoted: true, ..Default::default() })
+    }
+
+    /// The standby's last complete state, unless it has none or has lost writes since.
+    async fn whole_state(&self, marker: &StandbyMarker) -> Result<Mark, Error> {
+        let Connection { client, timeout, .. } = self.connection;
+        let recoveries = retry(*timeout, |_| recoveries::of_source(client, b"")).await?;
+        let problem = match &marker.state {
+            Some(state) if recoveries == marker.recoveries => return Ok(state.clone()),
+            Some(_) => "the standby has been recovered, so it may lack keys",
+            None => "the standby's first copy is unfinished",
+        };
+        Err(refusal(format!("{problem}; run `kvctl restore DEST --follow` until it says `following`")))
+    }
+
+    /// Warnings, as about an unfinished step, take a listing of the whole log.
+    async fn route(&self, marker: &StandbyMarker, needs_warnings: bool) -> Result<Route, Error> {
+        let state = self.whole_state(marker).await?;
+        let here = state.moment();
+        let direct = |steps: Vec<StepId>| {
+            let moment = steps.last().map_or(here, StepId::moment);
+            Route { base: None, steps, moment, warnings: Vec::new() }
+        };
+        if self.when == When::At(state.time_ms) && marker.applying.is_none() {
+            return Ok(direct(Vec::new()));
+        }
+        let ahead = log::steps_after(self.dest, &here).await?;
+        let is_end = ahead.beyond.is_none();
+        let reachable = direct(ahead.steps);
+        let nearest = nearest(marker, &reachable.moment);
+        if self.when == When::Latest
+            && !needs_warnings
+            && is_end
+            && marker.applying.is_none_or(|place| place <= reachable.moment.place)
+            && let Ok(Some(newest)) = Box::pin(log::newest_backup(self.dest, here.history.cluster)).await
+            && Mark::of(&newest.backup).moment().state() <= reachable.moment.state()
+            && !reachable.steps.iter().any(|step| step.is_damaged)
+        {
+            if reachable.steps.is_empty() {
+                self.check_is_source(&here).await.map_err(|error| with_remark(error, &nearest))?;
+            }
+            return Ok(reachable);
+        }
+        let path = match Box::pin(Log::load(self.dest)).await?.path_from(&here, self.when) {
+            Err(_) if matches!(self.when, When::At(time_ms) if time_ms < state.time_ms) => return Err(beyond(&here)),
+            Err(_) if self.when == When::Latest && !is_end => {
+                let problem = "the log has later steps that cannot be reached, because steps or a backup are missing";
+                return Err(Error::bad_request("at", format!("{problem}; {nearest}")));
+            }
+            path => path?,
+        };
+        let base = match &path.base {
+            Some(id) => Some(Chain::find(self.dest, Some(&id.to_string())).await?),
+            None => None,
+        };
+        if path.moment.state() < here.state() {
+            return Err(beyond(&here));
+        }
+        if let Some(Err(why)) = base.as_ref().map(|chain| Mark::of(&chain.backup).continues(&state)) {
+            return Err(Error::bad_request("at", format!("{why} after the standby's state; {nearest}")));
+        }
+        if base.is_none() && marker.applying.is_some_and(|place| place > path.moment.place) {
+            let problem = "the standby is beyond that moment: it has a part of a later step";
+            return Err(Error::bad_request("at", format!("{problem}; {nearest}")));
+        }
+        if self.when == When::Latest && path.steps.is_empty() && base.is_none() {
+            self.check_is_source(&here).await.map_err(|error| with_remark(error, &nearest))?;
+        }
+        let base = base.map(|chain| chain.unlock(self.identities)).transpose()?;
+        Ok(Route { base, steps: path.steps, moment: path.moment, warnings: path.warnings })
+    }
+
+    /// A wrong destination has no later steps either.
+    async fn check_is_source(&self, state: &Moment) -> Result<(), Error> {
+        let newest = log::newest_step(self.dest, state.history.cluster).await?;
+        if newest.is_some_and(|step| step.moment().state() >= state.state()) {
+            return Ok(());
+        }
+        let backup = log::newest_backup(self.dest, state.history.cluster).await?;
+        if backup.is_some_and(|chain| Mark::of(&chain.backup).moment().state() >= state.state()) {
+            return Ok(());
+        }
+        let problem = "lacks the standby's own state, so later ones may be elsewhere; check DEST";
+        Err(Error::bad_request("dest", format!("{} {problem}", self.dest.name)))
+    }
+
+    async fn verify(&self, marker: &StandbyMarker, route: &Route) -> Result<(), Error> {
+        let Some(mut state) = marker.state.clone() else { return Ok(()) };
+        let advise = |error: Error, state: &Mark| match damage(&error) {
+            Some(_) => with_remark(error, &nearest(marker, &state.moment())),
+            None => error,
+        };
+        if let Some(chain) = &route.base {
+            reader::verify_records(self.dest, chain).await.map_err(|error| advise(error, &state))?;
+            state = Mark::of(&chain.backup);
+        }
+        let (replay, checked) = Replay::check(self.dest, self.identities, state, &route.steps, || {}).await;
+        checked.map_err(|error| advise(error, &replay.to))
+    }
+
+    /// Plans the access policy and the settings of the source's newest backup up to the promoted moment.
+    async fn setup(
+        &self,
+        promoted: &PromotionReport,
+        limit: Option<Moment>,
+        notes: &mut Vec<String>,
+    ) -> Result<(Job<'a>, Setup), Error> {
+        for id in self.dest.ids().await?.into_iter().rev() {
+            let Some(backup) = catalog::load(self.dest, &id).await? else { continue };
+            let moment = Mark::of(&backup).moment();
+            let is_earlier = limit.map_or(moment.time_ms <= promoted.moment_ms, |it| moment.state() <= it.state());
+            if backup.cluster == promoted.cluster && is_earlier {
+                let chain = Chain { is_named: true, ..Chain::of(self.dest, backup).await?.unlock(self.identities)? };
+                let job = Job::open(self.connection, self.dest, chain, self.options, notes).await?;
+                let setup = Setup::plan(&job, notes).await?;
+                return Ok((job, setup));
+            }
+        }
+        let problem = "has no backup of the source from before the promoted moment";
+        Err(Error::bad_request("dest", format!("{} {problem}", self.dest.name)))
+    }
+}
+
+/// Says how to get a whole cluster, if steps lead the standby no further than `end`.
+fn nearest(marker: &StandbyMarker, end: &Moment) -> String {
+    if marker.applying.is_some_and(|place| place > end.place) {
+        return format!("no intact steps complete the one that it has in part, but {REBUILD}");
+    }
+    format!("the nearest time that works is --at {}", time_text(end.time_ms))
+}
+
+fn beyond(state: &Moment) -> Error {
+    let time = time_text(state.time_ms);
+    Error::bad_request("at", format!("the standby is already beyond that time, at {time}; {REBUILD}"))
+}
+
+fn is_lost_fence(error: &Error) -> bool {
+    matches!(error.kind, ErrorKind::PreconditionFailed { .. })
+}
+
+fn explain(error: Error) -> Error {
+    let taken_over = || refusal("another `kvctl restore` has taken over");
+    partly_applied(if is_lost_fence(&error) { taken_over() } else { error })
+}
