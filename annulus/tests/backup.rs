@@ -8,10 +8,10 @@
 #![expect(clippy::disallowed_methods, reason = "the tests inspect and damage real files")]
 
 mod chains;
-mod files;
+pub mod files;
 mod model;
-mod packing;
-mod transactions;
+pub mod packing;
+pub mod transactions;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -17,6 +17,7 @@ mod backup_cut;
 mod backup_dest;
 mod cache;
 mod catch_up;
+mod change_log;
 mod console;
 mod corruption;
 mod delete_range;

@@ -18,18 +18,18 @@ use tokio::process::Child;
 
 use crate::support::{Finished, connect, kvctl_command, run, signal, start_with_shards};
 
-const TIMEOUT: Duration = Duration::from_secs(300);
+pub const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A cluster of one node. `kvctl` runs in a directory that the clusters of a test share.
-struct Site<'a> {
-    cluster: Cluster,
-    client: Client,
-    dir: &'a TempDir,
+pub struct Site<'a> {
+    pub cluster: Cluster,
+    pub client: Client,
+    pub dir: &'a TempDir,
     credentials: &'static str,
 }
 
 impl<'a> Site<'a> {
-    async fn start(dir: &'a TempDir) -> Self {
+    pub async fn start(dir: &'a TempDir) -> Self {
         Self::start_with(dir, Layout::default(), "").await
     }
 
@@ -52,9 +52,9 @@ impl<'a> Site<'a> {
         Self::start_with(dir, layout, "--ca ca.pem --cert admin.pem --key admin.key").await
     }
 
-    async fn start_with(dir: &'a TempDir, layout: Layout, credentials: &'static str) -> Self {
+    pub async fn start_with(dir: &'a TempDir, layout: Layout, credentials: &'static str) -> Self {
         let layout = Layout { nodes: 1, ..layout };
-        let cluster = Box::pin(start_with_shards("restore", &layout, 4)).await;
+        let cluster = Box::pin(start_with_shards("restore", &layout, layout.shards.max(4))).await;
         let client = match layout.client_tls {
             Some(tls) => {
                 let builder = Client::builder().endpoints(cluster.endpoints()).deadline(READY);
@@ -65,24 +65,24 @@ impl<'a> Site<'a> {
         Self { cluster, client, dir, credentials }
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub fn command(&self, line: &str) -> Command {
         let words = self.credentials.split_whitespace().chain(line.split(' '));
         let mut command = kvctl_command(&self.cluster.endpoints(), words);
         command.current_dir(self.dir.path());
         command
     }
 
-    async fn kvctl(&self, line: &str) -> Finished {
+    pub async fn kvctl(&self, line: &str) -> Finished {
         run(self.command(line), TIMEOUT).await
     }
 
-    async fn fill(&self, prefix: &str, keys: u32) {
+    pub async fn fill(&self, prefix: &str, keys: u32) {
         let puts = (0..keys)
             .map(|number| self.client.put(format!("{prefix}{number}"), "old").into_future());
         assert!(join_all(puts).await.iter().all(Result::is_ok));
     }
 
-    async fn count(&self) -> u64 {
+    pub async fn count(&self) -> u64 {
         self.client.count(KeyRange::all()).await.unwrap().count
     }
 

@@ -35,7 +35,7 @@ async fn transfer(client: &Client, (from, to): &(String, String)) {
 }
 
 /// Transfers within each pair for as long as `work` runs. Returns the number of transfers.
-async fn during_transfers(
+pub async fn during_transfers(
     client: &Client,
     pairs: &[(String, String)],
     work: impl Future<Output = ()>,
@@ -56,7 +56,7 @@ async fn during_transfers(
 }
 
 /// Checks that each pair adds up to zero, and returns the amount that was transferred.
-async fn audit(client: &Client, pairs: &[(String, String)]) -> i64 {
+pub async fn audit(client: &Client, pairs: &[(String, String)]) -> i64 {
     let balance = async |key: &String| {
         let value = client.get(key.clone()).await.unwrap().value;
         value.map_or(0, |value| str::from_utf8(&value).unwrap().parse::<i64>().unwrap())
