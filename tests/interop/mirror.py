@@ -34,6 +34,7 @@ MARKERS = "annulus/{mirror}/"
 LEASED = b"leased"
 PROBES = [f"probe/{number}" for number in range(16)]
 WRITERS = 4
+Part = Callable[[argparse.Namespace, ExitStack], None]
 
 
 def sdk() -> Any:
@@ -110,10 +111,17 @@ class Cluster:
     """Nodes that advertise the relays of `link`, if there is one. `client` is an admin, and goes around the link."""
 
     def __init__(
-        self, program: str, name: str, shards: int, cleanup: ExitStack, link: Link | None = None, tls: bool = False
+        self,
+        program: str,
+        name: str,
+        shards: int,
+        cleanup: ExitStack,
+        link: Link | None = None,
+        tls: bool = False,
+        nodes: int = 3,
     ) -> None:
         self.program, self.name, self.cleanup = program, name, cleanup
-        self.nodes = range(1 if tls else 3)
+        self.nodes = range(1 if tls else nodes)
         base = free_ports(list(range(3 * len(self.nodes))))
         self.ports = [base + 3 * node for node in self.nodes]
         direct = ",".join(f"127.0.0.1:{port}" for port in self.ports)
@@ -148,6 +156,11 @@ class Cluster:
         self.processes |= {node: self.start(node) for node in nodes}
         for node in nodes:
             wait_until(f"{self.name} node {node + 1} is ready", lambda n=node: fetch(self.ports[n] + 2, "readyz"))
+
+    def add(self) -> None:
+        self.ports.append(free_ports([0, 1, 2]))
+        self.endpoints += f",127.0.0.1:{self.ports[-1]}"
+        self.restart(len(self.ports) - 1)
 
     def auth(self, line: str) -> str:
         return run(self.program, "kvctl", *self.options, "auth", *line.split(), "--yes")
@@ -465,10 +478,10 @@ def measure_lag(options: argparse.Namespace, cleanup: ExitStack) -> None:
 PARTS = {"faults": check_faults, "credentials": check_credentials, "lag": measure_lag}
 
 
-def passes(part: str, options: argparse.Namespace) -> bool:
+def passes(part: Part, options: argparse.Namespace) -> bool:
     with tempfile.TemporaryDirectory(prefix="annulus-interop-") as path, chdir(path), ExitStack() as cleanup:
         try:
-            PARTS[part](options, cleanup)
+            part(options, cleanup)
         except Exception:
             for log in sorted(Path().glob("*.log")):
                 print(f"--- {log}\n{log.read_text(errors='replace')[-1500:]}", file=sys.stderr)
@@ -477,14 +490,12 @@ def passes(part: str, options: argparse.Namespace) -> bool:
     return True
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def run_parts(parts: dict[str, Part], parser: argparse.ArgumentParser) -> None:
+    """Runs the parts that the command line names. `parser` has the options --rate and --seconds."""
     parser.add_argument("annulus", type=lambda path: str(Path(path).resolve()), help="path of the binary")
-    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
-    parser.add_argument("--rate", type=int, help="writes per second; default: 200 for faults, and 5000 for lag")
-    parser.add_argument("--seconds", type=int, default=60, help="how long lag measures; default: %(default)s")
+    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(parts)}; default: all")
     options = parser.parse_intermixed_args()
-    if unknown := set(options.parts) - set(PARTS):
+    if unknown := set(options.parts) - set(parts):
         parser.error(f"unknown parts: {', '.join(sorted(unknown))}")
     if options.seconds < 1 or (options.rate is not None and options.rate < 1):
         parser.error("--rate and --seconds must be at least 1")
@@ -492,9 +503,16 @@ def main() -> None:
         install = ["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--target", packages, str(CLIENT)]
         subprocess.run([sys.executable, "-m", "pip", *install], check=True)
         sys.path.insert(0, packages)
-        if failed := [part for part in options.parts or PARTS if not passes(part, options)]:
+        if failed := [part for part in options.parts or parts if not passes(parts[part], options)]:
             sys.exit(f"failed: {', '.join(failed)}")
     print("all checks passed")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rate", type=int, help="writes per second; default: 200 for faults, and 5000 for lag")
+    parser.add_argument("--seconds", type=int, default=60, help="how long lag measures; default: %(default)s")
+    run_parts(PARTS, parser)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Checks backups against a real S3 server, which is killed in the middle of a backup and of a restore.
+"""Checks backups against a real S3 server, which is killed during a backup, a restore, and a log with a standby.
 
 Usage: python3 tests/interop/s3.py PATH_TO_ANNULUS
 
-Needs `weed` from SeaweedFS, and curl. One node and the server run on loopback ports in a temporary directory. kvctl
-reaches the server through a relay that counts bytes, so the outage starts at a known point of the transfer. A failed
-check raises an exception and prints the end of the logs.
+Needs `weed` from SeaweedFS, and curl. Two single nodes and the server run on loopback ports in a temporary directory.
+kvctl reaches the server through a relay that counts bytes, so the outage starts at a known point of the transfer. A
+failed check raises an exception and prints the end of the logs.
 """
 
 import json
@@ -48,9 +48,9 @@ def free_ports(count: int) -> list[int]:
         return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
 
 
-def spawn(log: str, *args: str) -> subprocess.Popen[bytes]:
+def spawn(log: str, *args: str, environment: dict[str, str] = ENVIRONMENT) -> subprocess.Popen[bytes]:
     with Path(log).open("ab") as output:
-        return subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=ENVIRONMENT)
+        return subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
@@ -161,6 +161,37 @@ class Kvctl:
         return json.loads(result.stdout)
 
 
+class Service:
+    """A kvctl that runs in the background, and prints JSON lines."""
+
+    def __init__(self, name: str, kvctl: Kvctl, line: str, stack: ExitStack) -> None:
+        self.log = Path(f"{name}.log")
+        self.process = spawn(str(self.log), *kvctl.command, "-o", "jsonl", *line.split(), environment=kvctl.environment)
+        stack.callback(kill, self.process)
+
+    def lines(self) -> list[Any]:
+        return [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if line.startswith("{")]
+
+    def wait_for(self, what: str, is_wanted: Callable[[Any], object]) -> None:
+        """Waits until the last line is such a line."""
+
+        def is_printed() -> bool:
+            if self.process.poll() is not None:
+                raise RuntimeError(f"the process of {self.log} exited with {self.process.returncode}")
+            return any(map(is_wanted, self.lines()[-1:]))
+
+        wait_until(what, is_printed)
+
+
+def start_node(annulus: str, name: str, relay: Relay, stack: ExitStack) -> Kvctl:
+    client, peer, http = (f"127.0.0.1:{port}" for port in free_ports(3))
+    flags = [f"--data-dir={name}", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
+    stack.callback(kill, spawn(f"{name}.log", annulus, "start", "--node-id=1", *flags))
+    init = [annulus, "init", "--shards=8", f"--endpoints={client}"]
+    wait_until("the cluster is initialized", lambda: spawn("init.log", *init).wait() == 0)
+    return Kvctl(annulus, client, relay)
+
+
 def check_outages(kvctl: Kvctl, relay: Relay) -> None:
     total_bytes = KEYS * VALUE_BYTES
     relay.bytes_left = total_bytes // 2
@@ -175,6 +206,46 @@ def check_outages(kvctl: Kvctl, relay: Relay) -> None:
     check("a restore outlasts the outage", restored.returncode == 0 and relay.bytes_left is None, restored.stderr)
     check("it reports the outage", "retrying for up to an hour" in restored.stderr, restored.stderr)
     check("the cluster has the backup's keys", kvctl.run("backup local")["digest"] == taken["digest"])
+
+
+def check_log_and_standby(source: Kvctl, standby: Kvctl, relay: Relay, stack: ExitStack) -> None:
+    def contents(kvctl: Kvctl) -> list[str]:
+        exported = kvctl.attempt("export -")
+        exported.check_returncode()
+        return sorted(line for line in exported.stdout.splitlines() if "annulus/{standby}/" not in line)
+
+    dest = "s3://plain/continuous"
+    logger = Service("logger", source, f"backup {dest} --follow --interval 1s --compress", stack)
+    follower = Service("follower", standby, f"restore {dest} --follow", stack)
+    for service in [logger, follower]:
+        service.wait_for("it follows", lambda line: line["state"] == "following")
+    early, moment = contents(source), logger.lines()[-1]["restorable_to"]
+
+    # The history of the hot key's shard grows by 2 MB/s while the log cannot be stored.
+    hot_key = f"bench --workload put --keys 1 --rate 200 --value-bytes 10000 --keep --seconds {OUTAGE_S + 15}"
+    bench = Service("bench", source, hot_key, stack)
+    logger.wait_for("the load is logged", lambda line: line["changes"] > 0)
+    relay.bytes_left = 10_000
+    source.run("delete --prefix key/1 --yes")
+    for service in [logger, follower]:
+        service.wait_for("it reports the outage", lambda line: line["problem"])
+    check("the source takes writes during the outage", bench.process.wait(TIMEOUT_S) == 0)
+    ended_ms = time.time() * 1000
+    source.run("put last write")
+    follower.wait_for("the standby catches up", lambda line: line["as_of_ms"] > ended_ms)
+    logger.process.terminate()
+    check("the logger outlasts the outage", logger.process.wait(TIMEOUT_S) == 0 and relay.bytes_left is None)
+    rows = source.run(f"backup list {dest} --log")
+    check("the log has no gap", [row["state"] for row in rows] == ["restorable"], rows)
+    check("the standby needs no second copy", follower.lines()[-1]["copies"] == 1, follower.lines())
+    source.run(f"backup verify {dest}")
+
+    standby.run(f"restore {dest} --promote --yes")
+    check("the promoted cluster has the source's keys", contents(standby) == contents(source))
+    check("the promotion stops the follower", follower.process.wait(TIMEOUT_S) == 2)
+    for at, wanted in [(moment, early), ("latest", contents(source))]:
+        standby.run(f"restore {dest} --at {at} --force --yes")
+        check(f"--at {at} restores the keys of that moment", contents(standby) == wanted)
 
 
 def check_object_lock(kvctl: Kvctl, server: Server) -> None:
@@ -206,19 +277,14 @@ def main() -> None:
         server = Server()
         relay = Relay(server)
         stack.callback(relay.stop)
-        client, peer, http = (f"127.0.0.1:{port}" for port in free_ports(3))
-        flags = ["--data-dir=data", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
-        node = spawn("node.log", annulus, "start", "--node-id=1", *flags)
-        stack.callback(kill, node)
-        init = [annulus, "init", "--shards=8", f"--endpoints={client}"]
-        kvctl = Kvctl(annulus, client, relay)
         try:
-            wait_until("the cluster is initialized", lambda: spawn("init.log", *init).wait() == 0)
+            kvctl = start_node(annulus, "source", relay, stack)
             wait_until("the bucket is created", lambda: server.request("PUT", "plain").returncode == 0)
             rows = ({"key": f"key/{number}", "value": os.urandom(VALUE_BYTES // 2).hex()} for number in range(KEYS))
             Path("keys.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
             kvctl.run("--timeout 60s import keys.jsonl")
             check_outages(kvctl, relay)
+            check_log_and_standby(kvctl, start_node(annulus, "standby", relay, stack), relay, stack)
             check_object_lock(kvctl, server)
             check_names_and_errors(kvctl)
         except BaseException:
