@@ -42,8 +42,15 @@ JOB = "prod-annulus-peers"
 MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
 # These alerts have the label `instance`, but not the other labels of their target.
 AGGREGATED_ALERTS = {"AnnulusReplicaHalted", "AnnulusReplicaLagging", "AnnulusOverloaded", "AnnulusTransactionStuck"}
-# `kvctl mirror` and `kvctl autoscale` export these, and nodes do not.
-KVCTL_METRICS = {"annulus_mirror_lag_seconds", "annulus_mirror_copying"} | {
+# The long-running commands of `kvctl` export these, and nodes do not.
+KVCTL_METRICS = {
+    "annulus_mirror_lag_seconds",
+    "annulus_mirror_copying",
+    "annulus_log_age_seconds",
+    "annulus_log_steps_total",
+    "annulus_standby_age_seconds",
+    "annulus_standby_changes_total",
+} | {
     f"annulus_autoscale_{name}"
     for name in ("needed_nodes", "max_nodes", "step_stalled_seconds", "step_halted", "hook_failed")
 }

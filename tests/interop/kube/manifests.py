@@ -20,6 +20,7 @@ SOURCES = (
     "networkPolicy.monitoring[0].podSelector.matchLabels.app=prometheus"
 )
 AUTOSCALE = "autoscale.enabled=true,autoscale.policy=max-nodes = 5"
+LOG = "backup.enabled=true,backup.log.enabled=true"
 VALID = {
     "default": "",
     "TLS": "tls.enabled=true,spread.zones=DoNotSchedule,storage.className=fast,settings.wal.budget=1GiB",
@@ -30,6 +31,9 @@ VALID = {
     "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
     "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
     "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
+    "log to a volume": f"{LOG},backup.claim=b,backup.log.claimIsShared=true,networkPolicy.enabled=true",
+    "log to S3": f"{LOG},backup.s3.url=s3://b/p,backup.s3.secret=s,tls.enabled=true,backup.log.interval=5s,"
+    f"networkPolicy.enabled=true,{SOURCES}",
     "Redis gateways": "redis.enabled=true,networkPolicy.enabled=true",
     "Redis gateways with TLS": f"redis.enabled=true,tls.enabled=true,networkPolicy.enabled=true,{SOURCES},"
     "redis.replicas=3,redis.tlsSecret=s,redis.listenHost=[::],redis.extraArgs={--log-format=json}",
@@ -49,6 +53,9 @@ INVALID = {
     "backup.keepWithin=30": "keepWithin",
     "backup.enabled=true": "exactly one",
     "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
+    "backup.log.enabled=true": "needs backup.enabled",
+    f"{LOG},backup.claim=b": "ReadWriteMany",
+    f"{LOG},backup.claim=b,backup.log.claimIsShared=true,backup.log.interval=2h": "100ms to 1h",
     "redis.enabled=true,redis.tlsSecret=release-name-annulus-node-tls": "separate server certificate",
     "redis.enabled=true,redis.tlsSecret=s,tls.adminSecret=s": "separate server certificate",
     "autoscale.enabled=true": "autoscale.policy: is required",
