@@ -82,7 +82,10 @@ async fn change_in_every_way(source: &Site<'_>) {
 
     client.put("k6", "").await.unwrap();
     client.put(&b"\xff\x00"[..], &b"\x00\n"[..]).await.unwrap();
-    assert_eq!(client.delete_range(KeyRange::all().from("k20").to("k3")).await.unwrap().deleted, 10);
+    assert_eq!(
+        client.delete_range(KeyRange::all().from("k20").to("k3")).await.unwrap().deleted,
+        10
+    );
     for entry in ["first", "second"] {
         client.append("{queue}/", entry).await.unwrap();
     }

@@ -94,7 +94,8 @@ impl Site<'_> {
     pub async fn extend_log_with(&self, flags: &str) -> u64 {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let mut logger = self.spawn(&format!("backup backups --follow --interval 100ms{flags}"));
+            let mut logger =
+                self.spawn(&format!("backup backups --follow --interval 100ms{flags}"));
             logger.wait_for(|line| line["state"] == "following").await;
             let stopped = logger.stop(Signal::TERM).await;
             if stopped.code == 0 {

@@ -145,7 +145,8 @@ async fn no_version_fence_or_lease_of_the_source_is_valid_after_a_promotion() {
 
 /// Ends the watches of the key's shard as trimming does, which would take at least 30 s.
 async fn discard_history(site: &Site<'_>, key: &[u8]) {
-    let advance = v1::AdvanceRequest { header: None, token: token_of(key).0, min_revision: 1 << 20 };
+    let advance =
+        v1::AdvanceRequest { header: None, token: token_of(key).0, min_revision: 1 << 20 };
     KvClient::new(channel(&site.cluster.endpoint(1)).await).advance(advance).await.unwrap();
 }
 

@@ -174,7 +174,11 @@ mod tests {
     fn failed_or_incomplete_reply_is_an_error_with_its_pause() {
         let reply = |time_ms, failure: &str| v1::MarkReply {
             cluster_id: vec![1; 16].into(),
-            shards: vec![v1::BackupShard { recovery_epoch: Some(0), time_ms, ..Default::default() }],
+            shards: vec![v1::BackupShard {
+                recovery_epoch: Some(0),
+                time_ms,
+                ..Default::default()
+            }],
             pause_us: 7_000,
             write_pause_us: 0,
             failure: failure.to_owned(),

@@ -97,7 +97,9 @@ fn headline(verdict: Verdict, findings: &[Finding], status: &StatusView) -> Stri
         (Verdict::Healthy, 0) => well.to_owned(),
         (Verdict::Healthy, 1) => format!("{well} 1 problem needs attention."),
         (Verdict::Healthy, count) => format!("{well} {count} problems need attention."),
-        (Verdict::Degraded, _) if has("restore-incomplete") || has("standby") || has("stuck-transaction") => {
+        (Verdict::Degraded, _)
+            if has("restore-incomplete") || has("standby") || has("stuck-transaction") =>
+        {
             format!("Every shard has a leader{reasons}.")
         }
         (Verdict::Degraded, _) if has("disk-full") => format!("All data can be read{reasons}."),

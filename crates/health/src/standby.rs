@@ -32,8 +32,7 @@ pub fn standby_status(marker: &[u8], now_ms: u64) -> Option<v1::StandbyStatus> {
 pub(crate) fn finding(status: v1::StandbyStatus) -> Finding {
     let new = |problem: &str, action: &str| Finding::new("standby", None, problem, action);
     if status.as_of_ms == 0 {
-        let problem =
-            "This standby has not finished its first copy, so keys are missing and it cannot be promoted.";
+        let problem = "This standby has not finished its first copy, so keys are missing and it cannot be promoted.";
         let action = "Wait for `kvctl restore DEST --follow`. If it has stopped, run it again.";
         return new(problem, action).degrades_if(true);
     }
@@ -49,8 +48,12 @@ pub(crate) fn finding(status: v1::StandbyStatus) -> Finding {
         return Finding { severity: Severity::Info, ..new(&problem, action) };
     }
     if status.age_ms < 0 {
-        let problem = format!("The age of this standby is unknown: its last mark is {age} in the future.");
-        return new(&problem, "Correct the clocks of these nodes and of `kvctl backup DEST --follow`.");
+        let problem =
+            format!("The age of this standby is unknown: its last mark is {age} in the future.");
+        return new(
+            &problem,
+            "Correct the clocks of these nodes and of `kvctl backup DEST --follow`.",
+        );
     }
     let problem = format!("This standby has fallen behind: it has the source's data of {age} ago.");
     let action = "Check that `kvctl backup DEST --follow` and `kvctl restore DEST --follow` are running. If the source \

@@ -120,15 +120,17 @@ impl Coordinator {
     }
 
     /// Returns the groups that each node leads.
-    async fn prepare(&self, action: BackupAction) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
+    async fn prepare(
+        &self,
+        action: BackupAction,
+    ) -> Result<BTreeMap<NodeId, v1::ControlBackupReply>, Error> {
         let no_table = || Error::not_ready("this node has not received the routing table yet");
         let table = self.serving.tables.current().ok_or_else(no_table)?;
         let mut missing: BTreeSet<u64> = table.shards.iter().map(|shard| shard.group.0).collect();
         let deadline = self.deadline.min(self.node_deadline());
         let storage = table.nodes.iter().filter(|node| node.storage);
-        let mut replies: FuturesUnordered<_> = storage
-            .map(|node| self.ask(node.id, action, Vec::new(), deadline))
-            .collect();
+        let mut replies: FuturesUnordered<_> =
+            storage.map(|node| self.ask(node.id, action, Vec::new(), deadline)).collect();
         let (mut leaders, mut failures) = (BTreeMap::new(), BTreeMap::new());
         while let Some((node, reply)) = replies.next().await {
             match reply {
@@ -200,7 +202,13 @@ fn mark_reply(
     let (pause, failure) = match cut {
         Ok(v1::TakeBackupReply { cluster_id, shards, write_pause_us, .. }) => {
             let pause_us = micros(pause).max(write_pause_us);
-            return v1::MarkReply { cluster_id, shards, pause_us, write_pause_us, failure: String::new() };
+            return v1::MarkReply {
+                cluster_id,
+                shards,
+                pause_us,
+                write_pause_us,
+                failure: String::new(),
+            };
         }
         Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => (pause, reason),
         // A hold may have lasted until it lapsed.
@@ -229,7 +237,9 @@ fn unprepared(
     });
     let old = list(old.map(|(node, _)| format!("node {node}")));
     if !old.is_empty() && action == BackupAction::PrepareMark {
-        return Error::not_ready(format!("the release on {old} has no marks; upgrade every node first"));
+        return Error::not_ready(format!(
+            "the release on {old} has no marks; upgrade every node first"
+        ));
     }
     if !old.is_empty() {
         let message = format!("the release on {old} has no backups; upgrade every node first");
@@ -304,11 +314,17 @@ mod tests {
         assert_eq!(interrupted(BackupAction::Cut, &failures, hold), Error::not_ready(reasons));
         let groups = BTreeSet::from([5, 7]);
         let reasons = format!("no leader is available for groups 5, 7; {reasons}");
-        assert_eq!(unprepared(BackupAction::Prepare, &groups, &failures), Error::not_ready(reasons));
+        assert_eq!(
+            unprepared(BackupAction::Prepare, &groups, &failures),
+            Error::not_ready(reasons)
+        );
 
         failures.insert(NodeId(4), Error::refused(ErrorKind::Unimplemented));
         let message = "the release on node 4 has no backups; upgrade every node first";
-        assert_eq!(unprepared(BackupAction::Prepare, &groups, &failures), Error::bad_request("backup", message));
+        assert_eq!(
+            unprepared(BackupAction::Prepare, &groups, &failures),
+            Error::bad_request("backup", message)
+        );
     }
 
     #[test]
@@ -329,7 +345,8 @@ mod tests {
         assert_eq!((reply.pause_us, reply.failure.as_str()), (9_000, ""));
 
         let failures = BTreeMap::from([(NodeId(2), late(NodeId(2)))]);
-        let stuck = mark_reply(Err(interrupted(BackupAction::Drain, &failures, hold)), ms(750), hold);
+        let stuck =
+            mark_reply(Err(interrupted(BackupAction::Drain, &failures, hold)), ms(750), hold);
         assert!(stuck.pause_us == 750_000 && stuck.failure.contains("transactions on node 2"));
         let killed = mark_reply(Err(Error::not_ready("unreachable")), Duration::ZERO, hold);
         assert_eq!((killed.pause_us, killed.failure.as_str()), (1, "unreachable"));

@@ -93,7 +93,9 @@ impl Copies {
                 self.check_room()?;
                 reply = prepared(serving, &serving.host.cuts().prepare().await?);
             }
-            BackupAction::PrepareMark => reply = prepared(serving, &serving.host.cuts().prepare_mark()),
+            BackupAction::PrepareMark => {
+                reply = prepared(serving, &serving.host.cuts().prepare_mark())
+            }
             BackupAction::Drain => self.drain(serving, request).await?,
             BackupAction::Hold | BackupAction::HoldMark => self.hold(serving, request)?,
             BackupAction::Cut => return self.cut(serving, id).await,

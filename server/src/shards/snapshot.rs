@@ -44,7 +44,9 @@ pub(super) fn files(group: GroupId, shards: &BTreeMap<ShardId, ShardState>) -> V
 
 /// The metadata row that starts each shard's file.
 pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Row)> {
-    let row = |head: ShardHead| (tagged(RECORD, &[HEAD]), ShardHead { prefix: Prefix(0), ..head }.encode());
+    let row = |head: ShardHead| {
+        (tagged(RECORD, &[HEAD]), ShardHead { prefix: Prefix(0), ..head }.encode())
+    };
     shards.iter().map(|(shard, state)| (shard.0, row(state.head))).collect()
 }
 

@@ -96,7 +96,8 @@ fn key_watch_ignores_longer_keys_and_reports_the_remaining_ttl() {
         let events = vec![put("k", deadline_ms), put("k2", 0)];
         let commit = Commit { revision: Revision(1), time_ms: 0, events };
         let events = all_events(v1::WatchCursor::default(), &filter, &commit);
-        let events: Vec<_> = events.iter().map(|it| ((it.expires_in_ms, it.deadline_ms), it.more)).collect();
+        let events: Vec<_> =
+            events.iter().map(|it| ((it.expires_in_ms, it.deadline_ms), it.more)).collect();
         assert_eq!(events, [(expected, false)]);
     }
     assert!(filter.range().contains(b"k") && !filter.range().contains(b"k\0"));

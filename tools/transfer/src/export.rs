@@ -147,7 +147,8 @@ pub async fn run(
     let mut notes = Vec::new();
     let copying = Box::pin(copy(client, export, cluster, observer, &mut notes));
     let incomplete = Box::pin(incomplete_note(connection, &options.prefix));
-    let (copied, incomplete, is_standby) = tokio::join!(copying, incomplete, is_standby(connection));
+    let (copied, incomplete, is_standby) =
+        tokio::join!(copying, incomplete, is_standby(connection));
     notes.extend(incomplete);
     let (progress, resumed) = match copied {
         Ok(copied) => copied,

@@ -48,7 +48,8 @@ pub fn divide(mut writes: &[Write]) -> Vec<&[Write]> {
     let mut runs = Vec::new();
     while !writes.is_empty() {
         let (mut keys, mut bytes) = (1, writes[0].size_bytes());
-        while let Some(next) = writes.get(keys).filter(|it| fits(keys + 1, bytes + it.size_bytes())) {
+        while let Some(next) = writes.get(keys).filter(|it| fits(keys + 1, bytes + it.size_bytes()))
+        {
             (keys, bytes) = (keys + 1, bytes + next.size_bytes());
         }
         runs.push(&writes[..keys]);

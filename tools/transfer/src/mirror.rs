@@ -254,7 +254,8 @@ impl Mirror {
             return Err(refusal("it is the source cluster itself; name another one"));
         }
         // A target without TLS answers that it has no access control.
-        let connection = Connection { client: self.target.clone(), timeout: CHECK_INTERVAL, uses_tls: true };
+        let connection =
+            Connection { client: self.target.clone(), timeout: CHECK_INTERVAL, uses_tls: true };
         standby::refuse_writes(&connection).await.map_err(at_target)?;
         self.trace_upstream(source.clone(), &target).await?;
         let of_source =

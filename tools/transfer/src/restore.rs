@@ -126,7 +126,14 @@ impl<'a> Plan<'a> {
             Keys::None => {
                 let setup = Setup::plan(&job, &mut notes).await?;
                 let change = format!("restore no keys of {}{}", job.description, setup.text());
-                Ok(Self { change, needs_consent: true, notes, job, work: Work::Setup(setup), path: None })
+                Ok(Self {
+                    change,
+                    needs_consent: true,
+                    notes,
+                    job,
+                    work: Work::Setup(setup),
+                    path: None,
+                })
             }
         }
     }
@@ -146,7 +153,8 @@ impl<'a> Plan<'a> {
         let mut notes = path.warnings.iter().map(|it| format!("warning: {it}")).collect();
         let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
         let mut job = opened.map_err(nothing_applied)?;
-        let (time, steps) = (time_text(path.moment.time_ms), counted(path.steps.len() as u64, "step"));
+        let (time, steps) =
+            (time_text(path.moment.time_ms), counted(path.steps.len() as u64, "step"));
         job.description = format!("the state of {time} from {} and {steps}", job.description);
         Ok(Self { path: Some(path), ..Box::pin(Self::full(job, notes)).await? })
     }
@@ -204,9 +212,11 @@ impl<'a> Plan<'a> {
         let (steps, counts, left_out) = match self.work {
             Work::Full(target, setup) => {
                 let steps = self.path.as_ref().map_or(&[][..], |path| &path.steps);
-                let (left_out, changes) = Box::pin(replace_all(&job, target, &setup, steps)).await?;
+                let (left_out, changes) =
+                    Box::pin(replace_all(&job, target, &setup, steps)).await?;
                 let steps = steps.len() as u64;
-                replayed = self.path.map(|it| Replayed { moment_ms: it.moment.time_ms, steps, changes });
+                replayed =
+                    self.path.map(|it| Replayed { moment_ms: it.moment.time_ms, steps, changes });
                 (setup.steps, None, left_out)
             }
             Work::Prefix(comparison) => {

@@ -91,12 +91,18 @@ struct Packing {
 }
 
 pub async fn backup(context: &Context, args: &Backup) -> Result<Answer, Error> {
-    let has_options = args.options != Options::default() || args.retention != Retention::default() || args.follow != Follow::default();
+    let has_options = args.options != Options::default()
+        || args.retention != Retention::default()
+        || args.follow != Follow::default();
     match (&args.command, &args.location, has_options) {
-        (None, Some(location), _) if args.follow.follow => Box::pin(keep_log(context, location, args)).await,
+        (None, Some(location), _) if args.follow.follow => {
+            Box::pin(keep_log(context, location, args)).await
+        }
         (None, Some(location), _) => Box::pin(take(context, location, args)).await,
         (Some(BackupCommand::Verify(args)), None, false) => verify::verify(context, args).await,
-        (Some(BackupCommand::Prune(args)), None, false) => Box::pin(prune::prune(context, args)).await,
+        (Some(BackupCommand::Prune(args)), None, false) => {
+            Box::pin(prune::prune(context, args)).await
+        }
         (Some(BackupCommand::List(args)), None, false) => Box::pin(list::list(context, args)).await,
         _ => Err(Error::bad_request(
             "arguments",

@@ -191,12 +191,7 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
 }
 
 /// Prints the status. The mirror goes on if nobody reads it.
-async fn report(
-    status: Receiver<Status>,
-    format: Format,
-    clock: &Clock,
-    warning: Option<String>,
-) {
+async fn report(status: Receiver<Status>, format: Format, clock: &Clock, warning: Option<String>) {
     // With JSON, standard error has only the error's document.
     if let (Format::Table, Some(warning)) = (format, &warning) {
         notice(&format!("warning: {warning}"));

@@ -167,7 +167,9 @@ async fn run(context: &Context, args: &Restore, when: Option<When>) -> Result<An
         let done = plan.run().await?;
         if done.left_out > 0 {
             let keys = keys_text(done.left_out);
-            notes.extend([format!("note: left out {keys} of a mirror, the autoscaler or a promotion\n")]);
+            notes.extend([format!(
+                "note: left out {keys} of a mirror, the autoscaler or a promotion\n"
+            )]);
         }
         answer(context, args, &change, &done)
     };
@@ -182,7 +184,8 @@ fn unread(notes: &[String]) -> String {
 }
 
 async fn promote(context: &Context, args: &Restore, when: When) -> Result<Answer, Error> {
-    let (options, owner) = (args.options(context)?, Env::real().map_err(setup_failed)?.random.u64());
+    let (options, owner) =
+        (args.options(context)?, Env::real().map_err(setup_failed)?.random.u64());
     let identities = Identities::load(&args.selection.identity).await?;
     let dest = args.selection.location.open(context).await?;
     let connection = connect(context).await?;
@@ -203,7 +206,11 @@ async fn promote(context: &Context, args: &Restore, when: When) -> Result<Answer
         "moment": moment, "moment_ms": done.moment_ms, "cluster": done.cluster, "steps": done.steps,
         "changes": done.changes, "already_promoted": done.was_promoted, "dry_run": dry_run,
     });
-    let setup = if dry_run { lines("dry run", [format!("would {change}")]) } else { lines("done", done.setup) };
+    let setup = if dry_run {
+        lines("dry run", [format!("would {change}")])
+    } else {
+        lines("done", done.setup)
+    };
     Ok(Answer { err: notes + &setup, ..Answer::one(context.format, &view, |_| text) })
 }
 
@@ -222,7 +229,10 @@ fn answer(context: &Context, args: &Restore, change: &str, done: &Report) -> Ans
             true => ("would restore", format!("dry run: would {change}\n")),
             false => ("restored", steps),
         };
-        let text = format!("{verb} the state of {moment} from backup {id} and {}\n", counted(count, "step"));
+        let text = format!(
+            "{verb} the state of {moment} from backup {id} and {}\n",
+            counted(count, "step")
+        );
         let view = json!({
             "moment": moment, "moment_ms": moment_ms, "id": id, "cluster": done.backup.cluster, "steps": count,
             "changes": changes, "dry_run": dry_run,

@@ -91,19 +91,26 @@ impl<'a> Logger<'a> {
         let work = async {
             self.keep_following().await?;
             let mut status = self.status();
-            let is_settled = |it: &LoggerStatus| matches!(it.cover, Cover::From(_) | Cover::Missing) && !it.is_taking_backup;
+            let is_settled = |it: &LoggerStatus| {
+                matches!(it.cover, Cover::From(_) | Cover::Missing) && !it.is_taking_backup
+            };
             let cover = status.wait_for(is_settled).await.map_err(internal)?.cover;
             match cover {
                 Cover::From(_) => Ok(()),
-                _ => Err(not_ready("stopped before a backup was complete, so the end of the log cannot be restored")),
+                _ => Err(not_ready(
+                    "stopped before a backup was complete, so the end of the log cannot be restored",
+                )),
             }
         };
         let stop = async {
             self.dest.observer().cancelled().await;
             self.is_stopping.store(true, Relaxed);
             sleep(STOP_TIME).await;
-            let cause = self.status.borrow().problem().map(|it| format!(": {it}")).unwrap_or_default();
-            Err(not_ready(format!("stopped without a last step, so the log may lack the latest writes{cause}")))
+            let cause =
+                self.status.borrow().problem().map(|it| format!(": {it}")).unwrap_or_default();
+            Err(not_ready(format!(
+                "stopped without a last step, so the log may lack the latest writes{cause}"
+            )))
         };
         tokio::select! {
             ended = Box::pin(work) => ended,
@@ -118,7 +125,8 @@ impl<'a> Logger<'a> {
         loop {
             let (queue, jobs) = upload::queue();
             // The queue is emptied even if the watch has ended.
-            let follow = async { Ok(Box::pin(follow::run(self, queue, &mut pace, &mut resumption)).await) };
+            let follow =
+                async { Ok(Box::pin(follow::run(self, queue, &mut pace, &mut resumption)).await) };
             let ended = tokio::try_join!(follow, Box::pin(upload::run(self, jobs)));
             let error = match ended {
                 Ok((Ok(()), ())) => return Ok(()),
@@ -192,7 +200,8 @@ impl<'a> Logger<'a> {
         if !needs_backup {
             return Ok(cover != Cover::Missing);
         }
-        let options = Options { incremental: true, trust_base: false, packing: self.packing.clone() };
+        let options =
+            Options { incremental: true, trust_base: false, packing: self.packing.clone() };
         let taken = Box::pin(take(self.connection, self.dest, &options)).await;
         self.status.send_modify(|status| {
             status.is_taking_backup = false;
@@ -212,15 +221,21 @@ impl<'a> Logger<'a> {
     /// The moment of the newest backup of the cluster of `end`, unless that backup cannot be restored.
     async fn newest_intact_backup(&self, end: &Moment) -> Result<Option<Moment>, Error> {
         let chain = self.unless_damaged(newest_backup(self.dest, end.history.cluster).await)?;
-        Ok(chain.filter(|chain| chain.marked.is_empty()).map(|chain| Mark::of(&chain.backup).moment()))
+        Ok(chain
+            .filter(|chain| chain.marked.is_empty())
+            .map(|chain| Mark::of(&chain.backup).moment()))
     }
 
     /// Turns the damage of a file into a warning. The logger then does without that file.
     fn unless_damaged<T>(&self, found: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
         let Err(error) = &found else { return found };
-        let Some(problem) = damage(error).or_else(|| self.dest.obstacle(error)) else { return found };
+        let Some(problem) = damage(error).or_else(|| self.dest.obstacle(error)) else {
+            return found;
+        };
         if self.status.send_if_modified(|status| status.note_warning(problem)) {
-            self.dest.observer().notice(&format!("warning: {}", problem.replace(char::is_control, " ")));
+            self.dest
+                .observer()
+                .notice(&format!("warning: {}", problem.replace(char::is_control, " ")));
         }
         Ok(None)
     }
@@ -233,7 +248,9 @@ fn not_ready(reason: impl Into<String>) -> Error {
 /// Words a failure that is being retried.
 fn describe(error: &Error) -> String {
     match &error.kind {
-        ErrorKind::BadRequest { message: text, .. } | ErrorKind::NotReady { reason: text } => text.clone(),
+        ErrorKind::BadRequest { message: text, .. } | ErrorKind::NotReady { reason: text } => {
+            text.clone()
+        }
         kind => format!("the cluster failed: {kind}"),
     }
 }

@@ -103,7 +103,18 @@ impl<'a> Follower<'a> {
         owner: u64,
     ) -> Self {
         let (status, polled_at) = (watch::Sender::default(), Instant::now());
-        Self { connection, dest, identities, wanted, owner, status, has_claimed: false, is_unsure: true, verified: None, polled_at }
+        Self {
+            connection,
+            dest,
+            identities,
+            wanted,
+            owner,
+            status,
+            has_claimed: false,
+            is_unsure: true,
+            verified: None,
+            polled_at,
+        }
     }
 
     pub fn status(&self) -> watch::Receiver<FollowerStatus> {
@@ -163,11 +174,14 @@ impl<'a> Follower<'a> {
             }
             let has_recovered = checked_at.elapsed() >= CHECK_INTERVAL && {
                 checked_at = Instant::now();
-                Box::pin(recoveries::of_source(&connection.client, b"")).await? != standby.marker.recoveries
+                Box::pin(recoveries::of_source(&connection.client, b"")).await?
+                    != standby.marker.recoveries
             };
             let current = connection.client.get(RESTORE_MARKER).await?.version;
             if has_recovered || current != standby.version() {
-                return Err(Error::refused(ErrorKind::PreconditionFailed { current: Some(current) }));
+                return Err(Error::refused(ErrorKind::PreconditionFailed {
+                    current: Some(current),
+                }));
             }
             if !has_moved {
                 sleep(POLL_INTERVAL).await;
@@ -192,7 +206,9 @@ impl<'a> Follower<'a> {
                 return Err(refusal(format!("{}, {advice}", promoted.describe())));
             }
             Role::Restoring => {
-                return Err(refusal("a restore is running or was interrupted, and has taken over the cluster"));
+                return Err(refusal(
+                    "a restore is running or was interrupted, and has taken over the cluster",
+                ));
             }
             Role::Ordinary if self.has_claimed => {
                 return Err(refusal("it is no standby any more: its marker was deleted"));
@@ -212,12 +228,16 @@ impl<'a> Follower<'a> {
         if !self.has_claimed {
             let source = marker.source.cluster;
             if matches!(wanted, Ok(Some(wanted)) if wanted != source) {
-                return Err(Error::bad_request("id", format!("this standby follows another cluster, {source}")));
+                return Err(Error::bad_request(
+                    "id",
+                    format!("this standby follows another cluster, {source}"),
+                ));
             }
             let detail = format!("follow=true source={source}");
             connection.client.admin().declare("restore", &detail).await?;
         }
-        if std::mem::replace(&mut marker.recoveries, recoveries) != recoveries && marker.has_begun() {
+        if std::mem::replace(&mut marker.recoveries, recoveries) != recoveries && marker.has_begun()
+        {
             // A recovery loses writes, so all keys must be compared with a backup again.
             marker.state = None;
             marker.begin(0);
@@ -235,25 +255,41 @@ impl<'a> Follower<'a> {
             None => self.only_cluster().await?,
         };
         if source == client.routes().await?.cluster {
-            return Err(refusal(format!("the backups in {} are its own; name another cluster", self.dest.name)));
+            return Err(refusal(format!(
+                "the backups in {} are its own; name another cluster",
+                self.dest.name
+            )));
         }
         let chain = self.newest(source).await?.unlock(self.identities)?;
         // A wrong key fails here, before the cluster is changed.
         reader::configuration(self.dest, &chain).await?;
         let floor = revision_above(&chain.backup, &client.count(KeyRange::all()).await?, false)?.0;
         let source = Mark::of(&chain.backup).history;
-        Ok(StandbyMarker { owner: 0, source, floor, recoveries: 0, state: None, applying: None, is_promoting: false })
+        Ok(StandbyMarker {
+            owner: 0,
+            source,
+            floor,
+            recoveries: 0,
+            state: None,
+            applying: None,
+            is_promoting: false,
+        })
     }
 
     async fn only_cluster(&self) -> Result<ClusterId, Error> {
         let backups = backup::list(self.dest).await?.into_iter().filter_map(|entry| entry.manifest);
-        let newest: BTreeMap<_, _> = backups.map(|it| (Mark::of(&it).history.cluster, it.id.number)).collect();
+        let newest: BTreeMap<_, _> =
+            backups.map(|it| (Mark::of(&it).history.cluster, it.id.number)).collect();
         if newest.len() <= 1 {
             return newest.into_keys().next().ok_or_else(|| self.no_backup(""));
         }
-        let choices: Vec<_> = newest.iter().map(|(cluster, id)| format!("--id {id} for {cluster}")).collect();
+        let choices: Vec<_> =
+            newest.iter().map(|(cluster, id)| format!("--id {id} for {cluster}")).collect();
         let (name, choices) = (&self.dest.name, choices.join(" or "));
-        Err(Error::bad_request("id", format!("{name} has backups of several clusters; pass {choices}")))
+        Err(Error::bad_request(
+            "id",
+            format!("{name} has backups of several clusters; pass {choices}"),
+        ))
     }
 
     async fn newest(&self, source: ClusterId) -> Result<Chain, Error> {
@@ -281,15 +317,23 @@ impl<'a> Follower<'a> {
                 return Ok(true);
             }
             Ok(()) => match beyond {
-                Some(end) if end.history != state.history || end.place - state.place() >= REVISION_JUMP.into() => {
+                Some(end)
+                    if end.history != state.history
+                        || end.place - state.place() >= REVISION_JUMP.into() =>
+                {
                     return Err(diverged("the source was restored or recovered", &state));
                 }
                 Some(_) => Some(Error::bad_request(
                     "dest",
-                    format!("the log has no step after {}, and no later backup has finished", time_text(state.time_ms)),
+                    format!(
+                        "the log has no step after {}, and no later backup has finished",
+                        time_text(state.time_ms)
+                    ),
                 )),
                 // A problem ends only once the destination has been seen to hold the source's backups.
-                None if is_quiet || self.is_unsure || self.status.borrow().problem.is_some() => None,
+                None if is_quiet || self.is_unsure || self.status.borrow().problem.is_some() => {
+                    None
+                }
                 None => return Ok(false),
             },
             Err(error) if damage(&error).is_some() => Some(error),
@@ -300,7 +344,10 @@ impl<'a> Follower<'a> {
         let mark = Mark::of(&chain.backup);
         if mark.moment().state() > state.moment().state() {
             if let Err(why) = mark.continues(&state) {
-                return Err(diverged(&format!("the source was restored or recovered ({why})"), &state));
+                return Err(diverged(
+                    &format!("the source was restored or recovered ({why})"),
+                    &state,
+                ));
             }
             if obstacle.is_some() || is_quiet {
                 return Box::pin(self.copy(standby, chain)).await.map(|()| true);
@@ -323,7 +370,11 @@ impl<'a> Follower<'a> {
         listing.await
     }
 
-    async fn apply(&self, standby: &mut Standby<'_>, mut steps: &[log::StepId]) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        standby: &mut Standby<'_>,
+        mut steps: &[log::StepId],
+    ) -> Result<(), Error> {
         while !steps.is_empty() {
             let before = steps.len();
             let applied = standby.apply_some(&mut steps, self.identities).await;
@@ -364,7 +415,9 @@ async fn has_keys(connection: &Connection) -> Result<bool, Error> {
 }
 
 fn not_empty() -> Error {
-    refusal("it has keys, and is no standby; check --endpoints, because only an empty cluster can become one")
+    refusal(
+        "it has keys, and is no standby; check --endpoints, because only an empty cluster can become one",
+    )
 }
 
 fn diverged(why: &str, state: &Mark) -> Error {
@@ -405,7 +458,9 @@ mod tests {
         ] {
             assert!(!is_final(&error), "{error}");
         }
-        for error in [not_empty(), Error::bad_request("identity", ""), Error::refused(ErrorKind::Forbidden)] {
+        for error in
+            [not_empty(), Error::bad_request("identity", ""), Error::refused(ErrorKind::Forbidden)]
+        {
             assert!(is_final(&error), "{error}");
         }
     }

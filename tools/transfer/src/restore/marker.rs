@@ -87,7 +87,10 @@ impl Role {
             retry(connection.timeout, |_| connection.client.get(key)).await.map_err(nothing_applied)
         };
         let unreadable = |key: &[u8]| {
-            refusal(format!("its key {} was changed by hand, or by a newer kvctl", key.escape_ascii()))
+            refusal(format!(
+                "its key {} was changed by hand, or by a newer kvctl",
+                key.escape_ascii()
+            ))
         };
         let found = Box::pin(get(RESTORE_MARKER)).await?;
         if let Some(value) = found.value {
@@ -97,7 +100,9 @@ impl Role {
             let marker = StandbyMarker::decode(&value).ok_or_else(|| unreadable(RESTORE_MARKER))?;
             return Ok(Self::Standby(Box::new(marker), found.version));
         }
-        let Some(value) = Box::pin(get(PROMOTED_KEY)).await?.value else { return Ok(Self::Ordinary) };
+        let Some(value) = Box::pin(get(PROMOTED_KEY)).await?.value else {
+            return Ok(Self::Ordinary);
+        };
         serde_json::from_slice(&value).map(Self::Promoted).map_err(|_| unreadable(PROMOTED_KEY))
     }
 }

@@ -67,13 +67,17 @@ impl<'a> Tail<'a> {
             // These times are later than the backup's, so no key expires early.
             base.shard_times_ms = Step::load(dest, first).await?.to.shard_times_ms;
         }
-        let meter = (!steps.is_empty()).then(|| dest.meter(Stage::VerifyingLog, steps.len() as u64));
+        let meter =
+            (!steps.is_empty()).then(|| dest.meter(Stage::VerifyingLog, steps.len() as u64));
         let count = || meter.iter().for_each(|meter| meter.advance(1));
         match Replay::check(dest, &job.chain.identities, base, steps, count).await {
             (replay, Ok(())) => Ok(Self(replay)),
             (replay, Err(error)) if damage(&error).is_some() => {
                 let time = time_text(replay.to.time_ms);
-                Err(with_remark(error, &format!("the nearest earlier time that works is --at {time}")))
+                Err(with_remark(
+                    error,
+                    &format!("the nearest earlier time that works is --at {time}"),
+                ))
             }
             (_, Err(error)) => Err(error),
         }
@@ -109,6 +113,8 @@ impl<'a> Tail<'a> {
             let size_bytes = write.size_bytes();
             Ok((write, size_bytes))
         };
-        self.0.run(move |writes| pace::run(stream::iter(writes).map(sized).boxed(), limit, apply)).await
+        self.0
+            .run(move |writes| pace::run(stream::iter(writes).map(sized).boxed(), limit, apply))
+            .await
     }
 }

@@ -28,7 +28,8 @@ use crate::mirror::recoveries;
 
 /// A running follower may change the marker between its reading and the claim.
 const MAX_CLAIMS: u32 = 100;
-const REBUILD: &str = "`kvctl restore DEST --at TIME --force` replaces the standby by any restorable moment";
+const REBUILD: &str =
+    "`kvctl restore DEST --at TIME --force` replaces the standby by any restorable moment";
 
 /// A promotion that is known to reach a whole state.
 #[non_exhaustive]
@@ -101,12 +102,30 @@ impl<'a> Promotion<'a> {
                 Box::pin(request.verify(&marker, &route)).await?;
                 notes.extend(route.warnings.iter().map(|warning| format!("warning: {warning}")));
                 verified = route.base.map(|chain| chain.backup.id);
-                notes.extend(verified.iter().map(|id| format!("note: backup {id} is applied first, which can take long")));
+                notes.extend(
+                    verified.iter().map(|id| {
+                        format!("note: backup {id} is applied first, which can take long")
+                    }),
+                );
                 limit = Some(route.moment);
-                let (moment_ms, cluster) = (route.moment.time_ms, marker.source.cluster.to_string());
-                let (time, age) = (time_text(moment_ms), age_text(Clock::real().wall_ms().saturating_sub(moment_ms)));
-                let change = format!("promote this standby of cluster {cluster} at the state of {time} ({age} old)");
-                (PromotionReport { moment_ms, cluster, steps: route.steps.len() as u64, ..Default::default() }, change)
+                let (moment_ms, cluster) =
+                    (route.moment.time_ms, marker.source.cluster.to_string());
+                let (time, age) = (
+                    time_text(moment_ms),
+                    age_text(Clock::real().wall_ms().saturating_sub(moment_ms)),
+                );
+                let change = format!(
+                    "promote this standby of cluster {cluster} at the state of {time} ({age} old)"
+                );
+                (
+                    PromotionReport {
+                        moment_ms,
+                        cluster,
+                        steps: route.steps.len() as u64,
+                        ..Default::default()
+                    },
+                    change,
+                )
             }
             role => (request.repeated(role)?, "keep the keys of this promoted cluster".to_owned()),
         };
@@ -117,7 +136,10 @@ impl<'a> Promotion<'a> {
                 Ok(planned) => setup = Some(planned),
                 Err(error) if wants_setup => return Err(error),
                 // Without the flags, the backup only serves for notes.
-                Err(error) => notes.push(format!("note: the source's users and settings are unknown: {}", error.kind)),
+                Err(error) => notes.push(format!(
+                    "note: the source's users and settings are unknown: {}",
+                    error.kind
+                )),
             }
         }
         let change = change + &setup.as_ref().map(|(_, setup)| setup.text()).unwrap_or_default();
@@ -132,8 +154,17 @@ impl<'a> Promotion<'a> {
         if options.dry_run || !self.needs_consent {
             return Ok(PromotionReport { setup, ..self.expected });
         }
-        let detail = format!("promote=true access={} settings={} {}", options.access, options.settings, self.change);
-        let done = change(connection, dest, &detail, "run the same command again", Box::pin(self.promote(owner)));
+        let detail = format!(
+            "promote=true access={} settings={} {}",
+            options.access, options.settings, self.change
+        );
+        let done = change(
+            connection,
+            dest,
+            &detail,
+            "run the same command again",
+            Box::pin(self.promote(owner)),
+        );
         Ok(PromotionReport { setup, ..done.await? })
     }
 
@@ -165,13 +196,23 @@ impl<'a> Promotion<'a> {
             Err(error) => {
                 standby.marker.is_promoting = was_promoting;
                 standby.save().await.map_err(explain)?;
-                return Err(nothing_applied(with_remark(error, "if a follower was running, it has exited")));
+                return Err(nothing_applied(with_remark(
+                    error,
+                    "if a follower was running, it has exited",
+                )));
             }
         };
-        let (steps, cluster) = (route.steps.len() as u64, standby.marker.source.cluster.to_string());
+        let (steps, cluster) =
+            (route.steps.len() as u64, standby.marker.source.cluster.to_string());
         let moment_ms = route.moment.time_ms;
         Box::pin(self.finish(standby, route)).await.map_err(explain)?;
-        Ok(PromotionReport { moment_ms, cluster, steps, changes: changes.load(Relaxed), ..Default::default() })
+        Ok(PromotionReport {
+            moment_ms,
+            cluster,
+            steps,
+            changes: changes.load(Relaxed),
+            ..Default::default()
+        })
     }
 
     async fn finish(&self, mut standby: Standby<'_>, route: Route) -> Result<(), Error> {
@@ -202,10 +243,15 @@ impl<'a> Request<'a> {
     /// The result for a cluster that is no standby.
     fn repeated(&self, role: Role) -> Result<PromotionReport, Error> {
         let Role::Promoted(promoted) = role else {
-            return Err(refusal("it is no standby; check --endpoints, or use `kvctl restore DEST --at latest`"));
+            return Err(refusal(
+                "it is no standby; check --endpoints, or use `kvctl restore DEST --at latest`",
+            ));
         };
         if matches!(self.when, When::At(time_ms) if time_ms < promoted.moment_ms) {
-            return Err(Error::bad_request("at", format!("the cluster is beyond that time: {}", promoted.describe())));
+            return Err(Error::bad_request(
+                "at",
+                format!("the cluster is beyond that time: {}", promoted.describe()),
+            ));
         }
         let Promoted { moment_ms, cluster } = promoted;
         Ok(PromotionReport { moment_ms, cluster, was_promoted: true, ..Default::default() })
@@ -220,7 +266,9 @@ impl<'a> Request<'a> {
             Some(_) => "the standby has been recovered, so it may lack keys",
             None => "the standby's first copy is unfinished",
         };
-        Err(refusal(format!("{problem}; run `kvctl restore DEST --follow` until it says `following`")))
+        Err(refusal(format!(
+            "{problem}; run `kvctl restore DEST --follow` until it says `following`"
+        )))
     }
 
     /// Warnings, as about an unfinished step, take a listing of the whole log.
@@ -242,7 +290,8 @@ impl<'a> Request<'a> {
             && !needs_warnings
             && is_end
             && marker.applying.is_none_or(|place| place <= reachable.moment.place)
-            && let Ok(Some(newest)) = Box::pin(log::newest_backup(self.dest, here.history.cluster)).await
+            && let Ok(Some(newest)) =
+                Box::pin(log::newest_backup(self.dest, here.history.cluster)).await
             && Mark::of(&newest.backup).moment().state() <= reachable.moment.state()
             && !reachable.steps.iter().any(|step| step.is_damaged)
         {
@@ -252,7 +301,9 @@ impl<'a> Request<'a> {
             return Ok(reachable);
         }
         let path = match Box::pin(Log::load(self.dest)).await?.path_from(&here, self.when) {
-            Err(_) if matches!(self.when, When::At(time_ms) if time_ms < state.time_ms) => return Err(beyond(&here)),
+            Err(_) if matches!(self.when, When::At(time_ms) if time_ms < state.time_ms) => {
+                return Err(beyond(&here));
+            }
             Err(_) if self.when == When::Latest && !is_end => {
                 let problem = "the log has later steps that cannot be reached, because steps or a backup are missing";
                 return Err(Error::bad_request("at", format!("{problem}; {nearest}")));
@@ -266,8 +317,12 @@ impl<'a> Request<'a> {
         if path.moment.state() < here.state() {
             return Err(beyond(&here));
         }
-        if let Some(Err(why)) = base.as_ref().map(|chain| Mark::of(&chain.backup).continues(&state)) {
-            return Err(Error::bad_request("at", format!("{why} after the standby's state; {nearest}")));
+        if let Some(Err(why)) = base.as_ref().map(|chain| Mark::of(&chain.backup).continues(&state))
+        {
+            return Err(Error::bad_request(
+                "at",
+                format!("{why} after the standby's state; {nearest}"),
+            ));
         }
         if base.is_none() && marker.applying.is_some_and(|place| place > path.moment.place) {
             let problem = "the standby is beyond that moment: it has a part of a later step";
@@ -301,10 +356,13 @@ impl<'a> Request<'a> {
             None => error,
         };
         if let Some(chain) = &route.base {
-            reader::verify_records(self.dest, chain).await.map_err(|error| advise(error, &state))?;
+            reader::verify_records(self.dest, chain)
+                .await
+                .map_err(|error| advise(error, &state))?;
             state = Mark::of(&chain.backup);
         }
-        let (replay, checked) = Replay::check(self.dest, self.identities, state, &route.steps, || {}).await;
+        let (replay, checked) =
+            Replay::check(self.dest, self.identities, state, &route.steps, || {}).await;
         checked.map_err(|error| advise(error, &replay.to))
     }
 
@@ -318,9 +376,13 @@ impl<'a> Request<'a> {
         for id in self.dest.ids().await?.into_iter().rev() {
             let Some(backup) = catalog::load(self.dest, &id).await? else { continue };
             let moment = Mark::of(&backup).moment();
-            let is_earlier = limit.map_or(moment.time_ms <= promoted.moment_ms, |it| moment.state() <= it.state());
+            let is_earlier = limit
+                .map_or(moment.time_ms <= promoted.moment_ms, |it| moment.state() <= it.state());
             if backup.cluster == promoted.cluster && is_earlier {
-                let chain = Chain { is_named: true, ..Chain::of(self.dest, backup).await?.unlock(self.identities)? };
+                let chain = Chain {
+                    is_named: true,
+                    ..Chain::of(self.dest, backup).await?.unlock(self.identities)?
+                };
                 let job = Job::open(self.connection, self.dest, chain, self.options, notes).await?;
                 let setup = Setup::plan(&job, notes).await?;
                 return Ok((job, setup));
@@ -341,7 +403,10 @@ fn nearest(marker: &StandbyMarker, end: &Moment) -> String {
 
 fn beyond(state: &Moment) -> Error {
     let time = time_text(state.time_ms);
-    Error::bad_request("at", format!("the standby is already beyond that time, at {time}; {REBUILD}"))
+    Error::bad_request(
+        "at",
+        format!("the standby is already beyond that time, at {time}; {REBUILD}"),
+    )
 }
 
 fn is_lost_fence(error: &Error) -> bool {

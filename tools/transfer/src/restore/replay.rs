@@ -108,7 +108,8 @@ impl<'a> Replay<'a> {
         let Self { dest, identities, .. } = *self;
         let ids = self.steps.iter().filter(|id| id.files > 0).cloned().collect();
         let each_file = |step: Step| {
-            stream::iter(0..step.files.len()).map(move |index| Ok::<_, Error>((step.clone(), index)))
+            stream::iter(0..step.files.len())
+                .map(move |index| Ok::<_, Error>((step.clone(), index)))
         };
         let read = move |file: Result<(Step, usize), Error>| async move {
             let (step, index) = file?;
@@ -170,7 +171,12 @@ mod tests {
         Mark { history, time_ms: 0, revisions: vec![revision], shard_times_ms: vec![shard_time_ms] }
     }
 
-    fn change(key: &'static [u8], version: u64, value: Option<&'static str>, deadline_ms: u64) -> Change {
+    fn change(
+        key: &'static [u8],
+        version: u64,
+        value: Option<&'static str>,
+        deadline_ms: u64,
+    ) -> Change {
         Change { key: key.into(), version, deadline_ms, value: value.map(Bytes::from) }
     }
 
@@ -192,7 +198,9 @@ mod tests {
         let mut writes = batch.into_writes(&mark(13, 1_000), now);
         writes.sort_by_key(|write| write.key.clone());
         let found: Vec<_> = writes.iter().map(|write| (&write.key[..], write.at(now))).collect();
-        let put = |value, ttl_ms: Option<u64>| Some((Bytes::from(value), ttl_ms.map(Duration::from_millis)));
+        let put = |value, ttl_ms: Option<u64>| {
+            Some((Bytes::from(value), ttl_ms.map(Duration::from_millis)))
+        };
         let expected: [(&[u8], _); 4] = [
             (b"due", put("x", Some(1))),
             (b"gone", None),
@@ -205,7 +213,10 @@ mod tests {
     #[test]
     fn hot_key_does_not_fill_a_batch() {
         let mut batch = Batch::default();
-        batch.add((1..1_000).map(|version| change(b"k", version, Some("v"), 0)).collect(), &mark(0, 0));
+        batch.add(
+            (1..1_000).map(|version| change(b"k", version, Some("v"), 0)).collect(),
+            &mark(0, 0),
+        );
         assert_eq!(batch.bytes, 2 + CHANGE_OVERHEAD_BYTES);
     }
 }

@@ -95,10 +95,12 @@ impl<'a> Standby<'a> {
         steps: &mut &[StepId],
         identities: &Identities,
     ) -> Result<(), Error> {
-        let state = self.marker.state.clone().ok_or_else(|| refusal("its first copy is unfinished"))?;
+        let state =
+            self.marker.state.clone().ok_or_else(|| refusal("its first copy is unfinished"))?;
         let all = *steps;
         let round = &all[..round_length(all.iter().map(|step| step.files))];
-        let (replay, checked) = Box::pin(Replay::check(self.dest, identities, state, round, || {})).await;
+        let (replay, checked) =
+            Box::pin(Replay::check(self.dest, identities, state, round, || {})).await;
         if !replay.steps.is_empty() {
             if replay.steps.iter().any(|step| step.files > 0) {
                 self.begin(&replay.to).await?;
@@ -214,7 +216,8 @@ fn scan(client: &Client, limit: Duration) -> BoxStream<'_, Result<ScanEntry, Err
             Ok::<_, Error>(next.map(|page| (page.entries, (None, page.next_page_token))))
         });
         // A forwarding client reads all slices.
-        let is_own = move |entry: &ScanEntry| u32::from(token_of(&entry.key).micro_slice()) == slice;
+        let is_own =
+            move |entry: &ScanEntry| u32::from(token_of(&entry.key).micro_slice()) == slice;
         let own = move |mut entries: Vec<ScanEntry>| {
             entries.retain(is_own);
             stream::iter(entries).map(Ok::<_, Error>)
@@ -226,7 +229,10 @@ fn scan(client: &Client, limit: Duration) -> BoxStream<'_, Result<ScanEntry, Err
         let pages = try_join_all(slices.clone().map(|slice| page(slice, Bytes::new()))).await?;
         Ok::<_, Error>(stream::iter(slices.zip(pages)).flat_map(whole_slice))
     };
-    stream::iter((0..MICRO_SLICES).step_by(SCANNED_SLICES as usize)).then(group).try_flatten().boxed()
+    stream::iter((0..MICRO_SLICES).step_by(SCANNED_SLICES as usize))
+        .then(group)
+        .try_flatten()
+        .boxed()
 }
 
 /// Takes whichever comes first in the order of a backup, or both if they have the same key.
@@ -234,7 +240,9 @@ fn take_first(
     record: &mut Option<Record>,
     entry: &mut Option<ScanEntry>,
 ) -> (Option<Record>, Option<ScanEntry>) {
-    let (Some(wanted), Some(found)) = (&*record, &*entry) else { return (record.take(), entry.take()) };
+    let (Some(wanted), Some(found)) = (&*record, &*entry) else {
+        return (record.take(), entry.take());
+    };
     let order = wanted.position().cmp(&(token_of(&found.key).micro_slice(), found.key.clone()));
     (record.take_if(|_| order.is_le()), entry.take_if(|_| order.is_ge()))
 }
@@ -246,11 +254,13 @@ fn difference(wanted: Option<Record>, found: Option<ScanEntry>) -> Option<Write>
         None => Write::delete(Bytes::copy_from_slice(&found?.key)),
         Some(Record { key, value, ttl_ms, .. }) => {
             let value = value.unwrap_or_default();
-            let is_equal = |it: ScanEntry| it.value == value && it.expires_in.is_none() && !it.has_lease;
+            let is_equal =
+                |it: ScanEntry| it.value == value && it.expires_in.is_none() && !it.has_lease;
             if ttl_ms == 0 && found.is_some_and(is_equal) {
                 return None;
             }
-            let expiry = (ttl_ms > 0).then(|| Clock::real().boot().plus(Duration::from_millis(ttl_ms)));
+            let expiry =
+                (ttl_ms > 0).then(|| Clock::real().boot().plus(Duration::from_millis(ttl_ms)));
             Write { key, value: Some(value), expiry }
         }
     };
@@ -272,8 +282,11 @@ mod tests {
 
     #[test]
     fn merge_writes_exactly_the_keys_that_differ() {
-        let record = |(key, ttl_ms): (&'static str, u64)| {
-            Record { key: key.into(), ttl_ms, value: Some("new".into()), ..Record::default() }
+        let record = |(key, ttl_ms): (&'static str, u64)| Record {
+            key: key.into(),
+            ttl_ms,
+            value: Some("new".into()),
+            ..Record::default()
         };
         let entry = |(key, value, expires_in_ms): (&'static str, &'static str, u64)| {
             let (key, value) = (key.into(), value.into());
@@ -281,7 +294,8 @@ mod tests {
         };
         let own = "annulus/{standby}/promoted";
         let mut records =
-            [("same", 0), ("changed", 0), ("added", 0), ("renewed", 9), ("persisted", 0), (own, 0)].map(record);
+            [("same", 0), ("changed", 0), ("added", 0), ("renewed", 9), ("persisted", 0), (own, 0)]
+                .map(record);
         let mut entries = [
             ("same", "new", 0),
             ("changed", "old", 0),

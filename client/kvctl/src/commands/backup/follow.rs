@@ -59,8 +59,10 @@ pub async fn run(
 fn line(state: &str, status: &LoggerStatus, clock: &Clock) -> Line {
     let LoggerStatus { steps, changes, gaps, backups, .. } = *status;
     let (age, restorable_to) = (status.age(clock), status.restorable_to_ms.map(time_text));
-    let counts = [counted(steps, "step"), counted(changes, "change"), counted(gaps, "gap")].join(", ");
-    let end = restorable_to.as_ref().map(|time| format!(", restorable to {time}")).unwrap_or_default();
+    let counts =
+        [counted(steps, "step"), counted(changes, "change"), counted(gaps, "gap")].join(", ");
+    let end =
+        restorable_to.as_ref().map(|time| format!(", restorable to {time}")).unwrap_or_default();
     Line {
         text: format!("{state}: {counts}{end}, age {}", bound_text(age)),
         problem: status.problem(),
@@ -77,14 +79,24 @@ fn metrics(status: &LoggerStatus, clock: &Clock) -> String {
     page(
         "annulus_log",
         [
-            ("age_seconds", "gauge", "An upper bound on the age of the newest restorable state", age),
+            (
+                "age_seconds",
+                "gauge",
+                "An upper bound on the age of the newest restorable state",
+                age,
+            ),
             counter("steps_total", "Steps stored", status.steps),
             counter("changes_total", "Puts and deletes stored", status.changes),
             counter("stored_bytes_total", "The size of the stored steps", status.stored_bytes),
             counter("gaps_total", "Times that the log could not be continued", status.gaps),
             counter("backups_total", "Backups taken as a base for the log", status.backups),
             counter("mark_failures_total", "Failed attempts to take a mark", status.mark_failures),
-            ("write_pause_seconds_total", "counter", "The time for which marks paused writes", pause),
+            (
+                "write_pause_seconds_total",
+                "counter",
+                "The time for which marks paused writes",
+                pause,
+            ),
         ],
     )
 }

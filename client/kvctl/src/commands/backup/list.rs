@@ -43,9 +43,13 @@ pub async fn list(context: &Context, args: &List) -> Result<Answer, Error> {
     let mut answer = answer(format, &backup::list(&dest).await?);
     match survey {
         Ok(None) => {}
-        Ok(Some(survey)) if format == Format::Table => answer.err += &(span_notes(&survey) + &findings(&survey)),
+        Ok(Some(survey)) if format == Format::Table => {
+            answer.err += &(span_notes(&survey) + &findings(&survey))
+        }
         Ok(Some(survey)) => answer.err += &findings(&survey),
-        Err(error) => answer.err += &lines("warning", [format!("the log is not shown: {}", error.kind)]),
+        Err(error) => {
+            answer.err += &lines("warning", [format!("the log is not shown: {}", error.kind)])
+        }
     }
     Ok(answer)
 }
@@ -70,7 +74,8 @@ fn spans(format: Format, spans: &[Span]) -> Answer {
 pub fn span_notes(survey: &Survey) -> String {
     let is_shared = survey.spans.windows(2).any(|pair| pair[0].cluster != pair[1].cluster);
     let note = |Span { from, to, steps, cluster, .. }: &Span| {
-        let owner = if is_shared { format!(" of cluster {}", &cluster[..8]) } else { String::new() };
+        let owner =
+            if is_shared { format!(" of cluster {}", &cluster[..8]) } else { String::new() };
         let verb = if *steps > 0 { "restores any time" } else { "has a gap" };
         format!("the log{owner} {verb} from {from} to {to}")
     };
@@ -81,7 +86,8 @@ pub fn span_notes(survey: &Survey) -> String {
 pub fn findings(survey: &Survey) -> String {
     let more = survey.damaged - survey.problems.len();
     let more = (more > 0).then(|| format!("the log has {more} more such problems"));
-    lines("note", survey.notes.clone()) + &lines("warning", survey.problems.iter().cloned().chain(more))
+    lines("note", survey.notes.clone())
+        + &lines("warning", survey.problems.iter().cloned().chain(more))
 }
 
 /// Formats `entries`, with a warning for each problem.

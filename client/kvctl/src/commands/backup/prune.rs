@@ -68,14 +68,24 @@ pub async fn prune(context: &Context, args: &Prune) -> Result<Answer, Error> {
     let dry_run = args.consent.dry_run;
     if !dry_run {
         let (count, kept) = (plan.deleted.len(), plan.kept.len());
-        let steps = (plan.deleted_steps > 0).then(|| format!(" and {} of the log", counted(plan.deleted_steps, "step")));
-        let change = format!("delete {count} of {} backups{} in {}", count + kept, steps.unwrap_or_default(), dest.name);
-        if (count > 0 || plan.deleted_steps > 0) && !consent::confirm(&args.consent, &change).await? {
+        let steps = (plan.deleted_steps > 0)
+            .then(|| format!(" and {} of the log", counted(plan.deleted_steps, "step")));
+        let change = format!(
+            "delete {count} of {} backups{} in {}",
+            count + kept,
+            steps.unwrap_or_default(),
+            dest.name
+        );
+        if (count > 0 || plan.deleted_steps > 0)
+            && !consent::confirm(&args.consent, &change).await?
+        {
             return Ok(consent::declined());
         }
         plan.run(&dest).await?;
     }
-    let PrunePlan { ref deleted, ref kept, deleted_bytes, deleted_steps, deleted_log_bytes, .. } = plan;
+    let PrunePlan {
+        ref deleted, ref kept, deleted_bytes, deleted_steps, deleted_log_bytes, ..
+    } = plan;
     let view = View { deleted, kept, deleted_bytes, deleted_steps, deleted_log_bytes, dry_run };
     let answer = Answer::one(context.format, &view, |_| {
         let verb = if dry_run { "would delete" } else { "deleted" };
@@ -89,7 +99,11 @@ pub fn summary(plan: &PrunePlan) -> String {
     let (count, size) = (plan.deleted.len(), human_bytes(plan.deleted_bytes));
     let log = match plan.deleted_steps + plan.deleted_log_bytes {
         0 => String::new(),
-        _ => format!(", and {} of the log, {}", counted(plan.deleted_steps, "step"), human_bytes(plan.deleted_log_bytes)),
+        _ => format!(
+            ", and {} of the log, {}",
+            counted(plan.deleted_steps, "step"),
+            human_bytes(plan.deleted_log_bytes)
+        ),
     };
     format!("{count} of {} backups, {size}{log}", count + plan.kept.len())
 }

@@ -53,7 +53,11 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         let err = chain.warnings().into_iter().map(|line| line + "\n").collect();
         let answer = Answer { err, ..report(context, verb, &chain.summary(), None) };
         backup::verify(&dest, chain, &check).await?;
-        if args.selection.id.is_some() { Ok(answer) } else { verify_log(&dest, &check, answer).await }
+        if args.selection.id.is_some() {
+            Ok(answer)
+        } else {
+            verify_log(&dest, &check, answer).await
+        }
     };
     match Box::pin(verified).await {
         Err(error) if damage(&error).is_some() || is_archived(&error) => {
@@ -69,11 +73,13 @@ async fn verify_log(dest: &Dest, check: &Check, mut answer: Answer) -> Result<An
     let survey = Box::pin(log.verify(dest, check)).await?;
     answer.err += &(list::span_notes(&survey) + &list::findings(&survey));
     if survey.damaged == 0 {
-        let (steps, size) = (counted(survey.steps as u64, "step"), human_bytes(survey.verified_bytes));
+        let (steps, size) =
+            (counted(survey.steps as u64, "step"), human_bytes(survey.verified_bytes));
         answer.err += &lines("note", [format!("verified the log: {steps}, {size}")]);
     } else {
         let places = counted(survey.damaged as u64, "place");
-        let advice = "put the files back from a copy, or take a new backup and prune the older ones";
+        let advice =
+            "put the files back from a copy, or take a new backup and prune the older ones";
         answer.err += &lines("error", [format!("the log is damaged in {places}; {advice}")]);
         answer.code = exit::NO;
     }

@@ -29,7 +29,8 @@ pub async fn run(
     let identities = Identities::load(&selection.identity).await?;
     let dest = selection.location.open(context).await?;
     let connection = connect(context).await?;
-    let follower = Follower::new(&connection, &dest, &identities, selection.id.as_deref(), env.random.u64());
+    let follower =
+        Follower::new(&connection, &dest, &identities, selection.id.as_deref(), env.random.u64());
     let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
     let status = follower.status();
     let summary = |it: &FollowerStatus| (it.phase, it.copies, it.problem.clone());
@@ -73,11 +74,21 @@ fn line(status: &FollowerStatus, clock: &Clock) -> Line {
 fn metrics(status: &FollowerStatus, clock: &Clock) -> String {
     let copying = u8::from(status.phase != Phase::Following).to_string();
     let all = [
-        ("age_seconds", "gauge", "The age of the last state that was applied completely", seconds(age(status, clock))),
+        (
+            "age_seconds",
+            "gauge",
+            "The age of the last state that was applied completely",
+            seconds(age(status, clock)),
+        ),
         ("copying", "gauge", "1 while the standby waits for a backup or applies one", copying),
         ("steps_total", "counter", "Steps of the log applied", status.steps.to_string()),
         ("changes_total", "counter", "Puts and deletes applied", status.changes.to_string()),
-        ("copies_total", "counter", "Backups applied, at first and after gaps", status.copies.to_string()),
+        (
+            "copies_total",
+            "counter",
+            "Backups applied, at first and after gaps",
+            status.copies.to_string(),
+        ),
     ];
     page("annulus_standby", all)
 }

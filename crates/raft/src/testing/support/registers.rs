@@ -97,7 +97,10 @@ impl Machine for Registers {
 
     fn first_rows(&self) -> Vec<(u64, Row)> {
         let first = all(self.0.as_ref()).pop_first();
-        first.map(|(name, value)| (1, (name.into(), value.to_string().into()))).into_iter().collect()
+        first
+            .map(|(name, value)| (1, (name.into(), value.to_string().into())))
+            .into_iter()
+            .collect()
     }
 
     fn files(&self) -> Vec<FileSpec> {

@@ -53,7 +53,10 @@ impl Log {
             bases => {
                 let count = if bases.is_empty() { "no" } else { "more than one" };
                 let advice = "`kvctl backup list` shows the ids";
-                Err(Error::bad_request("id", format!("there is {count} finished backup {wanted:?}; {advice}")))
+                Err(Error::bad_request(
+                    "id",
+                    format!("there is {count} finished backup {wanted:?}; {advice}"),
+                ))
             }
         }
     }
@@ -72,7 +75,12 @@ impl Log {
     }
 
     /// Prefers files without known damage. The others may have been repaired, and otherwise fail when they are read.
-    fn choose(&self, bases: &[Base], cluster: Option<ClusterId>, when: When) -> Result<Path, Error> {
+    fn choose(
+        &self,
+        bases: &[Base],
+        cluster: Option<ClusterId>,
+        when: When,
+    ) -> Result<Path, Error> {
         let among = |with_damaged: bool| {
             let timeline = Timeline::new(
                 bases.iter().filter(|base| with_damaged || !base.is_damaged),
@@ -90,7 +98,9 @@ impl Log {
             (Ok(path), _) => path,
             (Err(error), nearest) => {
                 let mut path = among(true).0.map_err(|_| error)?;
-                path.warnings.push(format!("this needs files that were found damaged; without them, {nearest}"));
+                path.warnings.push(format!(
+                    "this needs files that were found damaged; without them, {nearest}"
+                ));
                 path
             }
         };
@@ -104,24 +114,36 @@ impl Log {
         timeline: &Timeline<'a>,
         cluster: Option<ClusterId>,
     ) -> Result<(Point<'a>, Vec<String>), Error> {
-        let all = || self.steps.iter().map(StepId::moment).chain(self.backups.iter().map(|it| it.moment));
+        let all =
+            || self.steps.iter().map(StepId::moment).chain(self.backups.iter().map(|it| it.moment));
         let own = || all().filter(|it| cluster.is_none_or(|own| it.history.cluster == own));
         check_one_cluster(timeline, own(), "have backups or steps here")?;
         let newest = own().max();
         let last = timeline.points.iter().copied().max_by_key(Point::moment);
-        let Some(last) = last.filter(|last| newest.is_none_or(|it| it.state() <= last.moment().state())) else {
+        let Some(last) =
+            last.filter(|last| newest.is_none_or(|it| it.state() <= last.moment().state()))
+        else {
             let problem = newest.map_or("there is nothing to restore".to_owned(), |newest| {
-                format!("the state of {} cannot be reached, because steps or a backup are missing", time_text(newest.time_ms))
+                format!(
+                    "the state of {} cannot be reached, because steps or a backup are missing",
+                    time_text(newest.time_ms)
+                )
             });
             let advice = match last {
-                Some(last) => format!("the nearest time that works is --at {}", time_text(last.moment().time_ms)),
+                Some(last) => format!(
+                    "the nearest time that works is --at {}",
+                    time_text(last.moment().time_ms)
+                ),
                 None => nearest(timeline, u64::MAX),
             };
             return Err(Error::bad_request("at", format!("{problem}; {advice}")));
         };
         let (history, place) = last.moment().state();
-        let later = self.unfinished.iter().filter(|(start, _)| start.0 == history && start.1 >= place);
-        let warning = |(_, file): &(_, String)| format!("later changes are in an unfinished step, which cannot be restored: {file}");
+        let later =
+            self.unfinished.iter().filter(|(start, _)| start.0 == history && start.1 >= place);
+        let warning = |(_, file): &(_, String)| {
+            format!("later changes are in an unfinished step, which cannot be restored: {file}")
+        };
         Ok((last, later.take(1).map(warning).collect()))
     }
 }
@@ -133,7 +155,8 @@ fn at<'a>(timeline: &Timeline<'a>, time_ms: u64) -> Result<(Point<'a>, Vec<Strin
         let earlier = range.iter().copied().filter(|point| point.moment().time_ms <= time_ms);
         let Some(point) = earlier.max_by_key(by_time) else { continue };
         let moment = point.moment();
-        let next = range.iter().map(Point::moment).filter(|it| *it > moment && it.time_ms > time_ms).min();
+        let next =
+            range.iter().map(Point::moment).filter(|it| *it > moment && it.time_ms > time_ms).min();
         if moment.time_ms == time_ms || next.is_some() {
             found.push((point, next));
         }
@@ -142,19 +165,26 @@ fn at<'a>(timeline: &Timeline<'a>, time_ms: u64) -> Result<(Point<'a>, Vec<Strin
     let moments = found.iter().map(|(point, _)| point.moment());
     check_one_cluster(timeline, moments, &format!("can be restored to {time}"))?;
     let Some((point, next)) = found.into_iter().max_by_key(|(point, _)| by_time(point)) else {
-        let has = |is: fn(&u64, &u64) -> bool| timeline.points.iter().any(|it| is(&it.moment().time_ms, &time_ms));
+        let has = |is: fn(&u64, &u64) -> bool| {
+            timeline.points.iter().any(|it| is(&it.moment().time_ms, &time_ms))
+        };
         let place = match (has(u64::lt), has(u64::gt)) {
             (true, true) => "lies in a gap of the log",
             (true, false) => "is after the last restorable moment",
             (false, _) => "is before the first restorable moment",
         };
-        return Err(Error::bad_request("at", format!("{time} {place}; {}", nearest(timeline, time_ms))));
+        return Err(Error::bad_request(
+            "at",
+            format!("{time} {place}; {}", nearest(timeline, time_ms)),
+        ));
     };
     let (moment, mut warnings) = (point.moment(), Vec::new());
     let contradicts = |other: &Moment| {
         other.history == moment.history
-            && ((other.place < moment.place && other.time_ms > time_ms.saturating_add(CLOCK_TOLERANCE_MS))
-                || (other.place > moment.place && other.time_ms + CLOCK_TOLERANCE_MS < moment.time_ms))
+            && ((other.place < moment.place
+                && other.time_ms > time_ms.saturating_add(CLOCK_TOLERANCE_MS))
+                || (other.place > moment.place
+                    && other.time_ms + CLOCK_TOLERANCE_MS < moment.time_ms))
     };
     if let Some(other) = timeline.points.iter().map(Point::moment).rfind(contradicts) {
         let order = if other.place < moment.place { "precedes" } else { "follows" };
@@ -165,7 +195,9 @@ fn at<'a>(timeline: &Timeline<'a>, time_ms: u64) -> Result<(Point<'a>, Vec<Strin
             time_text(moment.time_ms),
         ));
     }
-    if let Some(next) = next.filter(|next| next.place > moment.place && time_ms - moment.time_ms > DISTANT_MS) {
+    if let Some(next) =
+        next.filter(|next| next.place > moment.place && time_ms - moment.time_ms > DISTANT_MS)
+    {
         let [before, after] = [moment.time_ms, next.time_ms].map(time_text);
         warnings.push(format!(
             "the log has no mark between {before} and {after}, so writes before {time} may be missing"
@@ -188,7 +220,11 @@ fn check_one_cluster(
     }
     let describe = |cluster: &ClusterId| {
         let number = |point: &Point<'_>| match point {
-            Point::Base(Base { id: Some(id), moment, .. }) if moment.history.cluster == *cluster => Some(id.number),
+            Point::Base(Base { id: Some(id), moment, .. })
+                if moment.history.cluster == *cluster =>
+            {
+                Some(id.number)
+            }
             _ => None,
         };
         match timeline.points.iter().rev().find_map(number) {
@@ -216,7 +252,9 @@ fn nearest(timeline: &Timeline<'_>, time_ms: u64) -> String {
 fn path_to(timeline: &Timeline<'_>, target: Point<'_>, warnings: Vec<String>) -> Path {
     let moment = target.moment();
     let last = match target {
-        Point::Base(base) => return Path { base: base.id.clone(), steps: Vec::new(), moment, warnings },
+        Point::Base(base) => {
+            return Path { base: base.id.clone(), steps: Vec::new(), moment, warnings };
+        }
         Point::Step(step) => step,
     };
     let base = timeline.points.iter().rev().find_map(|point| match point {
@@ -225,6 +263,7 @@ fn path_to(timeline: &Timeline<'_>, target: Point<'_>, warnings: Vec<String>) ->
     });
     let base = base.expect("a restorable step follows a base");
     let steps = timeline.points.iter().filter_map(Point::step);
-    let steps = route(steps.filter(|step| step.folder.history == moment.history), base.moment.place, last);
+    let steps =
+        route(steps.filter(|step| step.folder.history == moment.history), base.moment.place, last);
     Path { base: base.id.clone(), steps, moment, warnings }
 }

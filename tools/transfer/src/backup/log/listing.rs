@@ -42,7 +42,8 @@ impl Listing {
         for entry in folder.dir(dest).list().await? {
             let Some(owner) = owner(&entry.name).filter(|_| !entry.is_dir) else { continue };
             steps.extend(StepId::parse(&folder, &entry.name));
-            let file = File { name: entry.name, bytes: entry.bytes, modified_ms: entry.modified_ms };
+            let file =
+                File { name: entry.name, bytes: entry.bytes, modified_ms: entry.modified_ms };
             files.entry(owner).or_default().push(file);
         }
         for step in &mut steps {
@@ -66,7 +67,8 @@ impl Listing {
 /// All folders, in the order of the log.
 pub async fn folders(dest: &Dest) -> Result<Vec<Arc<Folder>>, Error> {
     let dirs = dest.log().list().await?.into_iter().filter(|entry| entry.is_dir);
-    let mut folders: Vec<_> = dirs.filter_map(|dir| Folder::parse(&dir.name)).map(Arc::new).collect();
+    let mut folders: Vec<_> =
+        dirs.filter_map(|dir| Folder::parse(&dir.name)).map(Arc::new).collect();
     folders.sort();
     Ok(folders)
 }
@@ -143,7 +145,9 @@ async fn ahead(dest: &Dest, state: &Moment, only_intact: bool) -> Result<Ahead, 
         }
         sort(&mut steps);
         let newest = steps.iter().map(StepId::moment).max();
-        steps.retain(|step| step.folder.history == state.history && !(only_intact && step.is_damaged));
+        steps.retain(|step| {
+            step.folder.history == state.history && !(only_intact && step.is_damaged)
+        });
         let (mut end, mut last) = (*state, None);
         for step in &steps {
             if step.from <= end.place && step.moment() > end {

@@ -122,6 +122,7 @@ pub fn owner(name: &str) -> Option<(u128, u32)> {
     let mut fields = name.split(['-', '.']);
     let from = fields.next()?.parse().ok()?;
     let token = u32::from_str_radix(fields.next()?, 16).ok()?;
-    let is_ours = [DATA_SUFFIX, DAMAGE_SUFFIX, ".step", ".first"].iter().any(|it| name.ends_with(it));
+    let is_ours =
+        [DATA_SUFFIX, DAMAGE_SUFFIX, ".step", ".first"].iter().any(|it| name.ends_with(it));
     (is_ours && name.starts_with(&stem(from, token))).then_some((from, token))
 }

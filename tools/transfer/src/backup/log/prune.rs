@@ -52,7 +52,8 @@ impl Floors {
             let floor = match self.0.get(&history.cluster) {
                 Some(Ok(floor)) => Some(*floor),
                 Some(Err(id)) => {
-                    let warning = format!("all steps of the log stay, because backup {id} may need them");
+                    let warning =
+                        format!("all steps of the log stay, because backup {id} may need them");
                     if !pruned.warnings.contains(&warning) {
                         pruned.warnings.push(warning);
                     }
@@ -71,23 +72,30 @@ impl Floors {
             for (from, files) in listing.unfinished() {
                 // A step at the end of the log may still be finished, or may have lost its manifest.
                 let is_passed = end.is_some_and(|end| (history, from) < end.state());
-                let is_old = |file: &File| now_ms.saturating_sub(file.modified_ms) >= ABANDONED_AFTER_MS;
+                let is_old =
+                    |file: &File| now_ms.saturating_sub(file.modified_ms) >= ABANDONED_AFTER_MS;
                 if is_passed && files.iter().all(is_old) {
                     doomed.push((None, files));
                 }
             }
-            pruned.bytes += doomed.iter().flat_map(|(_, files)| *files).map(|file| file.bytes).sum::<u64>();
+            pruned.bytes +=
+                doomed.iter().flat_map(|(_, files)| *files).map(|file| file.bytes).sum::<u64>();
             if !is_dry_run {
                 let dir = &listing.folder.dir(dest);
                 let remove = async |(manifest, files): (Option<String>, &[File])| {
-                    let rest = files.iter().map(|file| &file.name).filter(|it| Some(*it) != manifest.as_ref());
+                    let rest = files
+                        .iter()
+                        .map(|file| &file.name)
+                        .filter(|it| Some(*it) != manifest.as_ref());
                     for name in manifest.iter().chain(rest) {
                         dir.join(name).remove().await?;
                     }
                     Ok::<(), Error>(())
                 };
                 let doomed = stream::iter(doomed.into_iter().map(Ok));
-                doomed.try_for_each_concurrent(CONCURRENT_LOOKUPS, |it| Box::pin(remove(it))).await?;
+                doomed
+                    .try_for_each_concurrent(CONCURRENT_LOOKUPS, |it| Box::pin(remove(it)))
+                    .await?;
                 // A logger may be creating a file there.
                 let _ = dir.remove_if_empty().await;
             }

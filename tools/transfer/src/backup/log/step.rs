@@ -72,7 +72,8 @@ struct Stored {
 impl Step {
     pub async fn load(dest: &Dest, id: &StepId) -> Result<Self, Error> {
         let file = id.manifest(dest);
-        Self::decode(id, &read_whole(&file, MAX_FILE_BYTES).await?).map_err(|why| damaged(&file, why))
+        Self::decode(id, &read_whole(&file, MAX_FILE_BYTES).await?)
+            .map_err(|why| damaged(&file, why))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -89,12 +90,15 @@ impl Step {
         let problem = if version != FORMAT_VERSION {
             "its format version does not exist"
         } else if name != id.name()
-            || (place_of(&from), to.moment(), files.len()) != (id.from, id.moment(), id.files as usize)
+            || (place_of(&from), to.moment(), files.len())
+                != (id.from, id.moment(), id.files as usize)
         {
             "it belongs to another step"
         } else if from.is_empty() || to.shard_times_ms.len() != from.len() {
             "it lacks shards"
-        } else if !precedes(&from, &to.revisions) || to.revisions.iter().any(|it| *it > MAX_REVISION) {
+        } else if !precedes(&from, &to.revisions)
+            || to.revisions.iter().any(|it| *it > MAX_REVISION)
+        {
             "its revisions are out of order or out of range"
         } else if files.iter().any(|file| !(1..=MAX_FILE_BYTES).contains(&file.bytes)) {
             "a data file is empty or too large"
@@ -172,10 +176,15 @@ impl Step {
 }
 
 /// Decodes a data file of the step between `from` and `to`, which have the same shards.
-pub(super) fn decode_changes(mut data: &[u8], from: &[u64], to: &Mark) -> Result<Vec<Change>, String> {
+pub(super) fn decode_changes(
+    mut data: &[u8],
+    from: &[u64],
+    to: &Mark,
+) -> Result<Vec<Change>, String> {
     let mut changes = Vec::new();
     while !data.is_empty() {
-        let change = Change::decode_length_delimited(&mut data).map_err(|error| error.to_string())?;
+        let change =
+            Change::decode_length_delimited(&mut data).map_err(|error| error.to_string())?;
         if change.key.is_empty() || change.key.len() > KEY_BYTES {
             return Err(format!("a key has {} bytes, not 1 to {KEY_BYTES}", change.key.len()));
         }

@@ -101,13 +101,15 @@ impl Log {
         let mut holes = BTreeSet::new();
         for step in self.steps.iter().filter(|step| !step.is_first) {
             let start = (step.folder.history, step.from);
-            let earlier = &self.backups[..self.backups.partition_point(|it| it.moment.state() < start)];
+            let earlier =
+                &self.backups[..self.backups.partition_point(|it| it.moment.state() < start)];
             if earlier.last().is_some_and(|backup| backup.moment.history == start.0)
                 && anchors.binary_search_by_key(&start, |it| it.moment().state()).is_err()
                 && holes.insert(start)
             {
                 let time = time_text(step.time_ms);
-                survey.add_problem(format!("a step is missing before {step}, which ends at {time}"));
+                survey
+                    .add_problem(format!("a step is missing before {step}, which ends at {time}"));
             }
         }
         let note = |(_, file): &(_, String)| {
@@ -154,9 +156,13 @@ async fn verify(dest: &Dest, id: &mut StepId, check: &Check) -> Result<Result<u6
     let checked = checked.await;
     let mark = id.folder.dir(dest).join(&id.damage_name());
     let error = match checked {
-        Ok(_) if id.is_damaged && matches!(check, Check::Checksums) && has_mark(dest, id).await? => {
+        Ok(_)
+            if id.is_damaged && matches!(check, Check::Checksums) && has_mark(dest, id).await? =>
+        {
             // The mark may stand for damage that no checksum shows.
-            return Ok(Err(format!("{id} failed its last verification; verify it without --checksums-only")));
+            return Ok(Err(format!(
+                "{id} failed its last verification; verify it without --checksums-only"
+            )));
         }
         Ok(bytes) => {
             if std::mem::take(&mut id.is_damaged) {

@@ -14,7 +14,8 @@ use super::*;
 use crate::backup::dest::ABANDONED_AFTER_MS;
 use crate::backup::manifest::{MANIFEST, Manifest, Shard};
 use crate::backup::{
-    BackupId, Check, Contents, Dest, Hash, Identities, Location, Packing, PrunePlan, Retention, list,
+    BackupId, Check, Contents, Dest, Hash, Identities, Location, Packing, PrunePlan, Retention,
+    list,
 };
 use crate::fuzzing::{self, mutate};
 use crate::observer::Silent;
@@ -23,7 +24,12 @@ const HISTORY: History = History { cluster: ClusterId([7; 16]), epochs: 0 };
 
 /// The mark at a place has that many seconds as its time.
 fn mark(place: u64) -> Mark {
-    Mark { history: HISTORY, time_ms: place * 1_000, revisions: vec![place], shard_times_ms: vec![5] }
+    Mark {
+        history: HISTORY,
+        time_ms: place * 1_000,
+        revisions: vec![place],
+        shard_times_ms: vec![5],
+    }
 }
 
 /// A step with one change and its data file, or the empty step that begins a run.
@@ -52,8 +58,10 @@ fn folder(place: u64) -> Arc<Folder> {
 
 fn log(backups: &[u64], steps: &[(u64, u64)]) -> Log {
     let id = |place: u64| Some(BackupId::new(place, 0, 0));
-    let base = |place: &u64| Base { id: id(*place), moment: mark(*place).moment(), is_damaged: false };
-    let mut steps: Vec<_> = steps.iter().map(|(from, to)| step(folder(0), *from, *to).0.id).collect();
+    let base =
+        |place: &u64| Base { id: id(*place), moment: mark(*place).moment(), is_damaged: false };
+    let mut steps: Vec<_> =
+        steps.iter().map(|(from, to)| step(folder(0), *from, *to).0.id).collect();
     listing::sort(&mut steps);
     Log { backups: backups.iter().map(base).collect(), steps, ..Log::default() }
 }
@@ -76,7 +84,14 @@ async fn store(backups: &[u64], steps: &[(u64, u64)]) -> (tempfile::TempDir, Des
     let dest = Dest::open(&location, Duration::from_secs(60), Arc::new(Silent));
     let (dest, mut ids) = (dest.await.unwrap(), Vec::new());
     for &revision in backups {
-        let shard = Shard { id: 0, first_token: 0, last_token: u32::MAX, revision, recovery_epoch: None, time_ms: None };
+        let shard = Shard {
+            id: 0,
+            first_token: 0,
+            last_token: u32::MAX,
+            revision,
+            recovery_epoch: None,
+            time_ms: None,
+        };
         let manifest = Manifest {
             id: BackupId::new(revision, 0, 0),
             base: None,
@@ -138,7 +153,10 @@ fn time_is_restored_only_within_a_range() {
 #[test]
 fn latest_does_not_settle_for_an_earlier_state() {
     let outcome = outcome(&log(&[10], &[(10, 20), (30, 40)]), When::Latest);
-    assert!(outcome.contains("cannot be reached") && outcome.contains("--at 1970-01-01T00:00:20"), "{outcome}");
+    assert!(
+        outcome.contains("cannot be reached") && outcome.contains("--at 1970-01-01T00:00:20"),
+        "{outcome}"
+    );
 }
 
 #[test]
@@ -158,7 +176,8 @@ fn any_overlapping_steps_give_a_connected_path() {
         };
         let steps: Vec<_> = (0..14).map(span).collect();
         let (base, end) = (random.below(10), steps.iter().map(|it| it.1).max().unwrap());
-        let extend = |reach, _| steps.iter().filter(|it| it.0 <= reach).map(|it| it.1).fold(reach, u64::max);
+        let extend =
+            |reach, _| steps.iter().filter(|it| it.0 <= reach).map(|it| it.1).fold(reach, u64::max);
         let reach = (0..steps.len()).fold(base, extend);
         let path = log(&[base], &steps).path(When::Latest, None);
         assert_eq!(path.is_ok(), reach >= end, "{base} {steps:?}");
@@ -204,7 +223,8 @@ fn parsers_accept_only_what_was_written() {
 
 #[tokio::test]
 async fn steps_after_a_state_stop_at_a_hole() {
-    let (_dir, dest, _) = store(&[], &[(0, 10), (10, 20), (20, 30), (25, 40), (50, 50), (50, 60)]).await;
+    let (_dir, dest, _) =
+        store(&[], &[(0, 10), (10, 20), (20, 30), (25, 40), (50, 50), (50, 60)]).await;
     let ahead = steps_after(&dest, &mark(15).moment()).await.unwrap();
     assert_eq!(Vec::from_iter(ahead.steps.iter().map(|step| step.to)), [20, 30, 40]);
     assert_eq!(ahead.beyond, Some(mark(60).moment()));

@@ -148,7 +148,11 @@ impl<'a> Timeline<'a> {
         if self.points.last().is_some_and(|last| last.reaches(step)) {
             // The step joins the ranges of the backups that were taken during it.
             let points = &self.points;
-            while self.starts.pop_if(|start| *start > 0 && points[*start - 1].reaches(step)).is_some() {}
+            while self
+                .starts
+                .pop_if(|start| *start > 0 && points[*start - 1].reaches(step))
+                .is_some()
+            {}
             self.points.push(Point::Step(step));
         }
     }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use annulus_client::{ChangeKind, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher};
+use annulus_client::{
+    ChangeKind, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher,
+};
 use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
@@ -113,7 +115,8 @@ pub async fn run(
     let stored = end.iter().cloned().chain(backup.map(|chain| Mark::of(&chain.backup))).collect();
     let resumed = end.filter(|end| Some(end.moment().state()) > resumption.dead_end);
     let (marks, has_log) = (client.marks(), newest.is_some());
-    let mut follower = Follower { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
+    let mut follower =
+        Follower { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
     follower.draft = resumed.map(|from| follower.draft(Arc::new(from)));
     let ended = Box::pin(follower.run()).await;
     if let Err(End::Failed(error)) = &ended {
@@ -121,7 +124,9 @@ pub async fn run(
             follower.resumption.lost = follower.draft.as_ref().map(|draft| draft.from.history);
         }
         if matches!(error.kind, ErrorKind::Compacted { .. } | ErrorKind::HistoryLost) {
-            return Err(follower.end_run("the cluster no longer has all changes since the last step"));
+            return Err(
+                follower.end_run("the cluster no longer has all changes since the last step")
+            );
         }
     }
     ended
@@ -152,7 +157,8 @@ impl Follower<'_> {
             }
             if let Some(mut done) = self.draft.replace(next) {
                 done.flush(&self.queue).await?;
-                let content = Content::Manifest { to, requested_at, changes: done.changes, is_first };
+                let content =
+                    Content::Manifest { to, requested_at, changes: done.changes, is_first };
                 self.queue.push(done.job(content)).await?;
             }
             self.logger.set_problem(Activity::Following, None);
@@ -166,7 +172,9 @@ impl Follower<'_> {
         let watch = self.logger.connection.client.watch_prefix("");
         if let Some(Draft { from, .. }) = &self.draft {
             let revisions = from.revisions.iter().copied().map(Revision);
-            return Ok(watch.resume(Position::of_all_keys(from.history.cluster, revisions)).await?);
+            return Ok(watch
+                .resume(Position::of_all_keys(from.history.cluster, revisions))
+                .await?);
         }
         // A watch would slow a restore down. It reports only the restores that begin after its start.
         self.check_not_restoring().await?;
@@ -177,7 +185,9 @@ impl Follower<'_> {
     async fn check_not_restoring(&mut self) -> Result<(), End> {
         let marker = self.logger.connection.client.get(RESTORE_MARKER).await?.value;
         match marker.map(|marker| standby_as_of_ms(&marker)) {
-            Some(Some(_)) => Err(self.end_run("the cluster is a standby that has not been promoted")),
+            Some(Some(_)) => {
+                Err(self.end_run("the cluster is a standby that has not been promoted"))
+            }
             Some(None) => Err(self.end_run("a restore into the cluster is unfinished")),
             None => Ok(()),
         }
@@ -212,7 +222,11 @@ impl Follower<'_> {
     }
 
     /// Reads all changes up to the mark at which `next` starts.
-    async fn read_until_progress(&mut self, watcher: &mut Watcher, next: &mut Draft) -> Result<(), End> {
+    async fn read_until_progress(
+        &mut self,
+        watcher: &mut Watcher,
+        next: &mut Draft,
+    ) -> Result<(), End> {
         let (request, mut report_at) = (watcher.request_progress(), Instant::now() + QUIET_WAIT);
         loop {
             if Instant::now() >= report_at {
@@ -229,14 +243,20 @@ impl Follower<'_> {
         }
     }
 
-    async fn add(&mut self, event: annulus_client::Change, next: Option<&mut Draft>) -> Result<(), End> {
+    async fn add(
+        &mut self,
+        event: annulus_client::Change,
+        next: Option<&mut Draft>,
+    ) -> Result<(), End> {
         if event.key == RESTORE_MARKER && event.kind == ChangeKind::Put {
             return Err(self.end_run("a restore into the cluster has begun"));
         }
         let (key, version) = (&event.key, event.version.0);
         let draft = next.filter(|next| !next.from.includes(key, version)).or(self.draft.as_mut());
         // The watch of a new run starts before its first mark.
-        let Some(draft) = draft.filter(|draft| !draft.from.includes(key, version)) else { return Ok(()) };
+        let Some(draft) = draft.filter(|draft| !draft.from.includes(key, version)) else {
+            return Ok(());
+        };
         // Backups omit the keys with a lease.
         let is_put = event.kind == ChangeKind::Put && !event.has_lease();
         let deadline_ms = event.deadline_ms().or_else(|| {
@@ -247,7 +267,8 @@ impl Follower<'_> {
             Some(now_ms.saturating_add(ttl.as_millis() as u64))
         });
         let deadline_ms = deadline_ms.filter(|_| is_put).unwrap_or(0);
-        let change = Change { key: event.key, version, deadline_ms, value: is_put.then_some(event.value) };
+        let change =
+            Change { key: event.key, version, deadline_ms, value: is_put.then_some(event.value) };
         Ok(draft.add(&self.queue, &change).await?)
     }
 
@@ -256,7 +277,8 @@ impl Follower<'_> {
         let (logger, started) = (self.logger, Instant::now());
         let was_needed = logger.needs_mark.swap(false, Relaxed);
         let taken = Box::pin(self.marks.take()).await;
-        let (time_ms, now, jitter) = (logger.env.clock.wall_ms(), Instant::now(), logger.env.random.u64());
+        let (time_ms, now, jitter) =
+            (logger.env.clock.wall_ms(), Instant::now(), logger.env.random.u64());
         let taken = match taken {
             Ok(taken) => taken,
             Err(failure) if logger.is_final(&failure.error) => return Err(failure.error.into()),
@@ -271,14 +293,17 @@ impl Follower<'_> {
         };
         self.pace.succeeded(now, taken.pause, jitter);
         logger.status.send_modify(|status| status.write_pause += taken.write_pause);
-        let epochs = taken.shards.iter().map(|shard| shard.recovery_epoch).fold(0, u64::saturating_add);
+        let epochs =
+            taken.shards.iter().map(|shard| shard.recovery_epoch).fold(0, u64::saturating_add);
         let mark = Mark {
             history: History { cluster: taken.cluster, epochs },
             time_ms,
             revisions: taken.shards.iter().map(|shard| shard.revision.0).collect(),
             shard_times_ms: taken.shards.iter().map(|shard| shard.time_ms).collect(),
         };
-        if self.resumption.lost == Some(mark.history) || self.stored.iter().any(|it| mark.is_rolled_back_from(it)) {
+        if self.resumption.lost == Some(mark.history)
+            || self.stored.iter().any(|it| mark.is_rolled_back_from(it))
+        {
             let message = format!(
                 "the cluster was rolled back: it lacks writes that {} has, and reuses their revisions; keep that \
                  destination for a restore, and follow into a new one",

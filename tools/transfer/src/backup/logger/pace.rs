@@ -61,7 +61,8 @@ mod tests {
             pace.succeeded(now, ms(pause), 0);
             assert_eq!((pace.due(true) - now, pace.due(false) - now), (ms(wait), MAX_WAIT));
         }
-        for (pause, wait) in [(0, 500), (1_000, 20_000), (0, 500), (1_000, 40_000), (1_000, 60_000)] {
+        for (pause, wait) in [(0, 500), (1_000, 20_000), (0, 500), (1_000, 40_000), (1_000, 60_000)]
+        {
             pace.failed(now, ms(pause), ms(1), 0);
             assert_eq!(pace.due(false) - now, ms(wait));
         }

@@ -110,7 +110,9 @@ impl LoggerStatus {
                 self.as_of = Some(requested_at);
             }
             // Files were damaged or deleted, so the reported state is no longer restorable.
-            (Cover::From(_), Cover::Missing, _) => (self.restorable_to_ms, self.as_of) = (None, None),
+            (Cover::From(_), Cover::Missing, _) => {
+                (self.restorable_to_ms, self.as_of) = (None, None)
+            }
             _ => {}
         }
     }

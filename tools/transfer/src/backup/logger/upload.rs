@@ -58,7 +58,8 @@ impl Queue {
             Content::Data(data) => data.capacity(),
             Content::Manifest { to, .. } => 16 * to.revisions.len(),
         };
-        let room = Arc::clone(&self.room).acquire_many_owned(bytes as u32).await.map_err(internal)?;
+        let room =
+            Arc::clone(&self.room).acquire_many_owned(bytes as u32).await.map_err(internal)?;
         self.jobs.send((job, room)).await.map_err(internal)
     }
 }
@@ -85,10 +86,13 @@ pub async fn run(logger: &Logger<'_>, mut jobs: Jobs) -> Result<(), Error> {
         };
         let dir = open.folder.dir(dest);
         let (to, requested_at, changes, is_first) = match content {
-            Content::Manifest { to, requested_at, changes, is_first } => (to, requested_at, changes, is_first),
+            Content::Manifest { to, requested_at, changes, is_first } => {
+                (to, requested_at, changes, is_first)
+            }
             Content::Data(data) => {
                 let (xxh3, data) = logger.packing.pack_and_hash(data).await?;
-                let (file, data) = (dir.join(&data_name(place, token, open.files.len())), Bytes::from(data));
+                let (file, data) =
+                    (dir.join(&data_name(place, token, open.files.len())), Bytes::from(data));
                 persist(logger, || file.write(data.clone())).await?;
                 open.files.push(StepFile { bytes: data.len() as u64, xxh3 });
                 steps.insert((place, token), open);
@@ -98,7 +102,8 @@ pub async fn run(logger: &Logger<'_>, mut jobs: Jobs) -> Result<(), Error> {
         let Open { folder, files, since } = open;
         if !files.is_empty() && clock.boot().since(since) >= LONG_OPEN {
             let entries = persist(logger, || dir.list()).await?;
-            let has = |name: String| entries.binary_search_by(|entry| entry.name.cmp(&name)).is_ok();
+            let has =
+                |name: String| entries.binary_search_by(|entry| entry.name.cmp(&name)).is_ok();
             if !(0..files.len()).map(|index| data_name(place, token, index)).all(has) {
                 return Err(not_ready("the files of an unfinished step were deleted"));
             }
@@ -113,7 +118,8 @@ pub async fn run(logger: &Logger<'_>, mut jobs: Jobs) -> Result<(), Error> {
             is_first,
             is_damaged: false,
         };
-        let (from, to, packing) = (from.revisions.clone(), Mark::clone(&to), logger.packing.clone());
+        let (from, to, packing) =
+            (from.revisions.clone(), Mark::clone(&to), logger.packing.clone());
         let step = Step { id, from, to, changes, files, packing };
         let (file, data) = (step.id.manifest(dest), Bytes::from(step.encode()));
         persist(logger, || file.write(data.clone())).await?;
