@@ -6,7 +6,7 @@
 //!   before anything is deleted. Once the cluster has grown again, only the latest such drop counts.
 //! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
 //! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
-//! - The steps of the log are deleted after the backups, and only if no remaining backup leads to them.
+//! - The steps of the log are deleted after the backups, and only if they end before the oldest remaining backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -341,7 +341,8 @@ impl Newer<'_> {
 fn drop_warning(id: &BackupId, before: u64, after: u64) -> String {
     format!(
         "backup {id} stays, because it has {} and a later one has only {after}; it may be the only copy of the \
-         others, so remove its directory only if they were deleted on purpose",
+         others, so remove its directory only if they were deleted on purpose; if there is a log, this backup also \
+         keeps all later steps",
         counted(before, "key")
     )
 }

@@ -6,7 +6,7 @@ use annulus_client::Error;
 use annulus_text::table::{Table, numbers, words};
 use annulus_text::units::human_bytes;
 use annulus_transfer::backup::log::{Log, Span, Survey};
-use annulus_transfer::backup::{self, BackupId, Entry, Summary};
+use annulus_transfer::backup::{BackupId, Entry, Summary};
 use clap::Args;
 use serde::Serialize;
 
@@ -32,16 +32,16 @@ pub struct List {
 
 pub async fn list(context: &Context, args: &List) -> Result<Answer, Error> {
     let (dest, format) = (args.location.open(context).await?, context.format);
-    let survey = Log::load_if_present(&dest).await.map(|log| log.map(|log| log.survey()));
     if args.log {
-        let Some(survey) = survey? else {
+        let Some(survey) = Log::load_if_present(&dest).await?.map(|log| log.survey()) else {
             let note = format!("{} has no log; `kvctl backup DEST --follow` keeps one", dest.name);
             return Ok(Answer { err: lines("note", [note]), ..spans(format, &[]) });
         };
         return Ok(Answer { err: findings(&survey), ..spans(format, &survey.spans) });
     }
-    let mut answer = answer(format, &backup::list(&dest).await?);
-    match survey {
+    let (entries, log) = Log::load_beside_backups(&dest).await?;
+    let mut answer = answer(format, &entries);
+    match log.map(|log| log.map(|log| log.survey())) {
         Ok(None) => {}
         Ok(Some(survey)) if format == Format::Table => {
             answer.err += &(span_notes(&survey) + &findings(&survey))

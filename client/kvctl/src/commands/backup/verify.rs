@@ -2,7 +2,7 @@
 
 use annulus_client::Error;
 use annulus_text::units::{counted, human_bytes};
-use annulus_transfer::backup::log::Log;
+use annulus_transfer::backup::log::{Log, Survey};
 use annulus_transfer::backup::{self, Chain, Check, Dest, Identities, damage, is_archived};
 use clap::Args;
 
@@ -46,7 +46,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         let check = if args.checksums_only { Check::Checksums } else { Check::Records(identities) };
         if args.all {
             let answer = verify_all(context, &dest, &check).await?;
-            return verify_log(&dest, &check, answer).await;
+            return Ok(verify_log(context, &dest, &check, answer).await);
         }
         let chain = Chain::find(&dest, args.selection.id.as_deref()).await?;
         let verb = if args.checksums_only { "verified the checksums of" } else { "verified" };
@@ -56,7 +56,7 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
         if args.selection.id.is_some() {
             Ok(answer)
         } else {
-            verify_log(&dest, &check, answer).await
+            Ok(verify_log(context, &dest, &check, answer).await)
         }
     };
     match Box::pin(verified).await {
@@ -68,22 +68,36 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
 }
 
 /// Adds the result for the log, if there is one, to the `answer` for the backups.
-async fn verify_log(dest: &Dest, check: &Check, mut answer: Answer) -> Result<Answer, Error> {
-    let Some(log) = Box::pin(Log::load_if_present(dest)).await? else { return Ok(answer) };
-    let survey = Box::pin(log.verify(dest, check)).await?;
+async fn verify_log(context: &Context, dest: &Dest, check: &Check, mut answer: Answer) -> Answer {
+    let survey = match Box::pin(survey_log(dest, check)).await {
+        Ok(Some(survey)) => survey,
+        Ok(None) => return answer,
+        Err(error) => {
+            let failure = errors::answer(&error, context.format, &[], "");
+            answer.err += &lines("note", ["the log could not be verified".to_owned()]);
+            answer.err += &failure.err;
+            let is_no = answer.code == exit::NO || damage(&error).is_some() || is_archived(&error);
+            return Answer { code: if is_no { exit::NO } else { failure.code }, ..answer };
+        }
+    };
     answer.err += &(list::span_notes(&survey) + &list::findings(&survey));
     if survey.damaged == 0 {
         let (steps, size) =
             (counted(survey.steps as u64, "step"), human_bytes(survey.verified_bytes));
         answer.err += &lines("note", [format!("verified the log: {steps}, {size}")]);
     } else {
-        let places = counted(survey.damaged as u64, "place");
+        let problems = counted(survey.damaged as u64, "problem");
         let advice =
             "put the files back from a copy, or take a new backup and prune the older ones";
-        answer.err += &lines("error", [format!("the log is damaged in {places}; {advice}")]);
+        answer.err += &lines("error", [format!("the log has {problems}; {advice}")]);
         answer.code = exit::NO;
     }
-    Ok(answer)
+    answer
+}
+
+async fn survey_log(dest: &Dest, check: &Check) -> Result<Option<Survey>, Error> {
+    let Some(log) = Box::pin(Log::load_if_present(dest)).await? else { return Ok(None) };
+    Box::pin(log.verify(dest, check)).await.map(Some)
 }
 
 async fn verify_all(context: &Context, dest: &Dest, check: &Check) -> Result<Answer, Error> {

@@ -45,7 +45,11 @@ pub enum Writer {
     Unknown,
 }
 
-pub fn list(dir: &Path) -> io::Result<Vec<Entry>> {
+/// With `is_needed`, it fails if `dir` is a broken link, or if an entry with such a name cannot be examined.
+pub fn list(dir: &Path, is_needed: Option<fn(&str) -> bool>) -> io::Result<Vec<Entry>> {
+    if is_needed.is_some() && dir.is_symlink() {
+        dir.metadata()?;
+    }
     let mut entries = Vec::new();
     for entry in found(fs::read_dir(dir))?.into_iter().flatten() {
         let entry = entry?;
@@ -56,6 +60,11 @@ pub fn list(dir: &Path) -> io::Result<Vec<Entry>> {
                 entries.push(Entry { name, is_dir, bytes, modified_ms: modified_ms(&it) });
             }
             Ok(None) if !entry.path().is_symlink() => {}
+            failed if is_needed.is_some_and(|is_needed| is_needed(&name)) => {
+                let broken = || io::Error::new(ErrorKind::NotFound, "the link is broken");
+                let error = failed.err().unwrap_or_else(broken);
+                return Err(io::Error::new(error.kind(), format!("{name}: {error}")));
+            }
             Err(error) if is_backup_file(&name) && !entry.path().is_symlink() => return Err(error),
             // A broken link may stand for a backup on a volume that is not mounted, which must not go unnoticed.
             _ => entries.push(Entry { name, is_dir: true, ..Entry::default() }),

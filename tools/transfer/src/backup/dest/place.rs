@@ -71,8 +71,19 @@ impl Place {
 
     /// Lists a directory in the order of names. A missing one is empty.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
+        self.entries(None).await
+    }
+
+    /// Like [`Self::list`], but fails if the directory or an entry that `is_needed` is a broken link or unreadable.
+    pub async fn list_strictly(&self, is_needed: fn(&str) -> bool) -> Result<Vec<Entry>, Error> {
+        self.entries(Some(is_needed)).await
+    }
+
+    async fn entries(&self, is_needed: Option<fn(&str) -> bool>) -> Result<Vec<Entry>, Error> {
         let mut entries = match &self.address {
-            Address::Local { .. } => self.on_disk("list", local::list).await?,
+            Address::Local { .. } => {
+                self.on_disk("list", move |dir| local::list(dir, is_needed)).await?
+            }
             Address::S3(bucket, key) => {
                 self.request(bucket, "list", 0, || bucket.list(key)).await?
             }

@@ -39,7 +39,7 @@ pub struct File {
 impl Listing {
     pub async fn of(dest: &Dest, folder: Arc<Folder>) -> Result<Self, Error> {
         let (mut steps, mut files) = (Vec::new(), BTreeMap::<_, Vec<File>>::new());
-        for entry in folder.dir(dest).list().await? {
+        for entry in folder.dir(dest).list_strictly(|name| owner(name).is_some()).await? {
             let Some(owner) = owner(&entry.name).filter(|_| !entry.is_dir) else { continue };
             steps.extend(StepId::parse(&folder, &entry.name));
             let file =
@@ -66,7 +66,8 @@ impl Listing {
 
 /// All folders, in the order of the log.
 pub async fn folders(dest: &Dest) -> Result<Vec<Arc<Folder>>, Error> {
-    let dirs = dest.log().list().await?.into_iter().filter(|entry| entry.is_dir);
+    let entries = dest.log().list_strictly(|name| Folder::parse(name).is_some()).await?;
+    let dirs = entries.into_iter().filter(|entry| entry.is_dir);
     let mut folders: Vec<_> =
         dirs.filter_map(|dir| Folder::parse(&dir.name)).map(Arc::new).collect();
     folders.sort();

@@ -269,3 +269,22 @@ async fn prune_keeps_the_steps_after_the_oldest_kept_backup() {
     let folders = listing::folders(&dest).await.unwrap();
     assert_eq!(Vec::from_iter(folders.iter().map(|it| it.place)), [30, 40, 50]);
 }
+
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test changes real files")]
+async fn broken_link_does_not_shorten_the_log() {
+    let (dir, dest, ids) = store(&[1], &[(1, 1), (1, 2)]).await;
+    let (log, hidden) = (dir.path().join("log"), dir.path().join("hidden"));
+    std::os::unix::fs::symlink("missing", log.join("unrelated")).unwrap();
+    let manifest = dir.path().join(ids[1].to_string());
+    for path in [manifest.as_path(), manifest.parent().unwrap(), log.as_path()] {
+        std::fs::rename(path, &hidden).unwrap();
+        std::os::unix::fs::symlink("missing", path).unwrap();
+        let (backups, loaded) = Box::pin(Log::load_beside_backups(&dest)).await.unwrap();
+        assert_eq!(backups.len(), 1);
+        assert!(loaded.unwrap_err().to_string().contains("cannot list"));
+        std::fs::remove_file(path).unwrap();
+        std::fs::rename(&hidden, path).unwrap();
+        assert_eq!(Log::load(&dest).await.unwrap().steps.len(), 2);
+    }
+}

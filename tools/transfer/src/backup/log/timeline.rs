@@ -50,6 +50,20 @@ impl Log {
         }
     }
 
+    /// Returns the result of [`list`], and beside it that of [`Self::load_if_present`]. It reads the backups once.
+    pub async fn load_beside_backups(
+        dest: &Dest,
+    ) -> Result<(Vec<Entry>, Result<Option<Self>, Error>), Error> {
+        let log = match folders(dest).await {
+            Ok(folders) if folders.is_empty() => Ok(None),
+            Ok(_) => Self::load_steps(dest).await.map(Some),
+            Err(error) => Err(error),
+        };
+        let entries = list(dest).await?;
+        let log = log.map(|log| log.map(|log| log.with_backups(&entries)));
+        Ok((entries, log))
+    }
+
     async fn load_steps(dest: &Dest) -> Result<Self, Error> {
         let (mut steps, mut unfinished) = (Vec::new(), Vec::new());
         let mut listings = listings(dest, folders(dest).await?);
