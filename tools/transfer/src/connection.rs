@@ -2,10 +2,14 @@
 //!
 //! Operations check these rights first, because the cluster records every refused call in its audit log.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use annulus_client::{Backup, Client, Error};
 use annulus_proto::v1::{PrefixGrant, WhoAmIReply};
+use annulus_types::token_of;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::observer::Observer;
@@ -48,6 +52,18 @@ pub async fn take_cut(client: &Client, observer: &dyn Observer) -> Result<Backup
         }
     };
     Box::pin(client.backup_reporting(on_retry)).await
+}
+
+/// Watches report leases from the same state machine version that has atomic reads, and groups reach it one by one.
+/// A read in each group needs no grant beyond the prefix.
+pub async fn check_reports_leases(client: &Client, prefix: &[u8]) -> Result<(), Error> {
+    let routes = client.routes().await?;
+    let key = |n: usize| Bytes::from([prefix, n.to_string().as_bytes()].concat());
+    let in_group = |key: Bytes| Some((routes.shard_of(token_of(&key))?.group, key));
+    let keys = (0..32 * routes.shards.len()).map(key).filter_map(in_group);
+    let read = |key| client.txn_get([key]).into_future();
+    let reads = BTreeMap::from_iter(keys).into_values().map(read);
+    try_join_all(reads).await.map(drop)
 }
 
 pub fn may_read(grants: &[PrefixGrant], key: &[u8]) -> bool {

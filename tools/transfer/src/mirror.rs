@@ -17,16 +17,13 @@ mod marker;
 pub(crate) mod recoveries;
 mod writer;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision};
 use annulus_runtime::{BootTime, Clock};
 use annulus_text::units::counted;
-use annulus_types::token_of;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use tokio::sync::watch;
 
 pub use self::inbound::{Inbound, inbound};
@@ -34,7 +31,7 @@ pub(crate) use self::inbound::{incomplete_note, writing_to};
 pub(crate) use self::marker::{AUTOSCALER_KEYS, is_local};
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
-use crate::connection::Connection;
+use crate::connection::{Connection, check_reports_leases};
 use crate::standby;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -287,16 +284,8 @@ impl Mirror {
         Ok((fresh, stored))
     }
 
-    /// Watches report leases from the same state machine version that has atomic reads, and groups reach it one by one.
-    /// A read in each group needs no grant beyond the prefix.
     async fn check_source_version(&self) -> Result<(), Failure> {
-        let routes = self.source.routes().await.map_err(at_source)?;
-        let key = |n: usize| Bytes::from([&self.prefix[..], n.to_string().as_bytes()].concat());
-        let in_group = |key: Bytes| Some((routes.shard_of(token_of(&key))?.group, key));
-        let keys = (0..32 * routes.shards.len()).map(key).filter_map(in_group);
-        let read = |key| self.source.txn_get([key]).into_future();
-        let reads = BTreeMap::from_iter(keys).into_values().map(read);
-        try_join_all(reads).await.map(drop).map_err(at_source)
+        check_reports_leases(&self.source, &self.prefix).await.map_err(at_source)
     }
 
     async fn trace_upstream(&self, source: String, target: &str) -> Result<(), Failure> {

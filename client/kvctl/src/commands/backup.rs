@@ -24,9 +24,9 @@ pub const HELP: &str = "\
 A backup holds all keys as they were at one instant, and is taken while the cluster serves requests. DEST can
 hold many backups. An interrupted backup does not affect the others. --timeout applies to each request.
 
-With --follow, it keeps a log of the changes until Ctrl-C, and retries through outages. It takes a backup only if none
-leads to the end of the log, so schedule regular backups with --keep too, which also prune the log. It prints a line
-when its state changes, and every 10 s. It exits with 3 if it cannot store a last step.
+With --follow, it keeps a log of the changes until Ctrl-C, and retries through outages. It takes a backup only if the
+log has no base backup, so schedule regular backups with --keep too, which also prune the log. It prints a line when
+its state changes, and every 10 s. It exits with 3 if it cannot store a last step within 25 s, or on a second Ctrl-C.
 
 For s3://BUCKET/PATH, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and if needed AWS_SESSION_TOKEN,
 AWS_REGION and AWS_ENDPOINT_URL.

@@ -22,10 +22,10 @@ use std::time::Duration;
 use annulus_client::{Error, ErrorKind};
 use annulus_runtime::Env;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::follow::{End, Resumption};
-use self::pace::Pace;
+use self::pace::{BackupPace, Pace};
 pub use self::status::LoggerStatus;
 use self::status::{Activity, Cover};
 use super::dest::{Dest, damage};
@@ -37,12 +37,10 @@ use crate::errors::{StorageFailure, internal};
 
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3_600);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The time for the last step.
-const STOP_TIME: Duration = Duration::from_secs(5);
+/// The time for the last step. By default, Kubernetes kills a process after 30 s.
+const STOP_TIME: Duration = Duration::from_secs(25);
 /// How often the logger looks whether a backup still leads to the end of the log.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The waits between backups that fail. Each attempt pauses writes, and copies data.
-const BACKUP_DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(300);
 
 /// Keeps the log of one cluster in a destination.
 #[derive(Debug)]
@@ -161,45 +159,68 @@ impl<'a> Logger<'a> {
     }
 
     async fn keep_backed_up(&self) -> Infallible {
-        let (mut status, mut delay) = (self.status(), Duration::ZERO);
+        let (mut status, mut pace) = (self.status(), BackupPace::new(Instant::now()));
+        let (mut failure, mut retry_delay) = (None::<String>, RETRY_DELAY);
         loop {
             let (start, end) = {
                 let status = status.borrow();
                 (status.starts, status.stored.map(|(moment, _)| moment))
             };
+            let was_stopping = self.is_stopping.load(Relaxed);
             let covered = match end {
-                Some(end) => self.ensure_cover(start, &end).await,
+                Some(end) => self.check_cover(start, &end).await,
                 None => Ok(true),
             };
-            let problem = covered.as_ref().err().filter(|error| error.kind != ErrorKind::Cancelled);
-            let problem = problem.map(|error| format!("the backup failed: {}", describe(error)));
-            self.set_problem(Activity::BackingUp, problem);
-            let wait = if covered == Ok(true) {
-                delay = Duration::ZERO;
-                CHECK_INTERVAL
-            } else {
-                let next = (delay * 2).clamp(*BACKUP_DELAYS.start(), *BACKUP_DELAYS.end());
-                let previous = std::mem::replace(&mut delay, next);
-                if covered.is_ok() { previous } else { next }
+            let now = Instant::now();
+            retry_delay = match covered {
+                Ok(_) => RETRY_DELAY,
+                Err(_) => (retry_delay * 2).min(CHECK_INTERVAL),
             };
-            let _ = timeout(wait, status.wait_for(|it| it.starts != start)).await;
+            let (wait, problem) = match covered {
+                Ok(true) => {
+                    pace.covered(now);
+                    failure = None;
+                    (CHECK_INTERVAL, None)
+                }
+                Ok(false) if self.is_stopping.load(Relaxed) => (CHECK_INTERVAL, None),
+                Ok(false) if now < pace.next_backup_at() => {
+                    let delayed = || "the last backup was recent, so the next one waits".to_owned();
+                    let problem = failure.clone().unwrap_or_else(delayed);
+                    (CHECK_INTERVAL.min(pace.next_backup_at() - now), Some(problem))
+                }
+                Ok(false) => {
+                    self.set_problem(Activity::BackingUp, failure.take());
+                    let error = self.back_up(start).await.err();
+                    pace.attempted(Instant::now(), error.is_none());
+                    let error = error.filter(|error| error.kind != ErrorKind::Cancelled);
+                    failure = error.map(|error| format!("the backup failed: {}", describe(&error)));
+                    (Duration::ZERO, failure.clone())
+                }
+                Err(error) => {
+                    let problem = format!("the base backup cannot be checked: {}", describe(&error));
+                    (if was_stopping { RETRY_DELAY } else { retry_delay }, Some(problem))
+                }
+            };
+            self.set_problem(Activity::BackingUp, problem);
+            let has_news = |it: &LoggerStatus| {
+                it.starts != start || self.is_stopping.load(Relaxed) != was_stopping
+            };
+            let _ = timeout(wait, status.wait_for(has_news)).await;
         }
     }
 
-    /// Returns whether a backup leads to `end`. If none does, it takes one first.
-    async fn ensure_cover(&self, start: u64, end: &Moment) -> Result<bool, Error> {
+    /// Finds out and records whether a backup leads to `end`.
+    async fn check_cover(&self, start: u64, end: &Moment) -> Result<bool, Error> {
         let cover = match self.newest_intact_backup(end).await? {
             Some(base) if leads_to(self.dest, &base, end).await? => Cover::From(base),
             _ => Cover::Missing,
         };
-        let needs_backup = cover == Cover::Missing && !self.is_stopping.load(Relaxed);
-        self.status.send_modify(|status| {
-            status.set_cover(start, cover);
-            status.is_taking_backup = needs_backup;
-        });
-        if !needs_backup {
-            return Ok(cover != Cover::Missing);
-        }
+        self.status.send_modify(|status| status.set_cover(start, cover));
+        Ok(cover != Cover::Missing)
+    }
+
+    async fn back_up(&self, start: u64) -> Result<(), Error> {
+        self.status.send_modify(|status| status.is_taking_backup = true);
         let options =
             Options { incremental: true, trust_base: false, packing: self.packing.clone() };
         let taken = Box::pin(take(self.connection, self.dest, &options)).await;
@@ -212,32 +233,43 @@ impl<'a> Logger<'a> {
         });
         let taken = taken?;
         for note in taken.notes.iter().chain([&format!("created backup {}", taken.summary.id)]) {
-            self.dest.observer().notice(&format!("note: {}", note.replace(char::is_control, " ")));
+            self.tell("note", note);
         }
         self.needs_mark.store(true, Relaxed);
-        Ok(false)
+        Ok(())
     }
 
     /// The moment of the newest backup of the cluster of `end`, unless that backup cannot be restored.
     async fn newest_intact_backup(&self, end: &Moment) -> Result<Option<Moment>, Error> {
-        let chain = self.unless_damaged(newest_backup(self.dest, end.history.cluster).await)?;
+        let found = Box::pin(newest_backup(self.dest, end.history.cluster)).await;
+        let chain = self.unless_damaged(found).await?;
         Ok(chain
             .filter(|chain| chain.marked.is_empty())
             .map(|chain| Mark::of(&chain.backup).moment()))
     }
 
     /// Turns the damage of a file into a warning. The logger then does without that file.
-    fn unless_damaged<T>(&self, found: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
+    async fn unless_damaged<T>(&self, found: Result<Option<T>, Error>) -> Result<Option<T>, Error> {
         let Err(error) = &found else { return found };
         let Some(problem) = damage(error).or_else(|| self.dest.obstacle(error)) else {
             return found;
         };
-        if self.status.send_if_modified(|status| status.note_warning(problem)) {
-            self.dest
-                .observer()
-                .notice(&format!("warning: {}", problem.replace(char::is_control, " ")));
+        if damage(error).is_none() {
+            // An outage of the whole destination says nothing about this file.
+            Box::pin(self.dest.check_access()).await?;
         }
+        self.warn_once(problem);
         Ok(None)
+    }
+
+    fn warn_once(&self, warning: &str) {
+        if self.status.send_if_modified(|status| status.note_warning(warning)) {
+            self.tell("warning", warning);
+        }
+    }
+
+    fn tell(&self, label: &str, text: &str) {
+        self.dest.observer().notice(&format!("{label}: {}", text.replace(char::is_control, " ")));
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::context::Context;
 use crate::metrics::{Server, page, seconds};
 use crate::output::Answer;
-use crate::signals::setup_failed;
+use crate::signals::{set_hurried, setup_failed, stop_signal};
 use crate::status_lines::{Line, bound_ms, bound_text, report};
 use crate::transfer::{Location, connect};
 
@@ -47,8 +47,17 @@ pub async fn run(
     let logger = Logger::new(&connection, &dest, packing, interval)?;
     let (status, clock) = (logger.status(), &env.clock);
     let summary = |it: &LoggerStatus| (it.state(), it.gaps, it.backups, it.problem());
+    let second_signal = async {
+        stop_signal().await;
+        stop_signal().await;
+    };
     tokio::select! {
         ended = Box::pin(logger.run()) => ended?,
+        () = Box::pin(second_signal) => {
+            set_hurried(true);
+            let reason = "stopped by a second signal, so the log may lack the latest writes";
+            return Err(annulus_types::Error::not_ready(reason).into());
+        }
         () = report(logger.status(), context.format, summary, |it| line(it.state(), it, clock)) => {}
         () = server.serve(|| metrics(&status.borrow(), clock)) => {}
     }

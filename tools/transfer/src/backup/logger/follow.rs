@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use annulus_client::{
-    ChangeKind, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher,
+    ChangeKind, Client, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher,
 };
 use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use prost::Message;
@@ -22,6 +22,7 @@ use super::status::Activity;
 use super::upload::{Content, Job, Queue, persist};
 use super::{Logger, describe, not_ready};
 use crate::backup::log::{Change, History, Mark, Step, newest_backup, newest_step};
+use crate::connection::check_reports_leases;
 use crate::errors::internal;
 
 const FILE_BYTES: usize = 8 << 20;
@@ -29,6 +30,8 @@ const FILE_BYTES: usize = 8 << 20;
 const TICK: Duration = Duration::from_millis(100);
 /// A longer wait for progress is reported as a problem.
 const QUIET_WAIT: Duration = Duration::from_secs(5);
+/// About the longest pause of an attempt to take a mark. One that times out may have caused it.
+const UNKNOWN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why the watch was given up.
 pub enum End {
@@ -83,7 +86,7 @@ impl Draft {
     }
 }
 
-struct Follower<'a> {
+struct Recorder<'a> {
     logger: &'a Logger<'a>,
     queue: Queue,
     pace: &'a mut Pace,
@@ -105,34 +108,49 @@ pub async fn run(
 ) -> Result<(), End> {
     let (client, dest) = (&logger.connection.client, logger.dest);
     let cluster = client.routes().await?.cluster;
+    // These can fail for a long time, so they precede the requests to the destination.
+    check_not_restoring(client).await?;
+    Box::pin(check_reports_leases(client, b"")).await.map_err(|error| match error.kind {
+        ErrorKind::Unimplemented => {
+            not_ready("the log needs state machine version 4; finish the cluster's upgrade")
+        }
+        _ => error,
+    })?;
     let newest = persist(logger, || newest_step(dest, cluster)).await?;
     let step = match &newest {
-        Some(id) => logger.unless_damaged(Step::load(dest, id).await.map(Some))?,
+        Some(id) => logger.unless_damaged(Step::load(dest, id).await.map(Some)).await?,
         None => None,
     };
-    let backup = logger.unless_damaged(Box::pin(newest_backup(dest, cluster)).await)?;
+    let backup = logger.unless_damaged(Box::pin(newest_backup(dest, cluster)).await).await?;
+    let packing = step.as_ref().map(|step| &step.packing);
+    let packing = packing.or(backup.as_ref().map(|chain| &chain.backup.packing));
+    if packing.is_some_and(|it| it.is_encrypted()) && !logger.packing.is_encrypted() {
+        logger.warn_once(
+            "the new steps are not encrypted, unlike the files before them; pass --encrypt-to to encrypt them",
+        );
+    }
     let end = step.map(|step| step.to);
     let stored = end.iter().cloned().chain(backup.map(|chain| Mark::of(&chain.backup))).collect();
     let resumed = end.filter(|end| Some(end.moment().state()) > resumption.dead_end);
     let (marks, has_log) = (client.marks(), newest.is_some());
-    let mut follower =
-        Follower { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
-    follower.draft = resumed.map(|from| follower.draft(Arc::new(from)));
-    let ended = Box::pin(follower.run()).await;
+    let mut recorder =
+        Recorder { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
+    recorder.draft = resumed.map(|from| recorder.draft(Arc::new(from)));
+    let ended = Box::pin(recorder.run()).await;
     if let Err(End::Failed(error)) = &ended {
         if error.kind == ErrorKind::HistoryLost {
-            follower.resumption.lost = follower.draft.as_ref().map(|draft| draft.from.history);
+            recorder.resumption.lost = recorder.draft.as_ref().map(|draft| draft.from.history);
         }
         if matches!(error.kind, ErrorKind::Compacted { .. } | ErrorKind::HistoryLost) {
             return Err(
-                follower.end_run("the cluster no longer has all changes since the last step")
+                recorder.end_run("the cluster no longer has all changes since the last step")
             );
         }
     }
     ended
 }
 
-impl Follower<'_> {
+impl Recorder<'_> {
     async fn run(&mut self) -> Result<(), End> {
         let mut watcher = self.watch().await?;
         self.logger.needs_mark.store(true, Relaxed);
@@ -140,12 +158,7 @@ impl Follower<'_> {
             self.read_until_due(&mut watcher).await?;
             let is_last = self.logger.is_stopping.load(Relaxed);
             let requested_at = self.logger.env.clock.boot();
-            let Some(mark) = self.take_mark().await? else {
-                if is_last {
-                    tokio::time::sleep(TICK).await;
-                }
-                continue;
-            };
+            let Some(mark) = self.take_mark(is_last).await? else { continue };
             let (to, is_first) = (Arc::new(mark), self.draft.is_none());
             let mut next = self.draft(Arc::clone(&to));
             if is_first {
@@ -154,6 +167,9 @@ impl Follower<'_> {
                 self.logger.status.send_modify(|status| status.gaps += u64::from(self.has_log));
             } else {
                 self.read_until_progress(&mut watcher, &mut next).await?;
+                if !has_reached(&watcher.position(), &to.revisions) {
+                    return Err(self.end_run("the watch has not delivered all changes up to a mark"));
+                }
             }
             if let Some(mut done) = self.draft.replace(next) {
                 done.flush(&self.queue).await?;
@@ -176,21 +192,10 @@ impl Follower<'_> {
                 .resume(Position::of_all_keys(from.history.cluster, revisions))
                 .await?);
         }
-        // A watch would slow a restore down. It reports only the restores that begin after its start.
-        self.check_not_restoring().await?;
+        // The watch reports only the restores that begin after its start.
         let watcher = watch.await?;
-        self.check_not_restoring().await.map(|()| watcher)
-    }
-
-    async fn check_not_restoring(&mut self) -> Result<(), End> {
-        let marker = self.logger.connection.client.get(RESTORE_MARKER).await?.value;
-        match marker.map(|marker| standby_as_of_ms(&marker)) {
-            Some(Some(_)) => {
-                Err(self.end_run("the cluster is a standby that has not been promoted"))
-            }
-            Some(None) => Err(self.end_run("a restore into the cluster is unfinished")),
-            None => Ok(()),
-        }
+        check_not_restoring(&self.logger.connection.client).await?;
+        Ok(watcher)
     }
 
     fn draft(&self, from: Arc<Mark>) -> Draft {
@@ -208,9 +213,12 @@ impl Follower<'_> {
     async fn read_until_due(&mut self, watcher: &mut Watcher) -> Result<(), End> {
         loop {
             let has_changes = self.draft.as_ref().is_some_and(|draft| draft.changes > 0);
-            let due = self.pace.due(has_changes || self.logger.needs_mark.load(Relaxed));
+            let due = match self.logger.is_stopping.load(Relaxed) {
+                true => self.pace.due_when_stopping(),
+                false => self.pace.due(has_changes || self.logger.needs_mark.load(Relaxed)),
+            };
             let now = Instant::now();
-            if now >= due || self.logger.is_stopping.load(Relaxed) {
+            if now >= due {
                 return Ok(());
             }
             if let Ok(event) = timeout_at(due.min(now + TICK), watcher.next()).await
@@ -273,7 +281,7 @@ impl Follower<'_> {
     }
 
     /// Makes one attempt. Returns `None` if it is to be repeated.
-    async fn take_mark(&mut self) -> Result<Option<Mark>, End> {
+    async fn take_mark(&mut self, is_last: bool) -> Result<Option<Mark>, End> {
         let (logger, started) = (self.logger, Instant::now());
         let was_needed = logger.needs_mark.swap(false, Relaxed);
         let taken = Box::pin(self.marks.take()).await;
@@ -283,9 +291,17 @@ impl Follower<'_> {
             Ok(taken) => taken,
             Err(failure) if logger.is_final(&failure.error) => return Err(failure.error.into()),
             Err(failure) => {
-                self.pace.failed(now, failure.pause, now - started, jitter);
+                let took = now - started;
+                let pause = pause_of(failure.pause, took, logger.connection.timeout);
+                self.pace.failed(now, pause, took, jitter);
+                if is_last {
+                    self.pace.failed_when_stopping(now, pause);
+                }
                 logger.needs_mark.fetch_or(was_needed, Relaxed);
-                logger.status.send_modify(|status| status.mark_failures += 1);
+                logger.status.send_modify(|status| {
+                    status.mark_failures += 1;
+                    status.write_pause += pause;
+                });
                 let problem = format!("a mark failed: {}", describe(&failure.error));
                 logger.set_problem(Activity::Following, Some(problem));
                 return Ok(None);
@@ -315,5 +331,49 @@ impl Follower<'_> {
             Some(Err(reason)) => Err(self.end_run(reason)),
             _ => Ok(Some(mark)),
         }
+    }
+}
+
+async fn check_not_restoring(client: &Client) -> Result<(), Error> {
+    let marker = client.get(RESTORE_MARKER).await?.value;
+    match marker.map(|marker| standby_as_of_ms(&marker)) {
+        Some(Some(_)) => Err(not_ready("the cluster is a standby that has not been promoted")),
+        Some(None) => Err(not_ready("a restore into the cluster is unfinished")),
+        None => Ok(()),
+    }
+}
+
+/// The pause of a failed attempt. One that has used up its `timeout` got no reply, so it reports none.
+fn pause_of(reported: Duration, took: Duration, timeout: Duration) -> Duration {
+    let has_timed_out = reported.is_zero() && took >= timeout / 10 * 9;
+    if has_timed_out { took.min(UNKNOWN_PAUSE) } else { reported }
+}
+
+/// Whether a watch has passed the `revisions` of a mark. An answer for progress moves it also in idle shards.
+fn has_reached(position: &Position, revisions: &[u64]) -> bool {
+    let mut reached = position.revisions();
+    revisions.iter().all(|wanted| reached.next().is_some_and(|it| it.0 >= *wanted))
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn attempt_that_times_out_counts_as_a_pause() {
+        let ms = Duration::from_millis;
+        for (reported, took, pause) in [(0, 1_100, 0), (0, 10_000, 1_000), (7, 10_000, 7)] {
+            assert_eq!(pause_of(ms(reported), ms(took), ms(10_000)), ms(pause));
+        }
+    }
+
+    #[test]
+    fn watch_must_reach_the_mark_in_every_shard() {
+        let position = Position::of_all_keys(ClusterId([1; 16]), [Revision(3), Revision(9)]);
+        assert!(has_reached(&position, &[3, 7]));
+        assert!(!has_reached(&position, &[4, 7]));
+        assert!(!has_reached(&position, &[3, 7, 1]));
     }
 }

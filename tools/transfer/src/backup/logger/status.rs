@@ -38,7 +38,7 @@ pub struct LoggerStatus {
     pub gaps: u64,
     pub backups: u64,
     pub mark_failures: u64,
-    /// The total time for which marks have paused all writes.
+    /// The total time for which marks have paused all writes. A failed attempt counts with its whole pause.
     pub write_pause: Duration,
     /// The Unix time of the newest restorable state.
     pub restorable_to_ms: Option<u64>,
