@@ -25,7 +25,7 @@ use crate::restore::{Site, TIMEOUT};
 use crate::support::{Finished, signal};
 
 pub const HOUR: Duration = Duration::from_secs(3_600);
-const MARKER: &str = "annulus/restore-in-progress";
+pub const MARKER: &str = "annulus/restore-in-progress";
 const PROMOTED: &str = "annulus/{standby}/promoted";
 
 /// A source with two groups, and a target with another number of shards.

@@ -1,5 +1,6 @@
 //! `kvctl restore --follow` and `--promote`.
 
+use std::fs;
 use std::time::Duration;
 
 use annulus_client::ErrorKind;
@@ -9,9 +10,10 @@ use annulus_proto::v1::kv_client::KvClient;
 use annulus_transfer::backup::log::time_text;
 use annulus_types::token_of;
 use rustix::process::Signal;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::fixture::{HOUR, sites, steps, suggested_times};
+use super::fixture::{HOUR, MARKER, sites, steps, suggested_times};
 use crate::backup::transactions::{audit, during_transfers};
 use crate::restore::{Site, TIMEOUT};
 use crate::support::{channel, signal};
@@ -191,4 +193,91 @@ async fn standby_crosses_a_gap_with_deletes_and_stops_at_a_restored_source() {
     assert_eq!(standby.contents().await, last);
     spare.restore_at("latest").await.json();
     assert_eq!(spare.contents().await, early);
+}
+
+#[tokio::test]
+async fn promotion_passes_lost_and_damaged_steps_with_a_later_backup() {
+    let dir = &TempDir::new().unwrap();
+    let (source, standby) = sites(dir).await;
+    source.fill("k", 5).await;
+    let first = source.extend_log().await;
+    standby.follow(first).await.stop(Signal::KILL).await;
+    let mut times = Vec::new();
+    for key in ["k0", "k1", "k2", "k3"] {
+        source.client.put(key, "new").await.unwrap();
+        times.push(source.extend_log().await);
+        if key == "k0" {
+            source.kvctl("backup backups").await.json();
+        }
+    }
+    let [early, late] = [first, times[1]].map(|time_ms| {
+        steps(dir).into_iter().find(|it| it.time_ms > time_ms && it.first_file.is_some()).unwrap()
+    });
+
+    // The backup leads past the first hole, and nothing past the second.
+    let manifests = [&early.manifest, &late.manifest].map(|path| (path, fs::read(path).unwrap()));
+    for (path, _) in &manifests {
+        fs::remove_file(path).unwrap();
+    }
+    let nearest = suggested_times(&standby.promote().await).remove(0);
+    assert!(nearest >= time_text(times[1]), "{nearest}");
+    let dry_run = format!("restore backups --promote --dry-run --at {nearest}");
+    assert_eq!(standby.kvctl(&dry_run).await.json()["moment"], nearest);
+
+    for (path, bytes) in manifests {
+        fs::write(path, bytes).unwrap();
+    }
+    fs::write(early.first_file.unwrap(), "corrupt").unwrap();
+    standby.promote().await.assert(0, "is damaged, so a later backup");
+    assert_eq!(standby.contents().await, source.contents().await);
+}
+
+#[tokio::test]
+async fn ttls_of_an_old_backup_count_from_the_end_of_the_log() {
+    const AGE: Duration = Duration::from_secs(3);
+    let dir = &TempDir::new().unwrap();
+    let (source, standby) = sites(dir).await;
+    source.client.put("{t}session", "").ttl(HOUR).await.unwrap();
+    source.extend_log().await;
+    source.client.put("{t}clock", "").ttl(AGE).await.unwrap();
+    let has_expired = || async { source.client.get("{t}clock").await.unwrap().value.is_none() };
+    wait_until("the backup has aged", TIMEOUT, has_expired).await.unwrap();
+    source.client.delete("{t}clock").await.unwrap();
+    source.client.put("{t}later", "").await.unwrap();
+
+    let _follower = standby.follow(source.extend_log().await).await;
+    standby.promote().await.json();
+    let ttl = standby.ttls().await.into_iter().max().unwrap();
+    assert!(ttl > HOUR / 2 && ttl + AGE <= HOUR, "{ttl:?}");
+}
+
+#[tokio::test]
+async fn unfinished_copy_and_markers_from_before_a_recovery_are_refused() {
+    let dir = &TempDir::new().unwrap();
+    let (source, standby) = sites(dir).await;
+    source.fill("k", 5).await;
+    standby.follow(source.extend_log().await).await.stop(Signal::TERM).await.assert(0, "");
+    let marker = standby.client.get(MARKER).await.unwrap().value.unwrap();
+    let (line, fields) = str::from_utf8(&marker).unwrap().split_once('\n').unwrap();
+    let with = |changes: [(&str, Value); 2]| {
+        let mut fields: Value = serde_json::from_str(fields).unwrap();
+        for (name, value) in changes {
+            fields[name] = value;
+        }
+        format!("{line}\n{fields}")
+    };
+
+    let copying = with([("state", Value::Null), ("applying", json!(1))]);
+    standby.client.put(MARKER, copying).await.unwrap();
+    standby.promote().await.assert(2, "first copy is unfinished");
+    let recovered = with([("recoveries", json!(99)), ("is_promoting", json!(true))]);
+    standby.client.put(MARKER, recovered).await.unwrap();
+    standby.promote().await.assert(2, "has been recovered");
+    standby.kvctl("restore backups --follow").await.assert(2, "has been recovered");
+
+    standby.client.put(MARKER, marker.clone()).await.unwrap();
+    standby.promote().await.json();
+    standby.client.put(MARKER, marker.clone()).await.unwrap();
+    standby.kvctl("restore backups --follow").await.assert(2, "was promoted at");
+    standby.promote().await.assert(0, "marker is back");
 }

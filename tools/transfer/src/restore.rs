@@ -73,7 +73,7 @@ pub struct Plan<'a> {
     pub notes: Vec<String>,
     job: Job<'a>,
     work: Work,
-    /// The way on from the backup, in a restore to a moment.
+    /// The backup and steps that lead to the moment, in a restore to one.
     path: Option<Path>,
 }
 
@@ -254,7 +254,7 @@ async fn replace_all(
         return Ok((0, 0));
     }
     let may_delete = job.options.force && (job.options.preapproved || before.keys() > 0);
-    let target = before.refresh(job, may_delete).await?;
+    let mut target = before.refresh(job, may_delete).await?;
     let work = async {
         setup.apply(job).await?;
         let marked = target.mark(job).await;

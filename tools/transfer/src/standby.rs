@@ -26,13 +26,13 @@ pub async fn is_standby(connection: &Connection) -> bool {
 }
 
 /// `action` follows the word "cannot".
-pub fn refusal(action: &str) -> Error {
+pub fn cannot(action: &str) -> Error {
     let message = format!(
-        "the cluster is a standby, and cannot {action} until `kvctl restore DEST --promote` has made it whole"
+        "the cluster is a standby, and cannot {action} until `kvctl restore DEST --promote` has finished"
     );
     Error::bad_request("cluster", message)
 }
 
 pub async fn refuse_writes(connection: &Connection) -> Result<(), Error> {
-    if is_standby(connection).await { Err(refusal("take other writes")) } else { Ok(()) }
+    if is_standby(connection).await { Err(cannot("take other writes")) } else { Ok(()) }
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A cluster becomes a standby only if it has no keys and was not promoted.
+//! - The follower stops after a recovery of its own cluster, which may have undone a promotion.
 //! - The follower never leaves the history of its last state, because the standby may be the better copy.
 //! - Steps are never skipped. Beyond a gap or damage, the standby goes on from a later backup.
 //!
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::full::revision_above;
 use super::marker::{Role, StandbyMarker, refusal};
-use super::standby::Standby;
+use super::standby::{Standby, take_mark};
 use crate::backup::catalog::Chain;
 use crate::backup::dest::{Dest, damage, is_archived};
 use crate::backup::log::{self, Ahead, Mark, time_text};
@@ -82,12 +83,12 @@ pub struct Follower<'a> {
     identities: &'a Identities,
     /// A backup of the cluster to follow.
     wanted: Option<&'a str>,
-    /// Tells this run from others.
+    /// A random id of this process.
     owner: u64,
     status: watch::Sender<FollowerStatus>,
     has_claimed: bool,
-    /// Whether the destination may still be one without the source's backups.
-    is_unsure: bool,
+    /// Whether the destination is known to hold the source's backups.
+    has_seen_source: bool,
     verified: Option<BackupId>,
     /// When the current round began.
     polled_at: Instant,
@@ -111,7 +112,7 @@ impl<'a> Follower<'a> {
             owner,
             status,
             has_claimed: false,
-            is_unsure: true,
+            has_seen_source: false,
             verified: None,
             polled_at,
         }
@@ -121,7 +122,7 @@ impl<'a> Follower<'a> {
         self.status.subscribe()
     }
 
-    /// Runs until a failure that no retry can mend. It may be dropped at any time.
+    /// Runs until a permanent failure. It may be dropped at any time.
     pub async fn run(mut self) -> Error {
         loop {
             let Err(error) = Box::pin(self.attempt()).await;
@@ -200,7 +201,11 @@ impl<'a> Follower<'a> {
         };
         let wanted = wanted.map(|chain| chain.map(|it| Mark::of(&it.backup).history.cluster));
         // A running follower keeps changing the marker, so a takeover must read it last.
-        let (mut marker, version) = match Box::pin(Role::read(connection)).await? {
+        let role = Box::pin(Role::read(connection)).await?;
+        if let Role::Standby(marker, _) = &role {
+            marker.check_recoveries(recoveries)?;
+        }
+        let (marker, version) = match role {
             Role::Promoted(promoted) => {
                 let advice = "so it is no standby any more; leave this follower stopped";
                 return Err(refusal(format!("{}, {advice}", promoted.describe())));
@@ -236,13 +241,7 @@ impl<'a> Follower<'a> {
             let detail = format!("follow=true source={source}");
             connection.client.admin().declare("restore", &detail).await?;
         }
-        if std::mem::replace(&mut marker.recoveries, recoveries) != recoveries && marker.has_begun()
-        {
-            // A recovery loses writes, so all keys must be compared with a backup again.
-            marker.state = None;
-            marker.begin(0);
-        }
-        Ok((StandbyMarker { owner: self.owner, ..marker }, version))
+        Ok((StandbyMarker { owner: self.owner, recoveries, ..marker }, version))
     }
 
     async fn first_marker(&self, wanted: Option<ClusterId>) -> Result<StandbyMarker, Error> {
@@ -263,6 +262,8 @@ impl<'a> Follower<'a> {
         let chain = self.newest(source).await?.unlock(self.identities)?;
         // A wrong key fails here, before the cluster is changed.
         reader::configuration(self.dest, &chain).await?;
+        // Resuming a copy needs a mark, so nodes without them must show now.
+        take_mark(self.connection).await?;
         let floor = revision_above(&chain.backup, &client.count(KeyRange::all()).await?, false)?.0;
         let source = Mark::of(&chain.backup).history;
         Ok(StandbyMarker {
@@ -313,7 +314,7 @@ impl<'a> Follower<'a> {
         let Ahead { steps, beyond } = self.poll(&state).await?;
         let obstacle = match Box::pin(self.apply(standby, &steps)).await {
             Ok(()) if !steps.is_empty() => {
-                self.is_unsure = false;
+                self.has_seen_source = true;
                 return Ok(true);
             }
             Ok(()) => match beyond {
@@ -331,7 +332,10 @@ impl<'a> Follower<'a> {
                     ),
                 )),
                 // A problem ends only once the destination has been seen to hold the source's backups.
-                None if is_quiet || self.is_unsure || self.status.borrow().problem.is_some() => {
+                None if is_quiet
+                    || !self.has_seen_source
+                    || self.status.borrow().problem.is_some() =>
+                {
                     None
                 }
                 None => return Ok(false),
@@ -354,7 +358,7 @@ impl<'a> Follower<'a> {
             }
         }
         obstacle.map_or(Ok(()), Err)?;
-        self.is_unsure = false;
+        self.has_seen_source = true;
         self.report(None);
         Ok(false)
     }
@@ -396,7 +400,9 @@ impl<'a> Follower<'a> {
             self.verified = Some(chain.backup.id.clone());
         }
         self.report(None);
-        standby.copy(&chain).await?;
+        let moment = Mark::of(&chain.backup).moment();
+        let ahead = Box::pin(log::steps_after(self.dest, &moment)).await?;
+        standby.copy(&chain, &ahead.steps).await?;
         self.status.send_modify(|status| status.copies += 1);
         self.publish(&standby.marker);
         Ok(())

@@ -23,7 +23,7 @@ use crate::backup::manifest::{Manifest, REVISION_JUMP, time_text};
 use crate::backup::reader::Reader;
 use crate::backup::record::{Contents, RESTORE_MARKER};
 use crate::connection::Connection;
-use crate::errors::nothing_applied;
+use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;
 use crate::standby;
 
@@ -58,7 +58,7 @@ impl Target {
             return Ok(Self { counted, marker, is_standby });
         }
         if is_standby {
-            return Err(standby::refusal("take other writes"));
+            return Err(standby::cannot("take other writes"));
         }
         let message = match marker {
             Some(_) => {
@@ -104,11 +104,16 @@ impl Target {
     }
 
     /// Writes the marker, and returns its version.
-    pub async fn mark(&self, job: &Job<'_>) -> Result<Revision, Error> {
-        let started = time_text(Clock::real().wall_ms());
-        let text = format!("restore of backup {}, started at {started}", job.chain.backup.id);
-        let write = |_| job.connection.client.cas(RESTORE_MARKER, self.marker, text.clone());
-        Ok(retry(job.connection.timeout, write).await.map_err(explain_conflict)?.version)
+    pub async fn mark(&mut self, job: &Job<'_>) -> Result<Revision, Error> {
+        let version = write_marker(job, self.marker).await?;
+        if !self.is_standby {
+            return Ok(version);
+        }
+        // A follower could write until now. The marker is then written again, so that it is newer than the count.
+        let (client, limit) = (&job.connection.client, job.connection.timeout);
+        let count = |deadline| client.count(KeyRange::all()).deadline(deadline);
+        self.counted = retry(limit, count).await.map_err(partly_applied)?;
+        write_marker(job, Some(version)).await.map_err(partly_applied)
     }
 
     /// Replaces the keys, and removes the marker with the version `marker`. Returns the number of keys left out,
@@ -151,6 +156,13 @@ impl Target {
         let remove = |_| client.delete(RESTORE_MARKER).if_version(marker);
         retry(limit, remove).await.map(|_| counts).map_err(explain_conflict)
     }
+}
+
+async fn write_marker(job: &Job<'_>, replaced: Option<Revision>) -> Result<Revision, Error> {
+    let started = time_text(Clock::real().wall_ms());
+    let text = format!("restore of backup {}, started at {started}", job.chain.backup.id);
+    let write = |_| job.connection.client.cas(RESTORE_MARKER, replaced, text.clone());
+    Ok(retry(job.connection.timeout, write).await.map_err(explain_conflict)?.version)
 }
 
 fn conflict() -> Error {

@@ -46,9 +46,24 @@ impl StandbyMarker {
         self.state.is_some() || self.applying.is_some()
     }
 
-    /// Records that keys of the state at `place` are about to be written.
+    /// Records that keys of the state at `place` are about to be written. The standby's state has all earlier ones.
     pub fn begin(&mut self, place: u128) {
-        self.applying = self.applying.max(Some(place));
+        if self.state.as_ref().is_none_or(|state| place > state.place()) {
+            self.applying = self.applying.max(Some(place));
+        }
+    }
+
+    /// Fails if the standby's own cluster was recovered. That loses keys, and can undo both keys of a promotion.
+    pub fn check_recoveries(&self, recoveries: u64) -> Result<(), Error> {
+        if recoveries == self.recoveries {
+            return Ok(());
+        }
+        Err(refusal(format!(
+            "it has been recovered, so it may lack keys; if this cluster was promoted, delete its key {}; \
+             otherwise delete all its keys and follow again, or fail over with \
+             `kvctl restore DEST --at latest --force`",
+            RESTORE_MARKER.escape_ascii()
+        )))
     }
 
     /// Records that steps have led to `state`. Those of another logger may have been applied in part beyond it.
@@ -82,6 +97,7 @@ pub enum Role {
 
 impl Role {
     /// A promotion replaces the marker in one transaction, so reading the marker first never misses both keys.
+    /// The promoted key outranks a standby's marker, which a recovery can bring back.
     pub async fn read(connection: &Connection) -> Result<Self, Error> {
         let get = |key: &'static [u8]| async move {
             retry(connection.timeout, |_| connection.client.get(key)).await.map_err(nothing_applied)
@@ -93,21 +109,20 @@ impl Role {
             ))
         };
         let found = Box::pin(get(RESTORE_MARKER)).await?;
-        if let Some(value) = found.value {
-            if standby_as_of_ms(&value).is_none() {
-                return Ok(Self::Restoring);
-            }
-            let marker = StandbyMarker::decode(&value).ok_or_else(|| unreadable(RESTORE_MARKER))?;
-            return Ok(Self::Standby(Box::new(marker), found.version));
+        if found.value.as_deref().is_some_and(|value| standby_as_of_ms(value).is_none()) {
+            return Ok(Self::Restoring);
         }
-        let Some(value) = Box::pin(get(PROMOTED_KEY)).await?.value else {
-            return Ok(Self::Ordinary);
-        };
-        serde_json::from_slice(&value).map(Self::Promoted).map_err(|_| unreadable(PROMOTED_KEY))
+        if let Some(value) = Box::pin(get(PROMOTED_KEY)).await?.value {
+            let promoted = serde_json::from_slice(&value).map_err(|_| unreadable(PROMOTED_KEY))?;
+            return Ok(Self::Promoted(promoted));
+        }
+        let Some(value) = found.value else { return Ok(Self::Ordinary) };
+        let marker = StandbyMarker::decode(&value).ok_or_else(|| unreadable(RESTORE_MARKER))?;
+        Ok(Self::Standby(Box::new(marker), found.version))
     }
 }
 
-/// An error about the cluster that no retry can mend.
+/// A permanent error about the cluster.
 pub fn refusal(why: impl Into<String>) -> Error {
     Error::bad_request("cluster", why)
 }
@@ -152,5 +167,7 @@ mod tests {
         assert_eq!(marker.applying, Some(120));
         marker.reach(mark(120));
         assert_eq!(marker.applying, None);
+        marker.begin(120);
+        assert_eq!(marker.applying, None, "a step that ends at the state writes nothing");
     }
 }

@@ -10,11 +10,11 @@ use futures_util::{StreamExt, stream};
 
 use super::job::Job;
 use super::pace::{self, retry};
-use super::replay::{Replay, ttl_ms};
+use super::replay::{Replay, base_mark, record_ttl_ms};
 use crate::backup::Identities;
 use crate::backup::catalog::Chain;
 use crate::backup::dest::{Dest, damage, with_remark};
-use crate::backup::log::{Log, Mark, Path, Step, StepId, When, time_text};
+use crate::backup::log::{Log, Path, StepId, When, time_text};
 use crate::backup::record::Record;
 use crate::errors::internal;
 use crate::fenced::Write;
@@ -62,11 +62,8 @@ pub struct Tail<'a>(Replay<'a>);
 
 impl<'a> Tail<'a> {
     pub async fn verify(job: &'a Job<'_>, steps: &'a [StepId]) -> Result<Self, Error> {
-        let (dest, mut base) = (job.dest, Mark::of(&job.chain.backup));
-        if let Some(first) = steps.first().filter(|_| base.shard_times_ms.is_empty()) {
-            // These times are later than the backup's, so no key expires early.
-            base.shard_times_ms = Step::load(dest, first).await?.to.shard_times_ms;
-        }
+        let dest = job.dest;
+        let base = base_mark(dest, &job.chain, steps).await?;
         let meter =
             (!steps.is_empty()).then(|| dest.meter(Stage::VerifyingLog, steps.len() as u64));
         let count = || meter.iter().for_each(|meter| meter.advance(1));
@@ -85,12 +82,7 @@ impl<'a> Tail<'a> {
 
     /// The TTL of a record of the backup after the last step, or 0 for none.
     pub fn ttl_ms(&self, record: &Record) -> u64 {
-        let Replay { from, to, .. } = &self.0;
-        if record.ttl_ms == 0 {
-            return 0;
-        }
-        let times = from.shard_time_ms(&record.key).zip(to.shard_time_ms(&record.key));
-        times.map_or(record.ttl_ms, |(from, to)| ttl_ms(from.saturating_add(record.ttl_ms), to))
+        record_ttl_ms(record, &self.0.from, &self.0.to)
     }
 
     /// Returns the number of writes.
@@ -113,8 +105,9 @@ impl<'a> Tail<'a> {
             let size_bytes = write.size_bytes();
             Ok((write, size_bytes))
         };
-        self.0
-            .run(move |writes| pace::run(stream::iter(writes).map(sized).boxed(), limit, apply))
-            .await
+        let write = move |writes: Vec<Write>| {
+            pace::run(stream::iter(writes).map(sized).boxed(), limit, apply)
+        };
+        self.0.run(&self.0.to, write).await
     }
 }

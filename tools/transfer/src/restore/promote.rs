@@ -7,7 +7,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use annulus_client::{Error, ErrorKind};
+use annulus_client::{Error, ErrorKind, MayHaveApplied};
+use annulus_health::RESTORE_MARKER;
 use annulus_runtime::Clock;
 
 use super::choice::age_text;
@@ -25,11 +26,14 @@ use crate::backup::{Identities, reader};
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::recoveries;
+use crate::standby::is_standby;
 
 /// A running follower may change the marker between its reading and the claim.
 const MAX_CLAIMS: u32 = 100;
 const REBUILD: &str =
     "`kvctl restore DEST --at TIME --force` replaces the standby by any restorable moment";
+const PART_OF_A_STEP: &str =
+    "the standby has applied part of a step, and the rest is missing or damaged";
 
 /// A promotion that is known to reach a whole state.
 #[non_exhaustive]
@@ -43,6 +47,8 @@ pub struct Promotion<'a> {
     request: Request<'a>,
     expected: PromotionReport,
     verified: Option<BackupId>,
+    /// The steps that the verification has found damaged.
+    damaged: Vec<StepId>,
     setup: Option<(Job<'a>, Setup)>,
 }
 
@@ -69,7 +75,7 @@ struct Request<'a> {
     when: When,
 }
 
-/// The way from the standby's state to the promoted one.
+/// The backup and steps that lead to the promoted state.
 struct Route {
     base: Option<Chain>,
     steps: Vec<StepId>,
@@ -96,10 +102,10 @@ impl<'a> Promotion<'a> {
 
     async fn plan(request: Request<'a>) -> Result<Self, Error> {
         let (mut notes, mut verified, mut limit) = (Vec::new(), None, None);
+        let mut damaged = Vec::new();
         let (expected, change) = match Role::read(request.connection).await? {
             Role::Standby(marker, _) => {
-                let route = Box::pin(request.route(&marker, true)).await?;
-                Box::pin(request.verify(&marker, &route)).await?;
+                let route = Box::pin(request.verified_route(&marker, &mut damaged)).await?;
                 notes.extend(route.warnings.iter().map(|warning| format!("warning: {warning}")));
                 verified = route.base.map(|chain| chain.backup.id);
                 notes.extend(
@@ -129,9 +135,16 @@ impl<'a> Promotion<'a> {
             }
             role => (request.repeated(role)?, "keep the keys of this promoted cluster".to_owned()),
         };
+        if expected.was_promoted && is_standby(request.connection).await {
+            notes.push(format!(
+                "warning: the standby's marker is back, as after a recovery; delete the key {}",
+                RESTORE_MARKER.escape_ascii()
+            ));
+        }
         let wants_setup = request.options.access || request.options.settings;
+        let needs_consent = wants_setup || !expected.was_promoted;
         let mut setup = None;
-        if wants_setup || !expected.was_promoted {
+        if needs_consent {
             match Box::pin(request.setup(&expected, limit, &mut notes)).await {
                 Ok(planned) => setup = Some(planned),
                 Err(error) if wants_setup => return Err(error),
@@ -143,8 +156,7 @@ impl<'a> Promotion<'a> {
             }
         }
         let change = change + &setup.as_ref().map(|(_, setup)| setup.text()).unwrap_or_default();
-        let needs_consent = wants_setup || !expected.was_promoted;
-        Ok(Self { change, needs_consent, notes, request, expected, verified, setup })
+        Ok(Self { change, needs_consent, notes, request, expected, verified, damaged, setup })
     }
 
     /// Promotes the standby, also at steps that have arrived since the plan. `owner` must be random.
@@ -178,7 +190,15 @@ impl<'a> Promotion<'a> {
                 Role::Standby(marker, version) => (*marker, version),
                 role => {
                     let report = self.request.repeated(role)?;
-                    return self.apply_setup().await.map(|()| report);
+                    if self.expected.was_promoted {
+                        self.apply_setup().await?;
+                    } else if self.setup.as_ref().is_some_and(|(_, setup)| !setup.is_empty()) {
+                        return Err(refusal(
+                            "another `kvctl restore` has promoted it meanwhile, so this one has not applied \
+                             --access or --settings; run it again if they are still needed",
+                        ));
+                    }
+                    return Ok(report);
                 }
             };
             let was_promoting = marker.is_promoting;
@@ -187,11 +207,14 @@ impl<'a> Promotion<'a> {
             match Standby::claim(connection, dest, marker, version, &count).await {
                 Ok(standby) => break (standby, was_promoting),
                 Err(error) if is_lost_fence(&error) && claims < MAX_CLAIMS => {}
+                Err(error) if error.may_have_applied == MayHaveApplied::No => {
+                    return Err(explain_lost_fence(error));
+                }
                 Err(error) => return Err(explain(error)),
             }
         };
         // The follower may have moved on since the plan.
-        let route = match Box::pin(self.request.route(&standby.marker, false)).await {
+        let route = match Box::pin(self.request.route(&standby.marker, &self.damaged)).await {
             Ok(route) => route,
             Err(error) => {
                 standby.marker.is_promoting = was_promoting;
@@ -220,13 +243,17 @@ impl<'a> Promotion<'a> {
             if self.verified.as_ref() != Some(&chain.backup.id) {
                 reader::verify_records(self.request.dest, chain).await?;
             }
-            Box::pin(standby.copy(chain)).await?;
+            Box::pin(standby.copy(chain, &route.steps)).await?;
         }
         let mut steps = &route.steps[..];
         while !steps.is_empty() {
             standby.apply_some(&mut steps, self.request.identities).await?;
         }
-        assert!(standby.marker.applying.is_none(), "a route ends at a whole state");
+        if standby.marker.applying.is_some() {
+            return Err(refusal(format!("{PART_OF_A_STEP}; {REBUILD}")));
+        }
+        // The setup is not fenced, so this checks that no other promotion has taken over.
+        standby.save().await?;
         self.apply_setup().await?;
         Box::pin(self.request.whole_state(&standby.marker)).await?;
         let cluster = standby.marker.source.cluster.to_string();
@@ -261,52 +288,50 @@ impl<'a> Request<'a> {
     async fn whole_state(&self, marker: &StandbyMarker) -> Result<Mark, Error> {
         let Connection { client, timeout, .. } = self.connection;
         let recoveries = retry(*timeout, |_| recoveries::of_source(client, b"")).await?;
-        let problem = match &marker.state {
-            Some(state) if recoveries == marker.recoveries => return Ok(state.clone()),
-            Some(_) => "the standby has been recovered, so it may lack keys",
-            None => "the standby's first copy is unfinished",
-        };
-        Err(refusal(format!(
-            "{problem}; run `kvctl restore DEST --follow` until it says `following`"
-        )))
+        marker.check_recoveries(recoveries)?;
+        marker.state.clone().ok_or_else(|| {
+            let remedy = "run `kvctl restore DEST --follow` until it says `following`";
+            refusal(format!("the standby's first copy is unfinished; {remedy}"))
+        })
     }
 
-    /// Warnings, as about an unfinished step, take a listing of the whole log.
-    async fn route(&self, marker: &StandbyMarker, needs_warnings: bool) -> Result<Route, Error> {
+    /// Finds a route whose files are intact. It adds the steps that it finds damaged to `damaged`.
+    async fn verified_route(
+        &self,
+        marker: &StandbyMarker,
+        damaged: &mut Vec<StepId>,
+    ) -> Result<Route, Error> {
+        let mut route = Box::pin(self.route(marker, damaged)).await?;
+        let mut warnings = Vec::new();
+        while let Some((step, error)) = Box::pin(self.verify(marker, &route)).await? {
+            warnings.push(format!("{step} is damaged, so a later backup or other steps are used"));
+            damaged.push(step);
+            route = Box::pin(self.route(marker, damaged)).await?;
+            if route.steps.iter().any(|step| step.is_damaged) {
+                return Err(error);
+            }
+        }
+        route.warnings.extend(warnings);
+        Ok(route)
+    }
+
+    /// Avoids the `damaged` steps if it can.
+    async fn route(&self, marker: &StandbyMarker, damaged: &[StepId]) -> Result<Route, Error> {
         let state = self.whole_state(marker).await?;
         let here = state.moment();
-        let direct = |steps: Vec<StepId>| {
-            let moment = steps.last().map_or(here, StepId::moment);
-            Route { base: None, steps, moment, warnings: Vec::new() }
-        };
         if self.when == When::At(state.time_ms) && marker.applying.is_none() {
-            return Ok(direct(Vec::new()));
+            return Ok(Route { base: None, steps: Vec::new(), moment: here, warnings: Vec::new() });
         }
-        let ahead = log::steps_after(self.dest, &here).await?;
-        let is_end = ahead.beyond.is_none();
-        let reachable = direct(ahead.steps);
-        let nearest = nearest(marker, &reachable.moment);
-        if self.when == When::Latest
-            && !needs_warnings
-            && is_end
-            && marker.applying.is_none_or(|place| place <= reachable.moment.place)
-            && let Ok(Some(newest)) =
-                Box::pin(log::newest_backup(self.dest, here.history.cluster)).await
-            && Mark::of(&newest.backup).moment().state() <= reachable.moment.state()
-            && !reachable.steps.iter().any(|step| step.is_damaged)
-        {
-            if reachable.steps.is_empty() {
-                self.check_is_source(&here).await.map_err(|error| with_remark(error, &nearest))?;
-            }
-            return Ok(reachable);
-        }
-        let path = match Box::pin(Log::load(self.dest)).await?.path_from(&here, self.when) {
+        let mut log = Box::pin(Log::load(self.dest)).await?;
+        log.note_damage(damaged);
+        let end = log.end_from(&here);
+        let nearest = nearest(marker, &end);
+        let path = match log.path_from(&here, self.when) {
             Err(_) if matches!(self.when, When::At(time_ms) if time_ms < state.time_ms) => {
                 return Err(beyond(&here));
             }
-            Err(_) if self.when == When::Latest && !is_end => {
-                let problem = "the log has later steps that cannot be reached, because steps or a backup are missing";
-                return Err(Error::bad_request("at", format!("{problem}; {nearest}")));
+            Err(error) if marker.applying.is_some_and(|place| place > end.place) => {
+                return Err(with_remark(error, &nearest));
             }
             path => path?,
         };
@@ -349,8 +374,13 @@ impl<'a> Request<'a> {
         Err(Error::bad_request("dest", format!("{} {problem}", self.dest.name)))
     }
 
-    async fn verify(&self, marker: &StandbyMarker, route: &Route) -> Result<(), Error> {
-        let Some(mut state) = marker.state.clone() else { return Ok(()) };
+    /// Reads all files of `route`. Returns its first damaged step, with the error that reports it.
+    async fn verify(
+        &self,
+        marker: &StandbyMarker,
+        route: &Route,
+    ) -> Result<Option<(StepId, Error)>, Error> {
+        let Some(mut state) = marker.state.clone() else { return Ok(None) };
         let advise = |error: Error, state: &Mark| match damage(&error) {
             Some(_) => with_remark(error, &nearest(marker, &state.moment())),
             None => error,
@@ -363,7 +393,12 @@ impl<'a> Request<'a> {
         }
         let (replay, checked) =
             Replay::check(self.dest, self.identities, state, &route.steps, || {}).await;
-        checked.map_err(|error| advise(error, &replay.to))
+        match (checked, route.steps.get(replay.steps.len())) {
+            (Err(error), Some(step)) if damage(&error).is_some() => {
+                Ok(Some((step.clone(), advise(error, &replay.to))))
+            }
+            (checked, _) => checked.map(|()| None),
+        }
     }
 
     /// Plans the access policy and the settings of the source's newest backup up to the promoted moment.
@@ -393,10 +428,10 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Says how to get a whole cluster, if steps lead the standby no further than `end`.
+/// Says how to get a whole cluster, if intact files lead the standby no further than `end`.
 fn nearest(marker: &StandbyMarker, end: &Moment) -> String {
     if marker.applying.is_some_and(|place| place > end.place) {
-        return format!("no intact steps complete the one that it has in part, but {REBUILD}");
+        return format!("{PART_OF_A_STEP}; {REBUILD}");
     }
     format!("the nearest time that works is --at {}", time_text(end.time_ms))
 }
@@ -413,7 +448,10 @@ fn is_lost_fence(error: &Error) -> bool {
     matches!(error.kind, ErrorKind::PreconditionFailed { .. })
 }
 
+fn explain_lost_fence(error: Error) -> Error {
+    if is_lost_fence(&error) { refusal("another `kvctl restore` has taken over") } else { error }
+}
+
 fn explain(error: Error) -> Error {
-    let taken_over = || refusal("another `kvctl restore` has taken over");
-    partly_applied(if is_lost_fence(&error) { taken_over() } else { error })
+    partly_applied(explain_lost_fence(error))
 }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A batch has only the last change of each key, so its writes may run in any order, and a hot key costs one write.
 //! - A batch is written completely before the next one starts.
-//! - A TTL is what remains at the mark that the steps lead to. Clocks of different clusters are never compared.
+//! - A TTL is what remains at the last mark that will be reached. Clocks of different clusters are never compared.
 //! - Memory holds a few files and batches, however many steps there are.
 
 use std::collections::HashMap;
@@ -18,8 +18,10 @@ use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
-use crate::backup::dest::Dest;
+use crate::backup::catalog::Chain;
+use crate::backup::dest::{Dest, damage};
 use crate::backup::log::{Change, Mark, Step, StepId};
+use crate::backup::record::Record;
 use crate::backup::{Check, Identities};
 use crate::fenced::Write;
 use crate::mirror::is_local;
@@ -37,8 +39,40 @@ pub fn is_reserved(key: &[u8]) -> bool {
 }
 
 /// The TTL that remains of `deadline_ms` at `time_ms`. A key that a mark still has is alive at that mark.
-pub fn ttl_ms(deadline_ms: u64, time_ms: u64) -> u64 {
+fn ttl_ms(deadline_ms: u64, time_ms: u64) -> u64 {
     deadline_ms.saturating_sub(time_ms).clamp(1, MAX_TTL_MS)
+}
+
+/// The TTL that a record of the backup at `from` has left at `to`, or 0 for none.
+pub fn record_ttl_ms(record: &Record, from: &Mark, to: &Mark) -> u64 {
+    if record.ttl_ms == 0 {
+        return 0;
+    }
+    let times = from.shard_time_ms(&record.key).zip(to.shard_time_ms(&record.key));
+    times.map_or(record.ttl_ms, |(from, to)| ttl_ms(from.saturating_add(record.ttl_ms), to))
+}
+
+/// The mark of a backup that `steps` follow.
+pub async fn base_mark(dest: &Dest, chain: &Chain, steps: &[StepId]) -> Result<Mark, Error> {
+    let mut base = Mark::of(&chain.backup);
+    if base.shard_times_ms.is_empty() {
+        // These times are later than the backup's, so no key expires early.
+        let first = last_mark(dest, &steps[..steps.len().min(1)]).await?;
+        base.shard_times_ms = first.map(|mark| mark.shard_times_ms).unwrap_or_default();
+    }
+    Ok(base)
+}
+
+/// The end of the last step whose manifest is intact. Damage is reported when that step is applied.
+pub async fn last_mark(dest: &Dest, mut steps: &[StepId]) -> Result<Option<Mark>, Error> {
+    while let Some((last, earlier)) = steps.split_last() {
+        match Box::pin(Step::load(dest, last)).await {
+            Ok(step) => return Ok(Some(step.to)),
+            Err(error) if damage(&error).is_some() => steps = earlier,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
 }
 
 /// Steps whose files are known to be intact.
@@ -75,8 +109,8 @@ impl<'a> Replay<'a> {
         (replay, Ok(()))
     }
 
-    /// Passes the batches to `write`, and reads ahead meanwhile. Returns the number of writes.
-    pub async fn run<F>(&self, write: impl Fn(Vec<Write>) -> F) -> Result<u64, Error>
+    /// Passes the batches to `write`, and reads ahead meanwhile. TTLs count from `end`. Returns the number of writes.
+    pub async fn run<F>(&self, end: &Mark, write: impl Fn(Vec<Write>) -> F) -> Result<u64, Error>
     where
         F: Future<Output = Result<(), Error>>,
     {
@@ -97,7 +131,7 @@ impl<'a> Replay<'a> {
             let mut written = 0;
             while let Some(batch) = batches.recv().await {
                 written += batch.changes.len() as u64;
-                write(batch.into_writes(&self.to, Clock::real().boot())).await?;
+                write(batch.into_writes(end, Clock::real().boot())).await?;
             }
             Ok(written)
         };

@@ -7,12 +7,13 @@
 //! - Every write is fenced by the marker's version.
 //! - The marker names a place before the first key of that place is written, and a state after its last key.
 //! - Revisions are advanced before the first put, and no state of the source reaches them.
+//! - TTLs count from the last mark that the given steps lead to, so an old backup or step does not prolong them.
 //!
 //! After any failure, the caller must claim the marker again.
 
 use std::time::Duration;
 
-use annulus_client::{Client, Error, KeyRange, Revision, ScanEntry, ScanPage};
+use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision, ScanEntry, ScanPage};
 use annulus_health::{PROMOTED_KEY, RESTORE_MARKER};
 use annulus_runtime::Clock;
 use annulus_text::json::json_line;
@@ -22,11 +23,12 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
 
 use super::full::advance;
 use super::marker::{Promoted, StandbyMarker, refusal};
 use super::pace::retry;
-use super::replay::{Replay, is_reserved};
+use super::replay::{Replay, base_mark, is_reserved, last_mark, record_ttl_ms};
 use crate::backup::Identities;
 use crate::backup::catalog::Chain;
 use crate::backup::dest::Dest;
@@ -46,6 +48,7 @@ const SCANNED_SLICES: u32 = 16;
 /// The marker moves on after this many files or steps, which bounds the work that a crash repeats.
 const ROUND_FILES: u32 = 16;
 const ROUND_STEPS: usize = 1_000;
+const MARK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The exclusive right to write to a standby.
 pub struct Standby<'a> {
@@ -58,7 +61,7 @@ pub struct Standby<'a> {
 }
 
 impl<'a> Standby<'a> {
-    /// Stores `marker` in place of `version`, which fences off all earlier writes.
+    /// Stores `marker` in place of `version`, which fences off all earlier writes, unless the cluster is promoted.
     pub async fn claim(
         connection: &'a Connection,
         dest: &'a Dest,
@@ -67,8 +70,7 @@ impl<'a> Standby<'a> {
         on_written: &'a (dyn Fn(u64) + Sync),
     ) -> Result<Self, Error> {
         let mut writer = FencedWriter::new(&connection.client, RESTORE_MARKER.into(), version);
-        let absent: &[&[u8]] = if version == Revision(0) { &[PROMOTED_KEY] } else { &[] };
-        Box::pin(writer.commit(marker.encode(), &[], absent)).await?;
+        Box::pin(writer.commit(marker.encode(), &[], &[PROMOTED_KEY])).await?;
         Ok(Self { connection, dest, writer, marker, on_written })
     }
 
@@ -103,9 +105,10 @@ impl<'a> Standby<'a> {
             Box::pin(Replay::check(self.dest, identities, state, round, || {})).await;
         if !replay.steps.is_empty() {
             if replay.steps.iter().any(|step| step.files > 0) {
+                let later = last_mark(self.dest, &all[replay.steps.len()..]).await?;
                 self.begin(&replay.to).await?;
-                let this = &*self;
-                Box::pin(replay.run(|writes| this.write(writes))).await?;
+                let (this, end) = (&*self, later.as_ref().unwrap_or(&replay.to));
+                Box::pin(replay.run(end, |writes| this.write(writes))).await?;
             }
             self.marker.reach(replay.to);
             self.save().await?;
@@ -114,8 +117,8 @@ impl<'a> Standby<'a> {
         checked
     }
 
-    /// Makes the keys equal to those of `chain`, which must have been verified.
-    pub async fn copy(&mut self, chain: &Chain) -> Result<(), Error> {
+    /// Makes the keys equal to those of `chain`, which must have been verified. `steps` are those that follow it.
+    pub async fn copy(&mut self, chain: &Chain, steps: &[StepId]) -> Result<(), Error> {
         let (connection, mark) = (self.connection, Mark::of(&chain.backup));
         if self.marker.state.is_none() {
             // Every owner uses the marker's floor, so this changes nothing if it is delayed.
@@ -124,12 +127,12 @@ impl<'a> Standby<'a> {
         if self.marker.applying.is_some() {
             // A transaction of an earlier owner may be committed but unfinished, and a scan would miss its writes.
             // A mark waits for all such transactions, and the fence lets no further one commit.
-            let marks = &connection.client.marks();
-            let take = |_| async move { marks.take().await.map_err(|failure| failure.error) };
-            Box::pin(retry(connection.timeout, take)).await?;
+            take_mark(connection).await?;
         }
+        let from = base_mark(self.dest, chain, steps).await?;
+        let end = last_mark(self.dest, steps).await?.unwrap_or_else(|| from.clone());
         self.begin(&mark).await?;
-        Box::pin(self.merge(chain)).await?;
+        Box::pin(self.merge(chain, &from, &end)).await?;
         self.marker.applying = None;
         self.marker.reach(mark);
         self.save().await
@@ -146,7 +149,7 @@ impl<'a> Standby<'a> {
         self.save().await
     }
 
-    async fn merge(&self, chain: &Chain) -> Result<(), Error> {
+    async fn merge(&self, chain: &Chain, from: &Mark, end: &Mark) -> Result<(), Error> {
         let mut reader = Reader::open(self.dest, chain, Stage::Restoring).await?;
         let mut entries = scan(&self.connection.client, self.connection.timeout);
         let (mut record, mut entry) = (reader.next().await?, entries.try_next().await?);
@@ -159,6 +162,7 @@ impl<'a> Standby<'a> {
             if found.is_some() {
                 entry = entries.try_next().await?;
             }
+            let wanted = wanted.map(|it| Record { ttl_ms: record_ttl_ms(&it, from, end), ..it });
             if let Some(write) = difference(wanted, found) {
                 bytes += write.size_bytes();
                 writes.push(write);
@@ -175,14 +179,35 @@ impl<'a> Standby<'a> {
     async fn write(&self, mut writes: Vec<Write>) -> Result<(), Error> {
         // Transactions lock tokens, so in this order only neighbours can meet.
         writes.sort_by_cached_key(|write| token_of(&write.key));
-        let runs: Vec<Vec<Write>> = divide(&writes).into_iter().map(<[Write]>::to_vec).collect();
-        drop(writes);
-        let commit = |run: Vec<Write>| async move {
-            retry(self.connection.timeout, |_| self.writer.write(&run)).await?;
+        let runs = &divide(&writes);
+        let commit = |index: usize| async move {
+            let run = runs[index];
+            retry(self.connection.timeout, |_| self.writer.write(run)).await?;
             (self.on_written)(run.len() as u64);
-            Ok(())
+            Ok::<_, Error>(())
         };
-        stream::iter(runs).map(Ok).try_for_each_concurrent(CONCURRENT_TRANSACTIONS, commit).await
+        let indexes = stream::iter(0..runs.len()).map(Ok);
+        indexes.try_for_each_concurrent(CONCURRENT_TRANSACTIONS, commit).await
+    }
+}
+
+/// Takes a mark of the standby itself. It retries until the timeout, and only a denial is a permanent error.
+pub async fn take_mark(connection: &Connection) -> Result<(), Error> {
+    let (marks, started) = (connection.client.marks(), Instant::now());
+    loop {
+        let Err(failure) = Box::pin(marks.take()).await else { return Ok(()) };
+        let reason = match &failure.error.kind {
+            ErrorKind::Forbidden | ErrorKind::Unauthenticated | ErrorKind::WrongCluster { .. } => {
+                return Err(failure.error);
+            }
+            ErrorKind::NotReady { reason } => reason.clone(),
+            kind => kind.to_string(),
+        };
+        if started.elapsed() >= connection.timeout {
+            let reason = format!("the standby cannot take a mark: {reason}");
+            return Err(Error::refused(ErrorKind::NotReady { reason }));
+        }
+        sleep(MARK_RETRY_DELAY).await;
     }
 }
 

@@ -15,7 +15,7 @@ use super::listing::route;
 use super::mark::{Moment, time_text};
 use super::names::StepId;
 use super::timeline::{Base, Log, Point, Timeline};
-use crate::backup::manifest::BackupId;
+use crate::backup::manifest::{BackupId, REVISION_JUMP};
 
 /// The times of two machines, or of two replies, may be out of order by this much.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
@@ -30,7 +30,7 @@ pub enum When {
     At(u64),
 }
 
-/// The way to a moment.
+/// The backup and steps that lead to a moment.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Path {
@@ -45,11 +45,11 @@ impl Log {
     /// Finds the last mark at or before `when`, and the newest backup that leads to it. `id` is the id or number of
     /// the backup to use instead.
     pub fn path(&self, when: When, id: Option<&str>) -> Result<Path, Error> {
-        let Some(wanted) = id else { return self.choose(&self.backups, None, when) };
+        let Some(wanted) = id else { return self.choose(&self.backups, None, when, true) };
         let is_wanted = |id: &BackupId| id.to_string() == wanted || wanted.parse() == Ok(id.number);
         let named = self.backups.iter().filter(|backup| backup.id.as_ref().is_some_and(is_wanted));
         match &named.cloned().collect::<Vec<_>>()[..] {
-            bases @ [base] => self.choose(bases, Some(base.moment.history.cluster), when),
+            bases @ [base] => self.choose(bases, Some(base.moment.history.cluster), when, true),
             bases => {
                 let count = if bases.is_empty() { "no" } else { "more than one" };
                 let advice = "`kvctl backup list` shows the ids";
@@ -61,17 +61,45 @@ impl Log {
         }
     }
 
-    /// Like [`Self::path`], for a cluster that is at `state`. It uses a backup only if steps alone do not suffice.
+    /// Like [`Self::path`], for a cluster that is at `state`. It tries intact steps, then intact steps after a backup,
+    /// and damaged files last.
     pub fn path_from(&self, state: &Moment, when: When) -> Result<Path, Error> {
-        let cluster = state.history.cluster;
+        let cluster = Some(state.history.cluster);
+        let own = Base { id: None, moment: *state, is_damaged: false };
+        self.choose(&[own], cluster, when, false)
+            .or_else(|_| self.choose(&self.bases_from(state), cluster, when, true))
+    }
+
+    /// The last moment that intact files lead to from `state`, short of any restore or recovery of the source.
+    pub(crate) fn end_from(&self, state: &Moment) -> Moment {
+        let bases = self.bases_from(state);
+        let timeline = Timeline::new(
+            bases.iter().filter(|base| !base.is_damaged),
+            self.steps.iter().filter(|step| !step.is_damaged),
+        );
+        let continues = |it: &Moment| {
+            it.history == state.history
+                && it.place.saturating_sub(state.place) < u128::from(REVISION_JUMP)
+        };
+        timeline.points.iter().map(Point::moment).filter(continues).max().unwrap_or(*state)
+    }
+
+    /// Records damage that only reading the steps has shown.
+    pub(crate) fn note_damage(&mut self, damaged: &[StepId]) {
+        for step in &mut self.steps {
+            step.is_damaged = step.is_damaged || damaged.contains(step);
+        }
+    }
+
+    /// `state` itself, and the backups of its cluster.
+    fn bases_from(&self, state: &Moment) -> Vec<Base> {
+        let is_other = |it: &&Base| {
+            it.moment.history.cluster == state.history.cluster && it.moment.state() != state.state()
+        };
         let mut bases = vec![Base { id: None, moment: *state, is_damaged: false }];
-        self.choose(&bases, Some(cluster), when).or_else(|_| {
-            let is_other = |it: &&Base| it.moment.state() != state.state();
-            let backups = self.backups.iter().filter(|it| it.moment.history.cluster == cluster);
-            bases.extend(backups.filter(is_other).cloned());
-            bases.sort_by_key(|base| base.moment);
-            self.choose(&bases, Some(cluster), when)
-        })
+        bases.extend(self.backups.iter().filter(is_other).cloned());
+        bases.sort_by_key(|base| base.moment);
+        bases
     }
 
     /// Prefers files without known damage. The others may have been repaired, and otherwise fail when they are read.
@@ -80,6 +108,7 @@ impl Log {
         bases: &[Base],
         cluster: Option<ClusterId>,
         when: When,
+        may_use_damaged: bool,
     ) -> Result<Path, Error> {
         let among = |with_damaged: bool| {
             let timeline = Timeline::new(
@@ -96,6 +125,7 @@ impl Log {
         };
         let mut path = match among(false) {
             (Ok(path), _) => path,
+            (Err(error), _) if !may_use_damaged => return Err(error),
             (Err(error), nearest) => {
                 let mut path = among(true).0.map_err(|_| error)?;
                 path.warnings.push(format!(
@@ -266,4 +296,38 @@ fn path_to(timeline: &Timeline<'_>, target: Point<'_>, warnings: Vec<String>) ->
     let steps =
         route(steps.filter(|step| step.folder.history == moment.history), base.moment.place, last);
     Path { base: base.id.clone(), steps, moment, warnings }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::backup::log::{Folder, History};
+
+    #[test]
+    fn standby_takes_a_later_backup_before_a_damaged_step() {
+        let history = History { cluster: ClusterId::default(), epochs: 0 };
+        let moment = |place: u64| Moment { history, place: place.into(), time_ms: place };
+        let step = |to: u64| StepId {
+            from: (to - 10).into(),
+            to: to.into(),
+            time_ms: to,
+            folder: Arc::new(Folder { history, place: 0, number: 1 }),
+            token: 0,
+            files: 1,
+            is_first: false,
+            is_damaged: false,
+        };
+        let id = Some(BackupId::new(1, 0, 0));
+        let backups = vec![Base { id: id.clone(), moment: moment(25), is_damaged: false }];
+        let mut log = Log { backups, steps: [20, 30, 40].map(step).into(), ..Log::default() };
+        let path = |log: &Log| log.path_from(&moment(10), When::Latest).unwrap();
+        assert_eq!(path(&log).base, None);
+        log.note_damage(&[step(20)]);
+        assert_eq!((path(&log).base, path(&log).steps), (id, vec![step(30), step(40)]));
+        log.note_damage(&[step(40)]);
+        assert!(path(&log).warnings[0].contains("found damaged"));
+        assert_eq!(log.end_from(&moment(10)), moment(30));
+    }
 }
