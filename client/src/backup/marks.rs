@@ -141,6 +141,7 @@ impl Marks {
     }
 }
 
+#[expect(clippy::result_large_err, reason = "it is returned once per mark")]
 fn mark_of(reply: v1::MarkReply) -> Result<Mark, MarkError> {
     let pause = Duration::from_micros(reply.pause_us);
     let failed = |error| MarkError { error, pause };

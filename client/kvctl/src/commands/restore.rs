@@ -136,12 +136,16 @@ pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error>
     }
     // The error for a damaged step already names a time that works, and another backup would not help.
     let is_backup = |problem: &&str| !problem.contains("--at ");
-    Box::pin(run(context, args, when)).await.map_err(|error| match damage(&error).filter(is_backup) {
-        Some(problem) if error.may_have_applied == MayHaveApplied::No => Error::bad_request(
-            "file",
-            format!("{problem}; find another backup with `kvctl backup list`, and pass its --id"),
-        ),
-        _ => error,
+    Box::pin(run(context, args, when)).await.map_err(|error| {
+        match damage(&error).filter(is_backup) {
+            Some(problem) if error.may_have_applied == MayHaveApplied::No => Error::bad_request(
+                "file",
+                format!(
+                    "{problem}; find another backup with `kvctl backup list`, and pass its --id"
+                ),
+            ),
+            _ => error,
+        }
     })
 }
 

@@ -162,7 +162,7 @@ impl<'a> Files<'a> {
 fn restore_in_progress(marker: &[u8]) -> Error {
     if annulus_health::standby_as_of_ms(marker).is_some() {
         let message = "the cluster is a standby, and cannot be backed up until `kvctl restore DEST --promote` \
-                       has made it whole";
+                       has finished";
         return Error::bad_request("cluster", message);
     }
     let reason = format!(

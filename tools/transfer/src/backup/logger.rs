@@ -197,7 +197,8 @@ impl<'a> Logger<'a> {
                     (Duration::ZERO, failure.clone())
                 }
                 Err(error) => {
-                    let problem = format!("the base backup cannot be checked: {}", describe(&error));
+                    let problem =
+                        format!("the base backup cannot be checked: {}", describe(&error));
                     (if was_stopping { RETRY_DELAY } else { retry_delay }, Some(problem))
                 }
             };

@@ -168,7 +168,9 @@ impl Recorder<'_> {
             } else {
                 self.read_until_progress(&mut watcher, &mut next).await?;
                 if !has_reached(&watcher.position(), &to.revisions) {
-                    return Err(self.end_run("the watch has not delivered all changes up to a mark"));
+                    return Err(
+                        self.end_run("the watch has not delivered all changes up to a mark")
+                    );
                 }
             }
             if let Some(mut done) = self.draft.replace(next) {

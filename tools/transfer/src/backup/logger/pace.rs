@@ -96,7 +96,8 @@ impl BackupPace {
             self.failures = 0;
         }
         let doublings = self.backups.saturating_add(self.failures).min(16);
-        self.next_backup_at = now + (FIRST_BACKUP_DELAY * 2_u32.pow(doublings)).min(MAX_BACKUP_DELAY);
+        self.next_backup_at =
+            now + (FIRST_BACKUP_DELAY * 2_u32.pow(doublings)).min(MAX_BACKUP_DELAY);
         let count = if has_succeeded { &mut self.backups } else { &mut self.failures };
         *count = count.saturating_add(1);
     }
