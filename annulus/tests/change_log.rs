@@ -36,7 +36,11 @@ async fn restores_the_moment_before_a_mistake_until_it_is_pruned() {
     let restored = spare.restore_at(&time_text(before + 1)).await.json();
     assert_eq!(restored["moment"], time_text(before));
     assert_eq!(spare.contents().await, intact);
-    spare.kvctl("restore backups --at latest").await.assert(2, "--force");
+    let refused = spare.kvctl("restore backups --at latest").await;
+    refused.assert(2, "--force");
+    assert!(!refused.stderr.contains("--missing"), "{refused:?}");
+    spare.kvctl("restore backups --missing --dry-run").await.assert(0, &time_text(last));
+    spare.kvctl("restore backups --prefix new").await.assert(2, "--at latest");
     spare.restore_at("2027-01-31T14:04").await.assert(2, "has no time zone");
     for outside in ["2001-01-01T00:00Z", "2999-01-01T00:00+02:00"] {
         let refused = spare.restore_at(outside).await;
@@ -235,5 +239,17 @@ async fn encrypted_log_reveals_no_key_and_needs_the_identity() {
     for flags in ["--promote", "--at latest --force"] {
         target.kvctl(&format!("restore backups {flags} --yes --identity key.txt")).await.json();
         assert_eq!(target.contents().await, source.contents().await);
+    }
+}
+
+#[tokio::test]
+async fn new_recipients_cause_one_backup() {
+    let dir = &TempDir::new().unwrap();
+    let source = Site::start(dir).await;
+    let encrypted = format!(" --encrypt-to {PUBLIC_KEY}");
+    for (flags, backups) in [("", 1), (&*encrypted, 2), (&*encrypted, 2), ("", 2)] {
+        source.extend_log_with(flags).await;
+        let listed = source.kvctl("backup list backups").await.json();
+        assert_eq!(listed.as_array().unwrap().len(), backups, "{listed}");
     }
 }

@@ -107,6 +107,11 @@ async fn only_an_empty_cluster_that_was_never_promoted_becomes_a_standby() {
     standby.follow(first).await.stop(Signal::TERM).await.assert(0, "");
     let refused = standby.kvctl("backup other").await;
     assert!(refused.code != 0 && refused.stderr.contains("standby"), "{refused:?}");
+    standby.kvctl(&format!("delete {MARKER}")).await.assert(2, "--promote");
+    standby.kvctl("delete --all --dry-run").await.assert(0, "is a standby");
+    let mut logger = standby.spawn("backup other --follow");
+    logger.wait_for(|line| line["problem"].as_str().is_some_and(|it| it.contains("standby"))).await;
+    logger.stop(Signal::TERM).await.assert(3, "without a last step: the cluster is a standby");
     standby.promote().await.json();
     source.fill("k", 3).await;
     source.extend_log().await;
@@ -280,4 +285,5 @@ async fn unfinished_copy_and_markers_from_before_a_recovery_are_refused() {
     standby.client.put(MARKER, marker.clone()).await.unwrap();
     standby.kvctl("restore backups --follow").await.assert(2, "was promoted at");
     standby.promote().await.assert(0, "marker is back");
+    assert_eq!(standby.kvctl(&format!("delete --prefix {MARKER} --yes")).await.json()["deleted"], 1);
 }

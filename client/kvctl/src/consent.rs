@@ -69,6 +69,14 @@ pub async fn ask(consent: &Consent, terminal: bool, change: &str) -> Result<bool
     }
 }
 
+/// A user at a terminal reads the notes before the prompt. Returns those that were not shown.
+#[must_use]
+pub fn unread(notes: &[String]) -> String {
+    let text: String = notes.iter().flat_map(|note| [note, "\n"]).collect();
+    let mut err = std::io::stderr();
+    if err.is_terminal() && err.write_all(text.as_bytes()).is_ok() { String::new() } else { text }
+}
+
 fn is_yes(line: &str) -> bool {
     let word = line.trim();
     word.eq_ignore_ascii_case("y") || word.eq_ignore_ascii_case("yes")

@@ -22,7 +22,7 @@ const FIELD: &str = "session";
 #[derive(Debug)]
 pub struct CommandSession<'a> {
     pub session: Session,
-    client: Client,
+    pub client: Client,
     file: Option<&'a Path>,
 }
 

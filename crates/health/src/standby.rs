@@ -44,7 +44,8 @@ pub(crate) fn finding(status: v1::StandbyStatus) -> Finding {
     if status.age_ms.unsigned_abs() <= MAX_AGE_MS {
         let age = if status.age_ms < 0 { "0 s" } else { &age };
         let problem = format!("This cluster is a standby, with the source's data of {age} ago.");
-        let action = "None. To fail over, run `kvctl restore DEST --promote`. Do not write to it before that.";
+        let action = "This age must stay low. If it grows, check that `kvctl restore DEST --follow` and the log are \
+            running. To fail over, run `kvctl restore DEST --promote`. Do not write to it before that.";
         return Finding { severity: Severity::Info, ..new(&problem, action) };
     }
     if status.age_ms < 0 {
@@ -99,6 +100,7 @@ mod tests {
             let found = finding(standby_status(marker.as_bytes(), now_ms).unwrap());
             assert_eq!((found.severity, found.verdict), (severity, verdict), "{as_of_ms}");
             assert!(found.problem.contains(text), "{}", found.problem);
+            assert!(found.action.contains("--follow`"), "{}", found.action);
         }
     }
 }

@@ -32,6 +32,7 @@ mod time;
 
 use annulus_client::{Error, KeyRange};
 use annulus_text::units::counted;
+use tokio::time::timeout;
 
 use self::choice::keys_text;
 pub use self::follow::{Follower, FollowerStatus, Phase};
@@ -61,6 +62,8 @@ const TARGET_WARNING: &str = "warning: a mirror writes to these keys and will no
     will differ from its source; fail over first, or reset the mirror afterwards, which undoes the restore";
 const STANDBY_WARNING: &str = "warning: this cluster is a standby, which the restore destroys; stop its follower \
     first, or use --promote instead to keep its keys";
+const UNLISTED_LOG_NOTE: &str =
+    "note: the log could not be listed, so it may have later writes than this backup";
 
 /// A restore that the cluster is known to accept.
 #[non_exhaustive]
@@ -117,11 +120,28 @@ impl<'a> Plan<'a> {
         let mut notes = chain.warnings();
         let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
         let job = opened.map_err(nothing_applied)?;
+        let mut has_later_log = false;
+        if !job.chain.is_named && !matches!(options.keys, Keys::None) {
+            let how = if is_partial { " into a spare cluster" } else { "" };
+            match timeout(connection.timeout, Box::pin(job.later_log_time())).await {
+                Ok(Ok(None)) => {}
+                Ok(Ok(Some(time))) => {
+                    has_later_log = true;
+                    notes.push(format!(
+                        "note: the log has later writes than this backup, up to {time}; to get them, restore{how} \
+                         with --at latest"
+                    ));
+                }
+                _ => notes.push(UNLISTED_LOG_NOTE.to_owned()),
+            }
+        }
         match &options.keys {
             Keys::All => Box::pin(Self::full(job, notes)).await,
-            Keys::Missing => Box::pin(Self::prefix(job, notes, KeyRange::all(), "")).await,
+            Keys::Missing => {
+                Box::pin(Self::prefix(job, notes, KeyRange::all(), "", has_later_log)).await
+            }
             Keys::Prefix { range, text } => {
-                Box::pin(Self::prefix(job, notes, range.clone(), text)).await
+                Box::pin(Self::prefix(job, notes, range.clone(), text, has_later_log)).await
             }
             Keys::None => {
                 let setup = Setup::plan(&job, &mut notes).await?;
@@ -156,6 +176,7 @@ impl<'a> Plan<'a> {
         let (time, steps) =
             (time_text(path.moment.time_ms), counted(path.steps.len() as u64, "step"));
         job.description = format!("the state of {time} from {} and {steps}", job.description);
+        job.is_to_moment = true;
         Ok(Self { path: Some(path), ..Box::pin(Self::full(job, notes)).await? })
     }
 
@@ -187,9 +208,10 @@ impl<'a> Plan<'a> {
         mut notes: Vec<String>,
         range: KeyRange,
         text: &str,
+        has_later_log: bool,
     ) -> Result<Self, Error> {
         let prefix = range.key_prefix().clone();
-        let comparison = Comparison::read(&job, range, text).await?;
+        let comparison = Comparison::read(&job, range, text, has_later_log).await?;
         let Counts { restored, overwritten, .. } = comparison.counts;
         if restored + overwritten > 0 && !writing_to(job.connection, &prefix).await.is_empty() {
             notes.push(TARGET_WARNING.to_owned());

@@ -6,13 +6,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_client::{Client, Error, ErrorKind, KeyRange};
+use annulus_client::{Client, Error, ErrorKind, KeyCount, KeyRange};
+use annulus_health::RESTORE_MARKER;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
+use annulus_transfer::{Connection, is_standby};
 use annulus_types::{MayHaveApplied, Receipt, Revision};
 use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::commands::scan::key_range;
 use crate::consent::{self, Consent};
@@ -21,6 +24,7 @@ use crate::options::FenceOption;
 use crate::output::{Answer, Format};
 use crate::receipt::write_view;
 use crate::session::CommandSession;
+use crate::transfer::connect;
 use crate::values::Encoding;
 
 pub const HELP: &str = "\
@@ -36,6 +40,10 @@ Examples:
 
 /// A range delete does not need the manager, so it does not wait long for it.
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the check for a standby may outlast the count, which runs beside it.
+const STANDBY_CHECK_GRACE: Duration = Duration::from_millis(200);
+const STANDBY_WARNING: &str = "warning: this cluster is a standby; its follower does not notice deleted keys, and \
+    deleting its marker can leave half a transaction; to fail over, run `kvctl restore DEST --promote` instead";
 
 /// The options of `delete` that select a range instead of one key.
 const RANGE_OPTIONS: [&str; 4] = ["prefix", "from", "to", "all"];
@@ -87,6 +95,15 @@ pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
     let key = context.encoding.decode_key(key)?;
     let fence = args.fence.decode(context.encoding)?;
     let stored = CommandSession::open(context, args.session.as_deref()).await?;
+    if key == RESTORE_MARKER {
+        let mut connection = Connection::new(stored.client.clone(), context.budget());
+        connection.uses_tls = context.uses_tls();
+        if is_standby(&connection).await {
+            let message = "the cluster is a standby, and deleting its marker can leave half a transaction; to fail \
+                over, run `kvctl restore DEST --promote`";
+            return Err(Error::bad_request("cluster", message));
+        }
+    }
     let mut call = stored.session.delete(key.clone()).deadline(context.mutation_budget());
     if let Some(version) = args.if_version {
         call = call.if_version(Revision(version));
@@ -108,16 +125,21 @@ fn delete_answer(format: Format, key: &Bytes, version: Revision, receipt: &Recei
 
 async fn delete_range(context: &Context, args: &Delete) -> Result<Answer, Error> {
     let range = range_of(context.encoding, args)?;
-    let client = context.connect_for_bulk().await?;
+    let connection = connect(context).await?;
+    let client = &connection.client;
     // Under access control, the caller may lack the role for this check, and the refusal would be audited.
     if !context.uses_tls() {
-        check_version(&client, context.limit).await?;
+        check_version(client, context.limit).await?;
     }
-    let counted = client.count(range.clone()).await?;
-    let change = format!("delete {}", describe(counted.count, args));
+    let (counted, in_standby) = count(&connection, range.clone()).await?;
+    let err =
+        if in_standby { consent::unread(&[STANDBY_WARNING.to_owned()]) } else { String::new() };
+    let whose = if in_standby { " of this standby" } else { "" };
+    let change = format!("delete {}{whose}", describe(counted.count, args));
     if args.consent.dry_run {
         let view = json!({ "deleted": 0, "count": counted.count, "dry_run": true });
-        return Ok(Answer::one(context.format, &view, |_| format!("would {change}\n")));
+        let answer = Answer::one(context.format, &view, |_| format!("would {change}\n"));
+        return Ok(Answer { err, ..answer });
     }
     // Ask even if there are no keys, so that a script without --yes fails on its first run.
     if !consent::confirm(&args.consent, &change).await? {
@@ -125,7 +147,20 @@ async fn delete_range(context: &Context, args: &Delete) -> Result<Answer, Error>
     }
     let deleted = client.delete_range(range).as_of(&counted).await?.deleted;
     let text = |_: &_| format!("deleted {}\n", describe(deleted, args));
-    Ok(Answer::one(context.format, &json!({ "deleted": deleted }), text))
+    Ok(Answer { err, ..Answer::one(context.format, &json!({ "deleted": deleted }), text) })
+}
+
+/// Also returns whether the cluster is known to be a standby.
+async fn count(connection: &Connection, range: KeyRange) -> Result<(KeyCount, bool), Error> {
+    let mut counting = connection.client.count(range).into_future();
+    let mut check = Box::pin(is_standby(connection));
+    tokio::select! {
+        in_standby = &mut check => Ok((counting.await?, in_standby)),
+        counted = &mut counting => {
+            let counted = counted?;
+            Ok((counted, timeout(STANDBY_CHECK_GRACE, check).await.unwrap_or(false)))
+        }
+    }
 }
 
 /// Rejects a range that selects all keys by accident, for example through an unset shell variable.

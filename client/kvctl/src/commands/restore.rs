@@ -2,7 +2,6 @@
 
 mod follow;
 
-use std::io::{IsTerminal, Write};
 use std::net::SocketAddr;
 
 use annulus_client::{Error, MayHaveApplied};
@@ -17,7 +16,7 @@ use clap::{ArgGroup, Args};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::consent::{self, Consent};
+use crate::consent::{self, Consent, unread};
 use crate::context::Context;
 use crate::output::{Answer, Format};
 use crate::signals::setup_failed;
@@ -136,14 +135,17 @@ pub async fn restore(context: &Context, args: &Restore) -> Result<Answer, Error>
     }
     // The error for a damaged step already names a time that works, and another backup would not help.
     let is_backup = |problem: &&str| !problem.contains("--at ");
+    let remedy = if when.is_some() && args.selection.id.is_none() {
+        "if `kvctl backup list` now shows that backup as damaged, run this again to use an earlier backup and the \
+         log; otherwise pass the --id of another backup"
+    } else {
+        "find another backup with `kvctl backup list`, and pass its --id"
+    };
     Box::pin(run(context, args, when)).await.map_err(|error| {
         match damage(&error).filter(is_backup) {
-            Some(problem) if error.may_have_applied == MayHaveApplied::No => Error::bad_request(
-                "file",
-                format!(
-                    "{problem}; find another backup with `kvctl backup list`, and pass its --id"
-                ),
-            ),
+            Some(problem) if error.may_have_applied == MayHaveApplied::No => {
+                Error::bad_request("file", format!("{problem}; {remedy}"))
+            }
             _ => error,
         }
     })
@@ -180,13 +182,6 @@ async fn run(context: &Context, args: &Restore, when: Option<When>) -> Result<An
         answer(context, args, &change, &done)
     };
     Ok(Answer { err: notes + &answer.err, ..answer })
-}
-
-/// A user at a terminal reads the notes before the prompt. Returns those that were not shown.
-fn unread(notes: &[String]) -> String {
-    let text: String = notes.iter().flat_map(|note| [note, "\n"]).collect();
-    let mut err = std::io::stderr();
-    if err.is_terminal() && err.write_all(text.as_bytes()).is_ok() { String::new() } else { text }
 }
 
 async fn promote(context: &Context, args: &Restore, when: When) -> Result<Answer, Error> {

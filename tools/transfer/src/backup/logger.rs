@@ -41,6 +41,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const STOP_TIME: Duration = Duration::from_secs(25);
 /// How often the logger looks whether a backup still leads to the end of the log.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const LOST_FILES: &str = "steps or a backup were deleted or damaged, so the log has a gap until the next backup; \
+    `kvctl backup list DEST --log` shows the times that can still be restored";
 
 /// Keeps the log of one cluster in a destination.
 #[derive(Debug)]
@@ -54,6 +56,8 @@ pub struct Logger<'a> {
     is_stopping: AtomicBool,
     /// Asks for a mark although no key has changed.
     needs_mark: AtomicBool,
+    /// Asks for a backup, because the steps before the start were encrypted to other keys.
+    has_new_keys: AtomicBool,
 }
 
 impl<'a> Logger<'a> {
@@ -75,8 +79,18 @@ impl<'a> Logger<'a> {
     ) -> Result<Self, Error> {
         Self::check_interval(interval)?;
         let env = Env::real().map_err(internal)?;
-        let (status, is_stopping, needs_mark) = Default::default();
-        Ok(Self { connection, dest, packing, interval, env, status, is_stopping, needs_mark })
+        let (status, is_stopping, needs_mark, has_new_keys) = Default::default();
+        Ok(Self {
+            connection,
+            dest,
+            packing,
+            interval,
+            env,
+            status,
+            is_stopping,
+            needs_mark,
+            has_new_keys,
+        })
     }
 
     #[must_use]
@@ -106,9 +120,14 @@ impl<'a> Logger<'a> {
             sleep(STOP_TIME).await;
             let cause =
                 self.status.borrow().problem().map(|it| format!(": {it}")).unwrap_or_default();
-            Err(not_ready(format!(
+            let message = format!(
                 "stopped without a last step, so the log may lack the latest writes{cause}"
-            )))
+            );
+            let failure = self.status.borrow().storage_failure();
+            Err(match failure {
+                Some(failure) => failure.error(message),
+                None => not_ready(message),
+            })
         };
         tokio::select! {
             ended = Box::pin(work) => ended,
@@ -129,7 +148,11 @@ impl<'a> Logger<'a> {
             let error = match ended {
                 Ok((Ok(()), ())) => return Ok(()),
                 Ok((Err(End::Fatal(error)), ())) => return Err(*error),
-                Ok((Err(End::Failed(error)), ())) => *error,
+                Ok((Err(End::Restoring(error)), ())) if self.is_stopping.load(Relaxed) => {
+                    let cause = describe(&error);
+                    return Err(not_ready(format!("stopped without a last step: {cause}")));
+                }
+                Ok((Err(End::Failed(error) | End::Restoring(error)), ())) => *error,
                 Err(error) => error,
             };
             if self.is_final(&error) {
@@ -213,10 +236,15 @@ impl<'a> Logger<'a> {
     /// Finds out and records whether a backup leads to `end`.
     async fn check_cover(&self, start: u64, end: &Moment) -> Result<bool, Error> {
         let cover = match self.newest_intact_backup(end).await? {
+            _ if self.has_new_keys.load(Relaxed) => Cover::Missing,
             Some(base) if leads_to(self.dest, &base, end).await? => Cover::From(base),
             _ => Cover::Missing,
         };
-        self.status.send_modify(|status| status.set_cover(start, cover));
+        let mut is_lost = false;
+        self.status.send_modify(|status| is_lost = status.set_cover(start, cover));
+        if is_lost {
+            self.tell("warning", LOST_FILES);
+        }
         Ok(cover != Cover::Missing)
     }
 
@@ -233,6 +261,7 @@ impl<'a> Logger<'a> {
             }
         });
         let taken = taken?;
+        self.has_new_keys.store(false, Relaxed);
         for note in taken.notes.iter().chain([&format!("created backup {}", taken.summary.id)]) {
             self.tell("note", note);
         }

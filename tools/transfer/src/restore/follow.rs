@@ -216,7 +216,10 @@ impl<'a> Follower<'a> {
                 ));
             }
             Role::Ordinary if self.has_claimed => {
-                return Err(refusal("it is no standby any more: its marker was deleted"));
+                return Err(refusal(
+                    "it is no standby any more: its marker was deleted, so it may hold half a transaction; delete \
+                     all its keys and follow again, or fail over with `kvctl restore DEST --at latest --force`",
+                ));
             }
             Role::Ordinary => (Box::pin(self.first_marker(wanted.clone()?)).await?, Revision(0)),
             Role::Standby(marker, _) if marker.is_promoting => {

@@ -66,6 +66,11 @@ impl Target {
                         to delete all keys and start again"
                     .to_owned()
             }
+            None if job.is_to_moment => format!(
+                "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
+                 or restore into a spare cluster and export from it",
+                counted.count
+            ),
             None => format!(
                 "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
                  or --missing to restore only the keys that it lacks",

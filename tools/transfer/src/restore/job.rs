@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::choice::{self, Candidate};
 use crate::backup::catalog::Chain;
 use crate::backup::dest::Dest;
+use crate::backup::log::{Mark, StepId, steps_after, time_text};
 use crate::connection::Connection;
 use crate::errors::nothing_applied;
 
@@ -65,6 +66,8 @@ pub struct Job<'a> {
     pub chain: Chain,
     /// The backup's id, age, cluster and key count.
     pub description: String,
+    /// Whether the restore is to a moment of the log.
+    pub is_to_moment: bool,
 }
 
 impl<'a> Job<'a> {
@@ -83,7 +86,15 @@ impl<'a> Job<'a> {
             notes.extend(choice::check(&chosen, &earlier, &cluster, no_keys, now_ms)?);
         }
         let description = format!("backup {} ({})", chosen.id, chosen.facts(&cluster, now_ms));
-        Ok(Self { connection, options, cluster, dest, chain, description })
+        Ok(Self { connection, options, cluster, dest, chain, description, is_to_moment: false })
+    }
+
+    /// The newest time of the log, if it has writes that the backup lacks.
+    pub async fn later_log_time(&self) -> Result<Option<String>, Error> {
+        let base = Mark::of(&self.chain.backup).moment();
+        let ahead = Box::pin(steps_after(self.dest, &base)).await?;
+        let end = ahead.beyond.or_else(|| ahead.steps.last().map(StepId::moment));
+        Ok(end.filter(|end| end.state() > base.state()).map(|end| time_text(end.time_ms)))
     }
 
     /// Declares the restore to the audit log, and runs the `work` that changes the cluster until it ends or is

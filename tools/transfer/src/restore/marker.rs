@@ -59,9 +59,9 @@ impl StandbyMarker {
             return Ok(());
         }
         Err(refusal(format!(
-            "it has been recovered, so it may lack keys; if this cluster was promoted, delete its key {}; \
-             otherwise delete all its keys and follow again, or fail over with \
-             `kvctl restore DEST --at latest --force`",
+            "it has been recovered, so it may lack keys; if this cluster was promoted, run \
+             `kvctl delete --prefix {} --yes`; otherwise delete all its keys and follow again, or fail over \
+             with `kvctl restore DEST --at latest --force`",
             RESTORE_MARKER.escape_ascii()
         )))
     }

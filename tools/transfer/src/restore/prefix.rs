@@ -52,7 +52,12 @@ pub struct Comparison {
 
 impl Comparison {
     /// Fails if the backup has no key in `range`, which `text` names.
-    pub async fn read(job: &Job<'_>, range: KeyRange, text: &str) -> Result<Self, Error> {
+    pub async fn read(
+        job: &Job<'_>,
+        range: KeyRange,
+        text: &str,
+        has_later_log: bool,
+    ) -> Result<Self, Error> {
         check_access(job, range.key_prefix()).await?;
         standby::refuse_writes(job.connection).await?;
         let mut replaceable = Replaceable::default();
@@ -72,9 +77,15 @@ impl Comparison {
         }
         if counts == Counts::default() {
             let pattern = if text.ends_with('*') { " (a prefix is not a pattern)" } else { "" };
+            let in_log = if has_later_log {
+                "if the keys are newer, the log may have them, so restore into a spare cluster with --at latest \
+                 or --at TIME, and export from it; "
+            } else {
+                ""
+            };
             let message = format!(
-                "{} has no key with prefix {text:?}{pattern}; if it was taken after the keys were deleted, \
-                 choose an earlier one with --id",
+                "{} has no key with prefix {text:?}{pattern}; {in_log}if the backup was taken after the keys were \
+                 deleted, choose an earlier one with --id",
                 job.description
             );
             return Err(Error::bad_request("prefix", message));

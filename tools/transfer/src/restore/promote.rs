@@ -137,7 +137,7 @@ impl<'a> Promotion<'a> {
         };
         if expected.was_promoted && is_standby(request.connection).await {
             notes.push(format!(
-                "warning: the standby's marker is back, as after a recovery; delete the key {}",
+                "warning: the standby's marker is back, as after a recovery; run `kvctl delete --prefix {} --yes`",
                 RESTORE_MARKER.escape_ascii()
             ));
         }

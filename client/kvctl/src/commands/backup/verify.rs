@@ -87,8 +87,8 @@ async fn verify_log(context: &Context, dest: &Dest, check: &Check, mut answer: A
         answer.err += &lines("note", [format!("verified the log: {steps}, {size}")]);
     } else {
         let problems = counted(survey.damaged as u64, "problem");
-        let advice =
-            "put the files back from a copy, or take a new backup and prune the older ones";
+        let advice = "put the files back from a copy, or take a new backup and prune the older ones, which also \
+            deletes every earlier restorable time";
         answer.err += &lines("error", [format!("the log has {problems}; {advice}")]);
         answer.code = exit::NO;
     }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout_at};
 use super::pace::Pace;
 use super::status::Activity;
 use super::upload::{Content, Job, Queue, persist};
-use super::{Logger, describe, not_ready};
+use super::{LOST_FILES, Logger, describe, not_ready};
 use crate::backup::log::{Change, History, Mark, Step, newest_backup, newest_step};
 use crate::connection::check_reports_leases;
 use crate::errors::internal;
@@ -30,12 +30,16 @@ const FILE_BYTES: usize = 8 << 20;
 const TICK: Duration = Duration::from_millis(100);
 /// A longer wait for progress is reported as a problem.
 const QUIET_WAIT: Duration = Duration::from_secs(5);
+/// An idle watch is asked for progress once per interval, but not more often than this.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// About the longest pause of an attempt to take a mark. One that times out may have caused it.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why the watch was given up.
 pub enum End {
     Failed(Box<Error>),
+    /// The cluster is a standby or is being restored, so there is nothing to store.
+    Restoring(Box<Error>),
     Fatal(Box<Error>),
 }
 
@@ -129,10 +133,22 @@ pub async fn run(
             "the new steps are not encrypted, unlike the files before them; pass --encrypt-to to encrypt them",
         );
     }
+    let has_stored = logger.status.borrow().steps > 0;
+    // Only the start looks at the keys, so that other writers cannot cause one backup after another. A forgotten
+    // `--encrypt-to` must not copy all keys in the clear.
+    if !has_stored
+        && logger.packing.is_encrypted()
+        && step.as_ref().is_some_and(|it| it.packing.recipients != logger.packing.recipients)
+    {
+        logger.has_new_keys.store(true, Relaxed);
+    }
+    if has_stored && newest.is_none() {
+        logger.warn_once(LOST_FILES);
+    }
     let end = step.map(|step| step.to);
     let stored = end.iter().cloned().chain(backup.map(|chain| Mark::of(&chain.backup))).collect();
     let resumed = end.filter(|end| Some(end.moment().state()) > resumption.dead_end);
-    let (marks, has_log) = (client.marks(), newest.is_some());
+    let (marks, has_log) = (client.marks(), has_stored || newest.is_some());
     let mut recorder =
         Recorder { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
     recorder.draft = resumed.map(|from| recorder.draft(Arc::new(from)));
@@ -180,6 +196,7 @@ impl Recorder<'_> {
                 self.queue.push(done.job(content)).await?;
             }
             self.logger.set_problem(Activity::Following, None);
+            self.logger.set_problem(Activity::Probing, None);
             if is_last {
                 return Ok(());
             }
@@ -212,7 +229,10 @@ impl Recorder<'_> {
         not_ready(reason).into()
     }
 
+    /// An idle cluster gets few marks, so requests for progress find out meanwhile whether it still works.
     async fn read_until_due(&mut self, watcher: &mut Watcher) -> Result<(), End> {
+        let probe_interval = self.logger.interval.max(MIN_PROBE_INTERVAL);
+        let (mut probed_at, mut unanswered) = (Instant::now(), None::<u64>);
         loop {
             let has_changes = self.draft.as_ref().is_some_and(|draft| draft.changes > 0);
             let due = match self.logger.is_stopping.load(Relaxed) {
@@ -223,10 +243,23 @@ impl Recorder<'_> {
             if now >= due {
                 return Ok(());
             }
-            if let Ok(event) = timeout_at(due.min(now + TICK), watcher.next()).await
-                && let WatchEvent::Change(change) = event?
-            {
-                self.add(change, None).await?;
+            if unanswered.is_none() && !has_changes && now >= probed_at + probe_interval {
+                (probed_at, unanswered) = (now, Some(watcher.request_progress()));
+            }
+            let Ok(event) = timeout_at(due.min(now + TICK), watcher.next()).await else {
+                if unanswered.is_some() && now >= probed_at + QUIET_WAIT {
+                    let problem = "the cluster does not answer; see `kvctl status`".to_owned();
+                    self.logger.set_problem(Activity::Probing, Some(problem));
+                }
+                continue;
+            };
+            match event? {
+                WatchEvent::Change(change) => self.add(change, None).await?,
+                WatchEvent::Progress(answered) if unanswered.is_none_or(|it| answered >= it) => {
+                    unanswered = None;
+                    self.logger.set_problem(Activity::Probing, None);
+                }
+                _ => {}
             }
         }
     }
@@ -336,13 +369,14 @@ impl Recorder<'_> {
     }
 }
 
-async fn check_not_restoring(client: &Client) -> Result<(), Error> {
+async fn check_not_restoring(client: &Client) -> Result<(), End> {
     let marker = client.get(RESTORE_MARKER).await?.value;
-    match marker.map(|marker| standby_as_of_ms(&marker)) {
-        Some(Some(_)) => Err(not_ready("the cluster is a standby that has not been promoted")),
-        Some(None) => Err(not_ready("a restore into the cluster is unfinished")),
-        None => Ok(()),
-    }
+    let reason = match marker.map(|marker| standby_as_of_ms(&marker)) {
+        Some(Some(_)) => "the cluster is a standby that has not been promoted",
+        Some(None) => "a restore into the cluster is unfinished",
+        None => return Ok(()),
+    };
+    Err(End::Restoring(Box::new(not_ready(reason))))
 }
 
 /// The pause of a failed attempt. One that has used up its `timeout` got no reply, so it reports none.

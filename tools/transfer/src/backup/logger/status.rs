@@ -7,11 +7,13 @@ use std::time::Duration;
 use annulus_runtime::{BootTime, Clock};
 
 use crate::backup::log::Moment;
+use crate::errors::StorageFailure;
 
 /// Each has its own current problem.
 #[derive(Clone, Copy, Debug)]
 pub enum Activity {
     Following,
+    Probing,
     Uploading,
     BackingUp,
 }
@@ -34,7 +36,7 @@ pub struct LoggerStatus {
     pub steps: u64,
     pub changes: u64,
     pub stored_bytes: u64,
-    /// The runs that had to begin although the cluster had a log.
+    /// The runs that had to begin although the cluster had a log, and the times that the log lost its cover.
     pub gaps: u64,
     pub backups: u64,
     pub mark_failures: u64,
@@ -50,7 +52,9 @@ pub struct LoggerStatus {
     pub(super) starts: u64,
     pub(super) cover: Cover,
     pub(super) is_taking_backup: bool,
-    problems: [Option<String>; 3],
+    /// Whether the last request to the destination failed for lack of room.
+    pub(super) is_dest_full: bool,
+    problems: [Option<String>; 4],
     warnings: [String; 2],
 }
 
@@ -72,6 +76,13 @@ impl LoggerStatus {
     pub fn problem(&self) -> Option<String> {
         let problems: Vec<&str> = self.problems.iter().flatten().map(String::as_str).collect();
         (!problems.is_empty()).then(|| problems.join("; and "))
+    }
+
+    /// Why the destination is not taking steps, if it is not.
+    pub(super) fn storage_failure(&self) -> Option<StorageFailure> {
+        let failure =
+            if self.is_dest_full { StorageFailure::Full } else { StorageFailure::Unavailable };
+        self.problems[Activity::Uploading as usize].is_some().then_some(failure)
     }
 
     /// Returns whether that is a change.
@@ -99,10 +110,11 @@ impl LoggerStatus {
         self.set_cover(self.starts, self.cover);
     }
 
-    /// Records the result of a check that began when [`Self::starts`] was `start`.
-    pub(super) fn set_cover(&mut self, start: u64, cover: Cover) {
+    /// Records the result of a check that began when [`Self::starts`] was `start`. Returns whether the log has lost
+    /// its cover.
+    pub(super) fn set_cover(&mut self, start: u64, cover: Cover) -> bool {
         if start != self.starts {
-            return;
+            return false;
         }
         match (std::mem::replace(&mut self.cover, cover), cover, self.stored) {
             (_, Cover::From(base), Some((end, requested_at))) => {
@@ -111,10 +123,13 @@ impl LoggerStatus {
             }
             // Files were damaged or deleted, so the reported state is no longer restorable.
             (Cover::From(_), Cover::Missing, _) => {
-                (self.restorable_to_ms, self.as_of) = (None, None)
+                (self.restorable_to_ms, self.as_of) = (None, None);
+                self.gaps += 1;
+                return true;
             }
             _ => {}
         }
+        false
     }
 }
 
@@ -141,7 +156,7 @@ mod tests {
         status.set_cover(2, Cover::Missing);
         assert_eq!((status.state(), status.as_of), ("backing-up", Some(BootTime(20))));
         status.set_cover(2, Cover::From(moment(90)));
-        status.set_cover(2, Cover::Missing);
-        assert_eq!(status.as_of, None);
+        assert!(status.set_cover(2, Cover::Missing) && !status.set_cover(2, Cover::Missing));
+        assert_eq!((status.as_of, status.gaps), (None, 1));
     }
 }

@@ -5,6 +5,7 @@
 //! - The queue holds at most [`QUEUE_BYTES`]. Beyond that, the watch waits and the cluster's history fills instead.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::status::Activity;
 use super::{Logger, RETRY_DELAY, describe, not_ready};
 use crate::backup::dest::ABANDONED_AFTER_MS;
 use crate::backup::log::{Folder, Mark, Step, StepFile, StepId, data_name, folder_for};
-use crate::errors::internal;
+use crate::errors::{StorageFailure, internal};
 
 const QUEUE_BYTES: usize = 256 << 20;
 const QUEUE_JOBS: usize = 4_096;
@@ -148,6 +149,9 @@ pub async fn persist<T, F: Future<Output = Result<T, Error>>>(
                 attempt.await
             }
         };
+        let failure = result.as_ref().err().and_then(StorageFailure::of);
+        let is_full = matches!(failure, Some((StorageFailure::Full, _)));
+        logger.status.send_if_modified(|it| replace(&mut it.is_dest_full, is_full) != is_full);
         match result {
             Err(error) if !logger.is_final(&error) => {
                 logger.set_problem(Activity::Uploading, Some(describe(&error)));
