@@ -285,5 +285,8 @@ async fn unfinished_copy_and_markers_from_before_a_recovery_are_refused() {
     standby.client.put(MARKER, marker.clone()).await.unwrap();
     standby.kvctl("restore backups --follow").await.assert(2, "was promoted at");
     standby.promote().await.assert(0, "marker is back");
-    assert_eq!(standby.kvctl(&format!("delete --prefix {MARKER} --yes")).await.json()["deleted"], 1);
+    assert_eq!(
+        standby.kvctl(&format!("delete --prefix {MARKER} --yes")).await.json()["deleted"],
+        1
+    );
 }
