@@ -124,6 +124,21 @@ async fn only_an_empty_cluster_that_was_never_promoted_becomes_a_standby() {
 }
 
 #[tokio::test]
+async fn deleting_all_keys_ends_a_standby_whose_follower_is_running() {
+    let dir = &TempDir::new().unwrap();
+    let (source, standby) = sites(dir).await;
+    source.fill("k", 20).await;
+    let follower = standby.follow(source.extend_log().await).await;
+    // Each step makes the follower rewrite its marker.
+    let delete = standby.kvctl("delete --all --yes");
+    let (deleted, _) = tokio::join!(Box::pin(delete), Box::pin(source.extend_log()));
+    deleted.assert(0, "is a standby");
+    follower.exit().await.assert(2, "its marker was deleted");
+    assert_eq!(standby.count().await, 0);
+    standby.promote().await.assert(2, "no standby");
+}
+
+#[tokio::test]
 async fn no_version_fence_or_lease_of_the_source_is_valid_after_a_promotion() {
     let dir = &TempDir::new().unwrap();
     let (source, standby) = sites(dir).await;

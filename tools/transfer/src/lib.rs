@@ -52,4 +52,4 @@ mod standby;
 pub use self::connection::Connection;
 pub use self::errors::{CopyError, StorageFailure, nothing_applied};
 pub use self::observer::{Meter, Observer, Silent, Stage};
-pub use self::standby::is_standby;
+pub use self::standby::{check_standby, is_standby};

@@ -128,8 +128,8 @@ impl<'a> Plan<'a> {
                 Ok(Ok(Some(time))) => {
                     has_later_log = true;
                     notes.push(format!(
-                        "note: the log has later writes than this backup, up to {time}; to get them, restore{how} \
-                         with --at latest"
+                        "note: the log has later writes than this backup, up to {time}; restore{how} with \
+                         --at latest, which gets them or names the nearest time that works"
                     ));
                 }
                 _ => notes.push(UNLISTED_LOG_NOTE.to_owned()),

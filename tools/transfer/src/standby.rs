@@ -2,27 +2,29 @@
 //!
 //! Invariant: no message about a standby advises `--force` or deleting its marker, because that would destroy it.
 
-use std::time::Duration;
-
-use annulus_client::Error;
+use annulus_client::{Error, ErrorKind};
 use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 
 use crate::connection::{Connection, may_read};
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Whether the cluster is a standby. For a caller who may not read the marker, it is none.
+pub async fn check_standby(connection: &Connection) -> Result<bool, Error> {
+    let caller = Box::pin(connection.caller()).await;
+    if caller.is_some_and(|it| it.enabled && !may_read(&it.grants, RESTORE_MARKER)) {
+        return Ok(false);
+    }
+    match connection.client.get(RESTORE_MARKER).await {
+        Ok(found) => Ok(found.value.as_deref().and_then(standby_as_of_ms).is_some()),
+        Err(error) if error.kind == ErrorKind::Forbidden => Ok(false),
+        Err(error) => Err(error),
+    }
+}
 
-/// Whether the cluster is a standby, as far as the caller can find out quickly. Only access control keeps out every
-/// writer, so this merely catches mistakes.
+/// Whether the cluster is a standby, as far as the caller can find out within the timeout. Only access control keeps
+/// out every writer, so this merely catches mistakes.
 pub async fn is_standby(connection: &Connection) -> bool {
-    let marker = Box::pin(async {
-        let caller = connection.caller().await;
-        if caller.is_some_and(|it| it.enabled && !may_read(&it.grants, RESTORE_MARKER)) {
-            return None;
-        }
-        connection.client.get(RESTORE_MARKER).await.ok()?.value
-    });
-    let marker = tokio::time::timeout(connection.timeout.min(CHECK_TIMEOUT), marker).await;
-    marker.ok().flatten().is_some_and(|marker| standby_as_of_ms(&marker).is_some())
+    let check = Box::pin(check_standby(connection));
+    matches!(tokio::time::timeout(connection.timeout, check).await, Ok(Ok(true)))
 }
 
 /// `action` follows the word "cannot".

@@ -1,8 +1,9 @@
 //! `delete`: deletes one key, or a range with `--prefix`, `--from`, `--to` or `--all`.
 //!
 //! The count that the user confirms also fixes the position of a range delete, so keys written while the prompt is
-//! open survive.
+//! open survive. A standby's range that holds the marker is counted again, once the follower is fenced off.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use annulus_client::{Client, Error, ErrorKind, KeyCount, KeyRange};
 use annulus_health::RESTORE_MARKER;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
-use annulus_transfer::{Connection, is_standby};
+use annulus_transfer::{Connection, check_standby, is_standby};
 use annulus_types::{MayHaveApplied, Receipt, Revision};
 use bytes::Bytes;
 use clap::Args;
@@ -40,7 +41,7 @@ Examples:
 
 /// A range delete does not need the manager, so it does not wait long for it.
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the check for a standby may outlast the count, which runs beside it.
+/// How long the check for a standby may outlast the count of a range without the marker, where it only warns.
 const STANDBY_CHECK_GRACE: Duration = Duration::from_millis(200);
 const STANDBY_WARNING: &str = "warning: this cluster is a standby; its follower does not notice deleted keys, and \
     deleting its marker can leave half a transaction; to fail over, run `kvctl restore DEST --promote` instead";
@@ -98,7 +99,7 @@ pub async fn delete(context: &Context, args: &Delete) -> Result<Answer, Error> {
     if key == RESTORE_MARKER {
         let mut connection = Connection::new(stored.client.clone(), context.budget());
         connection.uses_tls = context.uses_tls();
-        if is_standby(&connection).await {
+        if Box::pin(check_standby(&connection)).await? {
             let message = "the cluster is a standby, and deleting its marker can leave half a transaction; to fail \
                 over, run `kvctl restore DEST --promote`";
             return Err(Error::bad_request("cluster", message));
@@ -145,13 +146,35 @@ async fn delete_range(context: &Context, args: &Delete) -> Result<Answer, Error>
     if !consent::confirm(&args.consent, &change).await? {
         return Ok(consent::declined());
     }
-    let deleted = client.delete_range(range).as_of(&counted).await?.deleted;
+    let _ = std::io::stderr().write_all(err.as_bytes());
+    // The standby may have been promoted while the prompt was open.
+    let ends_standby = in_standby
+        && range.contains(RESTORE_MARKER)
+        && Box::pin(check_standby(&connection)).await?;
+    let deleted = if ends_standby {
+        Box::pin(delete_with_marker(client, range)).await?
+    } else {
+        client.delete_range(range).as_of(&counted).await?.deleted
+    };
     let text = |_: &_| format!("deleted {}\n", describe(deleted, args));
-    Ok(Answer { err, ..Answer::one(context.format, &json!({ "deleted": deleted }), text) })
+    Ok(Answer::one(context.format, &json!({ "deleted": deleted }), text))
+}
+
+/// Deletes a standby's marker first. Its follower keeps rewriting it, so it would outlive the keys that it vouches for.
+async fn delete_with_marker(client: &Client, range: KeyRange) -> Result<u64, Error> {
+    client.delete(RESTORE_MARKER).await?;
+    let partly_applied =
+        |error: Error| Error { may_have_applied: MayHaveApplied::Unknown, op: None, ..error };
+    let counted = client.count(range.clone()).await.map_err(partly_applied)?;
+    Ok(client.delete_range(range).as_of(&counted).await.map_err(partly_applied)?.deleted + 1)
 }
 
 /// Also returns whether the cluster is known to be a standby.
 async fn count(connection: &Connection, range: KeyRange) -> Result<(KeyCount, bool), Error> {
+    if range.contains(RESTORE_MARKER) {
+        let counted = connection.client.count(range).await?;
+        return Ok((counted, Box::pin(check_standby(connection)).await?));
+    }
     let mut counting = connection.client.count(range).into_future();
     let mut check = Box::pin(is_standby(connection));
     tokio::select! {

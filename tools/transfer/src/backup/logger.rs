@@ -41,8 +41,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const STOP_TIME: Duration = Duration::from_secs(25);
 /// How often the logger looks whether a backup still leads to the end of the log.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const LOST_FILES: &str = "steps or a backup were deleted or damaged, so the log has a gap until the next backup; \
+const LOST_FILES: &str = "steps were deleted or damaged, so the log has a gap until the next backup; \
     `kvctl backup list DEST --log` shows the times that can still be restored";
+const LOST_BACKUP: &str = "the newest backup was deleted or is damaged, so the log takes another";
 
 /// Keeps the log of one cluster in a destination.
 #[derive(Debug)]
@@ -109,6 +110,10 @@ impl<'a> Logger<'a> {
             let cover = status.wait_for(is_settled).await.map_err(internal)?.cover;
             match cover {
                 Cover::From(_) => Ok(()),
+                _ if self.has_new_keys.load(Relaxed) => Err(not_ready(
+                    "stopped before a backup for the new keys was complete, so the new identity is not enough for a \
+                     restore; take a backup with the new --encrypt-to",
+                )),
                 _ => Err(not_ready(
                     "stopped before a backup was complete, so the end of the log cannot be restored",
                 )),
@@ -235,17 +240,31 @@ impl<'a> Logger<'a> {
 
     /// Finds out and records whether a backup leads to `end`.
     async fn check_cover(&self, start: u64, end: &Moment) -> Result<bool, Error> {
-        let cover = match self.newest_intact_backup(end).await? {
-            _ if self.has_new_keys.load(Relaxed) => Cover::Missing,
-            Some(base) if leads_to(self.dest, &base, end).await? => Cover::From(base),
-            _ => Cover::Missing,
-        };
+        let was_covered = matches!(self.status.borrow().cover, Cover::From(_));
+        let (mut cover, mut has_backup) = Box::pin(self.find_cover(end)).await?;
+        if was_covered && cover == Cover::Missing {
+            // A prune may have deleted files between two listings.
+            (cover, has_backup) = Box::pin(self.find_cover(end)).await?;
+        }
         let mut is_lost = false;
-        self.status.send_modify(|status| is_lost = status.set_cover(start, cover));
+        self.status.send_modify(|status| {
+            is_lost = status.set_cover(start, cover);
+            status.gaps += u64::from(is_lost && has_backup);
+        });
         if is_lost {
-            self.tell("warning", LOST_FILES);
+            self.tell("warning", if has_backup { LOST_FILES } else { LOST_BACKUP });
         }
         Ok(cover != Cover::Missing)
+    }
+
+    /// Also returns whether the newest backup is usable.
+    async fn find_cover(&self, end: &Moment) -> Result<(Cover, bool), Error> {
+        let Some(base) = self.newest_intact_backup(end).await? else {
+            return Ok((Cover::Missing, false));
+        };
+        let is_covered =
+            !self.has_new_keys.load(Relaxed) && leads_to(self.dest, &base, end).await?;
+        Ok((if is_covered { Cover::From(base) } else { Cover::Missing }, true))
     }
 
     async fn back_up(&self, start: u64) -> Result<(), Error> {

@@ -206,7 +206,7 @@ impl<'a> Follower<'a> {
             marker.check_recoveries(recoveries)?;
         }
         let (marker, version) = match role {
-            Role::Promoted(promoted) => {
+            Role::Promoted(promoted, _) => {
                 let advice = "so it is no standby any more; leave this follower stopped";
                 return Err(refusal(format!("{}, {advice}", promoted.describe())));
             }
@@ -314,7 +314,7 @@ impl<'a> Follower<'a> {
             let chain = self.newest(standby.marker.source.cluster).await?;
             return Box::pin(self.copy(standby, chain)).await.map(|()| true);
         };
-        let Ahead { steps, beyond } = self.poll(&state).await?;
+        let Ahead { steps, beyond, .. } = self.poll(&state).await?;
         let obstacle = match Box::pin(self.apply(standby, &steps)).await {
             Ok(()) if !steps.is_empty() => {
                 self.has_seen_source = true;

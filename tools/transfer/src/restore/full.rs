@@ -19,6 +19,7 @@ use futures_util::TryStreamExt;
 use super::job::Job;
 use super::pace::{self, retry};
 use super::point::Tail;
+use super::standby::take_mark;
 use crate::backup::manifest::{Manifest, REVISION_JUMP, time_text};
 use crate::backup::reader::Reader;
 use crate::backup::record::{Contents, RESTORE_MARKER};
@@ -114,6 +115,8 @@ impl Target {
         if !self.is_standby {
             return Ok(version);
         }
+        // A mark waits for the follower's last transactions. Without one, the final check finds their keys.
+        let _ = Box::pin(take_mark(job.connection)).await;
         // A follower could write until now. The marker is then written again, so that it is newer than the count.
         let (client, limit) = (&job.connection.client, job.connection.timeout);
         let count = |deadline| client.count(KeyRange::all()).deadline(deadline);

@@ -92,7 +92,8 @@ pub enum Role {
     Ordinary,
     Restoring,
     Standby(Box<StandbyMarker>, Revision),
-    Promoted(Promoted),
+    /// With whether a standby's marker is left over.
+    Promoted(Promoted, bool),
 }
 
 impl Role {
@@ -114,7 +115,10 @@ impl Role {
         }
         if let Some(value) = Box::pin(get(PROMOTED_KEY)).await?.value {
             let promoted = serde_json::from_slice(&value).map_err(|_| unreadable(PROMOTED_KEY))?;
-            return Ok(Self::Promoted(promoted));
+            // A promotion may have removed the marker since the first read.
+            let has_marker =
+                found.value.is_some() && Box::pin(get(RESTORE_MARKER)).await?.value.is_some();
+            return Ok(Self::Promoted(promoted, has_marker));
         }
         let Some(value) = found.value else { return Ok(Self::Ordinary) };
         let marker = StandbyMarker::decode(&value).ok_or_else(|| unreadable(RESTORE_MARKER))?;

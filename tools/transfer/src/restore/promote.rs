@@ -26,7 +26,6 @@ use crate::backup::{Identities, reader};
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::recoveries;
-use crate::standby::is_standby;
 
 /// A running follower may change the marker between its reading and the claim.
 const MAX_CLAIMS: u32 = 100;
@@ -103,7 +102,9 @@ impl<'a> Promotion<'a> {
     async fn plan(request: Request<'a>) -> Result<Self, Error> {
         let (mut notes, mut verified, mut limit) = (Vec::new(), None, None);
         let mut damaged = Vec::new();
-        let (expected, change) = match Role::read(request.connection).await? {
+        let role = Role::read(request.connection).await?;
+        let has_leftover_marker = matches!(role, Role::Promoted(_, true));
+        let (expected, change) = match role {
             Role::Standby(marker, _) => {
                 let route = Box::pin(request.verified_route(&marker, &mut damaged)).await?;
                 notes.extend(route.warnings.iter().map(|warning| format!("warning: {warning}")));
@@ -135,7 +136,7 @@ impl<'a> Promotion<'a> {
             }
             role => (request.repeated(role)?, "keep the keys of this promoted cluster".to_owned()),
         };
-        if expected.was_promoted && is_standby(request.connection).await {
+        if has_leftover_marker {
             notes.push(format!(
                 "warning: the standby's marker is back, as after a recovery; run `kvctl delete --prefix {} --yes`",
                 RESTORE_MARKER.escape_ascii()
@@ -269,7 +270,7 @@ impl<'a> Promotion<'a> {
 impl<'a> Request<'a> {
     /// The result for a cluster that is no standby.
     fn repeated(&self, role: Role) -> Result<PromotionReport, Error> {
-        let Role::Promoted(promoted) = role else {
+        let Role::Promoted(promoted, _) = role else {
             return Err(refusal(
                 "it is no standby; check --endpoints, or use `kvctl restore DEST --at latest`",
             ));
@@ -322,6 +323,11 @@ impl<'a> Request<'a> {
         if self.when == When::At(state.time_ms) && marker.applying.is_none() {
             return Ok(Route { base: None, steps: Vec::new(), moment: here, warnings: Vec::new() });
         }
+        if self.when == When::Latest
+            && let Some(route) = Box::pin(self.direct_route(marker, &here, damaged)).await?
+        {
+            return Ok(route);
+        }
         let mut log = Box::pin(Log::load(self.dest)).await?;
         log.note_damage(damaged);
         let end = log.end_from(&here);
@@ -358,6 +364,35 @@ impl<'a> Request<'a> {
         }
         let base = base.map(|chain| chain.unlock(self.identities)).transpose()?;
         Ok(Route { base, steps: path.steps, moment: path.moment, warnings: path.warnings })
+    }
+
+    /// The usual route, in which intact steps lead from `here` to the latest state. It lists only the end of the log.
+    async fn direct_route(
+        &self,
+        marker: &StandbyMarker,
+        here: &Moment,
+        damaged: &[StepId],
+    ) -> Result<Option<Route>, Error> {
+        let ahead = Box::pin(log::steps_after(self.dest, here)).await?;
+        let moment = ahead.steps.last().map_or(*here, StepId::moment);
+        if ahead.beyond.is_some()
+            || ahead.steps.iter().any(|step| step.is_damaged || damaged.contains(step))
+            || marker.applying.is_some_and(|place| place > moment.place)
+        {
+            return Ok(None);
+        }
+        let Ok(backup) = Box::pin(log::newest_backup(self.dest, here.history.cluster)).await else {
+            return Ok(None);
+        };
+        if backup.is_some_and(|chain| Mark::of(&chain.backup).moment().state() > moment.state()) {
+            return Ok(None);
+        }
+        if ahead.steps.is_empty() {
+            let checked = Box::pin(self.check_is_source(here)).await;
+            checked.map_err(|error| with_remark(error, &nearest(marker, here)))?;
+        }
+        let warnings = ahead.warning.into_iter().collect();
+        Ok(Some(Route { base: None, steps: ahead.steps, moment, warnings }))
     }
 
     /// A wrong destination has no later steps either.

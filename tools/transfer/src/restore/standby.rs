@@ -7,7 +7,7 @@
 //! - Every write is fenced by the marker's version.
 //! - The marker names a place before the first key of that place is written, and a state after its last key.
 //! - Revisions are advanced before the first put, and no state of the source reaches them.
-//! - TTLs count from the last mark that the given steps lead to, so an old backup or step does not prolong them.
+//! - TTLs count from the last mark that intact steps lead to, so an old backup or step does not prolong them.
 //!
 //! After any failure, the caller must claim the marker again.
 
@@ -105,7 +105,8 @@ impl<'a> Standby<'a> {
             Box::pin(Replay::check(self.dest, identities, state, round, || {})).await;
         if !replay.steps.is_empty() {
             if replay.steps.iter().any(|step| step.files > 0) {
-                let later = last_mark(self.dest, &all[replay.steps.len()..]).await?;
+                let rest = if checked.is_ok() { &all[replay.steps.len()..] } else { &all[..0] };
+                let later = last_mark(self.dest, before_damage(rest)).await?;
                 self.begin(&replay.to).await?;
                 let (this, end) = (&*self, later.as_ref().unwrap_or(&replay.to));
                 Box::pin(replay.run(end, |writes| this.write(writes))).await?;
@@ -130,7 +131,7 @@ impl<'a> Standby<'a> {
             take_mark(connection).await?;
         }
         let from = base_mark(self.dest, chain, steps).await?;
-        let end = last_mark(self.dest, steps).await?.unwrap_or_else(|| from.clone());
+        let end = last_mark(self.dest, before_damage(steps)).await?.unwrap_or_else(|| from.clone());
         self.begin(&mark).await?;
         Box::pin(self.merge(chain, &from, &end)).await?;
         self.marker.applying = None;
@@ -209,6 +210,11 @@ pub async fn take_mark(connection: &Connection) -> Result<(), Error> {
         }
         sleep(MARK_RETRY_DELAY).await;
     }
+}
+
+/// The steps before the first one that is known to be damaged, where the standby may have to stop.
+fn before_damage(steps: &[StepId]) -> &[StepId] {
+    &steps[..steps.iter().position(|step| step.is_damaged).unwrap_or(steps.len())]
 }
 
 /// The number of steps to apply at once, given the number of files of each.

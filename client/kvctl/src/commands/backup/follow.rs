@@ -18,6 +18,8 @@ use crate::status_lines::{Line, bound_ms, bound_text, report};
 use crate::transfer::{Location, connect};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(10_000);
+/// A signal that is repeated this soon is ignored, because wrappers pass on signals that the process gets anyway.
+const SIGNAL_ECHO: Duration = Duration::from_millis(1_000);
 
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 pub struct Follow {
@@ -49,6 +51,7 @@ pub async fn run(
     let summary = |it: &LoggerStatus| (it.state(), it.gaps, it.backups, it.problem());
     let second_signal = async {
         stop_signal().await;
+        tokio::time::sleep(SIGNAL_ECHO.get()).await;
         stop_signal().await;
     };
     tokio::select! {

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use annulus_client::Error;
 use annulus_types::ClusterId;
 
-use super::listing::route;
+use super::listing::{route, unfinished_warning};
 use super::mark::{Moment, time_text};
 use super::names::StepId;
 use super::timeline::{Base, Log, Point, Timeline};
@@ -171,10 +171,7 @@ impl Log {
         let (history, place) = last.moment().state();
         let later =
             self.unfinished.iter().filter(|(start, _)| start.0 == history && start.1 >= place);
-        let warning = |(_, file): &(_, String)| {
-            format!("later changes are in an unfinished step, which cannot be restored: {file}")
-        };
-        Ok((last, later.take(1).map(warning).collect()))
+        Ok((last, later.take(1).map(|(_, file)| unfinished_warning(file)).collect()))
     }
 }
 

@@ -64,9 +64,9 @@ impl Listing {
     }
 }
 
-/// All folders, in the order of the log.
+/// All folders, in the order of the log. One that is a broken link fails only those who list it.
 pub async fn folders(dest: &Dest) -> Result<Vec<Arc<Folder>>, Error> {
-    let entries = dest.log().list_strictly(|name| Folder::parse(name).is_some()).await?;
+    let entries = dest.log().list_strictly(|_| false).await?;
     let dirs = entries.into_iter().filter(|entry| entry.is_dir);
     let mut folders: Vec<_> =
         dirs.filter_map(|dir| Folder::parse(&dir.name)).map(Arc::new).collect();
@@ -120,6 +120,12 @@ pub struct Ahead {
     pub steps: Vec<StepId>,
     /// The end of the cluster's newest step, if `steps` do not lead to it.
     pub beyond: Option<Moment>,
+    /// Reports an unfinished step at the end of `steps`.
+    pub(crate) warning: Option<String>,
+}
+
+pub fn unfinished_warning(file: &str) -> String {
+    format!("later changes are in an unfinished step, which cannot be restored: {file}")
 }
 
 /// Finds the steps after `state`. Its cost does not depend on the length of the log before that state.
@@ -140,8 +146,14 @@ async fn ahead(dest: &Dest, state: &Moment, only_intact: bool) -> Result<Ahead, 
     let mut ahead = Ahead::default();
     for look_back in LOOK_BACK {
         let mut listings = listings(dest, folders[later.saturating_sub(look_back)..].to_vec());
-        let mut steps = Vec::new();
+        let (mut steps, mut unfinished) = (Vec::new(), Vec::new());
         while let Some(listing) = listings.try_next().await? {
+            if listing.folder.history == state.history {
+                let dir = listing.folder.dir(dest);
+                unfinished.extend(
+                    listing.unfinished().map(|(from, files)| (from, dir.join(&files[0].name).name)),
+                );
+            }
             steps.extend(listing.steps.into_iter().filter(|step| step.moment() > *state));
         }
         sort(&mut steps);
@@ -157,6 +169,8 @@ async fn ahead(dest: &Dest, state: &Moment, only_intact: bool) -> Result<Ahead, 
         }
         ahead.steps = last.map(|last| route(steps.iter(), state.place, last)).unwrap_or_default();
         ahead.beyond = newest.filter(|newest| newest.state() > end.state());
+        let later = unfinished.iter().find(|(from, _)| *from >= end.place);
+        ahead.warning = later.map(|(_, file)| unfinished_warning(file));
         if ahead.beyond.is_none() {
             break;
         }
@@ -181,7 +195,7 @@ pub async fn newest_step(dest: &Dest, cluster: ClusterId) -> Result<Option<StepI
 pub async fn folder_for(dest: &Dest, history: History, place: u128) -> Result<Arc<Folder>, Error> {
     let folders = folders(dest).await?;
     if let Some(last) = folders.iter().rfind(|it| it.history == history && it.place <= place)
-        && last.dir(dest).list().await?.len() < FULL_FOLDER_FILES
+        && last.dir(dest).list_strictly(|_| false).await?.len() < FULL_FOLDER_FILES
     {
         return Ok(Arc::clone(last));
     }

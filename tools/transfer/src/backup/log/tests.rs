@@ -288,3 +288,18 @@ async fn broken_link_does_not_shorten_the_log() {
         assert_eq!(Log::load(&dest).await.unwrap().steps.len(), 2);
     }
 }
+
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test changes real files")]
+async fn end_of_the_log_needs_no_old_folder_and_shows_an_unfinished_step() {
+    let steps = [(10, 10), (10, 20), (20, 30), (30, 40), (40, 50), (50, 60)];
+    let (dir, dest, ids) = store(&[10], &steps).await;
+    ids[5].manifest(&dest).remove().await.unwrap();
+    let old = dir.path().join("log").join(ids[0].folder.to_string());
+    std::fs::rename(&old, dir.path().join("hidden")).unwrap();
+    std::os::unix::fs::symlink("missing", old).unwrap();
+    let ahead = listing::steps_after(&dest, &ids[3].moment()).await.unwrap();
+    assert_eq!((&ahead.steps[..], ahead.beyond), (&ids[4..5], None));
+    assert!(ahead.warning.unwrap().contains("unfinished step"));
+    assert!(Log::load(&dest).await.is_err());
+}

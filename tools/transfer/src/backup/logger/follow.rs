@@ -32,8 +32,6 @@ const TICK: Duration = Duration::from_millis(100);
 const QUIET_WAIT: Duration = Duration::from_secs(5);
 /// An idle watch is asked for progress once per interval, but not more often than this.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// About the longest pause of an attempt to take a mark. One that times out may have caused it.
-const UNKNOWN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why the watch was given up.
 pub enum End {
@@ -328,14 +326,17 @@ impl Recorder<'_> {
             Err(failure) => {
                 let took = now - started;
                 let pause = pause_of(failure.pause, took, logger.connection.timeout);
-                self.pace.failed(now, pause, took, jitter);
+                match pause {
+                    Some(pause) => self.pace.failed(now, pause, took, jitter),
+                    None => self.pace.timed_out(now),
+                }
                 if is_last {
-                    self.pace.failed_when_stopping(now, pause);
+                    self.pace.failed_when_stopping(now, pause.unwrap_or(took));
                 }
                 logger.needs_mark.fetch_or(was_needed, Relaxed);
                 logger.status.send_modify(|status| {
                     status.mark_failures += 1;
-                    status.write_pause += pause;
+                    status.write_pause += failure.pause;
                 });
                 let problem = format!("a mark failed: {}", describe(&failure.error));
                 logger.set_problem(Activity::Following, Some(problem));
@@ -379,10 +380,10 @@ async fn check_not_restoring(client: &Client) -> Result<(), End> {
     Err(End::Restoring(Box::new(not_ready(reason))))
 }
 
-/// The pause of a failed attempt. One that has used up its `timeout` got no reply, so it reports none.
-fn pause_of(reported: Duration, took: Duration, timeout: Duration) -> Duration {
+/// The pause of a failed attempt, if it is known. One that has used up its `timeout` got no reply.
+fn pause_of(reported: Duration, took: Duration, timeout: Duration) -> Option<Duration> {
     let has_timed_out = reported.is_zero() && took >= timeout / 10 * 9;
-    if has_timed_out { took.min(UNKNOWN_PAUSE) } else { reported }
+    (!has_timed_out).then_some(reported)
 }
 
 /// Whether a watch has passed the `revisions` of a mark. An answer for progress moves it also in idle shards.
@@ -398,10 +399,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempt_that_times_out_counts_as_a_pause() {
+    fn attempt_that_times_out_has_an_unknown_pause() {
         let ms = Duration::from_millis;
-        for (reported, took, pause) in [(0, 1_100, 0), (0, 10_000, 1_000), (7, 10_000, 7)] {
-            assert_eq!(pause_of(ms(reported), ms(took), ms(10_000)), ms(pause));
+        for (reported, took, pause) in
+            [(0, 1_100, Some(0)), (0, 10_000, None), (7, 10_000, Some(7))]
+        {
+            assert_eq!(pause_of(ms(reported), ms(took), ms(10_000)), pause.map(ms));
         }
     }
 

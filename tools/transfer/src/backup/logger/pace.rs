@@ -14,6 +14,8 @@ const MIN_RETRY: Duration = Duration::from_millis(500);
 /// The wait after a mark, and after a first failed attempt, as multiples of the pause.
 const SUCCESS_FACTOR: u32 = 200;
 const FAILURE_FACTOR: u32 = 20;
+/// The wait after an attempt without a reply. Most have paused nothing, so it does not grow.
+const UNKNOWN_PAUSE_WAIT: Duration = Duration::from_secs(5);
 /// A stopping logger repeats an attempt this soon, if it has paused no longer than a collision with another mark does.
 const QUICK_RETRY: Duration = Duration::from_millis(100);
 const NEGLIGIBLE_PAUSE: Duration = Duration::from_millis(10);
@@ -63,6 +65,12 @@ impl Pace {
         self.failures += u32::from(!pause.is_zero());
         let least = took.max(MIN_RETRY + Duration::from_millis(jitter % 400));
         self.busy = now + pause.saturating_mul(factor).max(least).min(MAX_WAIT);
+        self.idle = self.busy;
+    }
+
+    /// Replaces [`Self::failed`] if the pause is unknown.
+    pub fn timed_out(&mut self, now: Instant) {
+        self.busy = now + UNKNOWN_PAUSE_WAIT;
         self.idle = self.busy;
     }
 
@@ -129,6 +137,10 @@ mod tests {
         }
         pace.succeeded(now, ms(1), 100);
         assert_eq!(pace.due(true) - now, ms(9_500));
+        for _ in 0..3 {
+            pace.timed_out(now);
+            assert_eq!(pace.due(false) - now, UNKNOWN_PAUSE_WAIT);
+        }
         pace.failed(now, ms(100), ms(1), 0);
         assert_eq!(pace.due(true) - now, ms(2_000));
     }

@@ -36,11 +36,11 @@ pub struct LoggerStatus {
     pub steps: u64,
     pub changes: u64,
     pub stored_bytes: u64,
-    /// The runs that had to begin although the cluster had a log, and the times that the log lost its cover.
+    /// The runs that had to begin although the cluster had a log, and the times that steps were lost.
     pub gaps: u64,
     pub backups: u64,
     pub mark_failures: u64,
-    /// The total time for which marks have paused all writes. A failed attempt counts with its whole pause.
+    /// The total time for which marks have paused all writes. A failed attempt counts with its whole pause, if known.
     pub write_pause: Duration,
     /// The Unix time of the newest restorable state.
     pub restorable_to_ms: Option<u64>,
@@ -124,7 +124,6 @@ impl LoggerStatus {
             // Files were damaged or deleted, so the reported state is no longer restorable.
             (Cover::From(_), Cover::Missing, _) => {
                 (self.restorable_to_ms, self.as_of) = (None, None);
-                self.gaps += 1;
                 return true;
             }
             _ => {}
@@ -157,6 +156,6 @@ mod tests {
         assert_eq!((status.state(), status.as_of), ("backing-up", Some(BootTime(20))));
         status.set_cover(2, Cover::From(moment(90)));
         assert!(status.set_cover(2, Cover::Missing) && !status.set_cover(2, Cover::Missing));
-        assert_eq!((status.as_of, status.gaps), (None, 1));
+        assert_eq!(status.as_of, None);
     }
 }
