@@ -136,6 +136,7 @@ async fn deleting_all_keys_ends_a_standby_whose_follower_is_running() {
     follower.exit().await.assert(2, "its marker was deleted");
     assert_eq!(standby.count().await, 0);
     standby.promote().await.assert(2, "no standby");
+    standby.kvctl("restore lost --promote --yes").await.assert(2, "pass an empty directory");
 }
 
 #[tokio::test]

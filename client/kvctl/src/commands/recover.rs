@@ -241,9 +241,11 @@ async fn still_healing(client: &Client) -> Option<String> {
 
 const HALF_APPLIED: &str = "Transactions across shards can be left half applied, also in shards that kept their \
     majority. Check the data that they wrote, or restore a backup.";
-/// A mirror only reads its source, so the cluster cannot tell whether it has one.
-const MIRRORED: &str = "If a mirror reads this cluster, its target may have the lost writes, so consider a failover \
-    instead. A recovery stops every mirror that reads or writes these shards.";
+/// A mirror and a backup log only read their source, so the cluster cannot tell whether it has one.
+const MIRRORED: &str = "If a mirror reads this cluster, or it has a standby or a backup log, they may have the lost \
+    writes, so consider a failover or `kvctl restore DEST --at latest` instead. A recovery stops every mirror that \
+    reads or writes these shards, and every standby of this cluster. If this cluster is itself a standby, it can no \
+    longer follow or be promoted.";
 const REFILL: &str = "To get lost keys back from a backup, run `kvctl restore DEST --missing`.\n";
 const NO_COPY: &str = "some shards have no surviving copy: bring back one of their nodes, or pass --allow-empty to \
     recreate them without their keys";

@@ -4,7 +4,7 @@ mod follow;
 
 use std::net::SocketAddr;
 
-use annulus_client::{Error, MayHaveApplied};
+use annulus_client::{Error, ErrorKind, MayHaveApplied};
 use annulus_runtime::Env;
 use annulus_text::units::counted;
 use annulus_transfer::backup::log::{When, time_text};
@@ -188,7 +188,12 @@ async fn promote(context: &Context, args: &Restore, when: When) -> Result<Answer
     let (options, owner) =
         (args.options(context)?, Env::real().map_err(setup_failed)?.random.u64());
     let identities = Identities::load(&args.selection.identity).await?;
-    let dest = args.selection.location.open(context).await?;
+    let dest = args.selection.location.open(context).await.map_err(|mut error| {
+        if let ErrorKind::BadRequest { message, .. } = &mut error.kind {
+            message.push_str("; if DEST is lost for good, pass an empty directory instead");
+        }
+        error
+    })?;
     let connection = connect(context).await?;
     let plan = Promotion::new(&connection, &dest, &identities, when, &options).await?;
     let (notes, change, dry_run) = (unread(&plan.notes), plan.change.clone(), options.dry_run);

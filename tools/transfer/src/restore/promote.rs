@@ -405,7 +405,7 @@ impl<'a> Request<'a> {
         if backup.is_some_and(|chain| Mark::of(&chain.backup).moment().state() >= state.state()) {
             return Ok(());
         }
-        let problem = "lacks the standby's own state, so later ones may be elsewhere; check DEST";
+        let problem = "does not have the log that this standby has followed; check DEST";
         Err(Error::bad_request("dest", format!("{} {problem}", self.dest.name)))
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
 use annulus_runtime::{Clock, Env};
+use annulus_text::units::counted;
 use annulus_transfer::backup::Identities;
 use annulus_transfer::backup::log::time_text;
 use annulus_transfer::restore::{Follower, FollowerStatus, Phase};
@@ -68,7 +69,8 @@ fn line(status: &FollowerStatus, clock: &Clock) -> Line {
         "state": state, "as_of": as_of, "as_of_ms": as_of_ms, "age_ms": age.map(|age| age.as_millis() as u64),
         "steps": steps, "changes": changes, "copies": copies,
     });
-    Line { text: format!("{state}: {steps} steps, {changes} changes, {moment}"), problem, json }
+    let (steps, changes) = (counted(steps, "step"), counted(changes, "change"));
+    Line { text: format!("{state}: {steps}, {changes}, {moment}"), problem, json }
 }
 
 fn metrics(status: &FollowerStatus, clock: &Clock) -> String {
