@@ -191,6 +191,13 @@ impl WatchService {
             ErrorKind::DeadlineExceeded { .. } => no_leader(),
             _ => error,
         })?;
+        // The parts know only the user's name, so a revoked credential ends them with `Forbidden`, possibly before
+        // `end` is woken. The caller needs its own error, because `Unauthenticated` makes it try a newer credential.
+        let (caller, filter) = (admitted.caller.clone(), admitted.filter.clone());
+        let replies = replies.map_err(move |error| match error.kind {
+            ErrorKind::Forbidden => filter.check_access(&caller).err().unwrap_or(error),
+            _ => error,
+        });
         let end = async move {
             let later_requests = async {
                 while let Some(request) = requests.next().await {
