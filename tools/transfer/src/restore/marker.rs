@@ -87,7 +87,7 @@ impl Promoted {
     }
 }
 
-/// What the two keys say about a cluster.
+/// The role of a cluster, according to the restore marker and the promoted key.
 pub enum Role {
     Ordinary,
     Restoring,

@@ -64,7 +64,7 @@ impl Listing {
     }
 }
 
-/// All folders, in the order of the log. One that is a broken link fails only those who list it.
+/// All folders, in the order of the log. A broken link is an error only when that folder is listed.
 pub async fn folders(dest: &Dest) -> Result<Vec<Arc<Folder>>, Error> {
     let entries = dest.log().list_strictly(|_| false).await?;
     let dirs = entries.into_iter().filter(|entry| entry.is_dir);

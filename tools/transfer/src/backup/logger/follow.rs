@@ -380,7 +380,7 @@ async fn check_not_restoring(client: &Client) -> Result<(), End> {
     Err(End::Restoring(Box::new(not_ready(reason))))
 }
 
-/// The pause of a failed attempt, if it is known. One that has used up its `timeout` got no reply.
+/// The pause of a failed attempt. It is unknown if the attempt used up its `timeout` without a reply.
 fn pause_of(reported: Duration, took: Duration, timeout: Duration) -> Option<Duration> {
     let has_timed_out = reported.is_zero() && took >= timeout / 10 * 9;
     (!has_timed_out).then_some(reported)
