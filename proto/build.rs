@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "annulus/v1/common.proto",
     "annulus/v1/kv.proto",
     "annulus/v1/watch.proto",
     "annulus/v1/auth.proto",
+    "annulus/v1/quota.proto",
     "annulus/v1/routes.proto",
     "annulus/v1/admin.proto",
     "annulus/v1/backup.proto",
