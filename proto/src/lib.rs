@@ -11,8 +11,11 @@ pub mod calls;
 pub mod codec;
 pub mod convert;
 pub mod metadata;
+mod quota;
 
 pub use admin_request::AdminRequest;
+#[doc(hidden)]
+pub use quota::printable;
 
 /// Messages and services of protocol version 1.
 #[expect(

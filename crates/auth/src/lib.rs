@@ -2,7 +2,8 @@
 //!
 //! Each node has one [`Authority`], which holds the current policy. It turns a [`Connection`] and a bearer token into a
 //! [`Caller`], and request handlers ask the caller for permission. [`requirement`] lists the permission that each
-//! method needs. The manager changes the policy with [`apply`].
+//! method needs. The manager changes the policy with [`apply`]. The policy also carries the cluster's [`quota`]s,
+//! which apply even while it is not enabled.
 //!
 //! Invariants:
 //!
@@ -21,6 +22,7 @@ mod identity;
 mod jwt;
 mod methods;
 mod policy;
+pub mod quota;
 #[cfg(test)]
 mod tests;
 mod token;

@@ -93,15 +93,14 @@ fn admin(method: &str) -> Option<Requirement> {
     Some(match method {
         "WhoAmI" => Requirement::Public,
         "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves" | "Explain"
-        | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot" | "History" => {
-            Requirement::Monitor
-        }
+        | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot" | "History"
+        | "GetPlacement" | "GetQuotas" => Requirement::Monitor,
         // `Verify` changes no keys, but it writes to the log and reads a group's whole state.
         "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance" | "CancelMove"
         | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade" | "ChangeGrowth" | "Verify"
-        | "AddNote" => Requirement::Operator,
-        // An export contains the policy with its token hashes.
-        "GetAuth" | "ChangeAuth" | "ExportManager" => Requirement::Admin,
+        | "AddNote" | "ChangePlacement" => Requirement::Operator,
+        // An export contains the policy with its token hashes. A quota can delete keys.
+        "GetAuth" | "ChangeAuth" | "ExportManager" | "ChangeQuota" => Requirement::Admin,
         // These calls are needed when the policy is missing or cannot be changed.
         "Init" | "InitWithAuth" | "AdoptNodes" | "Recover" => Requirement::AdminCertificate,
         _ => return None,

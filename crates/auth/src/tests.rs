@@ -4,6 +4,7 @@ mod audit;
 mod changes;
 mod checks;
 mod files;
+mod quotas;
 
 use std::sync::Arc;
 

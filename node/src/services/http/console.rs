@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_auth::Caller;
-use annulus_proto::v1;
+use annulus_proto::{printable, v1};
 use annulus_runtime::BootTime;
 use annulus_runtime::blocking::in_place;
 use annulus_server::KvService;
@@ -219,25 +219,6 @@ fn key_of(query: &str) -> Result<Vec<u8>, Error> {
         return Err(Error::bad_request("key", reason));
     }
     Ok(key)
-}
-
-/// Escapes invalid UTF-8, backslashes and invisible characters, so that a key cannot pass as another one.
-fn printable(key: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in key.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                '"' | '\'' => text.push(character),
-                // Unicode classes these as letters or symbols, but they are blank.
-                '\u{115f}' | '\u{1160}' | '\u{2800}' | '\u{3164}' | '\u{ffa0}' => {
-                    text.extend(character.escape_unicode());
-                }
-                _ => text.extend(character.escape_debug()),
-            }
-        }
-        text.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
-    text
 }
 
 fn reply(json: String) -> Response {
