@@ -169,6 +169,29 @@ impl Admin {
         self.call(access(dry_run), message, rpc!(change_settings)).await
     }
 
+    /// Returns the replication factor and the leader zones.
+    ///
+    /// # Errors
+    /// `Unimplemented` if the manager runs a release without this call.
+    pub async fn placement(&self) -> Result<v1::PlacementSettings, Error> {
+        self.call(Access::Read, v1::GetPlacementRequest::default(), rpc!(get_placement)).await
+    }
+
+    /// Changes the replication factor or the leader zones. Returns before the resulting moves have finished. The reply
+    /// has warnings, such as the failures that a lower factor no longer survives, so make a dry run first.
+    ///
+    /// # Errors
+    /// `BadRequest` until the upgrade to state machine version 5 is finished. `Unimplemented` if the manager runs a
+    /// release without this call.
+    pub async fn change_placement(
+        &self,
+        change: v1::PlacementChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangePlacementReply, Error> {
+        let message = v1::ChangePlacementRequest { header: None, change: Some(change), dry_run };
+        self.call(access(dry_run), message, rpc!(change_placement)).await
+    }
+
     /// Computes a rebalance plan without starting it. The plan skips groups that already have a move in progress.
     ///
     /// # Errors
@@ -331,6 +354,30 @@ impl Admin {
         let change = Some(v1::AuthChange { change: Some(change) });
         let message = v1::ChangeAuthRequest { header: None, change, dry_run };
         self.call(access(dry_run), message, rpc!(change_auth)).await
+    }
+
+    /// Returns the quotas and their usage.
+    ///
+    /// # Errors
+    /// `Unimplemented` if the manager runs a release without quotas.
+    pub async fn quotas(&self) -> Result<v1::QuotaStatus, Error> {
+        self.call(Access::Read, v1::GetQuotasRequest::default(), rpc!(get_quotas)).await
+    }
+
+    /// Sets or removes the quota of a prefix. A new quota replaces the whole previous one. With `evict`, the cluster
+    /// deletes keys until the prefix is within its limits.
+    ///
+    /// # Errors
+    /// `BadRequest` until the upgrade to state machine version 5 is finished. `Unimplemented` if the manager runs a
+    /// release without quotas.
+    pub async fn change_quota(
+        &self,
+        change: v1::quota_change::Change,
+        dry_run: bool,
+    ) -> Result<v1::QuotaStatus, Error> {
+        let change = Some(v1::QuotaChange { change: Some(change) });
+        let message = v1::ChangeQuotaRequest { header: None, change, dry_run };
+        self.call(access(dry_run), message, rpc!(change_quota)).await
     }
 
     /// Runs the planner on a hypothetical cluster.

@@ -38,7 +38,8 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
         | ("Kv", "GrantLease" | "KeepAlive" | "InspectLease" | "RevokeLease" | "ListLeases") => {
             &[Writer, Editor, Other, Boss, Admin, Node]
         }
-        ("Kv", "Advance") | ("Admin", "GetAuth" | "ChangeAuth" | "ExportManager") => {
+        ("Kv", "Advance")
+        | ("Admin", "GetAuth" | "ChangeAuth" | "ExportManager" | "ChangeQuota") => {
             &[Boss, Admin, Node]
         }
         ("Kv", "TxnStep") => &[Node],
@@ -51,10 +52,14 @@ fn permitted(service: &str, method: &str) -> &'static [Role] {
         ],
         ("Admin", "Status" | "Overview" | "GetSettings" | "PlanRebalance" | "ListMoves")
         | ("Admin", "Explain" | "GetUpgrade" | "GetGrowth" | "WhatIf" | "Diagnostics" | "Hot")
-        | ("Admin", "History") => &[Monitor, Operator, Boss, Admin, Node],
+        | ("Admin", "History" | "GetPlacement" | "GetQuotas") => {
+            &[Monitor, Operator, Boss, Admin, Node]
+        }
         ("Admin", "ChangeNode" | "ChangeSettings" | "ApplyRebalance" | "PauseRebalance")
         | ("Admin", "CancelMove" | "MoveLeader" | "BalanceLeaders" | "FinishUpgrade")
-        | ("Admin", "ChangeGrowth" | "Verify" | "AddNote") => &[Operator, Boss, Admin, Node],
+        | ("Admin", "ChangeGrowth" | "Verify" | "AddNote" | "ChangePlacement") => {
+            &[Operator, Boss, Admin, Node]
+        }
         ("Admin", "Init" | "InitWithAuth" | "AdoptNodes" | "Recover") => &[Admin, Node],
         ("Peer", "Link" | "SendSnapshot" | "Adopt" | "Describe" | "Found" | "Push")
         | ("Peer", "Heartbeat" | "Command" | "Survey" | "BeginEra" | "Appoint") => &[Node],

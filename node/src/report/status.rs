@@ -157,6 +157,7 @@ impl StatusReporter {
             disk_free_bytes: space.map_or(0, |space| space.free),
             is_disk_full: host.as_deref().map(Host::is_short_of_disk),
             wanted_voters: self.view.manager().and_then(|manager| manager.wanted_voters()),
+            placement: self.view.manager().and_then(|manager| manager.stored_placement()),
             wal_bytes: host.map_or(0, |host| host.wal().stats().bytes_on_disk),
         }
     }

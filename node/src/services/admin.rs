@@ -58,6 +58,10 @@ fn missing(field: &str) -> Error {
     Error::bad_request(field, "is missing")
 }
 
+fn audit_detail(change: Option<String>, dry_run: bool) -> String {
+    format!("{}{}", if dry_run { "dry run: " } else { "" }, change.unwrap_or_default())
+}
+
 /// A request handler that runs on the local manager. [`RemoteHandler`] is its counterpart for forwarding.
 type LocalHandler<Q, R> = fn(Arc<Manager>, Q, Caller) -> BoxFuture<'static, Result<R, Error>>;
 type RemoteHandler<Q, R> =
@@ -263,6 +267,12 @@ impl Admin for AdminService {
             Some(settings) => manager.change_settings(settings, parsed.dry_run).await,
             None => Err(missing("settings")),
         };
+        get_placement(GetPlacementRequest) -> PlacementSettings: |manager, _| manager.placement().await;
+        change_placement(ChangePlacementRequest) -> ChangePlacementReply: |manager, parsed| match parsed.change {
+            Some(change) => manager.change_placement(change, parsed.dry_run).await,
+            None => Err(missing("change")),
+        };
+        get_quotas(GetQuotasRequest) -> QuotaStatus: |manager, _| manager.quota_status().await;
         plan_rebalance(PlanRebalanceRequest) -> RebalancePlan: |manager, _| manager.plan().await;
         apply_rebalance(ApplyRebalanceRequest) -> ChangeReply: |manager, parsed| {
             manager.apply_plan(parsed.plan, parsed.dry_run).await
@@ -324,8 +334,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AuthStatus>, Status> {
         let v1::ChangeAuthRequest { change, dry_run, .. } = request.get_ref();
         let change = change.as_ref().and_then(|it| it.change.as_ref()).map(annulus_auth::describe);
-        let detail =
-            format!("{}{}", if *dry_run { "dry run: " } else { "" }, change.unwrap_or_default());
+        let detail = audit_detail(change, *dry_run);
         let local: LocalHandler<v1::ChangeAuthRequest, v1::AuthStatus> =
             |manager, parsed, caller| {
                 Box::pin(async move {
@@ -340,6 +349,25 @@ impl Admin for AdminService {
             self.on_manager_leader(("ChangeAuth", detail), request, local, remote).await?;
         self.authority.add_privileged_names(reply.get_mut());
         Ok(reply)
+    }
+
+    async fn change_quota(
+        &self,
+        request: Request<v1::ChangeQuotaRequest>,
+    ) -> Result<Response<v1::QuotaStatus>, Status> {
+        let v1::ChangeQuotaRequest { change, dry_run, .. } = request.get_ref();
+        let change = change.as_ref().and_then(|it| it.change.as_ref());
+        let detail = audit_detail(change.map(annulus_auth::quota::describe), *dry_run);
+        let local: LocalHandler<v1::ChangeQuotaRequest, v1::QuotaStatus> = |manager, parsed, _| {
+            Box::pin(async move {
+                let change =
+                    parsed.change.and_then(|it| it.change).ok_or_else(|| missing("change"))?;
+                manager.change_quota(change, parsed.dry_run).await
+            })
+        };
+        let remote: RemoteHandler<v1::ChangeQuotaRequest, v1::QuotaStatus> =
+            |mut admin, parsed| Box::pin(async move { admin.change_quota(parsed).await });
+        self.on_manager_leader(("ChangeQuota", detail), request, local, remote).await
     }
 
     async fn who_am_i(
