@@ -164,6 +164,8 @@ function showCluster({ cluster, hot_keys }) {
   samples.push({ at, traffic: cluster.traffic, isPartial: layout.nodes.some((node) => !node.traffic) });
   show("changes", panels.changes(plans, layout.manager, layout.groups));
   show("hot", panels.hotKeys(hot_keys, hot));
+  byId("quotas").hidden = !cluster.quotas.length;
+  show("quotas", panels.quotas(cluster.quotas));
   showLayout();
   showPage();
   pollHistory();

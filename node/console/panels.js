@@ -176,6 +176,29 @@ export function hotKeys(keys, { total, window_ms }) {
   ];
 }
 
+export function quotas(rows) {
+  // A node without any figures reports zeros that are incomplete.
+  const isKnown = (row) => row.is_complete || row.keys > 0;
+  const figure = (row, format, used, limit) => [isKnown(row) ? format(used) : UNKNOWN, limit && ` of ${format(limit)}`];
+  const share = (row) => Math.max(row.bytes / (row.max_bytes ?? Infinity), row.keys / (row.max_keys ?? Infinity));
+  const hasLimit = (row) => row.max_bytes || row.max_keys;
+  const state = ({ is_full, is_complete }) => [is_full && "full", !is_complete && "incomplete"].filter(Boolean).join(", ");
+  const columns = [
+    ["Prefix", "key", ({ prefix }) => html("code", { title: prefix }, prefix)],
+    ["Keys", "number", (row) => figure(row, count, row.keys, row.max_keys)],
+    ["Data", "number", (row) => figure(row, bytes, row.bytes, row.max_bytes)],
+    ["Used", "number", (row) => percent(hasLimit(row) && isKnown(row) ? Math.floor(100 * share(row)) : null)],
+    ["At the limit", "", (row) => (row.evict ? "evicts" : hasLimit(row) ? "refuses" : UNKNOWN)],
+    ["State", "", (row) => html("span", { class: row.is_full ? "state down" : null }, state(row) || "ok")],
+  ];
+  return [
+    heading("Quotas", "keys and values, before replication"),
+    table(columns, rows),
+    rows.some((row) => !row.is_complete) &&
+      muted("A figure is incomplete while it is being counted, or while the manager or a group does not report."),
+  ];
+}
+
 export function location({ shards, groups }, found) {
   if (!found) return null;
   if (found.error) return html("p", { class: "state down" }, found.error);

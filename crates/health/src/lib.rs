@@ -4,8 +4,8 @@
 //! [`Evidence`]. [`Cluster`] defines once when a group has a leader, a node is down and a replica lags, and
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
 //! for machines, `setup` for their configuration, `corruption` for their files, `capacity` for load, `transactions` for
-//! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full, and
-//! `standby` how old a standby's data is.
+//! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full,
+//! `standby` how old a standby's data is, and `quotas` which prefixes are full.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -25,6 +25,7 @@ pub mod fixture;
 mod forecast;
 mod groups;
 mod nodes;
+mod quotas;
 mod report;
 mod sample;
 mod setup;
@@ -46,7 +47,7 @@ pub use crate::forecast::{
     Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,
 };
 pub use crate::report::{Report, diagnose};
-pub use crate::sample::Sample;
+pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
 pub use crate::standby::{STANDBY_PREFIX, standby_as_of_ms, standby_status};

@@ -10,7 +10,7 @@ use crate::finding::{Finding, Verdict};
 use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::text::name_nodes;
-use crate::{data, groups, nodes, shard_count};
+use crate::{data, groups, nodes, quotas, shard_count};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -36,6 +36,7 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     let plan = evidence.plan.as_ref().filter(|_| verdict == Verdict::Healthy);
     findings.extend(plan.and_then(groups::pending_rebalance));
     findings.extend(evidence.upgrade.as_ref().and_then(nodes::unfinished_upgrade));
+    findings.extend(quotas::check(last));
     let first = evidence.rate_start();
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
     findings.sort_by_key(|finding| finding.severity);
@@ -162,5 +163,6 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
         ),
     ];
     skipped.extend(whole.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    skipped.extend(quotas::skipped(last));
     skipped
 }

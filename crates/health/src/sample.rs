@@ -102,6 +102,14 @@ impl Sample {
     }
 }
 
+/// The replication factor and the leader zones that the manager's leader reports, or else another of its replicas.
+#[must_use]
+pub fn placement_of(status: &v1::StatusReply) -> Option<&v1::PlacementSettings> {
+    let reports =
+        status.nodes.iter().filter_map(|it| Some((it.info.as_ref()?.id, it.placement.as_ref()?)));
+    reports.max_by_key(|(id, _)| Some(*id) == status.manager_leader).map(|(_, settings)| settings)
+}
+
 /// `part` as a percentage of `whole`, or 0 if `whole` is 0.
 pub fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100).checked_div(whole).unwrap_or(0)

@@ -90,7 +90,22 @@ impl Diagnostics {
         let mut nodes: Vec<_> =
             replies.into_iter().flat_map(|reply| reply.nodes).chain([own]).collect();
         nodes.sort_by_key(|node| node.info.as_ref().map(|info| info.id));
-        Ok(v1::DiagnosticsReply { nodes, silent, outdated })
+        Ok(v1::DiagnosticsReply { nodes, silent, outdated, quotas: self.quotas() })
+    }
+
+    fn quotas(&self) -> Vec<v1::QuotaUsage> {
+        let prefixes = self.view.serving.peek().into_iter().flat_map(|it| it.quotas.usage());
+        let usage = prefixes.map(|prefix| {
+            let total = prefix.total.as_ref();
+            v1::QuotaUsage {
+                keys: total.map_or(0, |total| total.keys),
+                bytes: total.map_or(0, |total| total.bytes),
+                is_complete: total.is_some_and(|total| total.is_complete),
+                is_full: prefix.is_full,
+                quota: Some(prefix.quota),
+            }
+        });
+        usage.collect()
     }
 
     /// Measures the disk if it is idle, so that [`Host::sync_latency`] is current.

@@ -49,6 +49,7 @@ impl Metrics {
         samples.security(&local.options, &self.authority)?;
         samples.manager(view)?;
         samples.transactions(view)?;
+        samples.quotas(view)?;
         assessment.map_or(Ok(()), |assessment| samples.health(&local.env, &assessment))?;
         if let Some(host) = view.opening_host() {
             samples.replication(&host)?;
@@ -77,6 +78,12 @@ impl Samples {
     fn family(&self, name: &str, help: &str, labels: &[&str]) -> Result<GaugeVec> {
         let gauges = GaugeVec::new(Opts::new(name, help), labels)?;
         self.0.register(Box::new(gauges.clone())).map(|()| gauges)
+    }
+
+    /// Like [`Samples::family`], for a counter.
+    fn counters(&self, name: &str, help: &str, labels: &[&str]) -> Result<IntCounterVec> {
+        let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
+        self.0.register(Box::new(counters.clone())).map(|()| counters)
     }
 
     fn seconds(&self, name: &str, help: &str, value_us: u64) -> Result<()> {
@@ -180,6 +187,45 @@ impl Samples {
         let help = "Age of the oldest unfinished transaction in the shards that this node leads.";
         let age_us = stats.oldest.map_or(0, |oldest| oldest.age.as_micros() as u64);
         self.seconds("annulus_txn_oldest_age_seconds", help, age_us)
+    }
+
+    /// The gauges describe the whole cluster, and the counters this node.
+    fn quotas(&self, view: &ClusterView) -> Result<()> {
+        let Some(serving) = view.serving.peek() else { return Ok(()) };
+        let family = |name, help| self.family(name, help, &["prefix"]);
+        let bytes = family("annulus_quota_used_bytes", "Size of the prefix's keys and values.")?;
+        let keys = family("annulus_quota_used_keys", "Keys under the prefix.")?;
+        let max_bytes = family("annulus_quota_limit_bytes", "The prefix's limit on bytes.")?;
+        let max_keys = family("annulus_quota_limit_keys", "The prefix's limit on keys.")?;
+        let full = family("annulus_quota_full", "1 if writes under the prefix are refused.")?;
+        let complete = family("annulus_quota_complete", "1 if the usage covers every shard.")?;
+        let cache = family("annulus_quota_cache", "1 if the prefix evicts keys at its limit.")?;
+        let counters = |name, help| self.counters(name, help, &["prefix"]);
+        let evicted = counters("annulus_quota_evicted_keys_total", "Keys that this node evicted.")?;
+        let refused =
+            counters("annulus_quota_refused_writes_total", "Writes that this node refused.")?;
+        for prefix in serving.quotas.usage() {
+            let (quota, total) = (&prefix.quota, prefix.total.as_ref());
+            let label = [quota.label()];
+            for (gauges, value) in [
+                (&bytes, total.map(|total| total.bytes)),
+                (&keys, total.map(|total| total.keys)),
+                (&max_bytes, quota.max_bytes),
+                (&max_keys, quota.max_keys),
+                (&full, Some(prefix.is_full.into())),
+                (&complete, Some(total.is_some_and(|total| total.is_complete).into())),
+                (&cache, Some(quota.evict.into())),
+            ] {
+                if let Some(value) = value {
+                    gauges.with_label_values(&label).set(value as f64);
+                }
+            }
+            if quota.evict {
+                evicted.with_label_values(&label).inc_by(prefix.evicted_keys);
+            }
+            refused.with_label_values(&label).inc_by(prefix.refused_writes);
+        }
+        Ok(())
     }
 
     fn storage(
@@ -288,12 +334,12 @@ impl Samples {
         self.gauge("annulus_auth_enabled", help, authority.is_enabled().into())?;
         let version = authority.policy_version().unwrap_or_default();
         self.gauge("annulus_auth_policy_version", "Version of the access policy.", version)?;
-        let refusals = Opts::new("annulus_auth_refusals_total", "Calls that were refused.");
-        let refusals = IntCounterVec::new(refusals, &["reason"])?;
+        let refusals =
+            self.counters("annulus_auth_refusals_total", "Calls that were refused.", &["reason"])?;
         for (reason, total) in authority.refusals() {
             refusals.with_label_values(&[reason]).inc_by(total);
         }
-        self.0.register(Box::new(refusals))
+        Ok(())
     }
 
     fn replication(&self, host: &Host) -> Result<()> {

@@ -81,6 +81,8 @@ impl Snapshot {
             "skipped": assessment.report.skipped,
         });
         view["layout"] = json!(cluster);
+        view["quotas"] =
+            assessment.sample.diagnostics.quotas.iter().filter_map(describe_quota).collect();
         view["traffic"] = json!(Traffic::between(before, &measurements));
         view["plans"] = json!(plans.map(|(moves, growth)| describe_plans(&moves, &growth)));
         let rate =
@@ -93,6 +95,20 @@ impl Snapshot {
         hot.keys.truncate(HOT_KEYS);
         Self { json: view.to_string(), hot_keys: hot.keys, finished_us, measurements }
     }
+}
+
+fn describe_quota(usage: &v1::QuotaUsage) -> Option<Value> {
+    let quota = usage.quota.as_ref()?;
+    Some(json!({
+        "prefix": quota.label(),
+        "max_bytes": quota.max_bytes,
+        "max_keys": quota.max_keys,
+        "evict": quota.evict,
+        "bytes": usage.bytes,
+        "keys": usage.keys,
+        "is_complete": usage.is_complete,
+        "is_full": usage.is_full,
+    }))
 }
 
 /// Takes the place of the verdict while the node is not part of a running cluster.
