@@ -7,6 +7,7 @@
 //! - [`stored`] defines the rows in the engine.
 //! - [`writers`] deduplicates retried mutations.
 //! - [`history`] records changes for watches.
+//! - [`usage`] counts the keys and bytes under the prefixes of quotas.
 //! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
 //! - [`intents`] is the replicated state of transactions, and [`transactions`] that of their coordinators.
 //!
@@ -27,6 +28,7 @@ pub mod shards;
 pub mod stored;
 pub mod tables;
 pub mod transactions;
+pub mod usage;
 pub mod watch;
 pub mod writers;
 

@@ -39,6 +39,7 @@ mod inspect_lease;
 mod keep_alive;
 mod leased;
 pub(crate) mod list_leases;
+mod meter;
 pub(crate) mod multi_get;
 mod op_status;
 mod open_writer;
@@ -82,7 +83,7 @@ pub(crate) enum Scope<'a> {
     Key(NamespaceId, &'a Bytes),
     /// A mutation of several keys.
     Keys(NamespaceId, Vec<&'a Bytes>),
-    /// The writers (client sessions), leases, subscriptions or intents of the shard that owns this key hash.
+    /// The writers (client sessions), leases, subscriptions, counters or intents of the shard that owns this key hash.
     Shard(Token),
     /// `shards::apply` handles the operation itself: it creates a shard or wraps another operation.
     None,
@@ -177,7 +178,7 @@ macro_rules! operations {
     };
 }
 
-// Kind bytes 1 to 32 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
+// Kind bytes 1 to 33 are taken. Reusing one causes an unreachable-pattern warning, which fails CI.
 operations! {
     put::Put: KIND | KIND_WITH_TTL,
     delete::Delete: KIND,
@@ -209,6 +210,7 @@ operations! {
     txn_step::Resolve: RESOLVE,
     txn_step::Forget: FORGET,
     expire::Expire: KIND,
+    meter::Meter: KIND,
 }
 
 impl Op {

@@ -5,7 +5,7 @@
 //! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
 //! `hints` lets the leader look that up for all replicas. `live` lets watches and leases follow a shard. `snapshot`
 //! exports and imports shards, `split` gives them to another group, `merge` keeps them for the child of a merge, `gc`
-//! deletes unreferenced data, and `damage` sets corrupt replicas aside.
+//! deletes unreferenced data, `damage` sets corrupt replicas aside, and `prefix_keys` counts keys for quotas.
 //!
 //! # Invariants
 //!
@@ -34,6 +34,7 @@ mod live;
 mod load;
 mod merge;
 mod phantoms;
+mod prefix_keys;
 mod records;
 mod scan;
 mod scan_pacer;
@@ -62,6 +63,7 @@ use self::key_cache::KeyCache;
 pub use self::live::HistoryFeed;
 use self::live::LiveShards;
 use self::merge::Parts;
+pub use self::prefix_keys::{Sample, SampledKey};
 pub(crate) use self::scan::Scanned;
 use self::scan_pacer::ScanPacer;
 use self::state::ShardState;

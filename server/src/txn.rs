@@ -4,8 +4,8 @@
 //! # Invariants
 //!
 //! - A mutation that changes anything takes exactly one revision, and so does each key that expires (W1).
-//! - Setting or removing a key also updates the shard's counts, its indexes of deadlines and leased keys, and its
-//!   history.
+//! - Setting or removing a key also updates the shard's counts, the usage of its prefix, the indexes of deadlines and
+//!   leased keys, and the history.
 //! - A key is visible until an entry expires it, and never expires before its TTL has passed (W5).
 
 mod keys;
@@ -26,6 +26,7 @@ use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};
 use crate::removals::Removals;
 use crate::stored::{LeaseKey, ShardHead, Value};
+use crate::usage::UsageTable;
 use crate::weaken::{Weaken, Weakened};
 use crate::writers::Writers;
 
@@ -41,6 +42,7 @@ pub(crate) struct Txn<'a> {
     pub(crate) history: &'a mut History,
     pub(crate) leases: &'a mut LeaseTable,
     pub(crate) intents: &'a mut IntentTable,
+    pub(crate) usage: &'a mut UsageTable,
     /// The stored value of the key whose TTL the operation changes.
     pub(crate) old_value: Option<Value>,
     /// The position of a range guard of the operation that does not hold.
@@ -98,6 +100,7 @@ impl Txn<'_> {
         let (version, value_bytes) = (self.head.revision, value.len() as u64);
         self.head.keys += 1;
         self.head.bytes += value_bytes + key_bytes(&key.bytes);
+        self.usage.adjust(&key.bytes, old.map(|old| old.value_bytes), Some(value_bytes));
         if deadline_ms != 0 {
             self.deadlines.set(&key.bytes, deadline_ms, value_bytes, self.batch);
         }
@@ -227,6 +230,7 @@ impl Txn<'_> {
     fn remove_row(&mut self, key: &RowKey, old: Option<KeyState>, change: Change) {
         let row_key = &key.bytes;
         self.unindex(row_key, old);
+        self.usage.adjust(row_key, old.map(|old| old.value_bytes), None);
         self.leases.reattach(
             self.head.prefix,
             row_key,

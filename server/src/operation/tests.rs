@@ -72,6 +72,10 @@ fn pinned_for_locks_and_watches() -> Vec<(Op, &'static [u8])> {
         ),
         pin(Op::Subscribe(Subscribe { token, prefix: key() }), b"\x14\x01\x02\x03\x04\0\x01k"),
         pin(
+            Op::Meter(Meter { token, policy: (7, 8), prefixes: vec![key(), value()] }),
+            b"\x21\x01\x02\x03\x04\0\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x08\0\x02\0\x01k\0\x01v",
+        ),
+        pin(
             Op::GrantLease(GrantLease { token, ttl_ms: 7 }),
             b"\x15\x01\x02\x03\x04\0\0\0\0\0\0\0\x07",
         ),

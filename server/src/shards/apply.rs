@@ -3,14 +3,15 @@
 //! 1. Load the current state of all keys in the entry: from the key cache, then from the leader's hints, then from the
 //!    engine's memory, which also knows most absent keys. Only the rest is read from disk, which moves the runtime's
 //!    other tasks to another thread.
-//! 2. Trim the history, and remove expired subscriptions and the leases that have reached their limit.
+//! 2. Count keys for the `Meter` operations, while the engine still has the current state. Trim the history, and remove
+//!    expired subscriptions and the leases that have reached their limit.
 //! 3. Remove expired keys and writers in deadline order (W5). Each key takes a revision. The limit per entry is 1,000,
 //!    or twice the number of keys in its operations if that is more. From version 4, an entry with operations has a
 //!    minimum of 32 instead. The rest stay visible until a later entry. An entry without operations does only these
 //!    two steps.
 //! 4. Execute the operations in order, so that later ones see the effects of earlier ones. A mutation with an operation
 //!    id is first checked against the writer table (W3), and a new writer may first evict an idle one.
-//! 5. Write the changed record rows in the same batch as the data.
+//! 5. Write the changed record rows and counters in the same batch as the data.
 //!
 //! All of this must be deterministic: order comes from the log or from sorting, and time from the entry. An engine
 //! error or a checksum mismatch stops the replica and never becomes an outcome.
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use super::hints::{self, Hint, MissRate};
 use super::load::add_row_keys;
 use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
+use super::prefix_keys::MAX_COUNTING_WORK_PER_ENTRY;
 use super::state::{Entry, MutationId};
 use super::{MachineState, ShardMachine, ShardState, records, shard_of};
 use crate::history::Allowance;
@@ -129,6 +131,7 @@ impl ShardMachine {
         };
         let engine = self.shards.engine.as_ref();
         let visited = agenda.to_visit(named_shards(shards, &steps), at.group_time_ms);
+        meter(engine, shards, &steps, entry.batch)?;
         clean_up(engine, shards, &visited, full_limit, &mut entry)?;
         let mut changed = expire_due(engine, shards, &visited, &mut entry)?;
         let mut replies = Vec::with_capacity(if at.needs_replies { steps.len() } else { 0 });
@@ -211,7 +214,7 @@ impl ShardMachine {
         Ok((keys, key_states))
     }
 
-    /// Adds the changed shard metadata and writer rows to the engine batch.
+    /// Adds the changed shard metadata, counters and writer rows to the engine batch.
     fn store(
         &self,
         shards: &mut BTreeMap<ShardId, ShardState>,
@@ -225,6 +228,7 @@ impl ShardMachine {
                 batch.put(records::head_key(self.group, *shard), state.head.encode());
             }
             state.history.store(state.head.prefix, batch);
+            state.usage.store(&state.head, batch);
             while let Some((writer, row)) = state.writers.pop_changed() {
                 let record = records::writer_key(self.group, *shard, writer);
                 match row {
@@ -305,6 +309,24 @@ fn make_writer_room(
         .max_by_key(|(now_ms, writers)| writers.longest_idle_ms(*now_ms));
     let has_evicted = idlest.is_some_and(|(now_ms, writers)| writers.evict(now_ms, None));
     if has_evicted { Ok(()) } else { Err(Outcome::WritersActive) }
+}
+
+/// Applies the `Meter` operations among `steps`. A shard that the same entry creates is left to a later one.
+fn meter(
+    engine: &dyn Engine,
+    shards: &mut BTreeMap<ShardId, ShardState>,
+    steps: &[DecodedOp],
+    batch: &mut Batch,
+) -> Result<(), EngineError> {
+    let mut work_left = MAX_COUNTING_WORK_PER_ENTRY;
+    for step in steps {
+        if let Some(Op::Meter(meter)) = &step.op
+            && let Some(state) = shards.get_mut(&step.shard).filter(|it| it.head.owns(meter.token))
+        {
+            state.meter(engine, meter, &mut work_left, batch)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes old history, subscriptions and leases. None of this takes a revision.

@@ -1,4 +1,4 @@
-//! Lets watches, leases and transactions follow the shards as entries are applied.
+//! Lets watches, leases, transactions and quotas follow the shards as entries are applied.
 //!
 //! A shard with subscriptions publishes its metadata after every entry. While it has a [`HistoryFeed`], it also keeps
 //! its newest commits in memory, so that a watcher that has caught up never reads the engine.
@@ -16,7 +16,7 @@ use annulus_engine::{EngineError, Reader};
 use annulus_raft::machine::{group_time_of, state_key};
 use annulus_types::{GroupId, Revision, ShardId, Token};
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::{Shard, ShardState, Shards, records};
@@ -25,6 +25,7 @@ use crate::intents::IntentFeed;
 use crate::lease_table::ShardLeases;
 use crate::outcome::Outcome;
 use crate::stored::{ShardHead, unreadable};
+use crate::usage::ShardUsage;
 
 /// The size limit of a shard's commits in memory.
 const MAX_TAIL_BYTES: usize = 256 * 1024;
@@ -47,6 +48,7 @@ struct LiveShard {
     tail: Weak<TailSender>,
     leases: ShardLeases,
     intents: IntentFeed,
+    usage: Arc<Mutex<ShardUsage>>,
 }
 
 #[derive(Default)]
@@ -113,12 +115,13 @@ impl Shards {
     ) {
         let mut shards = self.live.shards.write();
         shards.retain(|_, shard| shard.tail.strong_count() > 0);
-        for ShardState { head, tail, leases, intents, .. } in states {
+        for ShardState { head, tail, leases, intents, usage, .. } in states {
             self.removals.record_all(head);
             let shard = LiveShard {
                 tail: Arc::downgrade(tail),
                 leases: leases.reader(head),
                 intents: intents.feed(),
+                usage: usage.reader(head),
             };
             shards.insert((group, head.prefix), shard);
         }
@@ -159,6 +162,14 @@ impl Shards {
         let shards = self.live.shards.read();
         let live = shards.get(&(shard.group, shard.prefix))?;
         (live.tail.strong_count() > 0).then(|| live.leases.clone())
+    }
+
+    /// The counters of a shard's prefixes; `None` if it was replaced or has left its group. Never waits for the disk.
+    #[must_use]
+    pub fn usage(&self, shard: &Shard) -> Option<ShardUsage> {
+        let shards = self.live.shards.read();
+        let live = shards.get(&(shard.group, shard.prefix))?;
+        (live.tail.strong_count() > 0).then(|| live.usage.lock().clone())
     }
 
     /// Reads the transactions of a shard; `None` if it was replaced or has left its group.

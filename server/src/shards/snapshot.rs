@@ -6,7 +6,7 @@
 //! row        key                                              value
 //! record     0x02 | part u8 | rest                            as stored, but a head has prefix 0
 //! data       0x01 | namespace u32 | micro-slice u16 | key     as stored
-//! reserved   0x01 | the engine key after the prefix           as stored: deadlines, leases and history
+//! reserved   0x01 | the engine key after the prefix           as stored: deadlines and the shard's tables
 //! ```
 //!
 //! An import writes each shard under a new prefix while readers continue to use the old shards. Then one batch, which

@@ -20,6 +20,7 @@ use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{ShardHead, Value};
 use crate::txn::{KeyStates, RowKey, Txn};
+use crate::usage::UsageTable;
 use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
 
 /// The state of a shard after the last applied log entry.
@@ -30,6 +31,7 @@ pub(super) struct ShardState {
     pub(super) history: History,
     pub(super) leases: LeaseTable,
     pub(super) intents: IntentTable,
+    pub(super) usage: UsageTable,
     pub(super) tail: Arc<TailSender>,
 }
 
@@ -90,6 +92,7 @@ impl ShardState {
             history: History::default(),
             leases: LeaseTable::default(),
             intents: IntentTable::default(),
+            usage: UsageTable::default(),
             tail: Arc::default(),
         }
     }
@@ -100,6 +103,7 @@ impl ShardState {
         self.history = History::load(engine, self.head.prefix)?;
         self.leases = LeaseTable::load(engine, self.head.prefix)?;
         self.intents = IntentTable::load(engine, self.head.prefix)?;
+        self.usage = UsageTable::load(engine, self.head.prefix)?;
         Ok(())
     }
 
@@ -151,6 +155,7 @@ impl ShardState {
             history: &mut self.history,
             leases: &mut self.leases,
             intents: &mut self.intents,
+            usage: &mut self.usage,
             old_value: None,
             phantom: None,
             removals: &entry.shards.removals,

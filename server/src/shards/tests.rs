@@ -18,6 +18,7 @@ mod reads;
 mod split;
 mod transactions;
 mod ttl_changes;
+mod usage;
 
 use annulus_engine::MemoryEngine;
 use annulus_types::{Epoch, Owner, ReplicaId, Revision};

@@ -23,7 +23,7 @@ fn replica(engine: Arc<dyn Engine>, key_cache_bytes: usize) -> Fixture {
     fixture
 }
 
-fn cold() -> Fixture {
+pub(super) fn cold() -> Fixture {
     replica(Arc::new(MemoryEngine::default()), 0)
 }
 
@@ -42,7 +42,7 @@ impl Fixture {
         self.machine.look_up_hints(&ops.iter().map(operation).collect::<Vec<_>>())
     }
 
-    fn hints(&self, ops: &[Op]) -> Option<Bytes> {
+    pub(super) fn hints(&self, ops: &[Op]) -> Option<Bytes> {
         match self.start(ops)? {
             HintLookup::Done(hints) => Some(hints),
             HintLookup::Blocking(read) => read(&|| true),

@@ -13,7 +13,7 @@ use crate::shards::snapshot::exported_head;
 const SOURCE: GroupId = GroupId(9);
 
 impl Fixture {
-    fn seal(&mut self) {
+    pub(super) fn seal(&mut self) {
         let mut batch = Batch::default();
         self.machine.seal(&mut batch);
         self.engine.apply(batch).unwrap();
@@ -22,7 +22,7 @@ impl Fixture {
     }
 
     /// Moves the part to a child whose clock is `ahead_ms` ahead. Returns the child, and the part's checksum.
-    fn build_child(&self, ahead_ms: u64) -> (Self, u32) {
+    pub(super) fn build_child(&self, ahead_ms: u64) -> (Self, u32) {
         let mut batch = Batch::default();
         let checksum = self.machine.move_part(CHILD, ahead_ms, &mut batch).unwrap();
         self.machine.release_part();
