@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::finding::Finding;
 use crate::forecast::Capacity;
+use crate::groups::leader_zones;
 use crate::sample::{Sample, Space, percent};
 use crate::text::name_nodes;
 
@@ -179,15 +180,19 @@ fn surplus(first: &Sample, last: &Sample, stores: &[u32], enough: String) -> Opt
         .copied()
         .filter(|id| in_zone(*id) > 1)
         .max_by_key(|id| (in_zone(*id), *id))?;
+    // With leader zones, the other zones do not take over the node's work.
+    let has_leader_zones = leader_zones(last).is_some();
     let (mut cpu, mut cores, mut used, mut room) = (0, 0, 0, 0);
     for &id in stores {
         let node = last.measured(id).filter(|node| node.uptime_ms >= MIN_UPTIME_MS)?;
         let average = cpu_percent(&v1::NodeDiagnostics::default(), node)?;
         let space = last.space(id)?;
-        cpu += average.max(recent_cpu_percent(first, last, id)?) * u64::from(millicores(node));
+        let shares_work = !has_leader_zones || last.zone(id) == last.zone(drained);
+        let own_cores = if shares_work { u64::from(millicores(node)) } else { 0 };
+        cpu += average.max(recent_cpu_percent(first, last, id)?) * own_cores;
         used += space.used;
         if id != drained {
-            cores += u64::from(millicores(node));
+            cores += own_cores;
             room += space.used + space.free;
         }
     }

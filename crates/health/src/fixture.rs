@@ -57,6 +57,7 @@ pub fn reply() -> v1::StatusReply {
             wal_bytes: 1,
             is_disk_full: Some(false),
             wanted_voters: None,
+            placement: None,
         }
     };
     v1::StatusReply {

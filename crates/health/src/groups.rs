@@ -7,13 +7,14 @@ use annulus_types::GroupId;
 
 use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
-use crate::finding::{Finding, Verdict};
-use crate::sample::Sample;
+use crate::finding::{Finding, Severity, Verdict};
+use crate::leader_zones::LeaderZones;
+use crate::sample::{Sample, placement_of};
 use crate::text::{commas, name_nodes};
 
 /// Leaderships need some time to return to a node that has started.
 const MIN_UPTIME_MS: u64 = 60_000;
-/// The most shards that a node may lead, as a percentage of those whose home it is.
+/// The most shards that a node may lead, as a percentage of those whose preferred leader it is.
 const MAX_LEADERS_PERCENT: usize = 150;
 
 const ADOPT: &str = "Too many replicas of the manager are corrupt. If this lasts for over a minute, run \
@@ -59,6 +60,7 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     findings.extend(paused(sample));
     findings.extend(uneven_leaders(sample, &status));
     findings.extend(zones(sample));
+    findings.extend(outside_leader_zone(sample));
     findings
 }
 
@@ -208,15 +210,46 @@ fn uneven_leaders(sample: &Sample, status: &StatusView) -> Vec<Finding> {
     if is_moving || !status.nodes.iter().all(|node| node.state == "removed" || can_lead(node)) {
         return Vec::new();
     }
-    let uneven =
-        status.nodes.iter().filter(|node| node.leaders * 100 > node.homes * MAX_LEADERS_PERCENT);
+    let shards = sample.status.table.as_ref().map_or(&[][..], |table| &table.shards);
+    let preferred = leader_zones(sample).map(|zones| {
+        let groups = sample.groups().map(|group| (group.id, group.home, &group.members[..]));
+        zones.preferred_leaders(groups, shards, |_| true)
+    });
     let finding = |&NodeView { id, leaders, homes, .. }: &NodeView| {
+        let share = preferred.as_ref().map_or(homes, |preferred| {
+            shards.iter().filter(|shard| preferred.get(&shard.group) == Some(&id)).count()
+        });
+        if leaders * 100 <= share * MAX_LEADERS_PERCENT {
+            return None;
+        }
         let problem =
-            format!("Node {id} leads {leaders} shards, but is the preferred leader of {homes}.");
+            format!("Node {id} leads {leaders} shards, but is the preferred leader of {share}.");
         let action = "Run `kvctl leader balance`, unless you moved these leaderships on purpose.";
-        Finding::new("leader-imbalance", Some(id), problem, action).brief_if(true)
+        Some(Finding::new("leader-imbalance", Some(id), problem, action).brief_if(true))
     };
-    uneven.map(finding).collect()
+    status.nodes.iter().filter_map(finding).collect()
+}
+
+/// The setting `leader_zones`, unless it is off or no node reports it.
+pub fn leader_zones(sample: &Sample) -> Option<LeaderZones<'_>> {
+    LeaderZones::new(&placement_of(&sample.status)?.leader_zones, sample.members())
+}
+
+/// A zone without nodes is a mistake. With more zones than replicas, though, some groups are expected to miss it.
+fn outside_leader_zone(sample: &Sample) -> Option<Finding> {
+    let zones = leader_zones(sample)?;
+    let shortfall = zones.shortfall(sample.groups().map(|group| &group.members[..]))?;
+    let problem = format!("The setting `leader_zones` is not met: {shortfall}.");
+    if zones.is_first_empty() {
+        let action = "Add a node in that zone, or choose another with `kvctl settings set leader_zones`. \
+            `kvctl nodes` shows the zones.";
+        return Some(Finding::new("leader-zone", None, problem, action));
+    }
+    let is_moving = sample.status.overview.as_ref().is_some_and(|it| !it.moves.is_empty());
+    let action = "Run `kvctl rebalance plan`. If it has no moves, add nodes to that zone, or raise the replication \
+        factor to the number of zones.";
+    let finding = Finding::new("leader-zone", None, problem, action);
+    (!is_moving).then_some(Finding { severity: Severity::Info, ..finding })
 }
 
 /// A cluster in a single zone, and a group that is too small to survive any failure, are deliberate.

@@ -24,6 +24,7 @@ mod finding;
 pub mod fixture;
 mod forecast;
 mod groups;
+mod leader_zones;
 mod nodes;
 mod quotas;
 mod report;
@@ -46,6 +47,7 @@ pub use crate::finding::{Finding, Severity, Verdict};
 pub use crate::forecast::{
     Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,
 };
+pub use crate::leader_zones::LeaderZones;
 pub use crate::report::{Report, diagnose};
 pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;

@@ -4,6 +4,7 @@ use annulus_proto::v1;
 
 use super::*;
 
+mod leader_zones;
 mod quick;
 mod verdict;
 
