@@ -20,7 +20,7 @@
 //!
 //! A membership is *settled* when it is committed and not joint. The new replica votes only after SWAP, so it cannot
 //! take leadership earlier. If the outgoing member is the only voter, it first promotes the new replica, then transfers
-//! leadership, and then leaves.
+//! leadership, and then leaves. It does the same if the new replica is in a better leader zone than the other voters.
 //!
 //! # Timeouts
 //!
@@ -74,7 +74,7 @@
 //!
 //! `replace` and `leadership` implement the states, `health` classifies replicas, and `undo` rolls back. `orphans`
 //! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
-//! `slow_disks` chooses the successors of a leader whose disk is slow.
+//! `slow_disks` chooses the successors of a leader whose disk is slow, and `zones` those under `leader_zones`.
 
 mod health;
 mod leadership;
@@ -85,6 +85,7 @@ mod slow_disks;
 mod undo;
 mod unproven;
 mod view;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +93,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, MoveState};
 
-use self::health::Removable;
+use self::health::{Removable, would_stall};
 pub use self::round::Action;
 use self::round::Round;
 pub use self::view::{MOVE_TIMEOUT_MS, Now, STALL_TIMEOUT_MS};
@@ -223,6 +224,7 @@ impl<'a> Round<'a> {
                 None => "a group leader",
                 Some(report) if !is_settled(report) => "a membership change to finish",
                 Some(report) => match self.view.can_remove(step, report) {
+                    Removable::Yes if would_stall(step, report) => "the other voters to catch up",
                     Removable::Yes => return true,
                     Removable::Unknown => "heartbeats from the other voters",
                     Removable::No(why) => {

@@ -26,7 +26,7 @@ use crate::manager::Manager;
 use crate::planner::NodeState;
 use crate::planning::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::state::{StateExt, id_of, is_up, new_node};
-use crate::{growth, merging};
+use crate::{growth, leader_zones, merging};
 
 /// The largest number of nodes that one request may add. It bounds the planning time.
 const MAX_ADDED_NODES: u32 = 250;
@@ -109,6 +109,7 @@ pub fn predict(
         notes.extend(missing_splits(&changed, blocker));
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
         notes.extend(shard_limits(&changed, later_ms));
+        notes.extend(leader_zones::warning(&changed));
         if availability.unavailable_groups.is_empty() {
             merges = count_merges(&changed, later_ms);
         }

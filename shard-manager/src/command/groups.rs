@@ -59,7 +59,8 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
     if !change.state.node(node).is_some_and(is_up) {
         return Err(Rejection::invalid("node", format!("node {node} is not up")));
     }
-    let is_home = group.home == node;
+    // With leader zones, even a home keeps its leadership only if it is pinned.
+    let needs_pin = group.home != node || !change.state.leader_zones.is_empty();
     if let Some(step) = change.state.running().find(|step| step.group == id) {
         return Err(Rejection::invalid(
             "group",
@@ -71,7 +72,7 @@ pub(super) fn transfer(change: &mut Change, wanted: v1::TransferTo) -> Result<()
         return Err(Rejection::invalid("group", message));
     }
     if let Some(group) = change.group_mut(id).filter(|_| id != 0) {
-        group.pinned = if is_home { 0 } else { node };
+        group.pinned = if needs_pin { node } else { 0 };
     }
     let step = v1::Move {
         kind: v1::MoveKind::Transfer.into(),
@@ -92,6 +93,10 @@ pub(super) fn balance_leaders(change: &mut Change) {
         freed += 1;
     }
     // Replicated text: never change it (see `Change::decide`).
-    let what = format!("homes lead their groups again; {freed} were led by others on demand");
+    let what = if change.state.leader_zones.is_empty() {
+        format!("homes lead their groups again; {freed} were led by others on demand")
+    } else {
+        format!("the leader zones decide who leads; pinned leaders released: {freed}")
+    };
     change.decide(Subject::default(), what, "an operator said so");
 }

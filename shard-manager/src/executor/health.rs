@@ -9,10 +9,11 @@
 //!   the replica as broken otherwise.
 //! - A member is removed without replacement only if the healthy voters that remain are a majority and reach the
 //!   group's target size. That size is the replication factor, capped by the number of eligible nodes.
+//! - A data group with surplus members keeps its healthy voters while it has a broken one.
 
 use annulus_proto::v1;
 
-use super::view::View;
+use super::view::{View, is_caught_up};
 use crate::observed::REPORT_TTL_MS;
 use crate::planning::is_dead;
 use crate::state::{StateExt, is_up};
@@ -83,7 +84,14 @@ impl View<'_> {
             }
         }
         let majority = voters / 2 + 1;
-        let required = majority.max(self.min_members(step.group));
+        // A group that is shrinking by several members sheds its broken ones first.
+        let is_surplus = step.group != 0 && voters > self.state.replication as usize;
+        let is_sound = self.health(from.node, from.replica) != Health::Broken;
+        let required = if is_surplus && is_sound {
+            voters
+        } else {
+            majority.max(self.min_members(step.group))
+        };
         if healthy >= required {
             Removable::Yes
         } else if healthy + unknown >= required {
@@ -107,4 +115,12 @@ impl View<'_> {
         let nodes = self.state.nodes.iter().filter(can_hold).count();
         nodes.min(usize::try_from(self.state.replication).unwrap_or(usize::MAX))
     }
+}
+
+/// Whether removing a member without replacement would leave a majority that depends on a lagging voter.
+pub(super) fn would_stall(step: &v1::Move, report: &v1::GroupReport) -> bool {
+    let Some(from) = step.from.filter(|_| step.to.is_none()) else { return false };
+    let kept = || report.seats.iter().filter(|it| it.voter && it.replica != from.replica);
+    let current = kept().filter(|it| it.replica == report.replica || is_caught_up(report, **it));
+    2 * current.count() <= kept().count()
 }

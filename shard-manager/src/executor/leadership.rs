@@ -7,6 +7,7 @@
 //! A group works under any leader, so returning leadership to the home is not a move. One group per second is
 //! transferred, least recently tried first, and no group is retried within [`HOME_RETRY_MS`]. Groups with a running
 //! move are skipped. Leadership leaves a node with a slow disk at the same pace, unless an operator pinned it there.
+//! With the setting `leader_zones`, the module `zones` chooses the target instead of the home.
 
 use std::collections::BTreeSet;
 
@@ -67,6 +68,9 @@ impl Round<'_> {
         if target_node == TargetNode::Silent {
             return self.wait(step, "the target node to come back");
         }
+        if self.view.zones_overrule(record, to.node) && leader.report.seats.iter().any(votes) {
+            return self.advance(step, MoveState::Done, "the leader zones decide who leads");
+        }
         self.transfer(leader, record, to.node);
         self.wait(step, "the leadership transfer");
     }
@@ -100,6 +104,9 @@ impl Round<'_> {
                 );
             }
             return self.advance(step, MoveState::Swap, "the outgoing member is the only voter");
+        }
+        if self.view.new_replica_is_to_lead(step, leader) {
+            return self.advance(step, MoveState::Swap, "the new replica is in the best leader zone");
         }
         let tried_ms = self.view.tried_ms(step, leader);
         if tried_ms >= MOVE_TIMEOUT_MS {
@@ -175,8 +182,8 @@ impl View<'_> {
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
-    /// voters that are caught up, then those not draining, then those without a slow disk, then the preferred leader,
-    /// then the longest log.
+    /// voters that are caught up, then those not draining, then those without a slow disk, then the best leader zone,
+    /// then the preferred leader, then the longest log.
     pub(super) fn successor(
         &self,
         leader: &ReplicaObservation,
@@ -190,14 +197,15 @@ impl View<'_> {
                 && !self.state.is_lost(member.replica)
                 && self.state.node(member.node).is_some_and(is_up)
         });
+        let preferred = self.preferred.get(&record.id).copied().unwrap_or(record.home);
         let order = |member: &&v1::SeatReport| {
             let draining = self.state.node(member.node).is_some_and(|node| node.draining);
-            let is_not_home = member.node != record.home;
             (
                 !is_caught_up(report, **member),
                 draining,
                 self.observations.has_slow_disk(member.node),
-                is_not_home,
+                self.rank(record.id, member.node),
+                member.node != preferred,
                 u64::MAX - member.matched,
                 member.node,
             )
@@ -210,8 +218,11 @@ impl View<'_> {
     }
 
     /// The node that should lead, if it does not yet: the one that an operator pinned, or else the home unless its disk
-    /// is slow, or else a voter with a faster disk than the leader.
+    /// is slow, or else a voter with a faster disk than the leader. Leader zones take the place of the home.
     fn wanted(&self, leader: &ReplicaObservation, record: &v1::GroupRecord) -> Option<u32> {
+        if let Some(preferred) = self.preferred.get(&record.id) {
+            return self.in_turn(leader, record, &self.zone_targets(leader, record, *preferred));
+        }
         let is_pinned = record.pinned != 0 && self.can_lead(leader, record, record.pinned);
         let is_slow = |node| self.observations.has_slow_disk(node);
         let node = if is_pinned || record.pinned == leader.node && is_slow(leader.node) {
@@ -219,15 +230,23 @@ impl View<'_> {
         } else if !is_slow(record.home) && self.can_lead(leader, record, record.home) {
             record.home
         } else if is_slow(leader.node) {
-            // The first choice may refuse, so retries cycle through the others.
-            let is_retry = self.observations.last_transfer_ms(record.id) > leader.leads_since_ms;
-            let turn = if is_retry { self.now.mono_ms / HOME_RETRY_MS } else { 0 };
-            let voters = self.faster_voters(leader, record);
-            *voters.get(usize::try_from(turn).ok()?.checked_rem(voters.len())?)?
+            self.in_turn(leader, record, &self.faster_voters(leader, record))?
         } else {
             return None;
         };
         (node != leader.node).then_some(node)
+    }
+
+    /// Picks the first of `voters`. That one may refuse, so retries cycle through the others.
+    fn in_turn(
+        &self,
+        leader: &ReplicaObservation,
+        record: &v1::GroupRecord,
+        voters: &[u32],
+    ) -> Option<u32> {
+        let is_retry = self.observations.last_transfer_ms(record.id) > leader.leads_since_ms;
+        let turn = if is_retry { self.now.mono_ms / HOME_RETRY_MS } else { 0 };
+        voters.get(usize::try_from(turn).ok()?.checked_rem(voters.len())?).copied()
     }
 
     pub(super) fn can_lead(

@@ -8,6 +8,7 @@ mod properties;
 mod slow_disks;
 mod timeouts;
 mod world;
+mod zones;
 
 use super::*;
 use crate::node_command::{CommandKind, NodeCommand};

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use annulus_health::LeaderZones;
 use annulus_proto::v1;
 use annulus_proto::v1::MoveKind;
 use annulus_proto::v1::command_request::Command;
 
+use crate::leader_zones;
 use crate::merge_reports::sealed_groups;
 use crate::node_command::NodeCommand;
 use crate::observed::{ObservedState, ReplicaObservation};
@@ -51,6 +53,10 @@ pub(super) struct View<'a> {
     pub(super) leaders: BTreeMap<u64, &'a ReplicaObservation>,
     /// The groups that a merge has ended. They accept no change, and their nodes destroy them (M6, M9).
     pub(super) sealed: BTreeSet<u64>,
+    /// The setting `leader_zones`, unless it is off.
+    pub(super) zones: Option<LeaderZones<'a>>,
+    /// The preferred leaders under that setting, by group id.
+    pub(super) preferred: BTreeMap<u64, u32>,
     pub(super) observations: &'a ObservedState,
     pub(super) now: Now,
 }
@@ -64,7 +70,9 @@ impl<'a> View<'a> {
         let groups = state.all_groups().map(|group| (group.id, group)).collect();
         let leaders = observations.leaders(state, now.mono_ms);
         let sealed = sealed_groups(state, observations);
-        Self { state, groups, leaders, sealed, observations, now }
+        let zones = leader_zones::of(state);
+        let preferred = leader_zones::preferred(state, observations);
+        Self { state, groups, leaders, sealed, zones, preferred, observations, now }
     }
 
     pub(super) fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {

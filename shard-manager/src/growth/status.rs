@@ -6,6 +6,7 @@ use super::needed;
 use super::readiness::{Obstacle, first_ready};
 use crate::command::splits::{MIN_VERSION, is_enabled, max_group_bytes, running, stored};
 use crate::executor::Now;
+use crate::leader_zones;
 use crate::observed::ObservedState;
 use crate::planning::{WeightSource, has_unapplied_weights};
 use crate::schedule::{has_delayed_moves, is_manual};
@@ -98,6 +99,7 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> b
         return state.running().next().is_none();
     }
     let (leaders, corrupt) = (observed.leaders(state, now.mono_ms), observed.corrupt(state));
+    let preferred = leader_zones::preferred(state, observed);
     let has_its_leader = |group: &v1::GroupRecord| {
         let can_lead = |id: &u32| {
             state.node(*id).is_some_and(|node| is_up(node) && !node.draining)
@@ -108,7 +110,8 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> b
                 })
         };
         let home = Some(group.home).filter(|home| !observed.has_slow_disk(*home));
-        let wanted = [group.pinned].into_iter().chain(home).find(can_lead);
+        let without_zones = || [group.pinned].into_iter().chain(home).find(can_lead);
+        let wanted = preferred.get(&group.id).copied().or_else(without_zones);
         leaders.get(&group.id).is_some_and(|leader| wanted.is_none_or(|node| node == leader.node))
     };
     state.unfinished().next().is_none()

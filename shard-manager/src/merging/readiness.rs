@@ -9,6 +9,7 @@ use crate::command::merges::{MERGE_VERSION, merge_after_ms, recent_failures};
 use crate::command::splits::shards_of;
 use crate::executor::Now;
 use crate::growth::lacks_checkpoints;
+use crate::leader_zones;
 use crate::merge_reports::Parties;
 use crate::observed::ObservedState;
 use crate::planning::has_unapplied_weights;
@@ -83,7 +84,9 @@ fn blocker(
         )
     } else if let Some(reason) = cluster_blocker(state, now.group_ms) {
         reason
-    } else if observed.has_slow_disk(merge.home) {
+    } else if observed.has_slow_disk(merge.home)
+        && !leader_zones::preferred(state, observed).contains_key(&first)
+    {
         format!("node {} must lead both groups, but its disk is slow", merge.home)
     } else if Backoff::of(state).is_delayed(&rehome, now.group_ms) {
         format!("a move of group {second} has failed, and is retried later")
@@ -153,6 +156,7 @@ fn obstacle(
         ));
     }
     let leaders = observed.leaders(state, now.mono_ms);
+    let preferred = leader_zones::preferred(state, observed);
     let is_ready = |group: &v1::GroupRecord| {
         let shards = shards_of(state, group.id);
         let matches_table = |member: &v1::MemberRoute| {
@@ -166,10 +170,12 @@ fn obstacle(
                             == shards
                 })
         };
-        leaders.get(&group.id).is_some_and(|leader| leader.node == group.home)
+        let wanted = preferred.get(&group.id).copied().unwrap_or(group.home);
+        leaders.get(&group.id).is_some_and(|leader| leader.node == wanted)
             && group.members.iter().all(matches_table)
     };
     let mut sources = Parties::of(merge.command.as_ref()).sources().into_iter();
     let group = sources.find(|id| !state.group(*id).is_some_and(is_ready))?;
-    Some(format!("group {group} is not led by its home, or has a replica that is behind"))
+    let leader = if preferred.is_empty() { "home" } else { "preferred leader" };
+    Some(format!("group {group} is not led by its {leader}, or has a replica that is behind"))
 }

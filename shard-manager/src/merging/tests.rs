@@ -1,6 +1,7 @@
 //! Tests of running merges, with the real state machine, splitter and executor, and nodes that act at once.
 
 mod policy;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

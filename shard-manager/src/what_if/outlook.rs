@@ -15,7 +15,7 @@ use crate::command::splits::counts_shards;
 use crate::planner::{Member, NodeState, PlanNode, Priority, StepKind};
 use crate::planning::{WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps};
 use crate::state::{StateExt, order_members};
-use crate::{growth, merging};
+use crate::{growth, leader_zones, merging};
 
 /// The splits and moves that bring a state to rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,31 +104,39 @@ fn apply_plan(
 }
 
 /// The balance of shard copies and preferred leaders among the storage nodes that are neither dead nor draining.
+/// With leader zones, the leaders are compared only among the nodes of the best zone that has any.
 #[must_use]
 pub fn balance(state: &v1::ManagerState, now_ms: u64) -> v1::WhatIfBalance {
     let mut nodes = nodes_of(state, now_ms, WeightSource::Applied);
     nodes.retain(|node| node.state == NodeState::Up);
     let mut copies: BTreeMap<NodeId, f64> = BTreeMap::new();
     let mut leaders: BTreeMap<NodeId, f64> = BTreeMap::new();
+    let preferred = leader_zones::choose(state, |it| nodes.iter().any(|node| node.id.0 == it.node));
     for group in groups_of(state, &BTreeSet::new()) {
-        *leaders.entry(group.home).or_default() += f64::from(group.shards);
+        let leader = preferred.get(&group.id.0).map_or(group.home, |node| NodeId(*node));
+        *leaders.entry(leader).or_default() += f64::from(group.shards);
         for member in &group.members {
             *copies.entry(member.node).or_default() += f64::from(group.shards);
         }
     }
     let weight = |node: &PlanNode| f64::from(node.weight.max(1));
-    let total_weight: f64 = nodes.iter().map(weight).sum();
-    let ratio = |loads: &BTreeMap<NodeId, f64>| {
+    let ratio = |nodes: &[PlanNode], loads: &BTreeMap<NodeId, f64>| {
+        let total_weight: f64 = nodes.iter().map(weight).sum();
         let load = |node: &PlanNode| loads.get(&node.id).copied().unwrap_or(0.0);
         let total_load = nodes.iter().map(load).sum::<f64>().max(1.0);
         let ratios =
             nodes.iter().map(|node| load(node) * total_weight / (weight(node) * total_load));
         ratios.fold(0.0, f64::max)
     };
+    let (count, copies) = (nodes.len() as u32, ratio(&nodes, &copies));
+    if let Some(zones) = leader_zones::of(state) {
+        let best = preferred.values().map(|node| zones.rank(*node)).min();
+        nodes.retain(|node| Some(zones.rank(node.id.0)) == best);
+    }
     v1::WhatIfBalance {
-        nodes: nodes.len() as u32,
+        nodes: count,
         groups: state.groups.len() as u32,
-        copies: ratio(&copies),
-        leaders: ratio(&leaders),
+        copies,
+        leaders: ratio(&nodes, &leaders),
     }
 }

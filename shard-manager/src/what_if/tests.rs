@@ -203,3 +203,16 @@ fn merges_are_predicted_after_the_moves_unless_they_are_off() {
     state.growth.as_mut().unwrap().merge_after_ms = Some(0);
     assert_eq!(ask(&state, &add(1)).merges, 0);
 }
+
+#[test]
+fn leaders_in_their_zone_count_as_balanced_and_groups_outside_it_are_noted() {
+    let mut state = cluster(&["a", "b", "c"], true);
+    state.leader_zones = vec!["a".to_owned(), "b".to_owned()];
+    let reply = ask(&state, &lose_zone("a"));
+    for balance in [reply.before, reply.after] {
+        assert!((balance.unwrap().leaders - 1.0).abs() < 1e-9, "{balance:?}");
+    }
+    let mut state = cluster(&["a", "b", "c", "d", "e"], true);
+    state.leader_zones = vec!["a".to_owned()];
+    assert!(has_note(&ask(&state, &add(1)), "the first leader zone, \"a\", has no voter of"));
+}

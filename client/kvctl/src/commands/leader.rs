@@ -1,4 +1,4 @@
-//! `leader`: transfers one group's leadership, or returns every leadership to its home node.
+//! `leader`: transfers one group's leadership, or returns every leadership to its preferred leader.
 
 use annulus_client::Error;
 use clap::{Args, Subcommand};
@@ -22,7 +22,7 @@ pub struct Leader {
 pub enum LeaderCommand {
     /// Transfer a group's leadership to a member, which keeps it until `leader balance`
     Move(LeaderMove),
-    /// Return each group's leadership to its home node (preferred leader)
+    /// Return each group's leadership to its preferred leader: its home, or a voter in the best of the leader zones
     Balance(Consent),
 }
 

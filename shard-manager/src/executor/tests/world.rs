@@ -117,7 +117,16 @@ impl World {
     /// Creates equal nodes, eight shards, and one data group per node. The initial membership index alternates between
     /// 0 and 1, starting with 0.
     pub fn new(nodes: u32, replication: u32) -> Self {
-        let plan = v1::Plan { shards: 8, lanes: 1, replication, ..plan_of(nodes) };
+        Self::zoned(&" ".repeat(nodes as usize), replication)
+    }
+
+    /// Like [`World::new`], with one node for each letter, which is its zone. A space stands for no zone.
+    pub fn zoned(zones: &str, replication: u32) -> Self {
+        let nodes = zones.len() as u32;
+        let mut plan = v1::Plan { shards: 8, lanes: 1, replication, ..plan_of(nodes) };
+        for (node, zone) in plan.nodes.iter_mut().zip(zones.chars()) {
+            node.info.as_mut().unwrap().zone = zone.to_string().trim().to_owned();
+        }
         let state = from_plan(&plan).unwrap();
         let mut world = Self {
             observations: ObservedState::new(1_000),
@@ -378,8 +387,9 @@ impl World {
         if !node.is_up {
             return;
         }
-        let (incarnation, info) = (node.incarnation, node_of(id));
         let known = self.state.node(id).unwrap();
+        let zone = known.planned_zone.clone();
+        let (incarnation, info) = (node.incarnation, v1::NodeInfo { zone, ..node_of(id) });
         let former_silent =
             self.observations.silent_ms(known, self.now.mono_ms) >= INCARNATION_TIMEOUT_MS;
         if admission(&self.state, &info, incarnation, former_silent) == Admission::Enter {
