@@ -349,7 +349,7 @@ node  state  address  zone  shards  homes  leaders    bytes  disk free
                 ..Default::default()
             };
             let (nodes, silent) = (times.map(node).into(), silent.into());
-            LastBackup::of(&DiagnosticsReply { nodes, silent, outdated: Vec::new() }).text()
+            LastBackup::of(&DiagnosticsReply { nodes, silent, ..Default::default() }).text()
         };
         assert_eq!(text([Some(1_000), Some(10_000)], &[]), "1m 30s ago");
         assert_eq!(text([None, None], &[]), "none");

@@ -1,6 +1,7 @@
 //! The pure function from a policy and a series of loads to a node count.
 //!
-//! Each signal needs its total divided by its target, and the highest need counts.
+//! Each signal needs its total divided by its target, and the highest need counts. With leader zones, CPU use and
+//! requests follow the leaders, so each zone must meet those two targets with its own nodes.
 //!
 //! Invariants:
 //! - The count changes only if every reading of a whole window asks for it, and only as far as all of them do.
@@ -24,7 +25,7 @@ const MAX_DELAY: Duration = Duration::from_secs(60);
 const SCALE_IN_PAUSE: Duration = Duration::from_hours(24);
 
 /// The sums over all storage nodes. A sum is `None` unless every node has reported its part.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Load {
     pub cpu_percent: Option<f64>,
     pub disk_percent: Option<f64>,
@@ -32,6 +33,8 @@ pub struct Load {
     pub connections: Option<f64>,
     /// The number of zones, if each holds a copy of all data. Disks then gain space only from a node in every zone.
     pub full_zones: Option<u32>,
+    /// The node count and the load of each zone. Empty without leader zones.
+    pub by_zone: Vec<(u32, Load)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -143,13 +146,23 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
             continue;
         };
         let row = load.full_zones.filter(|_| name == "disk").unwrap_or(1);
+        let part = |(size, zone): &(u32, Load)| match name {
+            "CPU" => Some((*size, zone.cpu_percent?)),
+            "requests" => Some((*size, zone.requests_per_second?)),
+            _ => None,
+        };
+        let zones: Vec<(u32, f64)> = load.by_zone.iter().filter_map(part).collect();
         let nodes_at = |share: f64| {
-            ((total / (f64::from(target * row) * share)).ceil() as u32).saturating_mul(row)
+            nodes_for_zones(&zones, f64::from(target) * share).unwrap_or_else(|| {
+                ((total / (f64::from(target * row) * share)).ceil() as u32).saturating_mul(row)
+            })
         };
         needed = needed.max(nodes_at(1.0));
         kept = kept.max(nodes_at(SCALE_IN_SHARE).min(most_kept));
-        let mean = total / f64::from(nodes.max(1));
-        facts.push(format!("{name} {mean:.0}{unit} (target {target}{unit})"));
+        let busiest = zones.iter().map(|(size, total)| total / f64::from(*size)).reduce(f64::max);
+        let mean = busiest.unwrap_or(total / f64::from(nodes.max(1)));
+        let place = if busiest.is_some() { " in the busiest zone" } else { "" };
+        facts.push(format!("{name} {mean:.0}{unit}{place} (target {target}{unit})"));
     }
     if needed > policy.max_nodes || nodes > policy.max_nodes {
         let needed = counted(needed.into(), "node");
@@ -159,6 +172,17 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
         facts.push(format!("{source} is {floor}"));
     }
     (Reading { at: now.elapsed, needed, kept }, facts.join(", "))
+}
+
+/// The count at which each zone, given as its size and total, is at most at `limit` per node. Nodes join the smallest
+/// zone and leave the largest, so a zone reaches a size only together with the others. `None` without zones.
+fn nodes_for_zones(zones: &[(u32, f64)], limit: f64) -> Option<u32> {
+    let count = |&(size, total): &(u32, f64)| {
+        let wanted = (total / limit).ceil() as u32;
+        let resize = if wanted > size { u32::max } else { u32::min };
+        zones.iter().map(|(other, _)| resize(*other, wanted)).fold(0, u32::saturating_add)
+    };
+    zones.iter().map(count).max()
 }
 
 #[cfg(test)]

@@ -151,6 +151,8 @@ impl Step {
             Some(format!("{} nodes would stay instead of {}", staying.len(), self.target))
         } else if self.target < policy.min_nodes {
             Some("the step is below min-nodes".to_owned())
+        } else if self.phase == Phase::Planned && staying.len() < view.replication {
+            Some(format!("each group needs {} nodes", view.replication))
         } else if self.phase == Phase::Planned {
             // A resumed step may have been planned long ago.
             check_room(view, &staying, policy.disk_percent).err()
@@ -178,11 +180,13 @@ fn zone_sizes<'a>(nodes: impl IntoIterator<Item = &'a Member>) -> BTreeMap<&'a s
     sizes
 }
 
-/// The zones of the nodes that are missing for `target`, each the smallest at its turn. Empty without zones.
+/// The zones of the nodes that are missing for `target`, each the smallest at its turn. The best leader zone
+/// wins a tie. Empty without zones.
 pub fn zones_to_add(view: &View, target: u32) -> Vec<String> {
     let mut sizes = zone_sizes(view.nodes.iter().filter(|node| !node.zone.is_empty()));
+    let rank = |zone: &str| view.leader_zones.iter().take_while(|other| *other != zone).count();
     let add = |_| {
-        let (zone, size) = sizes.iter_mut().min_by_key(|(_, size)| **size)?;
+        let (zone, size) = sizes.iter_mut().min_by_key(|(zone, size)| (**size, rank(zone)))?;
         *size += 1;
         Some((*zone).to_owned())
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose, millicores};
+use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose, millicores, placement_of};
 use annulus_proto::v1;
 
 use super::scaler::Load;
@@ -57,7 +57,10 @@ pub struct View {
     /// In hexadecimal.
     pub cluster: String,
     pub nodes: Vec<Member>,
+    /// The number of replicas that a group should have on these nodes.
     pub replication: usize,
+    /// The setting `leader_zones`.
+    pub leader_zones: Vec<String>,
     /// How many nodes with the manager role can leave.
     pub spare_managers: usize,
     /// Whether a move or split is running or due. Merges do not count, because they copy no data.
@@ -146,14 +149,18 @@ impl View {
                 disk_finding: None,
             }));
         }
+        let placement = placement_of(&sample.status);
+        let voters = |group: &v1::GroupRoute| group.members.iter().filter(|it| !it.learner).count();
+        let replication = match placement {
+            Some(placement) => nodes.len().min(placement.replication as usize),
+            // Older nodes do not report the factor, but cannot change it either.
+            None => table.groups.iter().map(voters).max()?,
+        };
         Some(Self {
             cluster: hex::encode(&table.cluster_id),
             nodes,
-            replication: table
-                .groups
-                .iter()
-                .map(|group| group.members.iter().filter(|it| !it.learner).count())
-                .max()?,
+            replication,
+            leader_zones: placement.map(|it| it.leader_zones.clone()).unwrap_or_default(),
             spare_managers: managers.saturating_sub(overview.manager.len().min(MANAGER_VOTERS)),
             is_moving: !overview.moves.is_empty(),
             is_partial: obstacle.is_some(),
@@ -168,18 +175,35 @@ impl View {
 
     /// The load since an earlier sample. A node that has restarted meanwhile has no rates.
     pub fn load_since(&self, earlier: &Sample) -> Load {
+        let ids_in = |zone: Option<&String>| -> Vec<u32> {
+            let inside = self.nodes.iter().filter(|it| zone.is_none_or(|zone| it.zone == *zone));
+            inside.map(|node| node.id).collect()
+        };
+        let zones = BTreeSet::from_iter(self.nodes.iter().map(|node| &node.zone));
+        let of_zone = |zone: &&String| {
+            let ids = ids_in(Some(*zone));
+            (ids.len() as u32, self.load_of(&ids, earlier))
+        };
+        let has_leader_zone = zones.iter().any(|zone| self.leader_zones.contains(*zone));
+        Load {
+            full_zones: (zones.len() == self.replication).then_some(zones.len() as u32),
+            by_zone: if has_leader_zone { zones.iter().map(of_zone).collect() } else { Vec::new() },
+            ..self.load_of(&ids_in(None), earlier)
+        }
+    }
+
+    /// The sum of each signal over these nodes.
+    fn load_of(&self, ids: &[u32], earlier: &Sample) -> Load {
         let sample = &self.sample;
         let total = |part: &dyn Fn(u32) -> Option<f64>| -> Option<f64> {
-            self.nodes.iter().map(|node| part(node.id)).sum()
+            ids.iter().map(|id| part(*id)).sum()
         };
         let per_second = |id, counter: fn(&v1::NodeDiagnostics) -> Option<u64>| {
             let (before, after) = (earlier.measured(id)?, sample.measured(id)?);
             let elapsed_ms = after.uptime_ms.checked_sub(before.uptime_ms).filter(|ms| *ms > 0)?;
             Some(counter(after)?.checked_sub(counter(before)?)? as f64 * 1e3 / elapsed_ms as f64)
         };
-        let zones = BTreeSet::from_iter(self.nodes.iter().map(|node| &node.zone)).len();
         Load {
-            full_zones: (zones == self.replication).then_some(zones as u32),
             cpu_percent: total(&|id| {
                 let cores = f64::from(millicores(sample.measured(id)?)) / 1e3;
                 Some(per_second(id, |node| Some(node.cpu_us))? / 1e4 / cores)
@@ -190,6 +214,7 @@ impl View {
             }),
             requests_per_second: total(&|id| per_second(id, requests)),
             connections: total(&|id| Some(sample.measured(id)?.client_connections as f64)),
+            ..Load::default()
         }
     }
 }
@@ -260,6 +285,20 @@ mod tests {
         let view = view_after(1);
         assert_eq!(view.nodes.iter().map(|node| node.replicas).collect::<Vec<_>>(), [3, 3, 2]);
         assert_eq!((view.replication, view.spare_managers), (3, 0));
+    }
+
+    #[test]
+    fn settings_replace_the_inferred_factor_and_divide_the_load_by_zone() {
+        let (earlier, mut sample) = (view_after(10).sample, view_after(20).sample);
+        assert!(view_after(20).load_since(&earlier).by_zone.is_empty());
+        let leader_zones = vec!["z1".to_owned()];
+        sample.status.nodes[0].placement =
+            Some(v1::PlacementSettings { replication: 2, leader_zones });
+        let view = View::of(sample).unwrap();
+        assert_eq!(view.replication, 2);
+        let zones = view.load_since(&earlier).by_zone.into_iter();
+        let zones = zones.map(|(nodes, load)| (nodes, load.cpu_percent.unwrap().round() as u32));
+        assert_eq!(Vec::from_iter(zones), [(1, 25); 3]);
     }
 
     #[test]

@@ -15,11 +15,10 @@ fn policy(more: &str) -> Policy {
 fn requests(rate: f64) -> Load {
     let idle = Some(1.0);
     Load {
-        full_zones: None,
         cpu_percent: idle,
         disk_percent: idle,
         requests_per_second: Some(rate),
-        connections: None,
+        ..Load::default()
     }
 }
 
@@ -128,24 +127,41 @@ fn each_signal_scales_out_and_a_missing_one_only_prevents_scaling_in() {
         Load { requests_per_second: Some(3_500.0), ..Load::default() },
         Load { connections: Some(350.0), ..Load::default() },
     ] {
-        assert_eq!(counts(&replay(&policy, 3, 2, |_| load)), [4], "{load:?}");
+        assert_eq!(counts(&replay(&policy, 3, 2, |_| load.clone())), [4], "{load:?}");
     }
 }
 
 #[test]
 fn cluster_above_the_maximum_shrinks_only_as_far_as_its_disks_allow() {
     let busy = requests(50_000.0);
-    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| busy)), [11, 10]);
+    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| busy.clone())), [11, 10]);
     let full = Load { disk_percent: Some(600.0), ..busy };
-    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| full)), [11]);
+    assert_eq!(counts(&replay(&policy(""), 12, 3, |_| full.clone())), [11]);
 }
 
 #[test]
 fn no_node_is_left_with_all_data_of_its_zone() {
     let spread = Load { disk_percent: Some(276.0), ..requests(0.0) };
-    assert_eq!(counts(&replay(&policy(""), 6, 3, |_| spread)), [5]);
+    assert_eq!(counts(&replay(&policy(""), 6, 3, |_| spread.clone())), [5]);
     let zoned = Load { full_zones: Some(3), ..spread };
-    assert!(counts(&replay(&policy(""), 6, 3, |_| zoned)).is_empty());
+    assert!(counts(&replay(&policy(""), 6, 3, |_| zoned.clone())).is_empty());
+}
+
+#[test]
+fn busiest_zone_decides_the_count_with_leader_zones() {
+    let read_for = |zones: [(u32, f64); 3]| {
+        let cpu = |percent| Load { cpu_percent: Some(percent), ..requests(0.0) };
+        let by_zone = zones.iter().map(|(size, total)| (*size, cpu(*total))).collect();
+        let load = Load { by_zone, ..cpu(zones.iter().map(|zone| zone.1).sum()) };
+        let now = Now { elapsed: Duration::ZERO, minute: 0 };
+        let (reading, _) = read(&policy(""), now, zones.iter().map(|zone| zone.0).sum(), &load);
+        (reading.needed, reading.kept)
+    };
+    assert_eq!(read_for([(1, 80.0), (1, 20.0), (1, 20.0)]), (6, 6), "the mean is only 40");
+    assert_eq!(read_for([(2, 80.0), (2, 20.0), (2, 20.0)]), (6, 6), "the new node stays");
+    assert_eq!(read_for([(2, 50.0), (2, 20.0), (2, 20.0)]), (3, 3));
+    assert_eq!(read_for([(3, 150.0), (1, 20.0), (1, 20.0)]), (5, 5));
+    assert_eq!(read_for([(1, 80.0), (3, 20.0), (3, 20.0)]), (8, 8));
 }
 
 #[test]

@@ -45,6 +45,8 @@ fn nodes_leave_the_largest_zones_and_join_the_smallest() {
     assert_eq!(leaving(&view("     "), 4, false).unwrap(), [5]);
     assert_eq!(zones_to_add(&view("aaabbc"), 9), ["c", "b", "c"]);
     assert!(zones_to_add(&view("   "), 5).is_empty());
+    let led_in_c = View { leader_zones: vec!["c".to_owned()], ..view("abc") };
+    assert_eq!(zones_to_add(&led_in_c, 5), ["c", "a"]);
 }
 
 #[test]
