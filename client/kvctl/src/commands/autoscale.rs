@@ -10,7 +10,7 @@
 //!
 //! A round that fails is reported and repeated. Only a lack of permission ends the command.
 
-mod disks;
+pub mod disks;
 mod driver;
 mod hook;
 mod log;
@@ -18,7 +18,7 @@ mod metrics;
 mod policy;
 mod scaler;
 mod step;
-mod view;
+pub mod view;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -55,7 +55,7 @@ pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result
 }
 
 /// Each node's share of all replicas. A node holds at most one replica of a group, and a zone as few as possible.
-fn shares<'a>(nodes: &[&'a Member], replication: usize) -> Vec<(&'a Member, f64)> {
+pub fn shares<'a>(nodes: &[&'a Member], replication: usize) -> Vec<(&'a Member, f64)> {
     let mut zones = BTreeMap::<&str, Vec<&Member>>::new();
     for node in nodes {
         zones.entry(&node.zone).or_default().push(node);
