@@ -13,7 +13,7 @@ use annulus_health::LeaderZones;
 use annulus_proto::v1;
 
 use crate::observed::ObservedState;
-use crate::state::{StateExt, id_of, is_up, members_on};
+use crate::state::{id_of, is_up, members_on};
 
 /// The setting with the nodes that are not removed, or `None` if it is off.
 pub(crate) fn of(state: &v1::ManagerState) -> Option<LeaderZones<'_>> {
