@@ -33,6 +33,7 @@ mod native;
 mod optimistic;
 mod order;
 mod queue;
+mod quota;
 mod reply;
 mod request;
 mod script;

@@ -58,7 +58,8 @@ impl Metrics {
     }
 
     pub fn count_error(&self, text: &str) {
-        let codes = ["ERR", "TRYAGAIN", "NOAUTH", "NOPERM", "WRONGPASS", "NOSCRIPT", "EXECABORT"];
+        let codes =
+            ["ERR", "TRYAGAIN", "NOAUTH", "NOPERM", "OOM", "WRONGPASS", "NOSCRIPT", "EXECABORT"];
         let code = codes.into_iter().find(|code| text.starts_with(code)).unwrap_or("other");
         self.errors
             .with_label_values(&[if text.starts_with(UNKNOWN_OUTCOME) {

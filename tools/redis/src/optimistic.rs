@@ -28,7 +28,7 @@ use crate::queue::{JobId, Queue};
 use crate::reply::{Reply, UNKNOWN_OUTCOME, failure};
 use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
-use crate::{divided, native};
+use crate::{divided, native, quota};
 
 /// An attempt that takes this long no longer holds up other jobs.
 const SLOW_TIME: Duration = Duration::from_secs(2);
@@ -317,7 +317,7 @@ impl Executor {
         writes.sort_by_cached_key(|(key, _)| {
             batch.iter().filter(|it| it.job.keys.binary_search(key).is_err()).count()
         });
-        let txn = writes.into_iter().fold(self.client.txn(), |txn, (key, entry)| match entry {
+        let txn = writes.iter().cloned().fold(self.client.txn(), |txn, (key, entry)| match entry {
             Entry { value: None, .. } => txn.delete(key),
             Entry { value: Some(value), keeps_ttl: true, .. } => txn.put_keep_ttl(key, value),
             Entry { value: Some(value), ttl_ms: Some(ms), .. } => {
@@ -325,11 +325,14 @@ impl Executor {
             }
             Entry { value: Some(value), .. } => txn.put(key, value),
         });
-        reads
-            .iter()
-            .fold(txn, |txn, (key, found)| txn.expect_version(key.clone(), found.version))
-            .await
-            .map(drop)
+        let txn =
+            reads.iter().fold(txn, |txn, (key, it)| txn.expect_version(key.clone(), it.version));
+        match txn.await {
+            Err(TxnError::Call(error)) => {
+                Box::pin(quota::commit_ttl(&self.client, reads, &writes, error)).await
+            }
+            result => result.map(drop),
+        }
     }
 }
 

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
+use crate::quota;
+
 pub const UNKNOWN_OUTCOME: &str = "ERR outcome unknown";
 
 /// An error is the text of an error reply, which starts with its code.
@@ -103,6 +105,9 @@ fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
 /// Translates the error of a call. Clients repeat a command after `TRYAGAIN`, so it must not have been applied.
 pub fn failure(error: impl Into<Error>) -> String {
     let error = error.into();
+    if let Some(message) = quota::refusal(&error) {
+        return format!("OOM {message}");
+    }
     match error.kind {
         _ if error.may_have_applied != MayHaveApplied::No => format!("{UNKNOWN_OUTCOME}: {error}"),
         ErrorKind::Unauthenticated => format!("NOAUTH {error}"),
@@ -122,6 +127,9 @@ mod tests {
         assert!(failure(Error::refused(ErrorKind::NoQuorum)).starts_with("TRYAGAIN "));
         assert!(failure(Error::unknown(ErrorKind::NoQuorum)).starts_with(UNKNOWN_OUTCOME));
         assert!(failure(Error::bad_request("key", "is bad")).starts_with("ERR "));
+        let full = Error::bad_request("quota", "prefix is full");
+        assert_eq!(failure(full.clone()), "OOM prefix is full");
+        assert!(failure(Error::unknown(full.kind)).starts_with(UNKNOWN_OUTCOME));
     }
 
     #[test]

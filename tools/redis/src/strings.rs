@@ -37,7 +37,7 @@ pub fn mget(view: &mut View, args: &[Bytes]) -> Outcome {
     Ok(Reply::Array(args[1..].iter().map(|key| Reply::value(view.get(key).value)).collect()))
 }
 
-/// Also `TOUCH`, because nothing is evicted.
+/// Also `TOUCH`, because a cache counts every read as a use.
 pub fn exists(view: &mut View, args: &[Bytes]) -> Outcome {
     Ok(Reply::count(args[1..].iter().filter(|key| view.exists(key)).count()))
 }
