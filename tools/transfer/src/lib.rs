@@ -45,6 +45,7 @@ mod fuzzing;
 pub mod import;
 pub mod mirror;
 mod observer;
+mod quotas;
 mod record;
 pub mod restore;
 mod standby;

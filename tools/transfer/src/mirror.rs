@@ -32,7 +32,7 @@ pub(crate) use self::marker::{AUTOSCALER_KEYS, is_local};
 use self::marker::{LOCAL_PREFIXES, Marker, refusal};
 use self::writer::Writer;
 use crate::connection::{Connection, check_reports_leases};
-use crate::standby;
+use crate::{quotas, standby};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -134,6 +134,11 @@ impl Mirror {
     #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.subscribe()
+    }
+
+    /// Says whether the target may evict mirrored keys, which the mirror would not notice. It takes at most 2 s.
+    pub async fn cache_warning(&self) -> Option<String> {
+        quotas::cache_warning(&self.target_connection(), &self.prefix).await
     }
 
     /// Makes the checks of [`Self::reset`], and counts the keys. It changes nothing.
@@ -250,10 +255,7 @@ impl Mirror {
         if source == target {
             return Err(refusal("it is the source cluster itself; name another one"));
         }
-        // A target without TLS answers that it has no access control.
-        let connection =
-            Connection { client: self.target.clone(), timeout: CHECK_INTERVAL, uses_tls: true };
-        standby::refuse_writes(&connection).await.map_err(at_target)?;
+        standby::refuse_writes(&self.target_connection()).await.map_err(at_target)?;
         self.trace_upstream(source.clone(), &target).await?;
         let of_source =
             recoveries::of_source(&self.source, &self.prefix).await.map_err(at_source)?;
@@ -282,6 +284,11 @@ impl Mirror {
             ..Marker::default()
         };
         Ok((fresh, stored))
+    }
+
+    fn target_connection(&self) -> Connection {
+        // A target without TLS answers that it has no access control.
+        Connection { client: self.target.clone(), timeout: CHECK_INTERVAL, uses_tls: true }
     }
 
     async fn check_source_version(&self) -> Result<(), Failure> {

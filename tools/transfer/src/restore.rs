@@ -10,7 +10,7 @@
 //! Invariants:
 //! - The cluster is not changed until the backup has been verified, and the cluster is known to accept the restore.
 //! - Keys are deleted or overwritten only with [`Options::force`].
-//! - The access policy is restored before the keys that it protects.
+//! - The access policy is restored before the keys that it protects, and the `quotas` after them.
 //! - The keys of a mirror, of the autoscaler and of a promotion are never restored.
 //!
 //! A failure or a cancellation after the first change has an unknown outcome. The restore can then be run again.
@@ -25,6 +25,7 @@ mod pace;
 mod point;
 mod prefix;
 mod promote;
+mod quotas;
 mod replay;
 mod setup;
 mod standby;
@@ -54,6 +55,7 @@ use crate::backup::reader;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::writing_to;
+use crate::quotas::cache_warning;
 
 /// A mirror only reads its source, so the cluster cannot tell whether it has one.
 const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replaces its copy with the restored keys; \
@@ -184,6 +186,7 @@ impl<'a> Plan<'a> {
     async fn full(job: Job<'a>, mut notes: Vec<String>) -> Result<Self, Error> {
         let target = Target::inspect(&job, job.options.force).await?;
         target.check(&job).await?;
+        notes.extend(quotas::check_target(&job).await?);
         if target.is_standby {
             notes.push(STANDBY_WARNING.to_owned());
         } else if target.has_marker() {
@@ -216,6 +219,10 @@ impl<'a> Plan<'a> {
         if restored + overwritten > 0 && !writing_to(job.connection, &prefix).await.is_empty() {
             notes.push(TARGET_WARNING.to_owned());
         }
+        if restored + overwritten > 0 {
+            let warning = cache_warning(job.connection, &prefix).await;
+            notes.extend(warning.map(|text| format!("warning: {text}")));
+        }
         if overwritten > 0 {
             notes.push(MIRROR_WARNING.to_owned());
         }
@@ -247,7 +254,11 @@ impl<'a> Plan<'a> {
             }
             Work::Setup(setup) => {
                 if !job.options.dry_run {
-                    job.change("run it again", Box::pin(setup.apply(&job))).await?;
+                    let work = async {
+                        setup.apply(&job).await?;
+                        setup.apply_quotas(&job).await
+                    };
+                    job.change("run it again", Box::pin(work)).await?;
                 }
                 (setup.steps, None, 0)
             }
@@ -277,11 +288,14 @@ async fn replace_all(
     }
     let may_delete = job.options.force && (job.options.preapproved || before.keys() > 0);
     let mut target = before.refresh(job, may_delete).await?;
+    // A limit may have been set during the prompt or the verification.
+    quotas::check_target(job).await?;
     let work = async {
         setup.apply(job).await?;
         let marked = target.mark(job).await;
         let marker = if setup.is_empty() { marked? } else { marked.map_err(partly_applied)? };
-        target.replace(job, marker, &tail).await.map_err(partly_applied)
+        let counts = target.replace(job, marker, &tail).await.map_err(partly_applied)?;
+        setup.apply_quotas(job).await.map(|()| counts)
     };
     job.change("run it again with --force, which deletes all keys first", Box::pin(work)).await
 }

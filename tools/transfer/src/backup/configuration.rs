@@ -1,4 +1,4 @@
-//! The access policy and the cluster settings, as the JSON document that a backup stores next to its keys.
+//! The access policy, the cluster settings and the quotas, as the JSON document that a backup stores next to its keys.
 //!
 //! `docs/backup-format.md` specifies the document. Readers ignore unknown fields, so a field that restricts access
 //! needs a new version. Tokens are stored as hashes, which cannot be used to log in.
@@ -14,6 +14,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use crate::connection::Connection;
+use crate::quotas;
 
 const VERSION: u32 = 1;
 
@@ -24,6 +25,9 @@ pub struct Configuration {
     pub access_control: Option<bool>,
     pub policy: Option<Policy>,
     pub settings: Option<Settings>,
+    /// The quotas are read and omitted together with the settings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quotas: Vec<Quota>,
     /// One sentence for each missing part.
     #[serde(default)]
     pub omitted: Vec<String>,
@@ -78,6 +82,15 @@ pub struct Settings {
     pub merge_after_ms: Option<u64>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quota {
+    #[serde(with = "hex_text")]
+    pub prefix_hex: Bytes,
+    pub max_bytes: Option<u64>,
+    pub max_keys: Option<u64>,
+    pub evict: bool,
+}
+
 /// Returns the encoded document, and a note for each part that it omits.
 pub async fn capture(connection: &Connection) -> (Vec<u8>, Vec<String>) {
     let caller = connection.caller().await;
@@ -96,7 +109,13 @@ pub async fn capture(connection: &Connection) -> (Vec<u8>, Vec<String>) {
         }),
         Box::pin(async {
             require(&[ADMIN, OPERATOR, MONITOR])?;
-            Settings::read(&admin).await
+            let settings = Settings::read(&admin).await?;
+            // A release that cannot merge has no quotas either, and would audit the unknown call.
+            let quotas = match settings.merge_after_ms {
+                Some(_) => quotas::list(&admin).await?,
+                None => Vec::new(),
+            };
+            Ok::<_, Error>((settings, quotas))
         }),
     );
     let mut omitted = Vec::new();
@@ -108,13 +127,16 @@ pub async fn capture(connection: &Connection) -> (Vec<u8>, Vec<String>) {
     };
     let policy = policy.map_err(|e| omit("the access policy (users and roles)", ADMIN, e)).ok();
     let settings = settings.map_err(|e| omit("the list of settings", MONITOR, e)).ok();
+    let (settings, quotas) = settings.unzip();
+    let quotas = quotas.into_iter().flatten().map(Quota::from).collect();
     let access_control = match (&policy, &caller) {
         (Some(policy), _) => Some(policy.enabled),
         (None, Some(caller)) => Some(caller.enabled),
         (None, None) => (!connection.uses_tls).then_some(false),
     };
     let policy = policy.map(Policy::from);
-    let document = Configuration { version: VERSION, access_control, policy, settings, omitted };
+    let document =
+        Configuration { version: VERSION, access_control, policy, settings, quotas, omitted };
     (json_line(&document).into_bytes(), document.omitted)
 }
 
@@ -186,6 +208,19 @@ impl From<v1::AuthPolicy> for Policy {
             roles: policy.roles.into_iter().map(role).collect(),
             tokens: policy.tokens.into_iter().map(token).collect(),
         }
+    }
+}
+
+impl From<v1::Quota> for Quota {
+    fn from(v1::Quota { prefix, max_bytes, max_keys, evict }: v1::Quota) -> Self {
+        Self { prefix_hex: prefix, max_bytes, max_keys, evict }
+    }
+}
+
+impl From<&Quota> for v1::Quota {
+    fn from(quota: &Quota) -> Self {
+        let Quota { prefix_hex, max_bytes, max_keys, evict } = quota.clone();
+        Self { prefix: prefix_hex, max_bytes, max_keys, evict }
     }
 }
 

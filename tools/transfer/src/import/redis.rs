@@ -23,10 +23,11 @@ use self::server::{Entry, LAST_DATABASE};
 pub use self::server::{Server, is_url};
 use super::load::{Batch, Loader, Progress, Store, Stored};
 use super::source::Summary;
-use super::{Options, QUEUED_BATCHES, Report, report};
+use super::{Options, QUEUED_BATCHES, Report, report, warn_of_caches};
 use crate::connection::{Connection, may_write};
 use crate::errors::{CopyError, nothing_applied, partly_applied};
 use crate::observer::{Meter, Observer, Stage};
+use crate::quotas::Caches;
 use crate::record::Record;
 use crate::standby;
 
@@ -73,6 +74,9 @@ pub async fn run(
         )];
         return Err(CopyError { notes, ..Error::refused(ErrorKind::Forbidden).into() });
     }
+    let (mut caches, mut tally) = (Caches::read(connection).await, Tally::default());
+    targets.iter().for_each(|prefix| caches.add_prefix(prefix.as_bytes()));
+    warn_of_caches(&caches, options, observer, &mut tally.summary);
     if !options.dry_run {
         let detail = format!("{} to {}, if_absent={if_absent}", server.name, targets.join(" "));
         client.admin().declare("import", &detail).await.map_err(nothing_applied)?;
@@ -84,8 +88,7 @@ pub async fn run(
     let store = Expiring { client, start: Instant::now(), expired: AtomicU64::new(0) };
     let (sender, batches) = mpsc::channel(QUEUED_BATCHES);
     let sender = (!options.dry_run).then_some(sender);
-    let reader =
-        Reader { server, sender, start: store.start, database: 0, tally: Tally::default() };
+    let reader = Reader { server, sender, start: store.start, database: 0, tally };
     let (progress, watched) = watch::channel(Progress::default());
     let loader = Loader { store: &store, if_absent, timeout: connection.timeout };
     let reading = Box::pin(reader.read(databases.into_keys().collect(), &*meter));

@@ -1,14 +1,17 @@
 //! Collects writes, and commits them to the target in one transaction with the marker.
+//!
+//! A full prefix of the target refuses the whole transaction, so the writer waits and skips nothing.
 
 use std::collections::BTreeMap;
 
-use annulus_client::{Position, Revision};
+use annulus_client::{Error, Position, Revision};
 use annulus_types::limits::VALUE_BYTES;
 use bytes::Bytes;
 
 use super::marker::{self, Marker};
-use super::{Failure, Mirror, at_target};
+use super::{Failure, Mirror, RETRY_DELAY, at_target};
 use crate::fenced::{FencedWriter, Write, fits};
+use crate::quotas;
 
 /// A longer position is not saved, so a restart repeats the copy. During a copy, a position holds a key per shard.
 const MAX_POSITION_BYTES: usize = VALUE_BYTES - 128 * 1024;
@@ -51,7 +54,9 @@ impl<'a> Writer<'a> {
         self.changes += unit.len() as u64;
         if !fits(unit.len(), bytes) {
             // Only a batch of the source can be this large. A restart may repeat it, but nothing before it.
-            return self.fenced.write_batch(unit).await.map_err(at_target);
+            let mut wait = QuotaWait::new(self.mirror);
+            while wait.must_repeat(self.fenced.write_batch(unit.clone()).await).await? {}
+            return Ok(());
         }
         self.bytes += bytes;
         self.writes.extend(unit.into_iter().map(|write| (write.key.clone(), write)));
@@ -70,7 +75,8 @@ impl<'a> Writer<'a> {
         let is_whole = self.marker.is_whole();
         self.marker.as_of_ms = self.marker.as_of_ms.filter(|_| is_whole);
         let writes: Vec<Write> = std::mem::take(&mut self.writes).into_values().collect();
-        self.fenced.commit(self.marker.encode(), &writes, &[]).await.map_err(at_target)?;
+        let mut wait = QuotaWait::new(self.mirror);
+        while wait.must_repeat(self.fenced.commit(self.marker.encode(), &writes, &[]).await).await? {}
         status.send_modify(|status| {
             status.changes += self.changes;
             status.is_copying = Some(!is_whole);
@@ -78,5 +84,36 @@ impl<'a> Writer<'a> {
         });
         (self.changes, self.bytes) = (0, 0);
         Ok(())
+    }
+}
+
+/// Repeats one write while the target's quota refuses it, and reports that as the mirror's problem.
+struct QuotaWait<'a> {
+    mirror: &'a Mirror,
+    has_waited: bool,
+}
+
+impl<'a> QuotaWait<'a> {
+    fn new(mirror: &'a Mirror) -> Self {
+        Self { mirror, has_waited: false }
+    }
+
+    async fn must_repeat(&mut self, result: Result<(), Error>) -> Result<bool, Failure> {
+        match result {
+            Err(error) if quotas::is_refusal(&error) => {
+                let problem = Some(format!("the target refuses writes: {}", error.kind));
+                self.mirror.status.send_modify(|status| status.problem = problem);
+                self.has_waited = true;
+                tokio::time::sleep(RETRY_DELAY).await;
+                Ok(true)
+            }
+            Err(error) => Err(at_target(error)),
+            Ok(()) => {
+                if self.has_waited {
+                    self.mirror.status.send_modify(|status| status.problem = None);
+                }
+                Ok(false)
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps a standby: copies the newest backup of a source, and then applies each new step of its log.
 //!
 //! Invariants:
-//! - A cluster becomes a standby only if it has no keys and was not promoted.
+//! - A cluster becomes a standby only if it has no keys and no limits, and was not promoted.
 //! - The follower stops after a recovery of its own cluster, which may have undone a promotion.
 //! - The follower never leaves the history of its last state, because the standby may be the better copy.
 //! - Steps are never skipped. Beyond a gap or damage, the standby goes on from a later backup.
@@ -30,6 +30,7 @@ use crate::backup::{self, Identities, reader};
 use crate::connection::Connection;
 use crate::errors::StorageFailure;
 use crate::mirror::{AUTOSCALER_KEYS, recoveries};
+use crate::quotas;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -262,6 +263,8 @@ impl<'a> Follower<'a> {
                 self.dest.name
             )));
         }
+        let current = Box::pin(quotas::read(self.connection)).await?;
+        quotas::refuse_limits(&current.unwrap_or_default())?;
         let chain = self.newest(source).await?.unlock(self.identities)?;
         // A wrong key fails here, before the cluster is changed.
         reader::configuration(self.dest, &chain).await?;

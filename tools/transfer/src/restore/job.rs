@@ -22,7 +22,7 @@ pub struct Options {
     pub preapproved: bool,
     /// Also restores users, roles and API tokens. Applies to [`Keys::All`] and [`Keys::None`].
     pub access: bool,
-    /// Like `access`, for the cluster settings except `paused`.
+    /// Like `access`, for the quotas, and the settings except `paused`, the replication factor and leader zones.
     pub settings: bool,
     /// Checks everything, but changes nothing.
     pub dry_run: bool,

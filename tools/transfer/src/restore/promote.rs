@@ -193,6 +193,7 @@ impl<'a> Promotion<'a> {
                     let report = self.request.repeated(role)?;
                     if self.expected.was_promoted {
                         self.apply_setup().await?;
+                        self.apply_quotas().await?;
                     } else if self.setup.as_ref().is_some_and(|(_, setup)| !setup.is_empty()) {
                         return Err(refusal(
                             "another `kvctl restore` has promoted it meanwhile, so this one has not applied \
@@ -258,7 +259,13 @@ impl<'a> Promotion<'a> {
         self.apply_setup().await?;
         Box::pin(self.request.whole_state(&standby.marker)).await?;
         let cluster = standby.marker.source.cluster.to_string();
-        standby.end(Some(&Promoted { moment_ms: route.moment.time_ms, cluster })).await
+        standby.end(Some(&Promoted { moment_ms: route.moment.time_ms, cluster })).await?;
+        self.apply_quotas().await
+    }
+
+    async fn apply_quotas(&self) -> Result<(), Error> {
+        let Some((job, setup)) = &self.setup else { return Ok(()) };
+        setup.apply_quotas(job).await
     }
 
     async fn apply_setup(&self) -> Result<(), Error> {

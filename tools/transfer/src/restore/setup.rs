@@ -1,4 +1,4 @@
-//! Restores a backup's access policy and settings on request, and otherwise says what is left out.
+//! Restores a backup's access policy, settings and quotas on request, and otherwise says what is left out.
 //!
 //! Invariant: [`Setup::plan`] changes nothing, and fails if the cluster would refuse any change. Every change is
 //! idempotent.
@@ -17,20 +17,23 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::access::{self, Stages};
 use super::job::Job;
 use super::pace::retry;
-use crate::backup::configuration::{Configuration, Policy, Settings, read_policy};
+use super::quotas;
+use crate::backup::configuration::{Configuration, Policy, Quota, Settings, read_policy};
 use crate::backup::reader;
 use crate::errors::{nothing_applied, partly_applied};
+use crate::quotas::{list as list_quotas, named};
 
 /// Each change of the policy waits for a round of heartbeats.
 const CONCURRENT_CHANGES: usize = 32;
 const MAX_LISTED: usize = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The changes to the policy and the settings.
+/// The changes to the policy, the settings and the quotas.
 #[derive(Default)]
 pub struct Setup {
     stages: Stages,
     settings: Vec<Setting>,
+    quotas: Vec<v1::Quota>,
     /// Describes the changes.
     pub steps: Vec<String>,
     notes: Vec<String>,
@@ -94,6 +97,38 @@ impl Setup {
                 }
             }
             _ => {}
+        }
+        Box::pin(self.plan_quotas(job, &saved.quotas, !caller.enabled || is_admin(&caller))).await
+    }
+
+    async fn plan_quotas(
+        &mut self,
+        job: &Job<'_>,
+        saved: &[Quota],
+        is_admin: bool,
+    ) -> Result<(), Error> {
+        if job.options.settings {
+            self.quotas = quotas::plan(job, saved, is_admin).await?;
+            for quota in &self.quotas {
+                let change = v1::quota_change::Change::Set(quota.clone());
+                self.steps.push(annulus_auth::quota::describe(&change));
+            }
+            if let Some(caches) = named(self.quotas.iter().filter(|quota| quota.evict)) {
+                self.notes.push(format!(
+                    "warning: eviction will delete the keys above the backup's limits under {caches}"
+                ));
+            }
+        } else if !saved.is_empty() {
+            let current = match is_admin {
+                true => list_quotas(&job.connection.client.admin()).await.unwrap_or_default(),
+                false => Vec::new(),
+            };
+            if let Some(prefixes) = named(quotas::missing(saved, &current).iter()) {
+                let remedy = remedy(job, "settings");
+                self.notes.push(format!(
+                    "warning: the backup's quotas on {prefixes} are not restored; {remedy}"
+                ));
+            }
         }
         Ok(())
     }
@@ -246,7 +281,7 @@ impl Setup {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.settings.is_empty() && self.stages.iter().all(Vec::is_empty)
+        self.settings.is_empty() && self.quotas.is_empty() && self.stages.iter().all(Vec::is_empty)
     }
 
     /// Continues a prompt.
@@ -254,6 +289,12 @@ impl Setup {
         self.steps.iter().flat_map(|step| ["; ", step]).collect()
     }
 
+    /// Sets the quotas, which must wait until the cluster has all keys and no marker.
+    pub async fn apply_quotas(&self, job: &Job<'_>) -> Result<(), Error> {
+        Box::pin(quotas::apply(job, &self.quotas)).await
+    }
+
+    /// Applies everything but the quotas.
     pub async fn apply(&self, job: &Job<'_>) -> Result<(), Error> {
         let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
         for stage in &self.stages {

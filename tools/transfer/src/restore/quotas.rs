@@ -1,0 +1,90 @@
+//! Restores a backup's quotas, and keeps a full restore away from a cluster with limits.
+//!
+//! Invariants:
+//! - Quotas are applied after the last key and the removal of the marker, so none refuses or evicts a key before the
+//!   restore is whole.
+//! - Quotas that only the cluster has are kept.
+
+use annulus_auth::{ADMIN, quota};
+use annulus_client::{Error, ErrorKind};
+use annulus_health::RESTORE_MARKER;
+use annulus_proto::v1;
+use annulus_proto::v1::quota_change::Change;
+use futures_util::future::try_join_all;
+
+use super::job::{Job, Keys};
+use super::pace::retry;
+use crate::backup::configuration::Quota;
+use crate::errors::nothing_applied;
+use crate::quotas;
+
+/// Fails if the cluster has limits. Returns a warning if they are unknown, because a restore needs no manager.
+pub async fn check_target(job: &Job<'_>) -> Result<Option<String>, Error> {
+    let why = match Box::pin(quotas::read(job.connection)).await {
+        Ok(Some(current)) => return quotas::refuse_limits(&current).map(|()| None),
+        Ok(None) => "reading them needs the monitor role".to_owned(),
+        Err(error) => error.kind.to_string(),
+    };
+    Ok(Some(format!(
+        "warning: the cluster's quotas are unknown, and a limit can make the restore fail: {why}"
+    )))
+}
+
+/// The quotas of `saved` that the cluster lacks or has with other limits.
+pub fn missing(saved: &[Quota], current: &[v1::Quota]) -> Vec<v1::Quota> {
+    saved.iter().map(v1::Quota::from).filter(|quota| !current.contains(quota)).collect()
+}
+
+/// Returns the quotas to set. It changes nothing, and fails if the cluster would refuse one of them.
+pub async fn plan(job: &Job<'_>, saved: &[Quota], is_admin: bool) -> Result<Vec<v1::Quota>, Error> {
+    if saved.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (client, limit) = (&job.connection.client, job.connection.timeout);
+    let admin = &client.admin();
+    let current = retry(limit, |_| quotas::list(admin)).await?;
+    let wanted = missing(saved, &current);
+    let Some(first) = wanted.first() else { return Ok(wanted) };
+    let refusal = |why: String| {
+        Error::bad_request("settings", format!("cannot restore the backup's quotas: {why}"))
+    };
+    if !is_admin {
+        return Err(refusal(format!("that needs the {ADMIN} role")));
+    }
+    let mut policy = v1::AuthPolicy { quotas: current, ..Default::default() };
+    for quota in &wanted {
+        quota::apply(&mut policy, &Change::Set(quota.clone()))
+            .map_err(|error| refusal(error.kind.to_string()))?;
+    }
+    // This dry run fails on a cluster that has not finished its upgrade.
+    retry(limit, |_| admin.change_quota(Change::Set(first.clone()), true)).await?;
+    if matches!(job.options.keys, Keys::None)
+        && wanted.iter().any(v1::Quota::has_limit)
+        && retry(limit, |_| client.get(RESTORE_MARKER)).await?.value.is_some()
+    {
+        let why = "the cluster is a standby or has an unfinished restore; pass --settings to the \
+                   promotion or restore that finishes it";
+        return Err(refusal(why.to_owned()));
+    }
+    Ok(wanted)
+}
+
+/// Sets the `planned` quotas. Each change waits for a round of heartbeats, so they run together.
+pub async fn apply(job: &Job<'_>, planned: &[v1::Quota]) -> Result<(), Error> {
+    let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
+    let mut changes = Vec::new();
+    for quota in planned {
+        // The change is idempotent, so an unknown outcome is retried too.
+        changes.push(retry(limit, move |_| async move {
+            admin.change_quota(Change::Set(quota.clone()), false).await.map_err(nothing_applied)
+        }));
+    }
+    try_join_all(changes).await.map(drop).map_err(|error| {
+        let reason = format!(
+            "everything but the quotas is restored: {}; to finish, run \
+             `kvctl restore DEST --id {} --settings --no-keys`",
+            error.kind, job.chain.backup.id.number
+        );
+        Error::unknown(ErrorKind::NotReady { reason })
+    })
+}
