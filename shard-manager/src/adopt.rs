@@ -39,6 +39,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
+use annulus_ring::placement::MAX_REPLICATION;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
@@ -143,8 +144,10 @@ pub fn adopt(
         counter: counter.unwrap_or(0).max(FIRST_COUNTER),
         shards_total: count(shards.len()),
         lanes: from.map_or(count(groups.len().div_ceil(storage.max(1))), |from| from.lanes),
-        replication: from
-            .map_or(replication_of(&groups, &shards, storage), |from| from.replication),
+        // The factor may have been raised since the export, and a lower one would destroy replicas.
+        replication: from.map_or(replication_of(&groups, &shards, storage), |from| {
+            from.replication.max(common_voters(&groups).min(MAX_REPLICATION))
+        }),
         settings: Some(from.and_then(|from| from.settings).unwrap_or(DEFAULT_SETTINGS)),
         table_version: newest.version.0.max(known_version) + VERSION_GAP,
         nodes,
@@ -156,6 +159,7 @@ pub fn adopt(
         growth,
         recovery,
         auth: policy_of(surveys, from, era),
+        leader_zones: from.map(|from| from.leader_zones.clone()).unwrap_or_default(),
     };
     check(&state).map_err(|error| AdoptError::Inconsistent(error.to_string()))?;
     Ok(state)
@@ -213,22 +217,30 @@ fn recovery_of(exported: &v1::Recovery, groups: &[v1::GroupRecord]) -> v1::Recov
     }
 }
 
-/// Infers the replication factor: the most common voter count, or the lower one on a tie. A single group may briefly
-/// have an extra voter during a move. The result is at least the default if the number of nodes caps the voter count,
-/// or if the repair after a recovery is unfinished: rebuilt groups start with one voter and gain the others one by one.
-fn replication_of(groups: &[v1::GroupRecord], shards: &[v1::ShardRoute], storage: usize) -> u32 {
+fn voters_in(group: &v1::GroupRecord) -> usize {
+    group.members.iter().filter(|member| !member.learner).count()
+}
+
+/// The most common voter count, or the lower one on a tie. A move may briefly give a group an extra voter.
+fn common_voters(groups: &[v1::GroupRecord]) -> u32 {
     let mut frequency: BTreeMap<usize, usize> = BTreeMap::new();
     for group in groups {
-        let voters = group.members.iter().filter(|member| !member.learner).count();
-        *frequency.entry(voters).or_default() += 1;
+        *frequency.entry(voters_in(group)).or_default() += 1;
     }
     let common = frequency.iter().max_by_key(|(voters, groups)| (**groups, Reverse(**voters)));
-    let common = common
-        .map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX));
+    common.map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX))
+}
+
+/// Infers the replication factor from the most common voter count. The result is at least the default if the number of
+/// nodes caps that count, or if the repair after a recovery is unfinished: rebuilt groups start with one voter and gain
+/// the others one by one.
+fn replication_of(groups: &[v1::GroupRecord], shards: &[v1::ShardRoute], storage: usize) -> u32 {
+    let common = common_voters(groups);
+    let is_uneven = groups.iter().any(|group| voters_in(group) != common as usize);
     let has_few_nodes = u32::try_from(storage).is_ok_and(|storage| storage <= common);
     let was_recovered = shards.iter().any(|shard| shard.epoch >= RECOVERY_EPOCH_GAP);
     let has_learner = groups.iter().flat_map(|group| &group.members).any(|member| member.learner);
-    let is_repairing = was_recovered && (common < 2 || frequency.len() > 1 || has_learner);
+    let is_repairing = was_recovered && (common < 2 || is_uneven || has_learner);
     if has_few_nodes || is_repairing { common.max(DEFAULT_REPLICATION) } else { common }
 }
 

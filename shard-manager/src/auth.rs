@@ -7,6 +7,7 @@
 //! Invariant: the policy is enabled only after every node has reported that it requires TLS, and no other node is
 //! admitted while it is enabled. Such a node would treat any caller at its peer port as a node.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
@@ -57,12 +58,16 @@ impl Manager {
         self.propose(Command::Auth(v1::AuthChange { change: Some(change) })).await?;
         // The change is committed, even if this node loses its leadership now.
         let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
-        self.await_distribution(term).await.map_err(applied)
+        let state = self.await_distribution(term).await.map_err(applied)?;
+        self.observed_auth(term, &state, state.auth.clone().unwrap_or_default()).map_err(applied)
     }
 
-    async fn await_distribution(&self, term: u64) -> Result<v1::AuthStatus, Error> {
+    /// Waits a bounded time until the nodes that are up have the stored policy, and returns the state with that policy.
+    pub(crate) async fn await_distribution(
+        &self,
+        term: u64,
+    ) -> Result<Arc<v1::ManagerState>, Error> {
         let state = self.state()?;
-        let policy = state.auth.clone().unwrap_or_default();
         let is_pending = || {
             self.leader_state(term).is_ok_and(|(leader_state, now)| {
                 is_distributing(&state, &leader_state.observations, now.mono_ms)
@@ -72,7 +77,7 @@ impl Manager {
         while is_pending() && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(DISTRIBUTION_CHECK_INTERVAL).await;
         }
-        self.observed_auth(term, &state, policy)
+        Ok(state)
     }
 
     fn observed_auth(

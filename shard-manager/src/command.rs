@@ -15,13 +15,14 @@
 //! - The history is bounded to [`MAX_HISTORY`] decisions and [`MAX_ENDED_MOVES`] finished moves.
 //!
 //! `nodes` handles admission and operators' node changes, `moves` the states of a move, `groups` leaders' reports and
-//! leadership transfers, and `splits` and `merges` the number of groups.
+//! leadership transfers, `splits` and `merges` the number of groups, and `placement` their size and leader zones.
 
 mod change;
 pub mod groups;
 pub(crate) mod merges;
 pub mod moves;
 pub mod nodes;
+pub(crate) mod placement;
 mod recovery;
 pub mod splits;
 
@@ -35,6 +36,8 @@ use crate::state::{StateExt, check};
 const MIN_DOWN_AFTER_MS: u64 = 1_000;
 /// The first state machine version that records which drains a scale-down started.
 pub(crate) const SURPLUS_VERSION: u16 = 4;
+/// The state machine version that introduced quotas.
+pub(crate) const QUOTA_VERSION: u16 = 5;
 
 /// Applies `command` at `now_ms` on the group's replicated clock, and returns the next state.
 pub fn apply(
@@ -68,6 +71,8 @@ pub fn apply(
         Command::Recovery(wanted) => recovery::apply(&mut change, wanted)?,
         Command::Growth(growth) => splits::apply(&mut change, growth)?,
         Command::Auth(wanted) => auth(&mut change, wanted)?,
+        Command::Quota(wanted) => quota(&mut change, wanted)?,
+        Command::Placement(wanted) => placement::apply(&mut change, wanted)?,
         Command::Note(note) => {
             let about = Subject { node: note.node, group: note.group, move_id: note.move_id };
             change.decide(about, note.what.clone(), note.why.clone());
@@ -137,6 +142,33 @@ fn auth(change: &mut Change, wanted: &v1::AuthChange) -> Result<(), Rejection> {
         change.decide(Subject::default(), what, "an administrator changed it");
         change.state.auth = Some(v1::AuthPolicy { era: change.state.era, ..policy });
     }
+    Ok(())
+}
+
+fn quota(change: &mut Change, wanted: &v1::QuotaChange) -> Result<(), Rejection> {
+    let Some(wanted) = &wanted.change else {
+        return Err(Rejection::invalid("change", "is missing"));
+    };
+    let mut policy = change.state.auth.clone().unwrap_or_default();
+    if !annulus_auth::quota::apply(&mut policy, wanted).map_err(Rejection::Auth)? {
+        return Ok(());
+    }
+    // Replicated text: never change it (see `Change::decide`).
+    let limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |it| it.to_string());
+    let what = match wanted {
+        v1::quota_change::Change::Set(quota) => format!(
+            "the prefix \"{}\" has the quota max_bytes {}, max_keys {}, evict {}",
+            quota.prefix.escape_ascii(),
+            limit(quota.max_bytes),
+            limit(quota.max_keys),
+            quota.evict
+        ),
+        v1::quota_change::Change::Remove(prefix) => {
+            format!("the prefix \"{}\" has no quota", prefix.escape_ascii())
+        }
+    };
+    change.decide(Subject::default(), what, "an administrator changed it");
+    change.state.auth = Some(v1::AuthPolicy { era: change.state.era, ..policy });
     Ok(())
 }
 

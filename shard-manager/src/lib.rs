@@ -11,8 +11,8 @@
 //!
 //! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
 //! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`growth`] (splits), `merging`, [`manager`], `operators`, `auth` (the access policy), `dispatcher`, [`driver`],
-//! [`adopt`] (rebuilding a lost manager).
+//! [`growth`] (splits), `merging`, [`manager`], `operators`, `placement`, `auth` (the access policy), `quotas`,
+//! `usage`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
 
 pub mod adopt;
 mod auth;
@@ -23,6 +23,7 @@ mod dispatcher;
 pub mod driver;
 pub mod executor;
 pub mod growth;
+mod leader_zones;
 pub mod machine;
 pub mod manager;
 mod merge_reports;
@@ -30,9 +31,11 @@ mod merging;
 pub mod node_command;
 pub mod observed;
 mod operators;
+mod placement;
 pub mod plan;
 pub mod planner;
 pub mod planning;
+mod quotas;
 mod rebuild;
 mod recovery;
 pub mod schedule;
@@ -40,6 +43,7 @@ pub mod state;
 #[cfg(test)]
 mod testing;
 mod upgrade;
+mod usage;
 pub mod voters;
 pub mod what_if;
 

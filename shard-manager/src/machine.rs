@@ -33,8 +33,9 @@ use tokio::sync::watch;
 
 use crate::command::merges::MERGE_VERSION;
 use crate::command::nodes::outdated;
+use crate::command::placement::PLACEMENT_VERSION;
 use crate::command::splits::{COUNTING_VERSION, MIN_VERSION};
-use crate::command::{Outcome, Rejection, SURPLUS_VERSION, apply};
+use crate::command::{Outcome, QUOTA_VERSION, Rejection, SURPLUS_VERSION, apply};
 
 const STATE_VERSION: u8 = 2;
 /// The ids of a snapshot's only file and only row.
@@ -84,6 +85,8 @@ fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejec
         },
         Some(Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
         Some(Command::Surplus(_)) => SURPLUS_VERSION,
+        Some(Command::Quota(_)) => QUOTA_VERSION,
+        Some(Command::Placement(_)) => PLACEMENT_VERSION,
         _ => 0,
     };
     if version < needed {
@@ -370,6 +373,26 @@ mod tests {
             [v1::ManagerCommand { command: Some(Command::Growth(v1::GrowthCommand { command })) }];
         assert!(entry_of(&engine, &machine, &set, MERGE_VERSION - 1)[0].is_err());
         assert!(entry_of(&engine, &machine, &set, MERGE_VERSION)[0].is_ok());
+    }
+
+    #[test]
+    fn quotas_and_placement_need_version_5() {
+        let (engine, machine) = open_machine(true);
+        let quota = v1::Quota { prefix: Bytes::from_static(b"a/"), ..Default::default() };
+        let quota = v1::QuotaChange { change: Some(v1::quota_change::Change::Set(quota)) };
+        let placement = v1::PlacementChange { replication: Some(1), leader_zones: None };
+        let commands = [Command::Quota(quota), Command::Placement(placement)]
+            .map(|command| v1::ManagerCommand { command: Some(command) });
+        let before = machine.state();
+        assert!(entry_of(&engine, &machine, &commands, 4).iter().all(Result::is_err));
+        assert_eq!(machine.state(), before);
+        for decisions in [1, 0] {
+            for result in entry_of(&engine, &machine, &commands, 5) {
+                assert_eq!(result.unwrap().decisions.len(), decisions);
+            }
+        }
+        let policy = machine.state().unwrap().auth.clone().unwrap();
+        assert_eq!((policy.era, policy.version, policy.enabled), (1, 1, false));
     }
 
     #[test]

@@ -27,6 +27,7 @@ use crate::executor::Now;
 use crate::machine::{ManagerMachine, operation_of, outcome_of};
 use crate::observed::{HEARTBEAT_TIMEOUT_MS, INCARNATION_TIMEOUT_MS, ObservedState};
 use crate::state::StateExt;
+use crate::usage::Usage;
 use crate::{auth, rebuild};
 
 /// How long to wait for a proposal to be applied. After a timeout its outcome is unknown.
@@ -49,6 +50,7 @@ pub struct Manager {
 pub(crate) struct LeaderState {
     pub term: u64,
     pub observations: ObservedState,
+    pub usage: Usage,
     /// The stored state of the driver's last round, if that round had nothing to propose.
     pub idle_in: Option<Arc<v1::ManagerState>>,
     /// The last reading of the monotonic clock and the group's replicated clock.
@@ -63,6 +65,24 @@ impl LeaderState {
         let group_ms = applied_ms.max(self.last.group_ms.saturating_add(elapsed_ms));
         self.last = Now { mono_ms, group_ms };
         self.last
+    }
+
+    /// Records the heartbeat of an admitted node, and fills in its reply.
+    fn accept(
+        &mut self,
+        state: &v1::ManagerState,
+        request: &v1::HeartbeatRequest,
+        now_ms: u64,
+        reply: &mut v1::HeartbeatReply,
+    ) {
+        self.observations.record_heartbeat(request, now_ms);
+        let (observed, id) = (&self.observations, request.info.as_ref().map_or(0, |info| info.id));
+        reply.peer_sync_us = request.sync_us.and_then(|_| observed.peer_sync_us(state, id, now_ms));
+        reply.admitted = true;
+        reply.policy = auth::update_for(state, request);
+        reply.quota_totals = self.usage.record(state, &request.groups, now_ms);
+        let is_heard = |node: &v1::NodeRecord| observed.silent_ms(node, now_ms) < HEARTBEAT_TIMEOUT_MS;
+        rebuild::report(state, request, &is_heard, reply);
     }
 }
 
@@ -118,7 +138,7 @@ impl Manager {
         if leader_state.term < term {
             let last = Now { mono_ms, group_ms: 0 };
             let observations = ObservedState::new(mono_ms);
-            *leader_state = LeaderState { term, observations, idle_in: None, last };
+            *leader_state = LeaderState { term, observations, last, ..Default::default() };
         }
         let now = leader_state.read(mono_ms, self.group.group_time_ms());
         Ok((leader_state, now))
@@ -210,17 +230,8 @@ impl Manager {
         match verdict {
             Admission::Known => {
                 let (mut leader_state, now) = self.leader_state(term)?;
-                leader_state.observations.record_heartbeat(request, now.mono_ms);
-                reply.peer_sync_us = request.sync_us.and_then(|_| {
-                    leader_state.observations.peer_sync_us(&state, info.id, now.mono_ms)
-                });
-                reply.admitted = true;
                 reply.machine_version = machine_version.into();
-                reply.policy = auth::update_for(&state, request);
-                let is_heard = |node: &v1::NodeRecord| {
-                    leader_state.observations.silent_ms(node, now.mono_ms) < HEARTBEAT_TIMEOUT_MS
-                };
-                rebuild::report(&state, request, &is_heard, &mut reply);
+                leader_state.accept(&state, request, now.mono_ms, &mut reply);
             }
             Admission::Refused { reason, dead } => {
                 tracing::info!(node = info.id, %reason, dead, "node admission rejected");

@@ -216,7 +216,12 @@ impl Manager {
     }
 
     /// Returns the state machine version, or an error if it is too old for a feature.
-    fn version_for(&self, field: &'static str, feature: &str, needed: u16) -> Result<u16, Error> {
+    pub(crate) fn version_for(
+        &self,
+        field: &'static str,
+        feature: &str,
+        needed: u16,
+    ) -> Result<u16, Error> {
         let version = self.group.machine_version();
         if version >= needed {
             return Ok(version);

@@ -8,6 +8,9 @@
 //! Groups with an unfinished move are skipped, because the move's result is not known yet. The planner still sees them,
 //! and their steps are dropped afterwards. This is safe because no group's steps depend on another's.
 //!
+//! The planner expects a node that is briefly down to return, so it might keep that replica of an oversized group and
+//! drop a healthy one. Such removals are left out until the node is up or dead.
+//!
 //! A plan's id is a hash of the table version and the steps, so an equal id means an equal plan.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +22,10 @@ use prost::Message as _;
 
 use crate::command::splits::{counts_shards, is_approved, is_enabled};
 use crate::planner::{
-    self, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rules, Step, StepKind,
+    self, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules, Step, StepKind,
 };
-use crate::state::{StateExt, id_of};
+pub use crate::state::is_dead;
+use crate::state::{StateExt, id_of, is_up};
 
 /// Selects the weights and zones that a plan uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,18 +42,6 @@ pub(crate) fn has_unapplied_weights(state: &v1::ManagerState) -> bool {
         let applied = (node.planned_weight, &node.planned_zone);
         node.info.as_ref().is_some_and(|info| (info.weight, &info.zone) != applied)
     })
-}
-
-/// Whether a node is removed or has been down for `down_after_ms`, so that its replicas must be rebuilt elsewhere.
-#[must_use]
-pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> bool {
-    match node.state() {
-        v1::NodeState::Up => false,
-        v1::NodeState::Down => {
-            now_ms.saturating_sub(node.down_since_ms) >= state.settings().down_after_ms
-        }
-        v1::NodeState::Removed => true,
-    }
 }
 
 /// Plans the steps for all groups without an unfinished move. `corrupt` holds the replicas reported as corrupt; lost
@@ -77,6 +69,15 @@ pub(crate) fn plan_where(
     let mut planned = plan_steps(state, &nodes, &groups);
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
     planned.steps.retain(|step| keep(step) && !moving.contains(&step.kind.group().0));
+    let mut awaited = BTreeSet::new();
+    planned.steps.retain(|step| {
+        let node = awaited_node(state, corrupt, now_ms, step);
+        awaited.extend(node);
+        node.is_none()
+    });
+    planned.unmet.extend(awaited.into_iter().map(|id| {
+        format!("surplus replicas stay until node {id} is up or has been down for down_after_ms")
+    }));
     let left_out = state.groups.iter().filter(|group| moving.contains(&group.id)).count();
     if left_out > 0 {
         let all = groups.len();
@@ -99,6 +100,27 @@ pub(crate) fn plan_where(
     }
     let plan = plan_id(state.table_version, &steps);
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
+}
+
+/// If the step drops a healthy surplus replica, returns a node of its group that is down but not yet dead.
+fn awaited_node(
+    state: &v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    now_ms: u64,
+    step: &Step,
+) -> Option<u32> {
+    let (Rule::Surplus { .. }, StepKind::Replace { group, from: Some(from), .. }) =
+        (&step.rule, step.kind)
+    else {
+        return None;
+    };
+    let replica = outgoing_member(state, corrupt, group, from).replica;
+    if !state.node(from.0).is_some_and(is_up) || is_corrupt(state, corrupt, replica) {
+        return None;
+    }
+    let voters = state.group(group.0)?.members.iter().filter(|member| !member.learner);
+    let mut nodes = voters.filter_map(|member| state.node(member.node));
+    nodes.find(|node| !is_up(node) && !is_dead(state, node, now_ms)).map(id_of)
 }
 
 /// Runs the planner that suits the cluster.

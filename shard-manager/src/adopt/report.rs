@@ -47,6 +47,10 @@ pub fn report(
         report.overruled = groups(from, state);
         report.overruled.extend(shards(from, state));
         report.overruled.extend(nodes(from, state));
+        let (exported, used) = (from.replication, state.replication);
+        if used > exported && used == super::common_voters(&state.groups) {
+            report.overruled.push(format!("replication: {used}, but {exported} in the export"));
+        }
     }
     report
 }
@@ -87,6 +91,9 @@ fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
             0 => "merge_after off".to_owned(),
             ms => format!("merge_after {ms}ms"),
         });
+    }
+    if !state.leader_zones.is_empty() {
+        taken.push(format!("leader_zones {}", state.leader_zones.join(",")));
     }
     let draining = state.nodes.iter().filter(|node| node.draining);
     taken.extend(draining.map(|node| format!("node {} is being drained", id_of(node))));
