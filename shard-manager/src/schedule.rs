@@ -5,8 +5,8 @@
 //! left, so no move blocks planning for other groups. Groups with a move are skipped (see
 //! [`planning`](crate::planning)) and are planned as soon as their own moves finish.
 //!
-//! If the *nodes* change, a plan's unstarted moves are cancelled: a repair must not wait behind an hour of rebalancing,
-//! and the old steps may no longer make sense. Moves that have started run to completion.
+//! If the *nodes* or the replication factor change, a plan's unstarted moves are cancelled: a repair must not wait
+//! behind an hour of rebalancing, and the old steps may no longer make sense. Started moves run to completion.
 //!
 //! Joins, drains and repairs start automatically. Weight and zone changes do not, because automatic plans use the
 //! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains
@@ -47,6 +47,7 @@ struct PlanInputs {
     /// Each node's weight and zone, as of the last plan that an operator applied.
     weights_and_zones: Vec<(u32, String)>,
     settings: v1::ClusterSettings,
+    replication: u32,
     is_manual: bool,
     /// The id, preferred leader, lane and members of every group.
     groups: Vec<(u64, u32, u32, Vec<v1::MemberRoute>)>,
@@ -85,6 +86,7 @@ impl PlanInputs {
             up: state.nodes.iter().map(is_up).collect(),
             weights_and_zones: state.nodes.iter().map(weights_and_zones).collect(),
             settings: state.settings(),
+            replication: state.replication,
             is_manual: is_manual(state),
             groups: state.all_groups().map(group).collect(),
         }
@@ -94,7 +96,8 @@ impl PlanInputs {
     /// plan's intended effect.
     fn differs_from(&self, later: &Self) -> bool {
         let is_worse = !later.corrupt.is_subset(&self.corrupt);
-        self.nodes != later.nodes || self.dead != later.dead || is_worse
+        let is_resized = self.replication != later.replication;
+        self.nodes != later.nodes || self.dead != later.dead || is_worse || is_resized
     }
 }
 

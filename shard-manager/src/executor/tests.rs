@@ -5,6 +5,7 @@ mod copies;
 mod members;
 mod notes;
 mod properties;
+mod replication;
 mod slow_disks;
 mod timeouts;
 mod world;
