@@ -18,7 +18,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::routes::Size;
 use crate::scenario::Scenario;
 use crate::{
-    BackupCounts, Counts, MergeCounts, Options, Report, SplitCounts, Via, merge_cases, run,
+    BackupCounts, Counts, MergeCounts, Options, QuotaCounts, Report, SplitCounts, Via, merge_cases, run,
 };
 
 const USAGE: &str = "\
@@ -152,7 +152,7 @@ fn run_merge_cases(which: &str) -> Option<ExitCode> {
     Some(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Sums up the splits, merges and backups of several runs.
+/// Sums up the splits, merges, backups and quotas of several runs.
 fn coverage(runs: &[Counts]) -> String {
     let sum = |count: fn(&Counts) -> u64| runs.iter().map(count).sum::<u64>();
     let splits = SplitCounts {
@@ -171,9 +171,14 @@ fn coverage(runs: &[Counts]) -> String {
         during_splits: sum(|run| run.backups.during_splits),
         failed: sum(|run| run.backups.failed),
     };
+    let quotas = QuotaCounts {
+        changes: sum(|run| run.quotas.changes),
+        kept: sum(|run| run.quotas.kept),
+        evicted: sum(|run| run.quotas.evicted),
+    };
     let with_splits = sum(|run| u64::from(run.splits.total > 0));
     let with_merges = sum(|run| u64::from(run.merges.total > 0));
-    format!("{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}")
+    format!("{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}, {quotas}")
 }
 
 fn print_scenario(scenario: Scenario) -> ExitCode {

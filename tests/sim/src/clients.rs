@@ -69,7 +69,7 @@ pub(crate) async fn workload_client(world: &World, number: u64, exactly_once: bo
     keep_connecting(builder.endpoints(endpoints)).await
 }
 
-async fn keep_connecting(builder: Builder) -> Library {
+pub(crate) async fn keep_connecting(builder: Builder) -> Library {
     loop {
         match builder.clone().connect().await {
             Ok(library) => return library,

@@ -6,7 +6,7 @@
 //! after the drain. Meanwhile clients, scans, backups, watches, leases, locks and transactions run, processes are
 //! killed or paused, power and syncs fail, and links are partitioned or delayed. Disks fill up and wall clocks jump.
 //! Half of the seeds corrupt engines or logs instead of wiping a node. Half of the clients route their calls, and the
-//! others let any node forward them.
+//! others let any node forward them. Three of four seeds also change quotas and run a cache.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -42,6 +42,7 @@
 //! - Under other faults, no group has corrupt replicas on two nodes. Only holes in data hit several nodes in one run.
 //!   Snapshot files are never corrupted. A cluster that splits loses a whole engine without its log only in a merge.
 //! - Scans read pages far below the size limit. Counts and range deletes are not run.
+//! - No shard has enough keys for the count of a prefix to take more than a few entries.
 //! - An expired writer is not reported as a violation, although no writer should expire here.
 //!
 //! # Reading order
@@ -49,7 +50,7 @@
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
 //! 3. `operator`, `faults`, `split_faults`, `merges` and `corruption`: the disruptions. `clients`, `requests`, `scans`,
-//!    `backups` and `coordination`: the workload.
+//!    `backups`, `coordination` and `usage`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 //! 6. `directed` and `merge_cases`: runs that follow a script instead of a seed.
@@ -84,6 +85,7 @@ mod scans;
 pub mod scenario;
 mod split_faults;
 mod trace;
+mod usage;
 mod wire;
 mod world;
 
@@ -199,6 +201,17 @@ pub struct Counts {
     pub splits: SplitCounts,
     pub merges: MergeCounts,
     pub backups: BackupCounts,
+    pub quotas: QuotaCounts,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QuotaCounts {
+    /// Quotas that were set or removed under faults.
+    pub changes: u64,
+    /// Quotas that were set under faults, and were still in place when their usage was checked.
+    pub kept: u64,
+    /// Keys of the cache that were written, and were missing at the end.
+    pub evicted: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -270,6 +283,7 @@ impl fmt::Display for Report {
             splits,
             merges,
             backups,
+            quotas,
         } = self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
@@ -279,7 +293,7 @@ impl fmt::Display for Report {
              {faults} faults, {corruptions} corruptions, {fenced_commits} fenced commits, \
              {moves} moves, {completed} scans \
              ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
-             {splits}, {merges}, {backups}, {} simulated ms",
+             {splits}, {merges}, {backups}, {quotas}, {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )
@@ -307,6 +321,13 @@ impl fmt::Display for BackupCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { completed, during_splits, failed } = self;
         write!(f, "{completed} backups ({during_splits} during splits, {failed} more failed)")
+    }
+}
+
+impl fmt::Display for QuotaCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { changes, kept, evicted } = self;
+        write!(f, "{changes} quota changes ({kept} quotas kept, {evicted} keys evicted)")
     }
 }
 

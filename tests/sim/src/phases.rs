@@ -14,6 +14,7 @@ use annulus_client::Client as Library;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::{OnEnd, Random};
+use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 
 use crate::clients::Client;
@@ -23,6 +24,7 @@ use crate::process::Process;
 use crate::routes::client_addr;
 use crate::scans::Scans;
 use crate::trace::Trace;
+use crate::usage::Usage;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
     Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, merges, observer,
@@ -62,9 +64,20 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
         && Box::pin(merges::split_spare_groups(&world)).await
         && let Some(scans) = Scans::prepare(&world).await
     {
-        let faults = world.run_fault_phase(scans, tokio::time::sleep(active));
-        tokio::join!(Box::pin(faults), Box::pin(coordination::run(&world, active, options.bug)));
+        // A bug in the engine would also falsify the usage, and so repeat another checker's finding.
+        let usage = match options.bug {
+            None => Box::pin(Usage::prepare(&world, options.seed)).await,
+            Some(_) => None,
+        };
+        tokio::join!(
+            Box::pin(world.run_fault_phase(scans, tokio::time::sleep(active))),
+            Box::pin(coordination::run(&world, active, options.bug)),
+            OptionFuture::from(usage.as_ref().map(|usage| Box::pin(usage.run(active)))),
+        );
         Box::pin(final_checks::check(&world)).await;
+        if let Some(usage) = &usage {
+            Box::pin(usage.check()).await;
+        }
     }
     world.end().await;
     world.report(options)

@@ -290,11 +290,16 @@ impl World {
 
     /// Creates an environment for a client outside the cluster.
     pub(crate) fn env(&self) -> Env {
+        self.env_from(&self.random)
+    }
+
+    /// Like [`World::env`], with seeds from another generator.
+    pub(crate) fn env_from(&self, random: &Random) -> Env {
         Env {
             clock: self.clock.clone(),
-            random: Random::seeded(self.random.u64()),
+            random: Random::seeded(random.u64()),
             network: self.network(client_host()),
-            disk: Arc::new(SimDisk::new(Random::seeded(self.random.u64()))),
+            disk: Arc::new(SimDisk::new(Random::seeded(random.u64()))),
             tasks: self.tasks.clone(),
             blocking: Blocking::Inline,
         }
