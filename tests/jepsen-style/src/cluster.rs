@@ -40,10 +40,14 @@ pub struct Layout {
     pub shards: u32,
     /// A fixed number of Raft groups per initial node, or 0 for the default: one per node, split as the cluster grows.
     pub lanes: u32,
+    /// The initial replication factor, or 0 for the default.
+    pub replication: u32,
     pub flags: Vec<String>,
     pub variables: Vec<(String, String)>,
     /// The value of `annulus start --roles` for nodes 1, 2, ... Nodes beyond the list get the default roles.
     pub roles: Vec<String>,
+    /// The zones of nodes 1, 2, ... Nodes beyond the list have none.
+    pub zones: Vec<String>,
     /// Whether peer traffic goes through a proxy ([`Cluster::proxy`]).
     pub proxied: bool,
     /// Data directories of nodes that store their data outside the cluster's working directory.
@@ -60,9 +64,11 @@ impl Default for Layout {
             engine,
             shards: 0,
             lanes: 0,
+            replication: 0,
             flags: Vec::new(),
             variables: Vec::new(),
             roles: Vec::new(),
+            zones: Vec::new(),
             proxied: false,
             data_dirs: BTreeMap::new(),
             client_tls: None,
@@ -125,7 +131,7 @@ impl Cluster {
         }
         let client = cluster.client().await?;
         let initialized = wait_until("the cluster is initialized", READY, || async {
-            client.init(layout.shards, layout.lanes, 0).await.is_ok()
+            client.init(layout.shards, layout.lanes, layout.replication).await.is_ok()
         });
         cluster.keep_on_error(initialized.await)?;
         let ready = cluster.wait_ready().await;
@@ -259,8 +265,10 @@ impl Cluster {
             self.layout.engine.clone(),
         ];
         args.extend(self.layout.flags.iter().cloned());
-        if let Some(roles) = self.layout.roles.get(usize::from(node).wrapping_sub(1)) {
-            args.extend(["--roles".to_owned(), roles.clone()]);
+        for (flag, values) in [("--roles", &self.layout.roles), ("--zone", &self.layout.zones)] {
+            if let Some(value) = values.get(usize::from(node).wrapping_sub(1)) {
+                args.extend([flag.to_owned(), value.clone()]);
+            }
         }
         if self.proxy.is_some() {
             args.extend(["--peer-advertise".to_owned(), self.advertised_peer(node)]);

@@ -21,7 +21,7 @@ mod backup;
 mod corrupt;
 mod moves;
 mod partition;
-mod split;
+pub(crate) mod split;
 
 use std::time::Duration;
 

@@ -18,6 +18,7 @@ mod freshness;
 mod growth;
 mod isolated;
 mod kills;
+mod leader_zones;
 mod load;
 mod managerless;
 mod minority;
@@ -25,6 +26,7 @@ mod moves;
 mod once;
 mod power;
 mod refill;
+mod replication;
 mod resizing;
 mod restarts;
 mod setup;
@@ -69,6 +71,14 @@ pub enum Scenario {
     ///
     /// Also checks for lost or duplicate writes, and reports the write pause around splits and merges.
     Growth(growth::Options),
+    /// Change the replication factor under load and kills; no write may be lost
+    ///
+    /// The last change is reversed midway.
+    Replication(replication::Options),
+    /// Keep leaders in one zone through a join, a split, and the loss and return of that zone
+    ///
+    /// Reports how long leaders were outside the zone, and checks that `kvctl doctor` sees no imbalance.
+    LeaderZones(leader_zones::Options),
     /// Drop one reply in three; increments must apply exactly once
     ///
     /// The run includes a replica replacement, a kill and a leader change.
@@ -122,6 +132,8 @@ impl Scenario {
             Self::SlowApply(options) => Box::pin(slow::run(options, reports)).await,
             Self::Moves(options) => Box::pin(moves::run(options)).await,
             Self::Growth(options) => Box::pin(growth::run(options)).await,
+            Self::Replication(options) => Box::pin(replication::run(options)).await,
+            Self::LeaderZones(options) => Box::pin(leader_zones::run(options)).await,
             Self::Once(options) => Box::pin(once::run(options)).await,
             Self::Cuts(options) => Box::pin(cuts::run(options)).await,
             Self::Managerless(options) => Box::pin(managerless::run(options)).await,

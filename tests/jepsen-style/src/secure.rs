@@ -3,7 +3,9 @@
 //! One directory holds the CA bundle, a certificate that all nodes share, and the certificates of [`ADMIN`] and
 //! [`USER`]. Nodes and clients read these files, so replacing them rotates the certificates.
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::process::Output;
 use std::time::Duration;
 
 use annulus_client::{Client, ClientTls};
@@ -11,7 +13,7 @@ use annulus_tls::issue::{Authority, NODE_NAME, Validity};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::cluster::{Cluster, READY};
-use crate::process::WorkDir;
+use crate::process::{WorkDir, wait_for};
 
 /// The default name of a certificate that always has the admin role.
 pub const ADMIN: &str = "admin";
@@ -108,13 +110,18 @@ impl Operator {
         Self { program: program.to_owned(), endpoints: cluster.endpoints().join(","), flags }
     }
 
-    /// Runs a command, whose words are separated by spaces, and returns its output.
-    pub async fn run(&self, command: &str) -> Result<String> {
+    /// Runs a command, whose words are separated by spaces, and accepts any exit code.
+    pub(crate) async fn attempt(&self, command: &str) -> Result<Output> {
         let mut kvctl = tokio::process::Command::new(&self.program);
         kvctl.args(["kvctl", "--endpoints", &self.endpoints]).args(&self.flags);
         let running = kvctl.args(command.split(' ')).kill_on_drop(true).output();
         let output = tokio::time::timeout(READY, running).await;
-        let output = output.with_context(|| format!("kvctl {command} timed out"))??;
+        Ok(output.with_context(|| format!("kvctl {command} timed out"))??)
+    }
+
+    /// Runs a command, whose words are separated by spaces, and returns its output.
+    pub async fn run(&self, command: &str) -> Result<String> {
+        let output = self.attempt(command).await?;
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "kvctl {command} failed: {}", errors.trim());
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
@@ -124,6 +131,12 @@ impl Operator {
     pub(crate) async fn json(&self, timeout: Duration, command: &str) -> Result<serde_json::Value> {
         let command = format!("-o json --timeout {}ms {command}", timeout.as_millis());
         Ok(serde_json::from_str(&self.run(&command).await?)?)
+    }
+
+    /// Changes a setting of the cluster, and retries until the manager has accepted it.
+    pub(crate) async fn set(&self, setting: &str, value: impl Display) -> Result<()> {
+        let command = format!("settings set {setting} {value} --yes");
+        wait_for("the manager accepts the setting", READY, || self.run(&command)).await.map(drop)
     }
 
     /// Creates both users, without enforcing the policy. Returns a token of [`USER`], who gets access to `prefix`.
