@@ -10,7 +10,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
     explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
-    put, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
+    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
     watch, what_if,
 };
 use crate::options::Global;
@@ -34,7 +34,7 @@ Exit codes:
   0  success
   1  negative result, such as an absent key or a failed condition
   2  invalid command line
-  3  unavailable or timed out; nothing was applied
+  3  unavailable, timed out, or a full disk or quota; nothing was applied
   4  unknown outcome; pass the operation id in the error to `kvctl op status`
   5  permission denied, or a failed TLS handshake";
 
@@ -164,6 +164,9 @@ pub enum Action {
     /// Show or change cluster settings
     #[command(after_help = settings::HELP)]
     Settings(settings::Settings),
+    /// Count and limit the keys of a prefix, or make it a cache
+    #[command(after_help = quota::HELP)]
+    Quota(quota::Quota),
     /// Manage access control: users, roles and API tokens
     #[command(after_help = auth::HELP)]
     Auth(auth::Auth),

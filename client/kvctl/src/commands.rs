@@ -41,6 +41,7 @@ mod observe;
 pub mod op;
 mod plan;
 pub mod put;
+pub mod quota;
 pub mod rebalance;
 pub mod recover;
 pub mod restore;

@@ -77,6 +77,13 @@ pub fn unread(notes: &[String]) -> String {
     if err.is_terminal() && err.write_all(text.as_bytes()).is_ok() { String::new() } else { text }
 }
 
+/// Like [`unread`], for warnings.
+#[must_use]
+pub fn warn(warnings: &[String]) -> String {
+    let line = |text: &String| format!("warning: {}", text.replace(char::is_control, " "));
+    unread(&warnings.iter().map(line).collect::<Vec<_>>())
+}
+
 fn is_yes(line: &str) -> bool {
     let word = line.trim();
     word.eq_ignore_ascii_case("y") || word.eq_ignore_ascii_case("yes")

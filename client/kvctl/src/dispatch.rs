@@ -7,7 +7,7 @@ use crate::cli::{Action, Cli};
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
     explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
-    put, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
+    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
     version, watch, what_if,
 };
 use crate::context::Context;
@@ -123,6 +123,7 @@ async fn dispatch(context: &Context, action: &Action) -> Result<Answer, Error> {
         Action::Node(args) => node::node(context, args).await,
         Action::Leader(args) => leader::leader(context, args).await,
         Action::Settings(args) => settings::settings(context, args).await,
+        Action::Quota(args) => quota::quota(context, args).await,
         Action::Manager(args) => manager::manager(context, args).await,
         Action::Verify(args) => verify::verify(context, args).await,
         Action::Bench(args) => bench::bench(context, args).await,

@@ -9,7 +9,7 @@ mod group;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use annulus_text::units::parse_duration;
+use annulus_text::units::{ByteSize, parse_duration};
 use annulus_types::Consistency;
 use clap::Args;
 
@@ -87,6 +87,11 @@ pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
             None => Err(EXPECTED_MODES.to_owned()),
         },
     }
+}
+
+/// Parses a size with a unit, or a plain number of bytes.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    text.parse::<u64>().or_else(|_| text.parse::<ByteSize>().map(|size| size.0))
 }
 
 #[cfg(test)]

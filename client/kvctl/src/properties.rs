@@ -36,7 +36,7 @@ impl Action {
             Self::Node(args) => args.change(),
             Self::Leader(args) => Some(args.change()),
             Self::Settings(Settings { command: SettingsCommand::Set(set) }) => {
-                Some((set.change()?, &set.consent))
+                set.change()?.map(|change| (change, &set.consent))
             }
             _ => None,
         };
@@ -142,7 +142,14 @@ impl Action {
                 ..admin(args.change().map(|(_, consent)| consent), "check `kvctl nodes`")
             },
             Self::Leader(args) => admin(Some(args.change().1), "check `kvctl groups`"),
-            Self::Settings(args) => admin(args.consent(), "check `kvctl settings get`"),
+            Self::Settings(args) => Properties {
+                is_bounded: !args.shows_plan(),
+                ..admin(args.consent(), "check `kvctl settings get`")
+            },
+            Self::Quota(args) => Properties {
+                is_bounded: args.consent().is_none(),
+                ..admin(args.consent(), "check `kvctl quota list`")
+            },
             Self::Autoscale(args) => {
                 Properties { mutates: args.exec.is_some(), ..bulk("check `kvctl nodes`") }
             }

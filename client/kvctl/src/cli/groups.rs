@@ -16,7 +16,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["status", "doctor", "hot", "nodes", "groups", "shards", "ring", "explain", "verify"],
     ),
     ("Placement and scaling", &["node", "leader", "rebalance", "moves", "what-if", "autoscale"]),
-    ("Administration", &["settings", "auth", "upgrade", "recover", "manager"]),
+    ("Administration", &["settings", "quota", "auth", "upgrade", "recover", "manager"]),
     ("Tools", &["bench", "completions", "version", "help"]),
 ];
 

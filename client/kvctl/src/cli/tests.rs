@@ -272,6 +272,9 @@ fn only_mutating_commands_need_confirmation() {
         "leader balance",
         "settings set paused true",
         "settings set growth on",
+        "settings set replication 5",
+        "quota set a/ --bytes 1GiB --keys 5 --evict",
+        "quota remove a/",
     ] {
         assert!(action(&format!("kvctl {change}")).properties().mutates, "{change}");
         let dry = action(&format!("kvctl {change} --dry-run -o json"));
@@ -284,6 +287,7 @@ fn only_mutating_commands_need_confirmation() {
         "moves --wait",
         "rebalance plan",
         "settings get",
+        "quota list",
         "manager export f",
     ] {
         let action = action(&format!("kvctl {read_only}"));

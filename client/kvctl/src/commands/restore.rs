@@ -65,7 +65,7 @@ pub struct Restore {
     /// Also restore users, roles and API tokens, and enable access control if it was enabled
     #[arg(long, group = "setup")]
     access: bool,
-    /// Also restore the cluster settings, except `paused`
+    /// Also restore the quotas and the cluster settings, except `paused`, `replication` and `leader_zones`
     #[arg(long, group = "setup")]
     settings: bool,
     /// Restore only what --access and --settings select, and leave the keys alone

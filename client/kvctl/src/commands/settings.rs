@@ -1,18 +1,24 @@
 //! `settings`: shows or changes cluster settings.
 
-use annulus_client::Error;
+mod placement;
+
+use std::time::Duration;
+
+use annulus_client::{Admin, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_text::table::pairs;
 use annulus_text::units::{ByteSize, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
+use self::placement::{parse_replication, parse_zones, zones_or_off};
 use crate::commands::admin::{admin, submit_change};
 use crate::commands::change::{AdminChange, mode, on_or_off, time_or_off};
 use crate::commands::growth;
 use crate::consent::Consent;
 use crate::context::Context;
-use crate::output::Answer;
+use crate::options::parse_size;
+use crate::output::{Answer, notice};
 
 pub const HELP: &str = "\
 Examples:
@@ -21,7 +27,9 @@ Examples:
   kvctl settings set down_after_ms 60000
   kvctl settings set growth on
   kvctl settings set max_group_bytes 8GiB
-  kvctl settings set merge_after 1h";
+  kvctl settings set merge_after 1h
+  kvctl settings set leader_zones a,b
+  kvctl settings set replication 5 --dry-run";
 
 #[derive(Debug, Args)]
 pub struct Settings {
@@ -76,6 +84,12 @@ pub enum SettingName {
     /// How long the nodes must be unchanged before surplus groups merge, such as 1h, or off [default: 10m]
     #[value(name = "merge_after")]
     MergeAfter,
+    /// Zones that should hold the leaders, best first, such as a,b, or off [default: off]
+    #[value(name = "leader_zones")]
+    LeaderZones,
+    /// Replicas per group, from 1 to 7; a change copies or removes replicas [default: as given to `annulus init`]
+    #[value(name = "replication")]
+    Replication,
 }
 
 impl Settings {
@@ -85,17 +99,23 @@ impl Settings {
             SettingsCommand::Set(args) => Some(&args.consent),
         }
     }
+
+    /// Whether the command queries the cluster before it asks for confirmation.
+    pub fn shows_plan(&self) -> bool {
+        matches!(&self.command, SettingsCommand::Set(set) if matches!(set.change(), Ok(None)))
+    }
 }
 
 impl SettingsSet {
-    /// The change that `settings set` requests. Fails with `BadRequest` for an invalid value.
-    pub fn change(&self) -> Result<AdminChange, Error> {
+    /// The change that `settings set` requests, or `None` for a setting that shows a plan before it asks. Fails with
+    /// `BadRequest` for an invalid value.
+    pub fn change(&self) -> Result<Option<AdminChange>, Error> {
         let value = self.value.as_str();
         let wrong = |expected: &str| {
             Err(Error::bad_request("value", format!("expected {expected}, got {value:?}")))
         };
         let growth = |enabled, max_group_bytes| {
-            Ok(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes }))
+            Ok(Some(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes })))
         };
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
@@ -113,22 +133,23 @@ impl SettingsSet {
             (SettingName::Growth, "off" | "false") => return growth(Some(false), None),
             (SettingName::Growth, _) => return wrong("on or off"),
             (SettingName::MaxGroupBytes, _) => {
-                return match value.parse().map(ByteSize).or_else(|_| value.parse::<ByteSize>()) {
-                    Ok(ByteSize(bytes)) => growth(None, Some(bytes)),
+                return match parse_size(value) {
+                    Ok(bytes) => growth(None, Some(bytes)),
                     Err(why) => Err(Error::bad_request("value", why)),
                 };
             }
-            (SettingName::MergeAfter, "off") => return Ok(AdminChange::MergeAfter(0)),
+            (SettingName::MergeAfter, "off") => return Ok(Some(AdminChange::MergeAfter(0))),
             (SettingName::MergeAfter, _) => {
                 return match parse_duration(value) {
-                    Ok(time) => Ok(AdminChange::MergeAfter(
+                    Ok(time) => Ok(Some(AdminChange::MergeAfter(
                         u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-                    )),
+                    ))),
                     Err(_) => wrong("off, or a time above zero such as 30s, 10m or 1h"),
                 };
             }
+            (SettingName::LeaderZones | SettingName::Replication, _) => return Ok(None),
         }
-        Ok(AdminChange::Settings(settings))
+        Ok(Some(AdminChange::Settings(settings)))
     }
 }
 
@@ -147,20 +168,35 @@ struct SettingsView {
     /// 0 if merging is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     merge_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    leader_zones: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replication: Option<u32>,
 }
 
 pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Error> {
     let name = match &args.command {
         SettingsCommand::Set(set) => {
-            return submit_change(context, &set.change()?, &set.consent).await;
+            let change = match set.change()? {
+                Some(change) => return submit_change(context, &change, &set.consent).await,
+                None if set.name == SettingName::Replication => parse_replication(&set.value)?,
+                None => parse_zones(&set.value)?,
+            };
+            return Box::pin(placement::submit(context, change, &set.consent)).await;
         }
         SettingsCommand::Get(args) => args.name,
     };
     let admin = admin(context).await?;
     let settings = admin.settings().await?;
-    let growth = match name {
-        None => growth::fetch_or_warn(&admin, context.budget()).await,
-        Some(SettingName::Growth | SettingName::MaxGroupBytes) => Some(admin.growth().await?),
+    let (growth, placement) = match name {
+        None => tokio::join!(
+            growth::fetch_or_warn(&admin, context.budget()),
+            placement_or_warn(&admin, context.budget()),
+        ),
+        Some(SettingName::Growth | SettingName::MaxGroupBytes) => (Some(admin.growth().await?), None),
+        Some(SettingName::LeaderZones | SettingName::Replication) => {
+            (None, Some(admin.placement().await?))
+        }
         Some(SettingName::MergeAfter) => {
             let growth = admin.growth().await?;
             if growth.merge_after_ms.is_none() {
@@ -169,21 +205,34 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
                     "the manager's release cannot merge groups",
                 ));
             }
-            Some(growth)
+            (Some(growth), None)
         }
-        Some(_) => None,
+        Some(_) => (None, None),
     };
-    let view = settings_view(&settings, growth.as_ref(), name);
+    let view = settings_view(&settings, growth.as_ref(), placement.as_ref(), name);
     Ok(Answer::one(context.format, &view, settings_table))
+}
+
+/// Returns `None` if the manager runs an older release. Other failures only warn, as in [`growth::fetch_or_warn`].
+async fn placement_or_warn(admin: &Admin, budget: Duration) -> Option<v1::PlacementSettings> {
+    let fetched = admin.clone().deadline(budget / 2).placement().await;
+    if let Err(error) = &fetched
+        && error.kind != ErrorKind::Unimplemented
+    {
+        notice(&format!("warning: leader_zones and replication are not shown: {error}"));
+    }
+    fetched.ok()
 }
 
 fn settings_view(
     settings: &v1::ClusterSettings,
     growth: Option<&v1::GrowthStatus>,
+    placement: Option<&v1::PlacementSettings>,
     name: Option<SettingName>,
 ) -> SettingsView {
     let wanted = |one| name.is_none_or(|name| name == one);
     let growth_if = |one| growth.filter(|_| wanted(one));
+    let placement_if = |one| placement.filter(|_| wanted(one));
     SettingsView {
         down_after_ms: wanted(SettingName::DownAfterMs).then_some(settings.down_after_ms),
         rebalance: wanted(SettingName::Rebalance).then(|| mode(settings.rebalance_manual)),
@@ -191,6 +240,8 @@ fn settings_view(
         growth: growth_if(SettingName::Growth).map(|growth| on_or_off(growth.enabled)),
         max_group_bytes: growth_if(SettingName::MaxGroupBytes).map(|growth| growth.max_group_bytes),
         merge_after_ms: growth_if(SettingName::MergeAfter).and_then(|growth| growth.merge_after_ms),
+        leader_zones: placement_if(SettingName::LeaderZones).map(|it| it.leader_zones.clone()),
+        replication: placement_if(SettingName::Replication).map(|it| it.replication),
     }
 }
 
@@ -202,6 +253,8 @@ fn settings_table(view: &SettingsView) -> String {
     lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
     lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
     lines.extend(view.merge_after_ms.map(|ms| ("merge_after", time_or_off(ms))));
+    lines.extend(view.leader_zones.as_ref().map(|zones| ("leader_zones", zones_or_off(zones))));
+    lines.extend(view.replication.map(|factor| ("replication", factor.to_string())));
     pairs(&lines)
 }
 
@@ -217,14 +270,19 @@ mod tests {
             v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
         let growth =
             v1::GrowthStatus { enabled: true, max_group_bytes: 4 << 30, ..Default::default() };
-        let all = |growth| serde_json::to_value(settings_view(&settings, growth, None)).unwrap();
+        let all = |growth| serde_json::to_value(settings_view(&settings, growth, None, None)).unwrap();
         let mut expected =
             json!({"down_after_ms": 300_000, "rebalance": "manual", "paused": false});
         assert_eq!(all(None), expected, "a manager of an older release has no growth settings");
         expected["growth"] = json!("on");
         expected["max_group_bytes"] = json!(4u64 << 30);
         assert_eq!(all(Some(&growth)), expected);
-        let one = |name| settings_table(&settings_view(&settings, Some(&growth), Some(name)));
+        let placement = v1::PlacementSettings { replication: 5, leader_zones: Vec::new() };
+        let one = |name| {
+            settings_table(&settings_view(&settings, Some(&growth), Some(&placement), Some(name)))
+        };
+        assert_eq!(one(SettingName::Replication), "replication  5\n");
+        assert_eq!(one(SettingName::LeaderZones), "leader_zones  off\n");
         assert_eq!(one(SettingName::Paused), "paused  false\n");
         assert_eq!(one(SettingName::MaxGroupBytes), "max_group_bytes  4GiB\n");
     }
@@ -234,7 +292,7 @@ mod tests {
         let shown = |ms| {
             let growth = v1::GrowthStatus { merge_after_ms: Some(ms), ..Default::default() };
             let name = Some(SettingName::MergeAfter);
-            settings_table(&settings_view(&v1::ClusterSettings::default(), Some(&growth), name))
+            settings_table(&settings_view(&v1::ClusterSettings::default(), Some(&growth), None, name))
         };
         assert_eq!([600_000, 0].map(shown), ["merge_after  10m\n", "merge_after  off\n"]);
         for value in ["0s", "10", "on", ""] {

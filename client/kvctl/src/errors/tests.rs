@@ -80,6 +80,15 @@ fn error_exits_with_4_if_the_change_may_have_been_applied() {
 }
 
 #[test]
+fn full_prefix_exits_like_a_full_disk() {
+    let full = Error::bad_request("quota", "prefix \"a/\" is full");
+    let Answer { err, code, .. } = answer(&full, Format::Table, &[], "read the key");
+    assert_eq!(code, 3);
+    assert!(err.starts_with("error: prefix \"a/\" is full (BadRequest); nothing was"), "{err}");
+    assert!(err.contains("`kvctl quota list`") && !err.contains("--help"), "{err}");
+}
+
+#[test]
 fn reads_never_have_an_unknown_outcome() {
     let error = nothing_applied(Error::unknown(ErrorKind::Internal { id: "x".to_owned() }));
     assert_eq!(exit_code(&error), 3);

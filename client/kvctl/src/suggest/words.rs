@@ -56,6 +56,10 @@ pub(super) const COMMANDS: Suggestions = &[
         &["config"],
         "`kvctl settings get` shows cluster settings, and `annulus config print` shows a node's",
     ),
+    (
+        &["quotas", "usage", "du", "memory", "maxmemory"],
+        "`kvctl quota set P` counts or limits a prefix, and `kvctl quota list` shows its usage",
+    ),
     (&["move-leader"], "`kvctl leader move 2/0 3` makes node 3 the leader of group 2/0"),
     (&["compaction", "compact", "defrag"], "nodes compact their data automatically"),
     (&["check"], "`kvctl bench` measures performance, and `kvctl verify` compares the replicas"),

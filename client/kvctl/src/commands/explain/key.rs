@@ -168,7 +168,7 @@ fn leader_rule(group: &GroupRoute) -> String {
         }
         Some(leader) => {
             format!(
-                "leader: node {leader} for now; the home, node {}, is the preferred leader",
+                "leader: node {leader} for now; the home, node {}, is the preferred leader unless leader zones are set",
                 group.home
             )
         }

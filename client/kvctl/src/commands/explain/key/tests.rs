@@ -93,7 +93,7 @@ fn explanation_describes_the_leader_the_replicas_and_the_zones() {
     group.leader = Some(NodeId(2));
     assert_eq!(
         leader_rule(group),
-        "leader: node 2 for now; the home, node 1, is the preferred leader"
+        "leader: node 2 for now; the home, node 1, is the preferred leader unless leader zones are set"
     );
     group.leader = None;
     assert!(leader_rule(group).contains("leader: unknown"));
