@@ -180,14 +180,15 @@ export function quotas(rows) {
   // A node without any figures reports zeros that are incomplete.
   const isKnown = (row) => row.is_complete || row.keys > 0;
   const figure = (row, format, used, limit) => [isKnown(row) ? format(used) : UNKNOWN, limit && ` of ${format(limit)}`];
-  const share = (row) => Math.max(row.bytes / (row.max_bytes ?? Infinity), row.keys / (row.max_keys ?? Infinity));
+  const share = (used, limit) => (limit ? Math.floor((100 * used) / limit) : 0);
+  const fullest = (row) => Math.max(share(row.bytes, row.max_bytes), share(row.keys, row.max_keys));
   const hasLimit = (row) => row.max_bytes || row.max_keys;
   const state = ({ is_full, is_complete }) => [is_full && "full", !is_complete && "incomplete"].filter(Boolean).join(", ");
   const columns = [
     ["Prefix", "key", ({ prefix }) => html("code", { title: prefix }, prefix)],
     ["Keys", "number", (row) => figure(row, count, row.keys, row.max_keys)],
     ["Data", "number", (row) => figure(row, bytes, row.bytes, row.max_bytes)],
-    ["Used", "number", (row) => percent(hasLimit(row) && isKnown(row) ? Math.floor(100 * share(row)) : null)],
+    ["Used", "number", (row) => percent(hasLimit(row) && isKnown(row) ? fullest(row) : null)],
     ["At the limit", "", (row) => (row.evict ? "evicts" : hasLimit(row) ? "refuses" : UNKNOWN)],
     ["State", "", (row) => html("span", { class: row.is_full ? "state down" : null }, state(row) || "ok")],
   ];
