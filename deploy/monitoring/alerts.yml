@@ -91,7 +91,8 @@ groups:
             annulus:findings{
               severity!="info",
               check!~"node-down|link-down|no-leader|no-manager|certificate-expiry|stuck-transaction",
-              check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full"
+              check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full",
+              check!~"quota-near-limit|quota-full"
             }
             unless annulus:findings{check="low-file-limit", severity="critical"}
             unless (
@@ -289,6 +290,30 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is using its disk reserve, with {{ $value | humanize1024 }}B left."
           runbook: docs/operations/alerts.md#annulusdiskfull
+
+      # A cache is meant to stay at its limit.
+      - alert: AnnulusQuotaNearLimit
+        expr: |
+          max by (cluster, namespace, job, prefix) (
+            (
+              annulus_quota_used_bytes / annulus_quota_limit_bytes >= 0.9
+              or annulus_quota_used_keys / annulus_quota_limit_keys >= 0.9
+            ) unless annulus_quota_cache == 1
+          )
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} uses {{ $value | humanizePercentage }} of its quota."
+          runbook: docs/operations/alerts.md#annulusquotanearlimit
+
+      # Deletes and expiry can reopen a full prefix for moments, which must not restart the wait.
+      - alert: AnnulusQuotaFull
+        expr: max by (cluster, namespace, job, prefix) (max_over_time(annulus_quota_full[2m])) == 1
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "The prefix {{ $labels.prefix }} is full, so its writes are refused."
+          runbook: docs/operations/alerts.md#annulusquotafull
 
       # Compaction starts at 8 runs, and writes slow down at 20.
       - alert: AnnulusCompactionBacklog

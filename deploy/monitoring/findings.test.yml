@@ -234,3 +234,40 @@ tests:
             exp_annotations:
               summary: 1 group(s) have lost a replica that has not been replaced.
               runbook: docs/operations/alerts.md#annulusunderreplicated
+
+  - name: a prefix near its limit warns, a full one pages, and a cache at its limit does neither
+    interval: 1m
+    input_series:
+      - series: annulus_quota_used_bytes{job="annulus", instance="a", prefix="shop/"}
+        values: 950x40
+      - series: annulus_quota_limit_bytes{job="annulus", instance="a", prefix="shop/"}
+        values: 1000x40
+      - series: annulus_quota_full{job="annulus", instance="a", prefix="shop/"}
+        values: 0x20 1 0 1 0 1 0 1 1 1 1
+      - series: annulus_quota_used_keys{job="annulus", instance="a", prefix="c/"}
+        values: 100x40
+      - series: annulus_quota_limit_keys{job="annulus", instance="a", prefix="c/"}
+        values: 100x40
+      - series: annulus_quota_cache{job="annulus", instance="a", prefix="c/"}
+        values: 1x40
+      - series: annulus_quota_full{job="annulus", instance="a", prefix="c/"}
+        values: 0x20 1 0x19
+      - series: annulus_health_findings{job="annulus", instance="a", check="quota-near-limit", severity="warning"}
+        values: 1x40
+    alert_rule_test:
+      - alertname: AnnulusQuotaNearLimit
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, prefix: shop/ }
+            exp_annotations:
+              summary: The prefix shop/ uses 95% of its quota.
+              runbook: docs/operations/alerts.md#annulusquotanearlimit
+      - { alertname: AnnulusQuotaFull, eval_time: 20m, exp_alerts: [] }
+      - alertname: AnnulusQuotaFull
+        eval_time: 24m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: annulus, prefix: shop/ }
+            exp_annotations:
+              summary: The prefix shop/ is full, so its writes are refused.
+              runbook: docs/operations/alerts.md#annulusquotafull
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }

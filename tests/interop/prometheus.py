@@ -305,6 +305,7 @@ def check_load(cluster: Cluster) -> None:
     # The second call fails its condition, which gives the error counter a series.
     with cluster.channel() as channel:
         assert all(create(stubs("kv_pb2_grpc").KvStub(channel), b"twice") for _ in range(2))
+    cluster.kvctl("quota set cache/ --bytes 1GiB --keys 1000 --evict --yes")
     cluster.kvctl("backup backups")
     cluster.kvctl("bench --workload a --in-flight 4 --keys 100 --seconds 5")
     # promtool's lint objects to the abbreviated unit of one released metric, which must keep its name.
