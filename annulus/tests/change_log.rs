@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the tests inspect and damage real files")]
 
-mod fixture;
+pub mod fixture;
 mod page;
 mod standby;
 

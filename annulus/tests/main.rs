@@ -44,6 +44,7 @@ mod mirror;
 mod once;
 mod pipeline;
 mod policy;
+mod quotas;
 mod recover;
 mod redis;
 mod request_memory;

@@ -14,7 +14,7 @@ use crate::support::{connect, program, start_with_shards};
 mod memory;
 mod ordering;
 
-struct Gateway {
+pub struct Gateway {
     process: Process,
     addr: String,
     http: String,
@@ -22,7 +22,7 @@ struct Gateway {
 }
 
 impl Gateway {
-    async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
+    pub async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
         let ports = PortBlock::reserve(1).unwrap();
         let [addr, http] = [ports.client(1), ports.http(1)].map(|port| format!("127.0.0.1:{port}"));
         let endpoints = cluster.endpoints().join(",");
@@ -49,17 +49,17 @@ impl Gateway {
         .unwrap();
     }
 
-    fn connect(&self) -> Connection {
+    pub fn connect(&self) -> Connection {
         let stream = TcpStream::connect(&self.addr).unwrap();
         stream.set_read_timeout(Some(READY)).unwrap();
         Connection(BufReader::new(stream))
     }
 }
 
-struct Connection(BufReader<TcpStream>);
+pub struct Connection(BufReader<TcpStream>);
 
 impl Connection {
-    fn send<'a>(&mut self, args: impl IntoIterator<Item = &'a str>) {
+    pub fn send<'a>(&mut self, args: impl IntoIterator<Item = &'a str>) {
         let args: Vec<_> =
             args.into_iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
         self.0
@@ -69,7 +69,7 @@ impl Connection {
     }
 
     /// The next reply without its framing, with spaces between the elements of an array.
-    fn reply(&mut self) -> String {
+    pub fn reply(&mut self) -> String {
         let mut line = String::new();
         self.0.read_line(&mut line).unwrap();
         match line.trim_end().split_at_checked(1) {
@@ -87,18 +87,18 @@ impl Connection {
     }
 
     /// Pipelines the commands between semicolons, and returns the replies in the same form.
-    fn run(&mut self, commands: &str) -> String {
+    pub fn run(&mut self, commands: &str) -> String {
         commands.split("; ").for_each(|command| self.send(command.split(' ')));
         Vec::from_iter(commands.split("; ").map(|_| self.reply())).join("; ")
     }
 
-    fn eval(&mut self, script: &str) -> String {
+    pub fn eval(&mut self, script: &str) -> String {
         self.send(["eval", script, "1", "scripted"]);
         self.reply()
     }
 
     #[track_caller]
-    fn expect(&mut self, commands: &str, part: &str) {
+    pub fn expect(&mut self, commands: &str, part: &str) {
         let replies = self.run(commands);
         assert!(replies.contains(part), "expected {part:?} in {replies:.300}");
     }

@@ -1,0 +1,165 @@
+//! Caches and full prefixes together with watches, the mirror, backups, the backup log, restores and imports.
+
+#![expect(clippy::disallowed_methods, reason = "the import reads a real file")]
+
+use std::collections::BTreeSet;
+
+use annulus_client::{ChangeKind, KeyRange, WatchEvent, Watcher};
+use annulus_harness::process::wait_until;
+use annulus_proto::v1;
+use bytes::Bytes;
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use super::{HOUR, wait_for_full};
+use crate::change_log::fixture::{Service, sites};
+use crate::restore::{Site, TIMEOUT};
+use crate::support::run;
+
+async fn keys(site: &Site<'_>, prefix: &str) -> BTreeSet<Bytes> {
+    let all = site.entries().await.into_iter().map(|entry| entry.key);
+    all.filter(|key| key.starts_with(prefix.as_bytes())).collect()
+}
+
+async fn quotas(site: &Site<'_>) -> Vec<Option<v1::Quota>> {
+    site.client.admin().quotas().await.unwrap().quotas.into_iter().map(|it| it.quota).collect()
+}
+
+fn mirror(source: &Site<'_>, target: &Site<'_>, flags: &str) -> Service {
+    source.spawn(&format!("mirror --to {}{flags}", target.cluster.endpoint(1)))
+}
+
+async fn wait_for_keys(site: &Site<'_>, prefix: &str, wanted: &BTreeSet<Bytes>) {
+    let is_equal = || async { keys(site, prefix).await == *wanted };
+    wait_until("the copy has the same keys", TIMEOUT, is_equal).await.unwrap();
+}
+
+/// The keys that exist according to the events of all earlier writes.
+async fn watched_keys(watcher: &mut Watcher) -> BTreeSet<Bytes> {
+    let (request, mut keys) = (watcher.request_progress(), BTreeSet::new());
+    loop {
+        match watcher.next().await.unwrap() {
+            WatchEvent::Change(change) if change.kind == ChangeKind::Put => {
+                keys.insert(change.key);
+            }
+            WatchEvent::Change(change) => {
+                assert!(change.kind == ChangeKind::Delete && keys.remove(&change.key));
+            }
+            WatchEvent::Progress(answered) if answered >= request => return keys,
+            _ => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn eviction_holds_the_limit_and_every_copy_follows_it() {
+    let dir = &TempDir::new().unwrap();
+    let (source, target) = sites(dir).await;
+    // All these keys are in one group, which has more than its share of the limit.
+    source.fill("tagged/{one}/", 190).await;
+    source.fill("c.", 20).await;
+    source.fill("c0", 20).await;
+    source.kvctl("quota set tagged/ --keys 200 --evict --yes").await.json();
+    source.kvctl("quota set c/ --keys 200 --evict --yes").await.json();
+    Box::pin(wait_for_full(&source.cluster, &source.client, 0)).await;
+    let outside = keys(&source, "").await;
+    assert_eq!(outside.len(), 230);
+    source.extend_log().await;
+    let mut mirror = mirror(&source, &target, " --prefix c/");
+    mirror.wait_for(|line| line["state"] == "following").await;
+    let mut watcher = source.client.watch_prefix("c/").await.unwrap();
+
+    let lease = source.client.grant_lease(HOUR).await.unwrap().id;
+    for n in 0..10 {
+        source.client.put(format!("c/leased/{n}"), "oldest").lease(lease).await.unwrap();
+    }
+    source.fill("c/first/", 300).await;
+    let write = async {
+        for round in 0..8 {
+            source.fill(&format!("c/{round}/"), 100).await;
+        }
+    };
+    tokio::join!(Box::pin(write), Box::pin(source.kvctl("backup during"))).1.json();
+    let count = || source.client.count(KeyRange::prefix("c/"));
+    let is_at_limit = || async { count().await.unwrap().count <= 200 };
+    wait_until("the cache is at its limit", TIMEOUT, is_at_limit).await.unwrap();
+    assert!(source.cluster.metric(1, "annulus_quota_evicted_keys_total").await.unwrap() > 0);
+    source.kvctl("quota remove c/ --yes").await.json();
+
+    let (cached, leased) = (keys(&source, "c/").await, keys(&source, "c/leased/").await);
+    assert!(cached.len() >= 150 && leased.len() == 10, "{} {}", cached.len(), leased.len());
+    assert_eq!(&keys(&source, "").await - &cached, outside);
+    let watched = tokio::time::timeout(TIMEOUT, Box::pin(watched_keys(&mut watcher))).await;
+    assert_eq!(watched.unwrap(), cached);
+    wait_for_keys(&target, "c/", &(&cached - &leased)).await;
+    mirror.stop(Signal::TERM).await.assert(0, "");
+
+    // A restore compares the cluster with the backup's digest.
+    target.kvctl("restore during --force --yes").await.json();
+    assert_eq!(&keys(&target, "").await - &keys(&target, "c/").await, outside);
+    source.extend_log().await;
+    target.restore_at("latest").await.json();
+    assert_eq!(target.contents().await, source.contents().await);
+}
+
+#[tokio::test]
+async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
+    let dir = &TempDir::new().unwrap();
+    let ((source, target), standby) = tokio::join!(sites(dir), Box::pin(Site::start(dir)));
+    source.fill("shop/", 50).await;
+    source.kvctl("quota set shop/ --keys 10 --yes").await.json();
+    source.kvctl("quota set c/ --bytes 1MiB --evict --yes").await.json();
+    let time_ms = source.extend_log().await;
+
+    target.kvctl("quota set other/ --keys 1 --yes").await.json();
+    for flag in ["--dry-run", "--force --yes", "--follow"] {
+        target.kvctl(&format!("restore backups {flag}")).await.assert(2, "quota remove");
+    }
+    target.kvctl("quota remove other/ --yes").await.json();
+    target.kvctl("restore backups --settings --dry-run").await.json();
+    assert!(target.count().await == 0 && quotas(&target).await.is_empty());
+    target.kvctl("restore backups --settings --yes").await.json();
+
+    let follower = standby.follow(time_ms).await;
+    standby.kvctl("quota set shop/ --keys 10 --yes").await.assert(2, "standby");
+    standby.kvctl("restore backups --settings --no-keys --yes").await.assert(2, "standby");
+    standby.kvctl("restore backups --promote --settings --yes").await.json();
+    assert_eq!(follower.exit().await.code, 2);
+    for copy in [&target, &standby] {
+        assert_eq!(copy.contents().await, source.contents().await);
+        assert_eq!(quotas(copy).await, quotas(&source).await);
+    }
+
+    target.client.delete("shop/0").await.unwrap();
+    Box::pin(wait_for_full(&target.cluster, &target.client, 1)).await;
+    let partial = target.kvctl("restore backups --prefix shop/").await;
+    assert!(partial.code != 0 && partial.stderr.contains("is full"), "{partial:?}");
+    let import = |key: &str| {
+        std::fs::write(dir.path().join("in.csv"), format!("key,value\n{key},1\n")).unwrap();
+        let mut command = target.command("import in.csv");
+        command.env("XDG_STATE_HOME", dir.path());
+        Box::pin(run(command, TIMEOUT))
+    };
+    import("shop/new").await.assert(3, "is full");
+    let imported = import("c/new").await.json();
+    assert!(imported["notes"].to_string().contains("cache"), "{imported}");
+}
+
+#[tokio::test]
+async fn a_mirror_waits_at_a_full_prefix_and_loses_nothing() {
+    let dir = &TempDir::new().unwrap();
+    let (source, target) = sites(dir).await;
+    target.kvctl("quota set shop/ --keys 10 --yes").await.json();
+    target.kvctl("quota set c/ --keys 10 --evict --yes").await.json();
+    source.fill("shop/", 10).await;
+    let mut mirror = mirror(&source, &target, "");
+    mirror.wait_for(|line| line["warning"].as_str().is_some_and(|it| it.contains("cache"))).await;
+    Box::pin(wait_for_full(&target.cluster, &target.client, 1)).await;
+
+    source.fill("shop/later/", 10).await;
+    source.client.delete("shop/0").await.unwrap();
+    mirror.wait_for(|line| line["problem"].as_str().is_some_and(|it| it.contains("is full"))).await;
+    target.kvctl("quota set shop/ --keys 100 --yes").await.json();
+    wait_for_keys(&target, "shop/", &keys(&source, "shop/").await).await;
+    mirror.stop(Signal::TERM).await.assert(0, "");
+}
