@@ -167,12 +167,6 @@ impl Authority {
         self.policy.load().source.clone()
     }
 
-    /// Returns a receiver that is notified of each new policy or key set.
-    #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
-    }
-
     #[must_use]
     pub fn policy_version(&self) -> Option<u64> {
         self.policy().map(|policy| policy.version)
