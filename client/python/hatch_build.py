@@ -20,7 +20,7 @@ PACKAGE = HERE / "src/annulus"
 
 def generate() -> None:
     # A single file gives a single module of type stubs.
-    names = ["common", "auth", "kv", "routes", "watch"]
+    names = ["common", "quota", "auth", "kv", "routes", "watch"]
     text = "".join((PROTO / f"{name}.proto").read_text("utf-8") for name in names)
     text = re.sub(r"^(syntax|package|import|option) .*", "", text, flags=re.MULTILINE)
     with tempfile.TemporaryDirectory() as directory:
