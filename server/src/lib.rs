@@ -10,6 +10,7 @@
 //! - [`usage`] counts the keys and bytes under the prefixes of quotas.
 //! - [`lease_table`] is the replicated state of leases, and [`leases`] times them on the leader.
 //! - [`intents`] is the replicated state of transactions, and [`transactions`] that of their coordinators.
+//! - [`quotas`] enforces the limits of prefixes, and evicts from caches.
 //!
 //! Invariant (H7): routes are only hints. The node's own groups decide whether it serves a request.
 
@@ -23,6 +24,7 @@ pub mod lease_table;
 pub mod leases;
 pub mod operation;
 pub mod outcome;
+pub mod quotas;
 pub mod routes;
 pub mod shards;
 pub mod stored;

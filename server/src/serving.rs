@@ -10,6 +10,7 @@ use annulus_types::{ClusterId, Error, ErrorKind, NodeId, SessionToken, Token};
 
 use crate::forwarding::Forward;
 use crate::leases::Leases;
+use crate::quotas::Quotas;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
 use crate::transactions::Transactions;
@@ -27,6 +28,7 @@ pub struct Serving {
     pub authority: Arc<Authority>,
     pub leases: Leases,
     pub transactions: Transactions,
+    pub quotas: Arc<Quotas>,
 }
 
 /// Holds the serving state, and is empty until the node belongs to a cluster.

@@ -4,6 +4,7 @@
 //!
 //! - A rejection names the field and its limit, and reports that nothing was applied (W4).
 //! - Every call is checked against the current access policy, and counts against the caller's rate limit.
+//! - A write under a full prefix is rejected, unless it repeats one that was applied (W14).
 //! - An admitted write shares no buffer with the request, so it does not pin the message that it arrived in.
 
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use crate::deadline::working_limit;
 use crate::intents;
 use crate::leases::Query;
 use crate::operation::{self, BuildAnswer, Op, Plan, Scan, Work};
+use crate::quotas::Quotas;
 use crate::writers::OpId;
 
 /// The header, caller and deadline of a call.
@@ -111,6 +113,8 @@ pub(super) struct Write {
     pub(super) notable: Option<Box<Notable>>,
     /// The attempt that a `Resolve` asks about.
     pub(super) resolves: Option<u64>,
+    /// The error for a write under a full prefix, which the shard will only replay.
+    pub(super) refusal: Option<Box<Error>>,
     /// The encoded operation.
     pub(super) body: Bytes,
     pub(super) answer: BuildAnswer,
@@ -135,6 +139,7 @@ impl Write {
             version: spec.min_machine_version.max(op.min_version()),
             claimant: None,
             notable: None,
+            refusal: None,
             resolves: if let Op::Resolve(resolve) = op { Some(resolve.attempt.id) } else { None },
             body,
             answer,
@@ -180,10 +185,11 @@ pub(super) fn check_for_forwarding(
     operation::validate(call, &context.header, cluster).map(drop)
 }
 
-/// Runs [`check`] and the operation's own validation, and encodes a write for the log.
+/// Runs [`check`] and the operation's own validation, checks the quotas, and encodes a write for the log.
 pub(super) fn admit(
     context: &Context,
     cluster: ClusterId,
+    quotas: &Quotas,
     op: Option<&v1::OpId>,
     call: Call,
 ) -> Result<Admitted, Error> {
@@ -213,6 +219,11 @@ pub(super) fn admit(
             // Clients decide whether to retry from `spec.effect`, so a wrong value could apply a mutation twice.
             let token = token.filter(|_| op.is_mutation() == spec.effect.is_mutation());
             let token = token.expect("the call spec and the operation agree on `is_mutation`");
+            let (id, refusal) = match (id, quotas.admit(&op)) {
+                (None, Some(refusal)) => return Err(*refusal),
+                (Some(id), Some(refusal)) => (Some(replay_only(id)), Some(refusal)),
+                admitted => admitted,
+            };
             let plan = Plan::of(&op, token);
             let (body, version) = match plan {
                 Some(_) => (Bytes::new(), intents::MIN_VERSION.max(op.min_version())),
@@ -226,6 +237,7 @@ pub(super) fn admit(
                 version,
                 claimant,
                 notable,
+                refusal,
                 ..Write::new(spec, token, &op, body, answer)
             };
             match plan {
@@ -236,6 +248,12 @@ pub(super) fn admit(
             }
         }
     })
+}
+
+/// Moves an operation id outside its own window. The writer table then returns the result of an earlier attempt if it
+/// has one, and otherwise rejects the mutation without an effect (W14).
+fn replay_only(id: OpId) -> OpId {
+    OpId { lowest_unacked: id.seq + 1, ..id }
 }
 
 #[cfg(test)]

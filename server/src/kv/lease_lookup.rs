@@ -72,6 +72,7 @@ impl KvService {
             // A lease of another cluster counts as ended.
             LeaseLookup::KeysOf { .. } => {}
             LeaseLookup::Key(key) => {
+                serving.quotas.touch([&key]);
                 serving.wait_for_keys(&shard, std::slice::from_ref(&key), context.deadline).await?;
                 let read = move || {
                     let read = shards.read_keys(&pinned, namespace, &[&key], 0, ReadFrom::Disk)?;

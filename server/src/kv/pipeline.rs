@@ -8,7 +8,7 @@
 //!
 //! - Every call is answered once, by id and in any order, so a group without a leader delays no other.
 //! - Writes with the same routing key in one message reach their group in order. If the node rejects one, it also
-//!   rejects the later ones.
+//!   rejects the later ones, unless the reason is a full prefix.
 //! - Unsent answers hold at most [`MAX_UNSENT_BYTES`] plus the output of one read job.
 //! - A call counts against the node's request memory until its answer is sent (N7).
 //! - At most one unsent answer has a routing table. A client that misses it fetches the table itself.
@@ -55,6 +55,7 @@ use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
 use crate::intake::{Messages, RequestMemory, Sizes};
+use crate::quotas;
 use crate::serving::Serving;
 
 /// The stream takes no new requests while its unsent replies exceed this size.
@@ -278,7 +279,8 @@ impl Pipeline {
                 let timeout = (limit_ms != 0).then(|| Duration::from_millis(limit_ms.into()));
                 context.deadline = admit::deadline_for(now, timeout);
                 let sample = self.service.observer.sample(&call, now);
-                let admitted = admit::admit(context, serving.cluster(), op.as_ref(), call)?;
+                let admitted =
+                    admit::admit(context, serving.cluster(), &serving.quotas, op.as_ref(), call)?;
                 self.service.observer.record(sample, &context.header);
                 if let Some(key) = self.dispatch(serving, context, open, admitted, batch)? {
                     reads.extend([(open, key)]);
@@ -287,7 +289,8 @@ impl Pipeline {
                 Ok(())
             });
             if let Err(error) = started {
-                batch.blocked.extend(token);
+                // A client does not retry after a full prefix, so later writes cannot overtake this one.
+                batch.blocked.extend(token.filter(|_| !quotas::is_refusal(&error)));
                 self.finish([(open, Err(error))]);
             }
         }

@@ -338,6 +338,7 @@ impl ReadScope<'_> {
     ) -> Vec<Result<ShardValues, Error>> {
         let requests: Vec<Arc<ShardKeys>> =
             groups.iter().flat_map(|proven| proven.requests.clone()).collect();
+        self.serving.quotas.touch(requests.iter().flat_map(|request| &request.keys));
         let started = self.context.header.explain.then(Instant::now);
         let fetched = async {
             let mut room = self.room.lock().await;

@@ -36,6 +36,7 @@ pub(super) struct PendingWrite {
     spec: &'static CallSpec,
     claimant: Option<Caller>,
     action: Option<Box<Action>>,
+    refusal: Option<Box<Error>>,
     answer: BuildAnswer,
 }
 
@@ -56,6 +57,7 @@ impl Serving {
             claimant,
             notable,
             resolves,
+            refusal,
             body,
             answer,
             ..
@@ -85,7 +87,8 @@ impl Serving {
         }
         let action = notable.and_then(|notable| notable.begin(self, &shard));
         let replica = group.replica();
-        let pending = PendingWrite { shard: shard.id, replica, spec, claimant, action, answer };
+        let pending =
+            PendingWrite { shard: shard.id, replica, spec, claimant, action, refusal, answer };
         Ok(Routed { group, body, pending })
     }
 
@@ -163,6 +166,9 @@ impl PendingWrite {
     }
 
     fn rejection(&self, serving: &Serving, outcome: Outcome) -> Error {
+        if let (Outcome::OutsideWindow, Some(refusal)) = (&outcome, &self.refusal) {
+            return Error::clone(refusal);
+        }
         match outcome {
             Outcome::PreconditionFailed { current } => {
                 Error::refused(ErrorKind::PreconditionFailed { current })

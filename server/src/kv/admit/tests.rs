@@ -13,6 +13,8 @@ use super::*;
 use crate::operation::{self as op, Expect, Guard, Item, Op};
 use crate::outcome::{Outcome, Point};
 
+mod full_prefix;
+
 fn context(header: Option<&v1::RequestHeader>) -> Result<Context, Error> {
     let authority = Authority::new(Clock::simulated(1000, 0), Options::default());
     Context::new(header, &authority.caller(&Default::default(), None), Instant::now())
@@ -20,9 +22,12 @@ fn context(header: Option<&v1::RequestHeader>) -> Result<Context, Error> {
 
 /// Validates and encodes a write, as a unary RPC does.
 fn write(request: impl Pipelined) -> Result<Write, Error> {
-    let call = request.into_call();
+    write_within(&Quotas::new(Clock::simulated(1000, 0)), request.into_call())
+}
+
+fn write_within(quotas: &Quotas, call: Call) -> Result<Write, Error> {
     let id = call.header().and_then(|header| header.op);
-    match admit(&context(call.header())?, ClusterId([1; 16]), id.as_ref(), call)? {
+    match admit(&context(call.header())?, ClusterId([1; 16]), quotas, id.as_ref(), call)? {
         Admitted::Write(write) => Ok(write),
         _ => panic!("not a write to one token"),
     }
