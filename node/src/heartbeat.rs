@@ -5,6 +5,7 @@
 //! retried forever, so a lost reply only causes a delay.
 //!
 //! Heartbeats also carry the latency of the disk, and whether it is too slow for the node to lead (`slow_disk`).
+//! Leaders add the usage of quotas, and replies have the cluster's totals.
 //!
 //! # Joining
 //!
@@ -30,7 +31,7 @@ use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
 use annulus_types::limits::DECODE_BYTES;
-use annulus_types::{ClusterId, Error, ErrorKind, NodeId};
+use annulus_types::{ClusterId, Error, ErrorKind, GroupId, NodeId};
 use tonic::transport::Channel;
 
 use self::slow_disk::SlowDisk;
@@ -46,6 +47,8 @@ use crate::report::startup;
 use crate::view::ClusterView;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval for a few seconds after the quotas have changed, or when a prefix is about to overshoot its limit.
+const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for connecting, and again for the call, unless `timing.election-min` is longer.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The delay after the first failed attempt. It doubles up to [`HEARTBEAT_INTERVAL`].
@@ -192,9 +195,13 @@ impl HeartbeatSender {
             self.readiness.startup.set_obstacle(NO_MANAGER);
             return HEARTBEAT_INTERVAL;
         };
-        let (mut has_new_policy, sync_us) = (false, request.sync_us);
+        let (mut has_new_policy, mut is_hurried, sync_us) = (false, false, request.sync_us);
+        let usage = |report: &v1::GroupReport| Some((GroupId(report.group), report.usage.clone()?));
+        let sent: Vec<_> = request.groups.iter().filter_map(usage).collect();
         let attempt = match self.call(target, request).await {
             Ok((cluster, mut reply)) => {
+                // The totals must not look fresh after a wait for the disk.
+                is_hurried = self.update_quotas(&sent, &reply);
                 self.handle_reply(cluster, &reply).await;
                 self.compare_disks(sync_us, reply.peer_sync_us);
                 // A policy belongs to a cluster, so it is stored only after the node has joined.
@@ -214,8 +221,19 @@ impl HeartbeatSender {
             self.connection = None;
         }
         let pause = self.search.record(target, attempt);
+        let pause = if is_hurried { HURRIED_INTERVAL } else { pause };
         // Report a new policy at once, because the administrator's call waits for it.
         if has_new_policy { Duration::ZERO } else { pause }
+    }
+
+    /// Passes on the quotas and totals of a reply, and returns whether the next heartbeat should follow early.
+    fn update_quotas(&self, sent: &[(GroupId, v1::GroupUsage)], reply: &v1::HeartbeatReply) -> bool {
+        let Some(serving) = self.view.serving.peek() else { return false };
+        let installed = self.policy.current();
+        if let Some(policy) = reply.policy.as_ref().or(installed.as_deref()) {
+            serving.quotas.set_policy(policy);
+        }
+        serving.quotas.on_heartbeat(sent, &reply.quota_totals)
     }
 
     /// Updates whether the node asks not to lead.

@@ -16,6 +16,7 @@ use annulus_server::Shards;
 use annulus_server::backup::Copies;
 use annulus_server::kv::Serving;
 use annulus_server::leases::{self, Leases};
+use annulus_server::quotas::{self, Quotas};
 use annulus_server::transactions::Transactions;
 use annulus_types::{ClusterId, Error, ErrorKind};
 use annulus_wal::{Wal, Writer};
@@ -82,6 +83,25 @@ impl HostStarter {
         self.start_host(cluster).await
     }
 
+    /// Creates the node's view of the quotas from its stored policy, and starts their task.
+    fn start_quotas(&self, host: &Arc<Host>) -> Arc<Quotas> {
+        let Local { env, options, .. } = &*self.local;
+        let quotas = Arc::new(Quotas::new(env.clock.clone()));
+        if let Some(policy) = self.authority.policy() {
+            quotas.set_policy(&policy);
+        }
+        let driver = quotas::Driver {
+            env: env.clone(),
+            host: Arc::clone(host),
+            shards: Arc::clone(&self.store.shards),
+            tables: Arc::clone(&self.view.tables),
+            quotas: Arc::clone(&quotas),
+            read_times_bytes: options.memory.read_times,
+        };
+        env.tasks.spawn_until_stop("quotas", driver.run());
+        quotas
+    }
+
     /// Starts the Raft host as a member of `cluster`. The caller must hold `change_lock`. Idempotent.
     async fn start_host(&self, cluster: ClusterId) -> anyhow::Result<()> {
         let Some((wal, writer)) = self.log.lock().take() else { return Ok(()) };
@@ -140,6 +160,7 @@ impl HostStarter {
             forward: forwarder(),
             authority: Arc::clone(&self.authority),
             leases: Leases::default(),
+            quotas: self.start_quotas(&host),
             transactions: Transactions::new(
                 Arc::clone(&self.store.shards),
                 options.memory.queues,

@@ -34,6 +34,8 @@ pub struct MemoryBudget {
     pub replies: usize,
     /// Unsent events of watches. Those from this node's shards and those that it forwards each get this amount.
     pub watches: usize,
+    /// The times at which the keys of caches were last used. Only a cluster with a cache prefix needs them.
+    pub read_times: usize,
 }
 
 impl MemoryBudget {
@@ -53,6 +55,7 @@ impl MemoryBudget {
             requests: share(8),
             replies: share(8),
             watches: share(16),
+            read_times: share(64),
         }
     }
 

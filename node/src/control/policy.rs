@@ -62,6 +62,10 @@ impl PolicyUpdater {
         Self { local, authority, is_unsaved: false }
     }
 
+    pub(crate) fn current(&self) -> Option<Arc<v1::AuthPolicy>> {
+        self.authority.policy()
+    }
+
     /// Returns whether it installed a new policy. The manager sends one only if it is newer than the node's.
     pub(crate) async fn update(&mut self, reply: &mut v1::HeartbeatReply) -> bool {
         let is_empty = reply.admitted && self.authority.is_waiting();

@@ -88,6 +88,7 @@ impl ReplicaReporter {
             part: self.store.part_epochs(status.group),
             seal: group.seal().map(Arc::unwrap_or_clone),
             origin: group.origin().map(Arc::unwrap_or_clone),
+            usage: None,
         }
     }
 
@@ -123,7 +124,11 @@ impl ReplicaReporter {
     pub(crate) async fn heartbeat(&self, host: &Host) -> v1::HeartbeatRequest {
         let groups = host.groups();
         self.sizes.measure(&self.local.env, &self.store.shards, &groups).await;
-        let reports = groups.iter().map(|group| self.report(group, group.membership()));
+        let quotas = self.view.serving.peek().map(|serving| &serving.quotas);
+        let reports = groups.iter().map(|group| v1::GroupReport {
+            usage: quotas.and_then(|quotas| quotas.report(&self.store.shards, group)),
+            ..self.report(group, group.membership())
+        });
         let closed = host.absent();
         let mut missing = Vec::new();
         if let Some(table) = self.view.tables.current() {
