@@ -227,7 +227,11 @@ impl HeartbeatSender {
     }
 
     /// Passes on the quotas and totals of a reply, and returns whether the next heartbeat should follow early.
-    fn update_quotas(&self, sent: &[(GroupId, v1::GroupUsage)], reply: &v1::HeartbeatReply) -> bool {
+    fn update_quotas(
+        &self,
+        sent: &[(GroupId, v1::GroupUsage)],
+        reply: &v1::HeartbeatReply,
+    ) -> bool {
         let Some(serving) = self.view.serving.peek() else { return false };
         let installed = self.policy.current();
         if let Some(policy) = reply.policy.as_ref().or(installed.as_deref()) {

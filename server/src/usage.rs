@@ -171,7 +171,12 @@ impl UsageTable {
     }
 
     /// Records that the value of an engine key changes its size. A size of `None` means that the key does not exist.
-    pub(crate) fn adjust(&mut self, row_key: &[u8], old_bytes: Option<u64>, new_bytes: Option<u64>) {
+    pub(crate) fn adjust(
+        &mut self,
+        row_key: &[u8],
+        old_bytes: Option<u64>,
+        new_bytes: Option<u64>,
+    ) {
         if self.counters.is_empty() || old_bytes == new_bytes {
             return;
         }
@@ -183,10 +188,11 @@ impl UsageTable {
         if !is_counted || !user_key.starts_with(&counter.prefix) {
             return;
         }
-        let size = |value_bytes: Option<u64>| value_bytes.map_or(0, |it| it + user_key.len() as u64);
+        let size =
+            |value_bytes: Option<u64>| value_bytes.map_or(0, |it| it + user_key.len() as u64);
         counter.bytes = counter.bytes.saturating_sub(size(old_bytes)) + size(new_bytes);
-        counter.keys =
-            counter.keys.saturating_sub(old_bytes.is_some().into()) + u64::from(new_bytes.is_some());
+        counter.keys = counter.keys.saturating_sub(old_bytes.is_some().into())
+            + u64::from(new_bytes.is_some());
         self.adjusted.push(index);
     }
 

@@ -81,7 +81,8 @@ impl LeaderState {
         reply.admitted = true;
         reply.policy = auth::update_for(state, request);
         reply.quota_totals = self.usage.record(state, &request.groups, now_ms);
-        let is_heard = |node: &v1::NodeRecord| observed.silent_ms(node, now_ms) < HEARTBEAT_TIMEOUT_MS;
+        let is_heard =
+            |node: &v1::NodeRecord| observed.silent_ms(node, now_ms) < HEARTBEAT_TIMEOUT_MS;
         rebuild::report(state, request, &is_heard, reply);
     }
 }

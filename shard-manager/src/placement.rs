@@ -85,7 +85,8 @@ fn preview(
     if !outcome.decisions.is_empty() {
         warnings.extend(leader_warnings(&after));
         if state.settings().paused {
-            warnings.push("moves are paused, so nothing happens until `kvctl rebalance resume`".into());
+            warnings
+                .push("moves are paused, so nothing happens until `kvctl rebalance resume`".into());
         }
     }
     Ok(v1::ChangePlacementReply {
@@ -191,7 +192,8 @@ fn vital_zones(state: &v1::ManagerState) -> BTreeSet<&str> {
     let mut vital = BTreeSet::new();
     for group in &state.groups {
         let zones: Vec<&str> = voters(group).map(|node| zone_of(state, node)).collect();
-        let is_vital = |zone: &&str| 2 * zones.iter().filter(|it| *it == zone).count() >= zones.len();
+        let is_vital =
+            |zone: &&str| 2 * zones.iter().filter(|it| *it == zone).count() >= zones.len();
         vital.extend(zones.iter().copied().filter(is_vital));
     }
     vital

@@ -10,8 +10,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
     explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
-    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
-    watch, what_if,
+    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade,
+    verify, watch, what_if,
 };
 use crate::options::Global;
 

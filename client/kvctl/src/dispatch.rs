@@ -7,8 +7,8 @@ use crate::cli::{Action, Cli};
 use crate::commands::{
     append, auth, autoscale, backup, batch, bench, completions, delete, doctor, elect, expire,
     explain, export, get, hot, import, incr, leader, lease, lock, manager, mirror, moves, node, op,
-    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade, verify,
-    version, watch, what_if,
+    put, quota, rebalance, recover, restore, ring, scan, settings, status, txn, unlock, upgrade,
+    verify, version, watch, what_if,
 };
 use crate::context::Context;
 use crate::output::{Answer, Format, notice};

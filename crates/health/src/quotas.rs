@@ -50,9 +50,11 @@ fn finding(usage: &v1::QuotaUsage) -> Option<Finding> {
             format!("The cache {name} refuses writes, because eviction cannot keep up: {holds}."),
             "Write less to it, delete its leased keys, or raise its limit with `kvctl quota set`.",
         ),
-        (true, false) => {
-            ("quota-full", format!("The prefix {name} is full and refuses writes: {holds}."), make_room)
-        }
+        (true, false) => (
+            "quota-full",
+            format!("The prefix {name} is full and refuses writes: {holds}."),
+            make_room,
+        ),
         (false, false) if used_percent >= NEAR_LIMIT_PERCENT => {
             ("quota-near-limit", format!("The prefix {name} is nearly full: {holds}."), make_room)
         }

@@ -200,7 +200,8 @@ impl KvService {
             self.observer.record(sample, &context.header);
             return Err(Error::refused(ErrorKind::NotLeader { leader: None }));
         }
-        let admitted = admit::admit(context, serving.cluster(), &serving.quotas, op.as_ref(), call)?;
+        let admitted =
+            admit::admit(context, serving.cluster(), &serving.quotas, op.as_ref(), call)?;
         self.observer.record(sample, &context.header);
         self.execute(serving, context, admitted, charge, &rpc.stages).await
     }

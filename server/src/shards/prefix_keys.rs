@@ -95,7 +95,8 @@ impl Shards {
         max_keys: usize,
         work_left: &mut usize,
     ) -> Result<Option<Sample>, EngineError> {
-        let ranges = ranges_from(shard.prefix, shard.first..shard.first + shard.count, prefix, from);
+        let ranges =
+            ranges_from(shard.prefix, shard.first..shard.first + shard.count, prefix, from);
         let head_key = records::head_key(shard.group, shard.id);
         let mut opened = ranges.clone();
         opened.push(head_key.clone()..key::after(&head_key));

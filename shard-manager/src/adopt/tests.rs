@@ -344,7 +344,8 @@ fn older_export_supplies_the_leader_zones_but_does_not_lower_the_factor() {
     let before = from_plan(&plan_of(4)).unwrap();
     let all: Vec<NodeSurvey> = (1..=4).map(|id| survey_of(&before, id)).collect();
     for (replication, expected) in [(1, 3), (4, 4)] {
-        let export = v1::ManagerState { replication, leader_zones: vec!["a".into()], ..before.clone() };
+        let export =
+            v1::ManagerState { replication, leader_zones: vec!["a".into()], ..before.clone() };
         let after = adopt(&all, Some(&export), 4, 6).unwrap();
         assert_eq!((after.replication, &after.leader_zones), (expected, &export.leader_zones));
     }

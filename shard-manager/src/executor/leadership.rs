@@ -106,7 +106,11 @@ impl Round<'_> {
             return self.advance(step, MoveState::Swap, "the outgoing member is the only voter");
         }
         if self.view.new_replica_is_to_lead(step, leader) {
-            return self.advance(step, MoveState::Swap, "the new replica is in the best leader zone");
+            return self.advance(
+                step,
+                MoveState::Swap,
+                "the new replica is in the best leader zone",
+            );
         }
         let tried_ms = self.view.tried_ms(step, leader);
         if tried_ms >= MOVE_TIMEOUT_MS {

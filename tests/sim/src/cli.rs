@@ -18,7 +18,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::routes::Size;
 use crate::scenario::Scenario;
 use crate::{
-    BackupCounts, Counts, MergeCounts, Options, QuotaCounts, Report, SplitCounts, Via, merge_cases, run,
+    BackupCounts, Counts, MergeCounts, Options, QuotaCounts, Report, SplitCounts, Via, merge_cases,
+    run,
 };
 
 const USAGE: &str = "\

@@ -85,7 +85,8 @@ impl<'a> Usage<'a> {
             return None;
         }
         let random = Random::seeded(seed ^ STREAM);
-        let quota = |prefix: &'static str| v1::Quota { prefix: prefix.into(), ..Default::default() };
+        let quota =
+            |prefix: &'static str| v1::Quota { prefix: prefix.into(), ..Default::default() };
         let mut cache = v1::Quota { evict: true, ..quota(CACHE) };
         match random.below(2) {
             0 => cache.max_keys = Some(CACHE_KEYS),

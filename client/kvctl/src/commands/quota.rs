@@ -349,7 +349,8 @@ mod tests {
     use crate::testing::{document, text};
 
     fn usage(prefix: &'static [u8], max_keys: Option<u64>, keys: u64) -> v1::QuotaUsage {
-        let quota = v1::Quota { prefix: Bytes::from_static(prefix), max_keys, ..Default::default() };
+        let quota =
+            v1::Quota { prefix: Bytes::from_static(prefix), max_keys, ..Default::default() };
         v1::QuotaUsage {
             quota: Some(quota),
             keys,

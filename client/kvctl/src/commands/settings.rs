@@ -193,7 +193,9 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
             growth::fetch_or_warn(&admin, context.budget()),
             placement_or_warn(&admin, context.budget()),
         ),
-        Some(SettingName::Growth | SettingName::MaxGroupBytes) => (Some(admin.growth().await?), None),
+        Some(SettingName::Growth | SettingName::MaxGroupBytes) => {
+            (Some(admin.growth().await?), None)
+        }
         Some(SettingName::LeaderZones | SettingName::Replication) => {
             (None, Some(admin.placement().await?))
         }
@@ -270,7 +272,8 @@ mod tests {
             v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: true, paused: false };
         let growth =
             v1::GrowthStatus { enabled: true, max_group_bytes: 4 << 30, ..Default::default() };
-        let all = |growth| serde_json::to_value(settings_view(&settings, growth, None, None)).unwrap();
+        let all =
+            |growth| serde_json::to_value(settings_view(&settings, growth, None, None)).unwrap();
         let mut expected =
             json!({"down_after_ms": 300_000, "rebalance": "manual", "paused": false});
         assert_eq!(all(None), expected, "a manager of an older release has no growth settings");
@@ -292,7 +295,12 @@ mod tests {
         let shown = |ms| {
             let growth = v1::GrowthStatus { merge_after_ms: Some(ms), ..Default::default() };
             let name = Some(SettingName::MergeAfter);
-            settings_table(&settings_view(&v1::ClusterSettings::default(), Some(&growth), None, name))
+            settings_table(&settings_view(
+                &v1::ClusterSettings::default(),
+                Some(&growth),
+                None,
+                name,
+            ))
         };
         assert_eq!([600_000, 0].map(shown), ["merge_after  10m\n", "merge_after  off\n"]);
         for value in ["0s", "10", "on", ""] {

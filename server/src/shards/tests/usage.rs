@@ -14,7 +14,11 @@ use crate::intents::{Attempt, Part};
 use crate::usage::{ShardUsage, position_of};
 
 fn meter(policy: (u64, u64), prefixes: &[&'static str]) -> op::Meter {
-    op::Meter { token: Token(0), policy, prefixes: prefixes.iter().copied().map(Bytes::from).collect() }
+    op::Meter {
+        token: Token(0),
+        policy,
+        prefixes: prefixes.iter().copied().map(Bytes::from).collect(),
+    }
 }
 
 fn purge(max_version: Revision, keys: Vec<Bytes>) -> Op {
@@ -32,7 +36,11 @@ fn prepare(id: u64, name: &str, value: Option<&str>) -> Op {
         ..Default::default()
     };
     let part = Part { items: vec![item], ..Part::default() };
-    Op::Prepare(op::Prepare { attempt: Attempt { retries: 0, id, home: 0 }, part, holds_locks: false })
+    Op::Prepare(op::Prepare {
+        attempt: Attempt { retries: 0, id, home: 0 },
+        part,
+        holds_locks: false,
+    })
 }
 
 impl Fixture {
@@ -150,7 +158,9 @@ fn usage_equals_a_scan_on_every_replica_after_every_entry() {
             follower.apply_hinted(ops.iter().map(|op| (SHARD, op.clone())).collect(), hints);
             for pair in ops.iter().zip(leader.all(ops.clone())) {
                 match pair {
-                    (Op::GrantLease(_), Outcome::Done { revision, .. }) => lease_revision = revision.0,
+                    (Op::GrantLease(_), Outcome::Done { revision, .. }) => {
+                        lease_revision = revision.0
+                    }
                     (Op::Prepare(it), Outcome::Transacted { at, .. }) => {
                         let (token, attempt) = (it.part.token().0, it.attempt.id);
                         let committed = at.revision.0 * random.below(4).min(1);
@@ -218,9 +228,14 @@ fn meter_is_ignored_if_it_is_outdated_or_malformed_or_in_a_version_4_entry() {
 #[test]
 fn meters_of_an_entry_share_one_limit_on_keys_and_bytes() {
     for (keys, length, first_keys) in [(1_500, 1, 1_020), (6, 400_000, 3)] {
-        let mut fixture = Fixture { version: 5, ..Fixture::open(Arc::new(MemoryEngine::default())) };
+        let mut fixture =
+            Fixture { version: 5, ..Fixture::open(Arc::new(MemoryEngine::default())) };
         let token = token_of(b"{a}");
-        fixture.one(Op::Create(op::Create { first: token.micro_slice(), count: 1, epoch: Epoch(1) }));
+        fixture.one(Op::Create(op::Create {
+            first: token.micro_slice(),
+            count: 1,
+            epoch: Epoch(1),
+        }));
         fixture.all((0..keys).map(|number| put(&format!("{{a}}{number}"), &"v".repeat(length))));
         let meter = Op::Meter(op::Meter { token, ..meter((1, 1), &["{a}"]) });
         fixture.all(vec![meter.clone(); 3]);
@@ -239,9 +254,7 @@ fn entry_writes_a_counter_once_and_only_if_it_has_changed() {
         let operations = ops.iter().map(|op| Operation { shard: SHARD, body: op.encode() });
         let (at, mut batch) = (fixture.next_entry(), Batch::default());
         fixture.machine.apply(&at, operations.collect(), &mut batch).unwrap();
-        let is_counter = |it: &&annulus_engine::Change| {
-            matches!(it, annulus_engine::Change::Put(name, _) if key::is_reserved(name))
-        };
+        let is_counter = |it: &&annulus_engine::Change| matches!(it, annulus_engine::Change::Put(name, _) if key::is_reserved(name));
         let rows = batch.changes.iter().filter(is_counter).count();
         fixture.engine.apply(batch).unwrap();
         rows

@@ -101,7 +101,8 @@ fn manual_rebalancing_holds_back_only_the_lowering() {
 #[test]
 fn lowering_keeps_every_healthy_copy_while_a_group_has_one_that_is_down() {
     // The node fails either before the change, or once the removals are planned.
-    for (counts_shards, is_planned) in [(false, false), (true, false), (false, true), (true, true)] {
+    for (counts_shards, is_planned) in [(false, false), (true, false), (false, true), (true, true)]
+    {
         let mut cluster = Cluster::new(5, counts_shards);
         if is_planned {
             cluster.set(3);

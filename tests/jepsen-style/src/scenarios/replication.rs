@@ -106,7 +106,8 @@ async fn kill_in_move(cluster: &mut Cluster, client: &Client, random: &Random) -
     let victim = waits::until(client, "a replica is being added or removed", READY, |status| {
         let moves = status::overview(status)?.moves.iter();
         let members = moves.filter(|it| it.kind() == MoveKind::Reseat);
-        let nodes: Vec<u32> = members.filter_map(|it| it.to.or(it.from)).map(|it| it.node).collect();
+        let nodes: Vec<u32> =
+            members.filter_map(|it| it.to.or(it.from)).map(|it| it.node).collect();
         ensure!(!nodes.is_empty(), "the manager has no such move");
         Ok(u16::try_from(nodes[random.below(nodes.len() as u64) as usize])?)
     })

@@ -76,7 +76,9 @@ impl<'a> Writer<'a> {
         self.marker.as_of_ms = self.marker.as_of_ms.filter(|_| is_whole);
         let writes: Vec<Write> = std::mem::take(&mut self.writes).into_values().collect();
         let mut wait = QuotaWait::new(self.mirror);
-        while wait.must_repeat(self.fenced.commit(self.marker.encode(), &writes, &[]).await).await? {}
+        while wait.must_repeat(self.fenced.commit(self.marker.encode(), &writes, &[]).await).await?
+        {
+        }
         status.send_modify(|status| {
             status.changes += self.changes;
             status.is_copying = Some(!is_whole);

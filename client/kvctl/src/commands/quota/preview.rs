@@ -139,7 +139,9 @@ fn limits_text(quota: &v1::Quota) -> String {
 fn prefix_warning(encoding: Encoding, prefix: &[u8]) -> Option<String> {
     let (Encoding::Text, Ok(text)) = (encoding, std::str::from_utf8(prefix)) else { return None };
     if text.ends_with('*') {
-        Some("a prefix is not a pattern, so this one covers only keys that contain the *".to_owned())
+        Some(
+            "a prefix is not a pattern, so this one covers only keys that contain the *".to_owned(),
+        )
     } else if text.ends_with(char::is_alphanumeric) {
         let neighbour = format!("{text}2/");
         Some(format!(

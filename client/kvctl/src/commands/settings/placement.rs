@@ -40,7 +40,8 @@ pub fn parse_zones(value: &str) -> Result<v1::PlacementChange, Error> {
         _ => value.split(',').map(|zone| zone.trim().to_owned()).collect(),
     };
     if zones.iter().any(|zone| zone.is_empty() || zone.contains(char::is_control)) {
-        let message = format!("expected zones separated by commas, such as a,b, or off, got {value:?}");
+        let message =
+            format!("expected zones separated by commas, such as a,b, or off, got {value:?}");
         return Err(Error::bad_request("value", message));
     }
     Ok(v1::PlacementChange { replication: None, leader_zones: Some(v1::LeaderZones { zones }) })
@@ -112,7 +113,9 @@ pub async fn submit(
     let mut reply = admin.change_placement(change.clone(), true).await.map_err(nothing_applied)?;
     let before = reply.before.clone().unwrap_or_default();
     let (asked, now) = match (change.replication, &change.leader_zones) {
-        (Some(factor), _) => (format!("set replication to {factor}"), before.replication.to_string()),
+        (Some(factor), _) => {
+            (format!("set replication to {factor}"), before.replication.to_string())
+        }
         (None, zones) => {
             let zones = zones_or_off(&zones.clone().unwrap_or_default().zones);
             (format!("set leader_zones to {zones}"), zones_or_off(&before.leader_zones))
@@ -159,7 +162,11 @@ fn text(view: &ChangeView, names: &GroupNames) -> String {
     out
 }
 
-async fn check_disks(context: &Context, client: &Client, factor: u32) -> Result<Vec<String>, Error> {
+async fn check_disks(
+    context: &Context,
+    client: &Client,
+    factor: u32,
+) -> Result<Vec<String>, Error> {
     let view = Box::pin(View::observe(client, context.limit, &[])).await?;
     let status = &view.sample.status;
     // The log is left out, because its size does not follow the number of replicas.
@@ -250,7 +257,8 @@ mod tests {
 
     #[test]
     fn zones_keep_their_order_and_off_clears_them() {
-        let zones = |value| parse_zones(value).map(|it| zones_or_off(&it.leader_zones.unwrap().zones));
+        let zones =
+            |value| parse_zones(value).map(|it| zones_or_off(&it.leader_zones.unwrap().zones));
         assert_eq!(zones("b, a").unwrap(), "b,a");
         assert_eq!(parse_zones("off").unwrap().leader_zones, Some(v1::LeaderZones::default()));
         for bad in ["", "a,", ",", "a\nb"] {
