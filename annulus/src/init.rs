@@ -76,8 +76,8 @@ pub struct InitArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     lanes: u32,
     /// Replicas per group, 1 to 7, limited by the number of storage nodes [default: 3]. With --adopt, the default comes
-    /// from the --from file. Without that file it is the most common number of voters per group (the smaller on a tie),
-    /// raised to 3 if there are no more storage nodes than that number
+    /// from the --from file, unless the groups show that it was raised since. Without that file it is the most common
+    /// number of voters per group (the smaller on a tie), raised to 3 if there are no more storage nodes than that
     #[arg(long, value_name = "N")]
     replication: Option<u32>,
     /// Turn access control on from the first request, with the user of --cert as the admin. Every node must require

@@ -144,9 +144,8 @@ pub fn adopt(
         counter: counter.unwrap_or(0).max(FIRST_COUNTER),
         shards_total: count(shards.len()),
         lanes: from.map_or(count(groups.len().div_ceil(storage.max(1))), |from| from.lanes),
-        // The factor may have been raised since the export, and a lower one would destroy replicas.
         replication: from.map_or(replication_of(&groups, &shards, storage), |from| {
-            from.replication.max(common_voters(&groups).min(MAX_REPLICATION))
+            raised_replication(&groups, from.replication)
         }),
         settings: Some(from.and_then(|from| from.settings).unwrap_or(DEFAULT_SETTINGS)),
         table_version: newest.version.0.max(known_version) + VERSION_GAP,
@@ -229,6 +228,15 @@ fn common_voters(groups: &[v1::GroupRecord]) -> u32 {
     }
     let common = frequency.iter().max_by_key(|(voters, groups)| (**groups, Reverse(**voters)));
     common.map_or(DEFAULT_REPLICATION, |(voters, _)| u32::try_from(*voters).unwrap_or(u32::MAX))
+}
+
+/// The exported factor, unless the groups show that it has been raised since, because a lower one would destroy
+/// replicas. Moves explain one extra voter, except in all of three or more groups.
+fn raised_replication(groups: &[v1::GroupRecord], exported: u32) -> u32 {
+    let common = common_voters(groups);
+    let all_agree = groups.len() >= 3 && groups.iter().all(|it| voters_in(it) == common as usize);
+    let is_raised = common.saturating_sub(exported) > u32::from(!all_agree);
+    if is_raised { common.min(MAX_REPLICATION) } else { exported }
 }
 
 /// Infers the replication factor from the most common voter count. The result is at least the default if the number of

@@ -31,17 +31,19 @@ pub(crate) fn choose(
     zones.preferred_leaders(groups, &state.shards, is_usable)
 }
 
-/// The preferred leaders by group id. A usable voter is intact, and its node is up, is not draining and has no slow
-/// disk. A pinned voter may have a slow disk.
+/// The preferred leaders by group id. A usable voter is intact and has disk space, and its node is up, is not
+/// draining and has no slow disk. A pinned voter may have a slow disk.
 pub(crate) fn preferred(state: &v1::ManagerState, observed: &ObservedState) -> BTreeMap<u64, u32> {
     if state.leader_zones.is_empty() {
         return BTreeMap::new();
     }
     let staying = state.nodes.iter().filter(|node| is_up(node) && !node.draining);
     let staying: BTreeSet<u32> = staying.map(id_of).collect();
-    let halted = observed.reported(state).filter(|it| it.absent || !it.report.halted.is_empty());
+    let unfit = observed
+        .reported(state)
+        .filter(|it| it.absent || !it.report.halted.is_empty() || it.report.has_full_disk);
     let lost = state.nodes.iter().flat_map(|node| node.lost.iter().copied());
-    let broken: BTreeSet<u64> = halted.map(|it| it.report.replica).chain(lost).collect();
+    let broken: BTreeSet<u64> = unfit.map(|it| it.report.replica).chain(lost).collect();
     let serves = |it: &v1::MemberRoute| {
         !it.learner && staying.contains(&it.node) && !broken.contains(&it.replica)
     };

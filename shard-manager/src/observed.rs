@@ -252,6 +252,13 @@ impl ObservedState {
         self.nodes.get(&node).is_some_and(|latest| latest.has_slow_disk)
     }
 
+    /// Whether a replica on the node refuses to lead, because the disk is full.
+    #[must_use]
+    pub fn has_full_disk(&self, node: u32) -> bool {
+        let latest = self.nodes.get(&node);
+        latest.is_some_and(|latest| latest.replicas.values().any(|it| it.report.has_full_disk))
+    }
+
     /// The median sync latency of the nodes that share a group with `node`. The higher of two middle values counts,
     /// because a commit waits for a slow disk under any leader unless the fast disks are a majority.
     #[must_use]

@@ -13,8 +13,9 @@ use crate::command::merges::is_pinned;
 use crate::command::placement::PLACEMENT_VERSION;
 use crate::manager::Manager;
 use crate::plan::voter_count;
+use crate::planning::is_dead;
 use crate::schedule::is_manual;
-use crate::state::{StateExt, id_of, is_dead, is_up};
+use crate::state::{StateExt, id_of, is_up};
 use crate::what_if::{Observations, balance, converge};
 use crate::{growth, leader_zones, merging};
 
@@ -212,7 +213,7 @@ fn delay_warnings(state: &v1::ManagerState, factor: u32, now_ms: u64) -> Vec<Str
     let mut warnings = Vec::new();
     if let Some(id) = state.nodes.iter().find(is_missed).map(id_of) {
         warnings.push(format!(
-            "node {id} is down, so the change finishes only once it returns or has been down for down_after_ms"
+            "node {id} is down, so the change may wait until it returns or has been down for down_after_ms"
         ));
     }
     if factor < state.replication && is_manual(state) {

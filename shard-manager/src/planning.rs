@@ -24,7 +24,6 @@ use crate::command::splits::{counts_shards, is_approved, is_enabled};
 use crate::planner::{
     self, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules, Step, StepKind,
 };
-pub use crate::state::is_dead;
 use crate::state::{StateExt, id_of, is_up};
 
 /// Selects the weights and zones that a plan uses.
@@ -42,6 +41,18 @@ pub(crate) fn has_unapplied_weights(state: &v1::ManagerState) -> bool {
         let applied = (node.planned_weight, &node.planned_zone);
         node.info.as_ref().is_some_and(|info| (info.weight, &info.zone) != applied)
     })
+}
+
+/// Whether a node is removed or has been down for `down_after_ms`, so that its replicas must be rebuilt elsewhere.
+#[must_use]
+pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> bool {
+    match node.state() {
+        v1::NodeState::Up => false,
+        v1::NodeState::Down => {
+            now_ms.saturating_sub(node.down_since_ms) >= state.settings().down_after_ms
+        }
+        v1::NodeState::Removed => true,
+    }
 }
 
 /// Plans the steps for all groups without an unfinished move. `corrupt` holds the replicas reported as corrupt; lost

@@ -135,19 +135,6 @@ pub fn is_up(node: &v1::NodeRecord) -> bool {
     node.state() == v1::NodeState::Up
 }
 
-/// Whether a node is removed or has been down for `down_after_ms`, so that its replicas must be rebuilt elsewhere.
-/// The placement command applies this rule, so changing it needs a new state machine version (W8).
-#[must_use]
-pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> bool {
-    match node.state() {
-        v1::NodeState::Up => false,
-        v1::NodeState::Down => {
-            now_ms.saturating_sub(node.down_since_ms) >= state.settings().down_after_ms
-        }
-        v1::NodeState::Removed => true,
-    }
-}
-
 /// The quotas of the stored policy, sorted by prefix.
 pub(crate) fn quotas_of(state: &v1::ManagerState) -> &[v1::Quota] {
     state.auth.as_ref().map_or(&[], |policy| &policy.quotas)

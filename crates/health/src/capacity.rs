@@ -2,6 +2,8 @@
 //!
 //! The limits for adding and for draining are far apart, so following one piece of advice does not cause the other.
 
+use std::collections::BTreeSet;
+
 use annulus_proto::v1;
 use serde::Serialize;
 
@@ -130,13 +132,7 @@ pub fn advise(
     let soonest = forecast.nodes.iter().find(|it| stores.contains(&it.node));
     let fills_within = |days| soonest.and_then(|it| it.fills_within(days));
     reasons.extend(fills_within(GROW_DAYS));
-    let busy = having("busy-node");
-    if 2 * busy.len() > stores.len() {
-        reasons.push(format!(
-            "Most nodes use at least {BUSY_PERCENT}% of their CPU time: {}.",
-            name_nodes(&busy)
-        ));
-    }
+    reasons.extend(mostly_busy(last, &stores, &having("busy-node")));
     // Replacing nodes does not help if most disks are slow.
     let slow =
         Some(having("slow-disk")).filter(|slow| 2 * slow.len() < stores.len()).unwrap_or_default();
@@ -162,6 +158,22 @@ pub fn advise(
     }
     let reasons = |id| vec![format!("The disk of node {id} is slow."), enough.clone()];
     slow.into_iter().map(|id| drain(id, reasons(id))).collect()
+}
+
+/// Says so if most nodes are busy. With leader zones, nodes share work only within a zone, so each is judged alone.
+fn mostly_busy(last: &Sample, stores: &[u32], busy: &[u32]) -> Vec<String> {
+    let has_leader_zones = leader_zones(last).is_some();
+    let zone_of = |id: &u32| has_leader_zones.then(|| last.zone(*id));
+    let reason = |zone: Option<&str>| {
+        let busy: Vec<u32> = busy.iter().copied().filter(|id| zone_of(id) == zone).collect();
+        let size = stores.iter().filter(|id| zone_of(id) == zone).count();
+        let place = zone.map(|zone| format!(" in the zone {zone:?}")).unwrap_or_default();
+        (2 * busy.len() > size).then(|| {
+            let nodes = name_nodes(&busy);
+            format!("Most nodes{place} use at least {BUSY_PERCENT}% of their CPU time: {nodes}.")
+        })
+    };
+    BTreeSet::from_iter(busy.iter().map(zone_of)).into_iter().filter_map(reason).collect()
 }
 
 fn drain(id: u32, reasons: Vec<String>) -> Advice {
@@ -198,9 +210,11 @@ fn surplus(first: &Sample, last: &Sample, stores: &[u32], enough: String) -> Opt
     }
     let (cpu, disk) = (cpu.checked_div(cores)?, percent(used, room));
     (cpu.max(disk) < SHRINK_PERCENT).then(|| {
+        let (place, all) =
+            if has_leader_zones { (" in its zone", ", and all others") } else { ("", " and") };
         let reason = format!(
-            "Without node {drained}, the others would use about {cpu}% of their CPU time and {disk}% of their disk \
-                space. Peaks are not measured."
+            "Without node {drained}, the others{place} would use about {cpu}% of their CPU time{all} {disk}% of their \
+                disk space. Peaks are not measured."
         );
         drain(drained, vec![reason, enough])
     })

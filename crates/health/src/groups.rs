@@ -198,11 +198,12 @@ pub fn pending_rebalance(plan: &v1::RebalancePlan) -> Option<Finding> {
     })
 }
 
-/// Reports nothing if a failure, a restart, a move or a slow disk explains the imbalance.
+/// Reports nothing if a failure, a restart, a move, or a slow or full disk explains the imbalance.
 fn uneven_leaders(sample: &Sample, status: &StatusView) -> Vec<Finding> {
     let can_lead = |node: &NodeView| {
         let measured = sample.measured(node.id);
         node.state == "up"
+            && !sample.all_reported().any(|(id, it)| id == node.id && it.is_disk_full())
             && measured.is_some_and(|it| it.uptime_ms >= MIN_UPTIME_MS && !it.has_slow_disk)
     };
     let is_moving =

@@ -141,6 +141,12 @@ impl Group {
         Ok(())
     }
 
+    /// Whether this replica refuses entries and leadership, because its disk is full (N4).
+    #[must_use]
+    pub fn has_full_disk(&self) -> bool {
+        self.replica.disk_limits.rejects_entries()
+    }
+
     /// The header of a control entry. It repeats the last applied time, so the group's clock does not advance (W5).
     pub(crate) fn control_header(&self, version: u16) -> ControlEntry {
         ControlEntry {

@@ -83,6 +83,7 @@ impl ReplicaReporter {
             machine_version: group.machine_version().into(),
             frozen: false,
             is_distrusted: status.is_distrusted,
+            has_full_disk: group.has_full_disk(),
             is_empty: false,
             // The seal is read after the applied index, so that the report never passes a seal without it (M5).
             part: self.store.part_epochs(status.group),

@@ -375,6 +375,13 @@ fn replication_factor_is_inferred_from_the_most_common_voter_count() {
         assert_eq!(inferred, expected, "{voters:?} on {nodes}");
     }
 
+    // Extra voters overrule an exported factor of 3 only if moves do not explain them.
+    for (voters, expected) in
+        [(&[4][..], 3), (&[4, 4], 3), (&[4, 4, 3], 3), (&[4, 4, 4], 4), (&[5], 5), (&[2, 2, 2], 3)]
+    {
+        assert_eq!(raised_replication(&groups(voters), 3), expected, "{voters:?}");
+    }
+
     // A past recovery raises the factor only until its repair has finished.
     let rebuilt = [v1::ShardRoute { epoch: RECOVERY_EPOCH_GAP, ..Default::default() }];
     for (voters, expected) in [([2, 2, 2], 2), ([2, 2, 1], 3), ([2, 2, 3], 3)] {

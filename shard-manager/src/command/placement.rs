@@ -2,8 +2,8 @@
 //!
 //! The command only stores the settings. The planner and the executor then bring the groups in line with them.
 //!
-//! Invariant: the factor is never raised above the number of storage nodes that the planner may use. It may always be
-//! lowered, because that is the way out for a cluster that has lost nodes.
+//! Invariant: the factor is never raised above the number of storage nodes that are up and not draining. It may
+//! always be lowered, because that is the way out for a cluster that has lost nodes.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use annulus_proto::v1;
 use annulus_ring::placement::MAX_REPLICATION;
 
 use super::change::{Change, Rejection, Subject};
-use crate::state::{is_dead, is_recovering};
+use crate::state::{is_recovering, is_up};
 
 /// The state machine version that introduced the placement command.
 pub(crate) const PLACEMENT_VERSION: u16 = 5;
@@ -25,7 +25,7 @@ pub(super) fn apply(change: &mut Change, wanted: &v1::PlacementChange) -> Result
     }
     let before = change.state.replication;
     if let Some(factor) = wanted.replication.filter(|factor| *factor != before) {
-        check_factor(&change.state, factor, change.now_ms)?;
+        check_factor(&change.state, factor)?;
         change.state.replication = factor;
         let what = format!("the replication factor changes from {before} to {factor}");
         change.decide(Subject::default(), what, REASON);
@@ -35,6 +35,10 @@ pub(super) fn apply(change: &mut Change, wanted: &v1::PlacementChange) -> Result
         check_zones(&change.state, zones).map_err(|it| Rejection::invalid("leader_zones", it))?;
         change.state.leader_zones.clone_from(zones);
         let what = if zones.is_empty() {
+            // A home needs no pin any more, and the pin would block merges.
+            for group in change.state.groups.iter_mut().filter(|group| group.pinned == group.home) {
+                group.pinned = 0;
+            }
             "leaders prefer no zone".to_owned()
         } else {
             format!("leaders prefer the zones {zones:?}")
@@ -51,17 +55,15 @@ fn storage_nodes(
     present.filter_map(|node| Some((node, node.info.as_ref().filter(|info| info.storage)?)))
 }
 
-fn check_factor(state: &v1::ManagerState, factor: u32, now_ms: u64) -> Result<(), Rejection> {
-    let usable =
-        storage_nodes(state).filter(|(node, _)| !node.draining && !is_dead(state, node, now_ms));
-    let usable = usable.count();
+fn check_factor(state: &v1::ManagerState, factor: u32) -> Result<(), Rejection> {
+    let usable = storage_nodes(state).filter(|(node, _)| is_up(node) && !node.draining).count();
     let message = if !(1..=MAX_REPLICATION).contains(&factor) {
         format!("must be from 1 to {MAX_REPLICATION}, got {factor}")
     } else if is_recovering(state) {
         "cannot change during a recovery; wait until `kvctl recover` has finished".to_owned()
     } else if factor > state.replication && factor as usize > usable {
         format!(
-            "{factor} replicas need {factor} storage nodes that are neither draining nor dead, but the cluster has \
+            "{factor} replicas need {factor} storage nodes that are up and not draining, but the cluster has \
                 {usable}; add, start or undrain nodes first"
         )
     } else {

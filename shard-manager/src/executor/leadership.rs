@@ -269,7 +269,9 @@ impl View<'_> {
         members_on(record, node).any(|member| {
             let reported = reported_member(report, member.replica);
             let own = self.observations.replica(node, member.replica, self.now.mono_ms);
-            let serves = own.is_some_and(|own| !own.absent && own.report.halted.is_empty());
+            let serves = own.is_some_and(|own| {
+                !own.absent && own.report.halted.is_empty() && !own.report.has_full_disk
+            });
             serves && reported.is_some_and(|member| member.voter && is_caught_up(report, member))
         })
     }

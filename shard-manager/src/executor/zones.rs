@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - A preferred leader that cannot take over yet only delays the transfer. Leadership goes to a worse zone instead
-//!   only to leave a slow disk, or a replica that is being removed.
+//!   only to leave a slow or full disk, or a replica that is being removed.
 //! - A planned change of home transfers nothing.
 //! - A leader that is replaced hands over to its replacement, if the other voters are in worse zones.
 
@@ -79,6 +79,7 @@ impl View<'_> {
     fn is_usable(&self, node: u32) -> bool {
         self.state.node(node).is_some_and(|it| is_up(it) && !it.draining)
             && !self.observations.has_slow_disk(node)
+            && !self.observations.has_full_disk(node)
     }
 
     /// Whether the new replica of a move is in a better zone than every other voter that could succeed `leader`.

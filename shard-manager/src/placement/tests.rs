@@ -48,7 +48,9 @@ fn factor_needs_enough_usable_nodes_only_to_rise() {
     assert!(refusal(&state, factor(8)).contains("from 1 to 7"));
     assert!(refusal(&state, factor(6)).contains("the cluster has 5"));
     state.nodes[0].set_state(v1::NodeState::Down);
-    assert!(warns(&state, factor(5), "node 1 is down"));
+    assert!(warns(&state, factor(4), "node 1 is down"));
+    let refused = put(&mut state, Command::Placement(factor(5)), 10);
+    assert!(refused.is_err(), "a node that has only just failed does not count");
     state.nodes[1].draining = true;
     assert!(refusal(&state, factor(4)).contains("the cluster has 3"));
 
@@ -72,6 +74,16 @@ fn leader_zones_must_exist_and_differ_and_an_empty_list_clears_them() {
     }
     assert!(ask(&state, zones(&["a"])).warnings.is_empty());
     assert!(warns(&cluster("abc", 1), zones(&["a"]), "2 of the 3 groups"));
+}
+
+#[test]
+fn turning_leader_zones_off_unpins_only_homes() {
+    let mut state = cluster("abc", 3);
+    put(&mut state, Command::Placement(zones(&["a"])), 0).unwrap();
+    let node = state.groups[0].home;
+    state.groups.iter_mut().for_each(|group| group.pinned = node);
+    put(&mut state, Command::Placement(zones(&[])), 0).unwrap();
+    assert_eq!(Vec::from_iter(state.groups.iter().map(|group| group.pinned)), [0, node, node]);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //!
 //! A group's outgoing members are sorted by urgency: dead, corrupt, draining, healthy. Incoming members replace them in
 //! that order, and empty slots are filled along with the repairs. An incoming home takes the first replacement, so
-//! every step that depends on it comes later and is no more urgent. Other incoming members prefer to replace a node in
-//! their own zone.
+//! every step that depends on it comes later and is no more urgent. Among equally urgent members, it prefers one in its
+//! own zone. Other incoming members also prefer to replace a node in their own zone.
 //!
 //! If the new home replaces a live old home, the replacement is split in two, with the leadership transfer in between.
 //! A single step would first have to transfer leadership to a third member.
@@ -219,6 +219,14 @@ impl Draft<'_> {
 
         let mut rest: Vec<Leaving> =
             slots.split_off(incoming.len()).into_iter().flatten().collect();
+        if incoming.first() == Some(&choice.home) {
+            let zone = cluster.zone_name(choice.home);
+            let first = slots[0].map(|member| member.condition);
+            let mut equals =
+                slots.iter().map_while(|slot| slot.filter(|it| Some(it.condition) == first));
+            let at = equals.position(|member| cluster.zone_name(member.node) == zone).unwrap_or(0);
+            slots[..=at].rotate_right(1);
+        }
         let mut replacements = Vec::new();
         for leaving in slots {
             let zone = leaving.and_then(|leaving| cluster.zone_name(leaving.node));

@@ -85,3 +85,25 @@ fn groups_without_a_voter_in_the_first_zone_are_reported() {
     let finding = diagnose(&evidence(3, |it| prefer(it, "x"))).unwrap().findings.remove(0);
     assert!(finding.problem.contains("no storage node") && finding.is_problem(), "{finding:?}");
 }
+
+#[test]
+fn full_disk_explains_leaders_outside_the_first_zone() {
+    let summary = found(|it| {
+        prefer(it, "a");
+        lead_all(it, 2);
+        it.status.nodes[0].is_disk_full = Some(true);
+    });
+    assert!(summary.contains("disk-full 1") && !summary.contains("imbalance"), "{summary}");
+}
+
+#[test]
+fn busy_leader_zone_needs_a_node() {
+    let busy = evidence(3, |it| {
+        prefer(it, "a");
+        lead_all(it, 1);
+        let node = &mut it.diagnostics.nodes[0];
+        node.cpu_us = node.uptime_ms * 1_800;
+    });
+    assert_eq!(summary(&busy), "busy-node 1, add-node");
+    assert!(diagnose(&busy).unwrap().advice[0].reasons[0].contains("in the zone \"a\""));
+}

@@ -95,6 +95,8 @@ pub struct World {
     pub refuses_leadership: BTreeSet<u32>,
     /// Nodes that report a slow disk.
     pub slow_disks: BTreeSet<u32>,
+    /// Nodes whose replicas report a full disk.
+    pub full_disks: BTreeSet<u32>,
     /// Groups that cannot elect a leader.
     pub leaderless: BTreeSet<u64>,
     /// Nodes that never restart.
@@ -143,6 +145,7 @@ impl World {
             rejections: BTreeSet::new(),
             refuses_leadership: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
+            full_disks: BTreeSet::new(),
             leaderless: BTreeSet::new(),
             permanently_dead: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -399,7 +402,9 @@ impl World {
         }
         if admission(&self.state, &info, incarnation, former_silent) == Admission::Known {
             let replicas = &self.nodes[&id].replicas;
-            let groups = replicas.iter().map(|(id, held)| self.report(*id, held)).collect();
+            let has_full_disk = self.full_disks.contains(&id);
+            let reports = replicas.iter().map(|(id, held)| self.report(*id, held));
+            let groups = reports.map(|it| v1::GroupReport { has_full_disk, ..it }).collect();
             let era = if self.unfenced.contains(&id) { 0 } else { self.state.era };
             let request = v1::HeartbeatRequest {
                 info: Some(info),

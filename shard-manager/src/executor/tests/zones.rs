@@ -74,6 +74,18 @@ fn slow_disk_sends_leaders_to_the_next_zone() {
 }
 
 #[test]
+fn full_disk_sends_leaders_to_the_next_zone_until_it_has_space() {
+    let mut world = zoned("cba", 3);
+    world.full_disks.insert(3);
+    pass(&mut world, 20_000);
+    assert_eq!(leaders(&world), [2; 3]);
+    assert!(is_at_rest(&world));
+    world.full_disks.clear();
+    pass(&mut world, 20_000);
+    assert_eq!(leaders(&world), [3; 3]);
+}
+
+#[test]
 fn another_voter_of_the_zone_leads_if_the_preferred_one_refuses() {
     let mut world = World::zoned("aab", 3);
     world.state.leader_zones = vec!["a".to_owned()];

@@ -192,3 +192,19 @@ fn steps_and_their_reasons_are_displayed_as_sentences() {
         assert_eq!(kind.to_string(), text);
     }
 }
+
+#[test]
+fn new_home_replaces_the_member_of_its_own_zone() {
+    let mut nodes = in_state(vec![node(1, 100, "a"), node(2, 100, "b")], NodeState::Draining);
+    nodes.extend([node(3, 100, "c"), node(4, 100, "a"), node(5, 400, "b")]);
+    for (members, expected) in [
+        ([1, 2, 3], vec![replace(1, 2, 5), replace(1, 1, 4)]),
+        ([2, 1, 3], vec![replace(1, 0, 5), replace(1, 2, 0), replace(1, 1, 4)]),
+        ([3, 1, 2], vec![replace(1, 2, 5), replace(1, 1, 4)]),
+    ] {
+        let plan = plan(&nodes, &[group(1, &members, 10)], &RULES);
+        let mut steps = kinds(&plan);
+        steps.retain(|kind| matches!(kind, StepKind::Replace { .. }));
+        assert_eq!((plan.after[0].home, steps), (NodeId(5), expected), "{members:?}");
+    }
+}
