@@ -22,7 +22,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::eviction::{Amount, Candidate, Chooser, Need, Progress};
+use super::eviction::{Amount, Candidate, Chooser, Need, Progress, Share};
 use super::read_times::ReadTimes;
 use super::{Quotas, counters_of};
 use crate::operation::{Meter, Op, Operation as _, Purge};
@@ -161,9 +161,12 @@ impl Driver {
 
     /// Returns what a group must evict from a cache now, and records it as progress.
     fn need(&self, group: GroupId, prefix: &Bytes, counters: &Counters) -> Option<Need> {
-        let shards = (counters.len(), self.tables.current()?.shards.len());
+        let table = self.tables.current()?;
+        let before = table.shards.iter().filter(|it| it.group < group).count() as u64;
+        let own = table.shards.iter().filter(|it| it.group == group).count() as u64;
+        let share = Share { own: before..before + own, all: table.shards.len() as u64 };
         let now_ms = self.quotas.now_ms();
-        let allowance = self.quotas.verdicts.read().allowance(prefix, group, shards, now_ms)?;
+        let allowance = self.quotas.verdicts.read().allowance(prefix, group, &share, now_ms)?;
         let (mut used, mut is_counted) = (Amount::default(), true);
         for row in counters.iter().map(|(_, usage)| usage.get(prefix)) {
             used.keys += row.map_or(0, |row| row.keys);

@@ -6,6 +6,7 @@
 //! Invariant: the keys that are chosen exceed the excess by less than one key.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
 const MIN_SAMPLE_KEYS: u64 = 256;
 const MAX_SAMPLE_KEYS: u64 = 4_096;
@@ -38,11 +39,39 @@ impl Amount {
     }
 }
 
-/// The part of `limit` that a group may use: its share by shards, or all that the other groups leave unused.
-pub(super) fn allowance(limit: Option<u64>, others: u64, (own, all): (usize, usize)) -> u64 {
-    let Some(limit) = limit else { return u64::MAX };
-    let share = u128::from(limit) * own as u128 / all.max(own).max(1) as u128;
-    (share as u64).max(limit.saturating_sub(others))
+/// Computes `value * part / whole`, rounded down. It never exceeds `value`.
+fn scale(value: u64, part: u64, whole: u64) -> u64 {
+    (u128::from(value) * u128::from(part) / u128::from(whole.max(part).max(1))) as u64
+}
+
+/// A group's positions among the cluster's shards, when those are ordered by group.
+#[derive(Clone, Debug)]
+pub(super) struct Share {
+    pub(super) own: Range<u64>,
+    pub(super) all: u64,
+}
+
+impl Share {
+    /// The group's part of `limit`, in whole keys of the average size of `keys` that add up to `total`. The rounding is
+    /// cumulative, so the parts of all groups add up to the limit, even if it has room for only a few keys.
+    pub(super) fn of(&self, limit: u64, total: u64, keys: u64) -> u64 {
+        let units = if keys == 0 { limit } else { scale(limit, keys, total) }.max(1);
+        let up_to = |shard| scale(limit, scale(units, shard, self.all), units);
+        up_to(self.own.end) - up_to(self.own.start)
+    }
+}
+
+/// The part of `limit` that a group may use, if the cluster's `total` includes `own` for it.
+///
+/// Up to the limit, that is its `share` or all that the other groups leave unused. Beyond it, the group gives up its
+/// part of the excess, but keeps its share unless some group `is_stuck`. That part is rounded up and some group exceeds
+/// its share, so every total above the limit causes an eviction.
+pub(super) fn allowance(limit: u64, own: u64, total: u64, share: u64, is_stuck: bool) -> u64 {
+    if total <= limit {
+        share.max(limit - total.saturating_sub(own))
+    } else {
+        scale(limit, own, total).max(if is_stuck { 0 } else { share })
+    }
 }
 
 /// A group's use of a cache, and the part of it that is beyond the allowance.

@@ -14,7 +14,7 @@ use annulus_proto::v1;
 use annulus_types::GroupId;
 use bytes::Bytes;
 
-use super::eviction::{Amount, allowance};
+use super::eviction::{Amount, Share, allowance};
 
 const LAPSE_MS: u64 = 10_000;
 /// Heartbeats are more frequent for this long after the quotas change, or when a prefix is about to overshoot.
@@ -47,8 +47,6 @@ pub struct Total {
     pub bytes: u64,
     /// Whether every shard has been counted and has reported recently.
     pub is_complete: bool,
-    /// Whether a leader fails to evict its excess.
-    pub is_behind: bool,
 }
 
 #[derive(Clone)]
@@ -62,8 +60,10 @@ struct PrefixState {
     last: Option<Heard>,
     /// The last total that made the prefix full, until a complete one contradicts it.
     full: Option<Heard>,
-    /// For each group that this node led, the part of `last` that is in other groups.
-    others: BTreeMap<GroupId, Amount>,
+    /// For each group that this node led, the part of `last` that is in the group.
+    own: BTreeMap<GroupId, Amount>,
+    /// Some group counts as stuck until this time. That outlasts `is_behind`, which ends whenever the cache fits.
+    stuck_until_ms: u64,
     evicted_keys: AtomicU64,
     refused_writes: AtomicU64,
 }
@@ -138,12 +138,15 @@ impl Verdicts {
                 state.full = None;
             }
             state.last = Some(heard);
-            let others = sent.iter().filter_map(|(group, usage)| {
+            if total.is_behind {
+                state.stuck_until_ms = now_ms + LAPSE_MS;
+            }
+            let own = sent.iter().filter_map(|(group, usage)| {
                 let own = usage.prefixes.iter().find(|it| it.prefix == quota.prefix)?;
                 let own = Amount { keys: own.keys.iter().sum(), bytes: own.bytes.iter().sum() };
-                Some((*group, Amount { keys: total.keys, bytes: total.bytes }.minus(own)))
+                Some((*group, own))
             });
-            state.others = others.collect();
+            state.own = own.collect();
         }
         now_ms < self.hurry_until_ms
     }
@@ -185,21 +188,25 @@ impl Verdicts {
         })
     }
 
-    /// How much of a cache a group may hold, given its number of `shards` and that of the cluster. Returns `None` if
-    /// the group must not evict.
+    /// How much of a cache a group may hold. Returns `None` if the group must not evict.
     pub(super) fn allowance(
         &self,
         prefix: &[u8],
         group: GroupId,
-        shards: (usize, usize),
+        share: &Share,
         now_ms: u64,
     ) -> Option<Amount> {
         let (quota, state) = self.find(prefix).filter(|it| it.0.evict && it.0.prefix == prefix)?;
-        current(state.last.as_ref(), now_ms)?;
-        let others = state.others.get(&group)?;
+        let (total, own) = (current(state.last.as_ref(), now_ms)?, state.own.get(&group)?);
+        let is_stuck = now_ms < state.stuck_until_ms;
+        let part = |limit: Option<u64>, own, used| {
+            limit.map_or(u64::MAX, |limit| {
+                allowance(limit, own, used, share.of(limit, used, total.keys), is_stuck)
+            })
+        };
         Some(Amount {
-            keys: allowance(quota.max_keys, others.keys, shards),
-            bytes: allowance(quota.max_bytes, others.bytes, shards),
+            keys: part(quota.max_keys, own.keys, total.keys),
+            bytes: part(quota.max_bytes, own.bytes, total.bytes),
         })
     }
 
@@ -219,7 +226,6 @@ impl Verdicts {
                     keys: total.keys,
                     bytes: total.bytes,
                     is_complete: last.is_some_and(|last| last.is_complete),
-                    is_behind: total.is_behind,
                 }),
                 is_full: full.is_some(),
                 evicted_keys: state.evicted_keys.load(Ordering::Relaxed),
@@ -240,5 +246,7 @@ fn will_overshoot(quota: &v1::Quota, before: &Heard, now: &Heard) -> bool {
         || overshoots(quota.max_bytes, before.total.bytes, now.total.bytes)
 }
 
+#[cfg(test)]
+mod model_tests;
 #[cfg(test)]
 mod tests;

@@ -22,11 +22,27 @@ fn choose(chooser: &mut Chooser, ages: std::ops::Range<u64>, need: Need) -> Vec<
 
 #[test]
 fn group_may_use_its_share_or_all_that_the_others_leave() {
-    assert_eq!([0, 60, 500].map(|others| allowance(Some(100), others, (1, 4))), [100, 40, 25]);
-    assert_eq!([0, 1].map(|others| allowance(Some(1), others, (1, 4))), [1, 0]);
-    assert_eq!(allowance(Some(u64::MAX), u64::MAX, (2, 2)), u64::MAX);
-    assert_eq!(allowance(None, 7, (1, 4)), u64::MAX);
+    assert_eq!([0, 60, 90].map(|total| allowance(100, 0, total, 25, false)), [100, 40, 25]);
+    assert_eq!(allowance(u64::MAX, 1, u64::MAX, 0, false), 1);
     assert!(Need::of(keys(5), keys(5)).is_none());
+}
+
+#[test]
+fn group_gives_up_its_part_of_the_excess_and_its_share_only_if_another_is_stuck() {
+    assert_eq!([150, 40].map(|own| allowance(100, own, 200, 25, false)), [75, 25]);
+    assert_eq!(allowance(100, 40, 200, 25, true), 20);
+    assert_eq!(allowance(100, 26, 101, 25, false), 25);
+}
+
+#[test]
+fn shares_are_whole_keys_that_add_up_to_the_limit() {
+    let shares = |limit, total, keys| {
+        [0, 1, 2, 3].map(|at| Share { own: at..at + 1, all: 4 }.of(limit, total, keys))
+    };
+    assert_eq!(shares(3, 7, 7), [0, 1, 1, 1]);
+    assert_eq!(shares(100, 120, 3), [0, 50, 0, 50]);
+    assert_eq!(shares(100, 0, 0), [25; 4]);
+    assert_eq!(shares(u64::MAX, 9, 9).iter().sum::<u64>(), u64::MAX);
 }
 
 #[test]

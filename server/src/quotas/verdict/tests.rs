@@ -62,8 +62,9 @@ fn cache_is_refused_only_if_it_is_far_over_its_limit_and_eviction_is_behind() {
 #[test]
 fn group_evicts_only_from_a_cache_whose_current_total_includes_it() {
     let mut verdicts = limited(100, true);
+    let share = Share { own: 0..1, all: 4 };
     let allowed =
-        |it: &Verdicts, now_ms| it.allowance(&PREFIX, GROUP, (1, 4), now_ms).map(|it| it.keys);
+        |it: &Verdicts, now_ms| it.allowance(&PREFIX, GROUP, &share, now_ms).map(|it| it.keys);
     verdicts.record(&[], &[total(500, true)], 0);
     assert_eq!(allowed(&verdicts, 0), None);
     let own = v1::PrefixUsage { prefix: PREFIX, keys: vec![50, 30], ..Default::default() };
