@@ -23,7 +23,7 @@ use annulus_proto::v1::{self, TxnKind};
 use annulus_raft::Group;
 use annulus_runtime::Clock;
 use annulus_types::limits::APPEND_DIGITS;
-use annulus_types::{Error, ErrorKind, GroupId};
+use annulus_types::{Error, GroupId};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -36,9 +36,6 @@ pub use self::verdict::{PrefixUse, Total};
 use crate::operation::{Item, Op};
 use crate::shards::{Shard, Shards};
 use crate::usage::ShardUsage;
-
-/// The field of the `BadRequest` that refuses a write. Clients compare it.
-const FIELD: &str = "quota";
 
 /// A node's view of the quotas.
 pub struct Quotas {
@@ -156,13 +153,8 @@ impl Quotas {
                 refusal = verdicts.refuse(key, now_ms);
             }
         });
-        refusal.map(|message| Box::new(Error::bad_request(FIELD, message)))
+        refusal.map(|message| Box::new(Error::bad_request("quota", message)))
     }
-}
-
-/// Whether a full prefix has caused `error`.
-pub(crate) fn is_refusal(error: &Error) -> bool {
-    matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == FIELD)
 }
 
 /// The shards of a group with their counters, in order of their hash ranges.

@@ -33,7 +33,7 @@ pub fn exit_code(error: &Error) -> u8 {
     match error.kind {
         ErrorKind::BadRequest { ref field, .. } if field == "tls" => exit::DENIED,
         // A full prefix is like a full disk: the same command works once there is room.
-        ErrorKind::BadRequest { ref field, .. } if field == "quota" => exit::UNAVAILABLE,
+        ErrorKind::BadRequest { .. } if error.kind.is_prefix_full() => exit::UNAVAILABLE,
         ErrorKind::BadRequest { .. } if error.kind.is_lease_ended() => exit::NO,
         ErrorKind::PreconditionFailed { .. } | ErrorKind::Fenced { .. } => exit::NO,
         ErrorKind::BadRequest { .. }
@@ -150,7 +150,7 @@ fn line(error: &Error, endpoints: &[String], advice: &str) -> String {
     let what = match &error.kind {
         // The reason already names its subject, such as a node, an address or the routing table.
         ErrorKind::NotReady { reason } => one_line(reason),
-        ErrorKind::BadRequest { field, message } if field == "quota" => one_line(message),
+        ErrorKind::BadRequest { message, .. } if error.kind.is_prefix_full() => one_line(message),
         _ => one_line(&cause(error)),
     };
     format!("error: {what} ({place}); {}; {advice}\n", outcome(error))
@@ -231,7 +231,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         {
             "check `kvctl upgrade status`"
         }
-        ErrorKind::BadRequest { field, .. } if field == "quota" => {
+        ErrorKind::BadRequest { .. } if error.kind.is_prefix_full() => {
             "reads and deletes still work, and `kvctl quota list` shows the usage"
         }
         ErrorKind::BadRequest { field, .. } if field == "disks" => "check `kvctl doctor`",

@@ -105,6 +105,12 @@ impl crate::ErrorKind {
     pub fn is_lease_ended(&self) -> bool {
         matches!(self, Self::BadRequest { field, message } if field == "lease" && message == LEASE_ENDED)
     }
+
+    /// Whether a write was refused because its prefix has reached its quota.
+    #[must_use]
+    pub fn is_prefix_full(&self) -> bool {
+        matches!(self, Self::BadRequest { field, .. } if field == "quota")
+    }
 }
 
 #[cfg(test)]

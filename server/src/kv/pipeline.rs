@@ -55,7 +55,6 @@ use super::metrics::Timer;
 use super::trace::TraceParent;
 use super::write::{PendingWrite, Routed};
 use crate::intake::{Messages, RequestMemory, Sizes};
-use crate::quotas;
 use crate::serving::Serving;
 
 /// The stream takes no new requests while its unsent replies exceed this size.
@@ -290,7 +289,7 @@ impl Pipeline {
             });
             if let Err(error) = started {
                 // A client does not retry after a full prefix, so later writes cannot overtake this one.
-                batch.blocked.extend(token.filter(|_| !quotas::is_refusal(&error)));
+                batch.blocked.extend(token.filter(|_| !error.kind.is_prefix_full()));
                 self.finish([(open, Err(error))]);
             }
         }

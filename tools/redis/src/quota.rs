@@ -16,8 +16,8 @@ const TTL_ADVICE: &str = "; to change a TTL meanwhile, use no other key in its b
 
 /// The node's message, if `error` is the refusal of a full prefix.
 pub fn refusal(error: &Error) -> Option<&str> {
-    let ErrorKind::BadRequest { field, message } = &error.kind else { return None };
-    (field == "quota" && error.may_have_applied == MayHaveApplied::No).then_some(message)
+    let ErrorKind::BadRequest { message, .. } = &error.kind else { return None };
+    (error.kind.is_prefix_full() && error.may_have_applied == MayHaveApplied::No).then_some(message)
 }
 
 /// Handles the `error` of a commit of `writes`. It commits them in another way if they only change one key's TTL.

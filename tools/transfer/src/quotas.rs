@@ -20,8 +20,7 @@ const WARNING_TIME: Duration = Duration::from_secs(2);
 
 /// Whether `error` is the refusal of a write under a full prefix.
 pub fn is_refusal(error: &Error) -> bool {
-    matches!(&error.kind, ErrorKind::BadRequest { field, .. } if field == "quota")
-        && error.may_have_applied == MayHaveApplied::No
+    error.kind.is_prefix_full() && error.may_have_applied == MayHaveApplied::No
 }
 
 /// The cluster's quotas, sorted by prefix. The caller must have a role that may read them.
@@ -54,6 +53,17 @@ pub fn refuse_limits(quotas: &[Quota]) -> Result<(), Error> {
          backup's quotas after the keys"
     );
     Err(Error::bad_request("cluster", message))
+}
+
+/// Why [`read`] returns `None`.
+pub const NEEDS_ROLE: &str = "reading them needs the monitor role";
+
+/// The warning for a copy of a whole cluster that cannot check for limits.
+pub fn unknown_warning(why: &str) -> String {
+    format!(
+        "warning: the cluster's quotas are unknown, so a limit may refuse restored keys, and a cache may \
+         evict them: {why}"
+    )
 }
 
 /// The prefixes of `quotas` in quotes, or `None` if there are none.

@@ -197,7 +197,7 @@ fn stopped(context: &Context, error: CopyError) -> Result<Answer, Error> {
         (Some((StorageFailure::RedisUnavailable | StorageFailure::RedisDenied, _)), _) => {
             "check the Redis server"
         }
-        (_, ErrorKind::BadRequest { field, .. }) if field == "quota" => "check `kvctl quota list`",
+        (_, kind) if kind.is_prefix_full() => "check `kvctl quota list`",
         (_, ErrorKind::BadRequest { .. }) => "check the input",
         (_, ErrorKind::Unauthenticated | ErrorKind::Forbidden) => "check `kvctl auth whoami`",
         _ => "check `kvctl status`",

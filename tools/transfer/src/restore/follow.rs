@@ -75,6 +75,8 @@ pub struct FollowerStatus {
     pub copies: u64,
     /// The failure that is being retried.
     pub problem: Option<String>,
+    /// Says that the cluster could not be checked for limits before it became a standby.
+    pub warning: Option<String>,
 }
 
 /// Keeps a cluster as a standby.
@@ -263,8 +265,12 @@ impl<'a> Follower<'a> {
                 self.dest.name
             )));
         }
-        let current = Box::pin(quotas::read(self.connection)).await?;
-        quotas::refuse_limits(&current.unwrap_or_default())?;
+        if let Some(current) = Box::pin(quotas::read(self.connection)).await? {
+            quotas::refuse_limits(&current)?;
+        } else {
+            let warning = quotas::unknown_warning(quotas::NEEDS_ROLE);
+            self.status.send_modify(|status| status.warning = Some(warning));
+        }
         let chain = self.newest(source).await?.unlock(self.identities)?;
         // A wrong key fails here, before the cluster is changed.
         reader::configuration(self.dest, &chain).await?;

@@ -22,12 +22,10 @@ use crate::quotas;
 pub async fn check_target(job: &Job<'_>) -> Result<Option<String>, Error> {
     let why = match Box::pin(quotas::read(job.connection)).await {
         Ok(Some(current)) => return quotas::refuse_limits(&current).map(|()| None),
-        Ok(None) => "reading them needs the monitor role".to_owned(),
+        Ok(None) => quotas::NEEDS_ROLE.to_owned(),
         Err(error) => error.kind.to_string(),
     };
-    Ok(Some(format!(
-        "warning: the cluster's quotas are unknown, and a limit can make the restore fail: {why}"
-    )))
+    Ok(Some(quotas::unknown_warning(&why)))
 }
 
 /// The quotas of `saved` that the cluster lacks or has with other limits.

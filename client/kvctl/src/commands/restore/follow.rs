@@ -1,5 +1,6 @@
 //! `restore --follow`: keeps a standby, and reports its age.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -11,11 +12,12 @@ use annulus_transfer::backup::log::time_text;
 use annulus_transfer::restore::{Follower, FollowerStatus, Phase};
 use rustix::process::Signal;
 use serde_json::json;
+use tokio::sync::watch;
 
 use crate::context::Context;
 use crate::errors;
 use crate::metrics::{Server, page, seconds};
-use crate::output::{Answer, Format};
+use crate::output::{Answer, Format, notice};
 use crate::signals::{Signals, set_hurried, setup_failed};
 use crate::status_lines::{Line, report};
 use crate::transfer::{Selection, connect};
@@ -39,6 +41,7 @@ pub async fn run(
         error = Box::pin(follower.run()) => errors::nothing_applied(error),
         () = report(status.clone(), context.format, summary, |it| line(it, &env.clock)) => return Ok(Answer::default()),
         () = server.serve(|| metrics(&status.borrow(), &env.clock)) => return Ok(Answer::default()),
+        never = warn(status.clone()) => match never {},
         _ = signals.next() => {
             // Writers that are not closed expire, and the cluster may be down.
             set_hurried(true);
@@ -51,6 +54,14 @@ pub async fn run(
     // The usual "nothing was applied" would hold only for the last call.
     let err = format!("error: {}\n", error.kind.to_string().replace(char::is_control, " "));
     Ok(Answer { err, code: errors::exit_code(&error), ..Answer::default() })
+}
+
+/// Prints the follower's warning once, if there ever is one.
+async fn warn(mut status: watch::Receiver<FollowerStatus>) -> Infallible {
+    if let Ok(status) = status.wait_for(|it| it.warning.is_some()).await {
+        notice(status.warning.as_deref().unwrap_or_default());
+    }
+    std::future::pending().await
 }
 
 /// Compares the logger's wall clock with this machine's.
