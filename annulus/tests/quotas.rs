@@ -82,6 +82,9 @@ async fn dry_runs_change_nothing(cluster: &Cluster, client: &Client) {
     let preview = kvctl(cluster, "quota set shop/ --keys 10 --dry-run").await.json();
     assert!(preview["after"]["max_keys"] == 10 && preview["warnings"] != json!([]), "{preview}");
     kvctl(cluster, "quota set shop/ --keys 10").await.assert(2, "--yes");
+    for flag in ["--keys", "--bytes"] {
+        kvctl(cluster, &format!("quota set shop/ {flag} 0")).await.assert(2, "must be at least 1");
+    }
     kvctl(cluster, "quota set annulus/ --keys 10 --dry-run").await.assert(2, "annulus/");
     assert_eq!(kvctl(cluster, "quota remove shop/ --dry-run").await.code, 1);
     assert_eq!(kvctl(cluster, "quota list").await.json(), json!([]));

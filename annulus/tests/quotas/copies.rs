@@ -64,6 +64,10 @@ async fn eviction_holds_the_limit_and_every_copy_follows_it() {
     Box::pin(wait_for_full(&source.cluster, &source.client, 0)).await;
     let outside = keys(&source, "").await;
     assert_eq!(outside.len(), 230);
+    source.fill("c/recent/", 50).await;
+    let preview = source.kvctl("quota set c/ --keys 20 --evict --dry-run").await.json();
+    assert_eq!(preview["loss"]["keys"], 30, "{preview}");
+    source.client.delete_range(KeyRange::prefix("c/")).await.unwrap();
     source.extend_log().await;
     let mut mirror = mirror(&source, &target, " --prefix c/");
     mirror.wait_for(|line| line["state"] == "following").await;
@@ -108,7 +112,7 @@ async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
     let ((source, target), standby) = tokio::join!(sites(dir), Box::pin(Site::start(dir)));
     source.fill("shop/", 50).await;
     source.kvctl("quota set shop/ --keys 10 --yes").await.json();
-    source.kvctl("quota set c/ --bytes 1MiB --evict --yes").await.json();
+    source.kvctl("quota set c/ --bytes 1KiB --evict --yes").await.json();
     let time_ms = source.extend_log().await;
 
     target.kvctl("quota set other/ --keys 1 --yes").await.json();
@@ -116,7 +120,10 @@ async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
         target.kvctl(&format!("restore backups {flag}")).await.assert(2, "quota remove");
     }
     target.kvctl("quota remove other/ --yes").await.json();
-    target.kvctl("restore backups --settings --dry-run").await.json();
+    let preview = target.kvctl("restore backups --settings --dry-run").await;
+    preview
+        .assert(0, "note: --settings will set the quota of prefix \"c/\" to 1KiB with eviction\n");
+    preview.assert(0, "; set 2 quotas\n");
     assert!(target.count().await == 0 && quotas(&target).await.is_empty());
     target.kvctl("restore backups --settings --yes").await.json();
 
@@ -132,17 +139,27 @@ async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
 
     target.client.delete("shop/0").await.unwrap();
     Box::pin(wait_for_full(&target.cluster, &target.client, 1)).await;
-    let partial = target.kvctl("restore backups --prefix shop/").await;
-    assert!(partial.code != 0 && partial.stderr.contains("is full"), "{partial:?}");
-    let import = |key: &str| {
-        std::fs::write(dir.path().join("in.csv"), format!("key,value\n{key},1\n")).unwrap();
-        let mut command = target.command("import in.csv");
+    let full = "writes under \"shop/\" are refused";
+    target.kvctl("restore backups --prefix shop/ --dry-run").await.assert(0, full);
+    target.kvctl("restore backups --prefix shop/").await.assert(3, "is full");
+    let import = |rows: &str, flags: &str| {
+        std::fs::write(dir.path().join("in.csv"), format!("key,value\n{rows}\n")).unwrap();
+        let mut command = target.command(&format!("import in.csv{flags}"));
         command.env("XDG_STATE_HOME", dir.path());
         Box::pin(run(command, TIMEOUT))
     };
-    import("shop/new").await.assert(3, "is full");
-    let imported = import("c/new").await.json();
+    let preview = import("shop/new,1", " --dry-run").await.json();
+    assert!(preview["notes"].to_string().contains("is full"), "{preview}");
+    import("shop/new,1", "").await.assert(3, "is full");
+    let imported = import("c/new,1", "").await.json();
     assert!(imported["notes"].to_string().contains("cache"), "{imported}");
+    import("other,1\nshop/new,1", "").await.assert(4, "\"may_have_applied\":\"yes\"");
+
+    target.kvctl("quota remove c/ --yes").await.json();
+    target.fill("c/", 200).await;
+    let preview = target.kvctl("restore backups --settings --no-keys --dry-run").await;
+    preview.assert(0, "to 1KiB with eviction, which deletes about");
+    preview.assert(0, "of 201 keys");
 }
 
 #[tokio::test]

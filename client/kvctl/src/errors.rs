@@ -159,6 +159,8 @@ fn line(error: &Error, endpoints: &[String], advice: &str) -> String {
 fn outcome(error: &Error) -> &'static str {
     match error.may_have_applied {
         MayHaveApplied::No => "nothing was applied",
+        // Only an import or a restore meets a full prefix after some of its writes.
+        MayHaveApplied::Yes if error.kind.is_prefix_full() => "only a part was applied",
         MayHaveApplied::Yes => "the change was applied",
         MayHaveApplied::Unknown => "the change may have been applied",
     }
@@ -187,6 +189,9 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
     let and_status = if has_no_majority { ", and see `kvctl status` for the cause" } else { "" };
     match (error.may_have_applied, &error.op) {
         (MayHaveApplied::No, _) => {}
+        (MayHaveApplied::Yes, _) if error.kind.is_prefix_full() => {
+            return "run it again once `kvctl quota list` shows room".to_owned();
+        }
         (MayHaveApplied::Yes, None) => return format!("{check_hint} to see the result"),
         (MayHaveApplied::Yes, Some(op)) => {
             return format!("run `kvctl op status {op}` to see its version");

@@ -54,7 +54,7 @@ pub use self::text::parse_encoding;
 use crate::connection::{Connection, may_write};
 use crate::errors::{CopyError, file_error, nothing_applied};
 use crate::observer::{Meter, Observer, Stage};
-use crate::quotas::Caches;
+use crate::quotas::Limits;
 use crate::standby;
 
 /// How often an import or export saves its progress.
@@ -135,10 +135,10 @@ pub async fn run(
         checkpoint.remove();
     }
     let grants = connection.caller().await.filter(|it| it.enabled).map(|it| it.grants);
-    let caches = Caches::read(connection).await;
-    let (mut summary, resume, caches) =
-        validate(input, checkpoint.clone(), grants, caches, if_absent).await?;
-    warn_of_caches(&caches, options, &**observer, &mut summary);
+    let limits = Limits::read(connection).await;
+    let (mut summary, resume, limits) =
+        validate(input, checkpoint.clone(), grants, limits, if_absent).await?;
+    warn_of_limits(&limits, options, &**observer, &mut summary);
     if options.dry_run {
         return Ok(report(options, summary, 0, None));
     }
@@ -166,14 +166,14 @@ pub async fn run(
     Ok(report(options, summary, resumed.written, Some(done)))
 }
 
-/// Says before the first write, and again in the result, that imported keys may be evicted.
-fn warn_of_caches(
-    caches: &Caches,
+/// Says before the first write, and again in the result, that imported keys may be refused or evicted.
+fn warn_of_limits(
+    limits: &Limits,
     options: &Options,
     observer: &dyn Observer,
     summary: &mut Summary,
 ) {
-    let Some(warning) = caches.warning() else { return };
+    let Some(warning) = limits.warning() else { return };
     if !options.dry_run {
         observer.notice(&format!("warning: {warning}"));
     }
@@ -205,9 +205,9 @@ async fn validate(
     input: &Input,
     checkpoint: Checkpoint,
     grants: Option<Vec<PrefixGrant>>,
-    mut caches: Caches,
+    mut limits: Limits,
     if_absent: bool,
-) -> Result<(Summary, Resume, Caches), Error> {
+) -> Result<(Summary, Resume, Limits), Error> {
     let (source, meter) = (Arc::clone(&input.source), input.observer.start(Stage::Validating, 0));
     // Dropping this future closes the channel, which stops the reading thread.
     let (caller, _waiting) = tokio::sync::oneshot::channel::<()>();
@@ -218,7 +218,7 @@ async fn validate(
             meter.advance(1);
             resume.observe(number, &record);
             repeats.observe(&record.key);
-            caches.add_key(&record.key);
+            limits.add_key(&record.key);
             is_forbidden = grants.as_ref().is_some_and(|it| !may_write(it, &record.key, if_absent));
             if is_forbidden || caller.is_closed() { Err(String::new()) } else { Ok(()) }
         });
@@ -227,7 +227,7 @@ async fn validate(
         }
         let mut summary = summary?;
         repeats.report(if_absent, &mut summary.notes);
-        Ok((summary, resume, caches))
+        Ok((summary, resume, limits))
     })
     .await
 }

@@ -7,6 +7,7 @@
 //! | [`import`] | [`import::run`] and [`import::redis::run`] |
 //! | [`export`] | [`export::run`] |
 //! | [`mirror`] | [`mirror::Mirror`] |
+//! | [`usage`] | [`usage::measure`] |
 //!
 //! Every operation starts from a value that has checked the local side, such as a [`backup::Dest`], so a wrong path
 //! fails before a [`Connection`] is needed. Operations that delete data are plans, which the caller can show to a user
@@ -49,6 +50,7 @@ mod quotas;
 mod record;
 pub mod restore;
 mod standby;
+pub mod usage;
 
 pub use self::connection::Connection;
 pub use self::errors::{CopyError, StorageFailure, nothing_applied};

@@ -136,9 +136,9 @@ impl Mirror {
         self.status.subscribe()
     }
 
-    /// Says whether the target may evict mirrored keys, which the mirror would not notice. It takes at most 2 s.
+    /// Says whether the target is full, or may evict mirrored keys without the mirror noticing. It takes at most 2 s.
     pub async fn cache_warning(&self) -> Option<String> {
-        quotas::cache_warning(&self.target_connection(), &self.prefix).await
+        quotas::write_warning(&self.target_connection(), &self.prefix).await
     }
 
     /// Makes the checks of [`Self::reset`], and counts the keys. It changes nothing.

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use annulus_auth::{ADMIN, MONITOR, OPERATOR};
 use annulus_client::{Admin, Error, ErrorKind, MayHaveApplied};
-use annulus_proto::v1::Quota;
+use annulus_proto::v1::{Quota, QuotaUsage};
 use annulus_text::table::commas;
+use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::connection::Connection;
 
-/// A warning about caches delays an operation by at most this time.
+/// A warning about quotas delays an operation by at most this time.
 const WARNING_TIME: Duration = Duration::from_secs(2);
 
 /// Whether `error` is the refusal of a write under a full prefix.
@@ -23,28 +24,39 @@ pub fn is_refusal(error: &Error) -> bool {
     error.kind.is_prefix_full() && error.may_have_applied == MayHaveApplied::No
 }
 
-/// The cluster's quotas, sorted by prefix. The caller must have a role that may read them.
-pub async fn list(admin: &Admin) -> Result<Vec<Quota>, Error> {
+/// Marks a refusal that follows writes which are known to be applied.
+pub fn refused_midway(error: Error) -> Error {
+    Error { may_have_applied: MayHaveApplied::Yes, op: None, ..error }
+}
+
+/// The cluster's quotas with their usage, sorted by prefix. The caller must have a role that may read them.
+pub async fn usage(admin: &Admin) -> Result<Vec<QuotaUsage>, Error> {
     match Box::pin(admin.quotas()).await {
         // With access control, an older node forbids the methods that it does not know.
         Err(Error { kind: ErrorKind::Unimplemented | ErrorKind::Forbidden, .. }) => Ok(Vec::new()),
-        status => Ok(status?.quotas.into_iter().filter_map(|usage| usage.quota).collect()),
+        status => Ok(status?.quotas),
     }
 }
 
-/// Like [`list`], but returns `None` if the caller may not read the quotas.
-pub async fn read(connection: &Connection) -> Result<Option<Vec<Quota>>, Error> {
+/// Like [`usage`], but returns only the quotas.
+pub async fn list(admin: &Admin) -> Result<Vec<Quota>, Error> {
+    Ok(usage(admin).await?.into_iter().filter_map(|it| it.quota).collect())
+}
+
+/// Like [`usage`], but returns `None` if the caller may not read the quotas.
+pub async fn read(connection: &Connection) -> Result<Option<Vec<QuotaUsage>>, Error> {
     let may_read = |role: &String| [ADMIN, OPERATOR, MONITOR].contains(&role.as_str());
     let caller = Box::pin(connection.caller()).await;
     if caller.is_some_and(|it| it.enabled && !it.roles.iter().any(may_read)) {
         return Ok(None);
     }
-    list(&connection.client.admin()).await.map(Some)
+    usage(&connection.client.admin()).await.map(Some)
 }
 
 /// Fails if a quota has a limit, because a copy of a whole cluster must have every key.
-pub fn refuse_limits(quotas: &[Quota]) -> Result<(), Error> {
-    let Some(prefixes) = named(quotas.iter().filter(|quota| quota.has_limit())) else {
+pub fn refuse_limits(current: &[QuotaUsage]) -> Result<(), Error> {
+    let quotas = current.iter().filter_map(|it| it.quota.as_ref());
+    let Some(prefixes) = named(quotas.filter(|quota| quota.has_limit())) else {
         return Ok(());
     };
     let message = format!(
@@ -72,23 +84,30 @@ pub fn named<'a>(quotas: impl Iterator<Item = &'a Quota>) -> Option<String> {
     (!names.is_empty()).then(|| commas(names))
 }
 
-/// The cluster's caches, and which of them an operation writes to.
+/// The cluster's quotas, and which of them an operation writes to.
 #[derive(Debug, Default)]
-pub struct Caches {
+pub struct Limits {
     all: Vec<Quota>,
-    /// The indexes in `all` of the caches that are written to.
+    /// The indexes in `all` of the quotas that are written to.
     written: BTreeSet<usize>,
+    /// The prefixes that refuse writes.
+    full: BTreeSet<Bytes>,
     is_unknown: bool,
 }
 
-impl Caches {
-    /// Finds no caches for a caller who may not read the quotas.
+impl Limits {
+    /// Finds no quotas for a caller who may not read the quotas.
     pub async fn read(connection: &Connection) -> Self {
         let Ok(Ok(quotas)) = timeout(WARNING_TIME, Box::pin(read(connection))).await else {
             return Self { is_unknown: true, ..Self::default() };
         };
-        let all = quotas.into_iter().flatten().filter(|quota| quota.evict).collect();
-        Self { all, ..Self::default() }
+        let mut limits = Self::default();
+        for QuotaUsage { quota, is_full, .. } in quotas.into_iter().flatten() {
+            let Some(quota) = quota else { continue };
+            limits.full.extend(is_full.then(|| quota.prefix.clone()));
+            limits.all.push(quota);
+        }
+        limits
     }
 
     pub fn add_key(&mut self, key: &[u8]) {
@@ -96,29 +115,33 @@ impl Caches {
     }
 
     pub fn add_prefix(&mut self, prefix: &[u8]) {
-        for (index, cache) in self.all.iter().enumerate() {
-            if cache.prefix.starts_with(prefix) || prefix.starts_with(&cache.prefix) {
+        for (index, quota) in self.all.iter().enumerate() {
+            if quota.prefix.starts_with(prefix) || prefix.starts_with(&quota.prefix) {
                 self.written.insert(index);
             }
         }
     }
 
-    /// Says that written keys may be evicted, if that is so.
+    /// Says that writes are refused or their keys may be evicted, if that is so.
     pub fn warning(&self) -> Option<String> {
         if self.is_unknown {
             let text = "the manager did not send the quotas, so a cache may evict the written keys";
             return Some(text.to_owned());
         }
-        let prefixes = named(self.written.iter().map(|index| &self.all[*index]))?;
-        Some(format!(
-            "keys under {prefixes} go into a cache, which evicts old and new keys alike at its limit"
-        ))
+        let written = || self.written.iter().map(|index| &self.all[*index]);
+        let full = named(written().filter(|it| self.full.contains(&it.prefix))).map(|prefixes| {
+            format!("writes under {prefixes} are refused while the prefix is full (see `kvctl quota list`)")
+        });
+        let caches = named(written().filter(|it| it.evict)).map(|prefixes| {
+            format!("keys under {prefixes} go into a cache, which evicts old and new keys alike at its limit")
+        });
+        [full, caches].into_iter().flatten().reduce(|full, caches| format!("{full}; {caches}"))
     }
 }
 
 /// The warning for an operation that writes keys with `prefix`.
-pub async fn cache_warning(connection: &Connection, prefix: &[u8]) -> Option<String> {
-    let mut caches = Caches::read(connection).await;
-    caches.add_prefix(prefix);
-    caches.warning()
+pub async fn write_warning(connection: &Connection, prefix: &[u8]) -> Option<String> {
+    let mut limits = Limits::read(connection).await;
+    limits.add_prefix(prefix);
+    limits.warning()
 }

@@ -55,7 +55,7 @@ use crate::backup::reader;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::writing_to;
-use crate::quotas::cache_warning;
+use crate::quotas::write_warning;
 
 /// A mirror only reads its source, so the cluster cannot tell whether it has one.
 const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replaces its copy with the restored keys; \
@@ -220,7 +220,7 @@ impl<'a> Plan<'a> {
             notes.push(TARGET_WARNING.to_owned());
         }
         if restored + overwritten > 0 {
-            let warning = cache_warning(job.connection, &prefix).await;
+            let warning = write_warning(job.connection, &prefix).await;
             notes.extend(warning.map(|text| format!("warning: {text}")));
         }
         if overwritten > 0 {

@@ -5,18 +5,18 @@
 
 mod preview;
 
-use annulus_client::{Client, Error, KeyRange};
+use annulus_client::{Client, Error};
 use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::human_bytes;
-use clap::{ArgGroup, Args, Subcommand, value_parser};
-use futures_util::TryStreamExt as _;
+use annulus_transfer::usage::{Amount, find, measure};
+use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
-use self::preview::{Amount, Preview, prefix_text};
+use self::preview::{Preview, prefix_text};
 use crate::commands::admin::admin;
 use crate::consent::{self, Consent};
 use crate::context::Context;
@@ -69,16 +69,28 @@ struct QuotaTarget {
 #[command(group = ArgGroup::new("limit").multiple(true))]
 struct QuotaSet {
     /// Limit on the size of the keys and values, such as 10GiB
-    #[arg(long, value_name = "SIZE", group = "limit", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", group = "limit", value_parser = parse_bytes)]
     bytes: Option<u64>,
     /// Limit on the number of keys
-    #[arg(long, value_name = "N", group = "limit", value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", group = "limit", value_parser = parse_keys)]
     keys: Option<u64>,
     /// Make the prefix a cache: delete the least recently used keys above a limit, including those it holds now
     #[arg(long, requires = "limit")]
     evict: bool,
     #[command(flatten)]
     target: QuotaTarget,
+}
+
+fn parse_bytes(text: &str) -> Result<u64, String> {
+    at_least_one(parse_size(text)?)
+}
+
+fn parse_keys(text: &str) -> Result<u64, String> {
+    at_least_one(text.parse::<u64>().map_err(|_| "expected a whole number, as in 5000".to_owned())?)
+}
+
+fn at_least_one(limit: u64) -> Result<u64, String> {
+    if limit == 0 { Err("must be at least 1; omit it for no limit".to_owned()) } else { Ok(limit) }
 }
 
 impl Quota {
@@ -183,7 +195,7 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
     let (admin, encoding) = (client.admin(), context.encoding);
     let mut status = admin.change_quota(change.clone(), true).await.map_err(nothing_applied)?;
     let current = admin.quotas().await.map_err(nothing_applied)?;
-    let before = find(&current, prefix);
+    let before = find(&current.quotas, prefix);
     let old = before.and_then(|it| it.quota.as_ref());
     let preview = match (change, old) {
         (Change::Set(quota), _) => Box::pin(examine(context, &client, quota, before)).await?,
@@ -206,7 +218,7 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
         change: preview.change,
         dry_run: consent.dry_run,
         before: before.map(|it| QuotaView::new(encoding, it)),
-        after: find(&status, prefix).map(|it| QuotaView::new(encoding, it)),
+        after: find(&status.quotas, prefix).map(|it| QuotaView::new(encoding, it)),
         loss: preview.loss,
         warnings: preview.warnings,
         pending_nodes: if consent.dry_run { Vec::new() } else { status.pending_nodes },
@@ -214,10 +226,6 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
     let head = if view.dry_run { "would " } else { "done: " };
     let answer = Answer::one(context.format, &view, |view| format!("{head}{}\n", view.change));
     Ok(Answer { err, ..answer })
-}
-
-fn find<'a>(status: &'a v1::QuotaStatus, prefix: &[u8]) -> Option<&'a v1::QuotaUsage> {
-    status.quotas.iter().find(|it| it.quota.as_ref().is_some_and(|it| it.prefix == *prefix))
 }
 
 /// Finds out what `quota` would do to the keys of its prefix. A group that is down only causes warnings, so that a
@@ -238,9 +246,9 @@ async fn examine(
                 nothing_applied(error).kind
             )),
         }
-        if used.is_lower_bound {
-            warnings.extend(Box::pin(measure(context, client, quota, &mut used)).await);
-        }
+        let warning;
+        (used, warning) = Box::pin(measure(client, context.limit, quota, before)).await;
+        warnings.extend(warning);
     }
     let old = before.and_then(|it| it.quota.as_ref());
     let mut preview = Preview::of_set(context.encoding, old, quota, used);
@@ -261,43 +269,6 @@ fn refuse_restore(marker: Option<&[u8]>) -> Result<(), Error> {
         }
     };
     Err(Error::bad_request("cluster", message))
-}
-
-/// Scans the prefix for at most `--timeout`, and updates `used`. Returns a warning if the scan does not finish.
-async fn measure(
-    context: &Context,
-    client: &Client,
-    quota: &v1::Quota,
-    used: &mut Amount,
-) -> Option<String> {
-    let scan = client.scan(KeyRange::prefix(quota.prefix.clone())).unordered();
-    let needs_values = quota.evict || quota.max_bytes.is_some();
-    let mut pages = if needs_values { scan } else { scan.keys_only() }.pages();
-    let mut seen = Amount::UNKNOWN;
-    let scanning = async {
-        while let Some(page) = pages.try_next().await? {
-            for entry in &page.entries {
-                seen.keys += 1;
-                seen.bytes += (entry.key.len() + entry.value.len()) as u64;
-            }
-            // Without eviction, it matters only whether a limit is reached.
-            if !quota.evict && seen.reaches(quota) {
-                return Ok(());
-            }
-        }
-        seen.is_lower_bound = false;
-        Ok::<(), Error>(())
-    };
-    let why = match tokio::time::timeout(context.limit, scanning).await {
-        Ok(Ok(())) => {
-            *used = seen;
-            return None;
-        }
-        Ok(Err(error)) => format!("the scan failed: {}", nothing_applied(error).kind),
-        Err(_) => "a longer --timeout measures more".to_owned(),
-    };
-    (used.keys, used.bytes) = (used.keys.max(seen.keys), used.bytes.max(seen.bytes));
-    Some(format!("the prefix may hold far more than the {} keys found so far; {why}", used.keys))
 }
 
 fn pending_note(status: &v1::QuotaStatus) -> String {

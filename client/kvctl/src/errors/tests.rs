@@ -86,6 +86,10 @@ fn full_prefix_exits_like_a_full_disk() {
     assert_eq!(code, 3);
     assert!(err.starts_with("error: prefix \"a/\" is full (BadRequest); nothing was"), "{err}");
     assert!(err.contains("`kvctl quota list`") && !err.contains("--help"), "{err}");
+    let midway = Error { may_have_applied: MayHaveApplied::Yes, ..full };
+    let Answer { err, code, .. } = answer(&midway, Format::Table, &[], "read the key");
+    assert_eq!(code, 4);
+    assert!(err.contains("only a part was applied; run it again once `kvctl quota list`"), "{err}");
 }
 
 #[test]

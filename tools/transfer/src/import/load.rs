@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::failure::Failure;
 use super::neighbours::Neighbours;
 use super::source::{Source, Summary};
+use crate::quotas::{is_refusal, refused_midway};
 use crate::record::Record;
 
 /// The approximate memory of a put in flight, apart from its key and value.
@@ -210,6 +211,8 @@ impl<S: Store> Loader<'_, S> {
     ) -> Result<(), Error> {
         let is_refused = |error: &Error| error.may_have_applied == MayHaveApplied::No;
         let all_refused = ended.iter().all(|it| it.result.as_ref().is_err_and(is_refused));
+        let all_known = ended.iter().all(|it| it.result.as_ref().err().is_none_or(is_refused));
+        let any_created = ended.iter().any(|it| matches!(it.result, Ok(Some(_))));
         for attempt in ended {
             let result = match &attempt.result {
                 Err(error) => self.repeat(&attempt.record, error.clone()).await,
@@ -217,6 +220,12 @@ impl<S: Store> Loader<'_, S> {
             };
             match result {
                 Ok(is_created) => advance(progress, &attempt, is_created),
+                Err(error)
+                    if is_refusal(&error) && (any_created || progress.borrow().created > 0) =>
+                {
+                    return Err(refused_midway(error));
+                }
+                Err(error) if is_refusal(&error) && all_known => return Err(error),
                 Err(error) if all_refused && progress.borrow().written == 0 => return Err(error),
                 Err(error) => {
                     return Err(Error { may_have_applied: MayHaveApplied::Unknown, ..error });

@@ -23,11 +23,11 @@ use self::server::{Entry, LAST_DATABASE};
 pub use self::server::{Server, is_url};
 use super::load::{Batch, Loader, Progress, Store, Stored};
 use super::source::Summary;
-use super::{Options, QUEUED_BATCHES, Report, report, warn_of_caches};
+use super::{Options, QUEUED_BATCHES, Report, report, warn_of_limits};
 use crate::connection::{Connection, may_write};
 use crate::errors::{CopyError, nothing_applied, partly_applied};
 use crate::observer::{Meter, Observer, Stage};
-use crate::quotas::Caches;
+use crate::quotas::Limits;
 use crate::record::Record;
 use crate::standby;
 
@@ -74,9 +74,9 @@ pub async fn run(
         )];
         return Err(CopyError { notes, ..Error::refused(ErrorKind::Forbidden).into() });
     }
-    let (mut caches, mut tally) = (Caches::read(connection).await, Tally::default());
-    targets.iter().for_each(|prefix| caches.add_prefix(prefix.as_bytes()));
-    warn_of_caches(&caches, options, observer, &mut tally.summary);
+    let (mut limits, mut tally) = (Limits::read(connection).await, Tally::default());
+    targets.iter().for_each(|prefix| limits.add_prefix(prefix.as_bytes()));
+    warn_of_limits(&limits, options, observer, &mut tally.summary);
     if !options.dry_run {
         let detail = format!("{} to {}, if_absent={if_absent}", server.name, targets.join(" "));
         client.admin().declare("import", &detail).await.map_err(nothing_applied)?;
@@ -97,8 +97,12 @@ pub async fn run(
     match put.and(read) {
         Ok(tally) => Ok(tally.into_report(options, done, store.expired.into_inner())),
         Err(error) => {
-            let error =
-                if done.created > 0 { partly_applied(error) } else { Error { op: None, ..error } };
+            // The loader has already said how much a full prefix left applied.
+            let error = if done.created > 0 && !error.kind.is_prefix_full() {
+                partly_applied(error)
+            } else {
+                Error { op: None, ..error }
+            };
             let note = "the copy is incomplete; run the same command again to start over";
             Err(CopyError::interrupted(error, vec![note.to_owned()]))
         }

@@ -68,6 +68,8 @@ pub struct Job<'a> {
     pub description: String,
     /// Whether the restore is to a moment of the log.
     pub is_to_moment: bool,
+    /// In a promotion, the number of steps that the standby still lacks.
+    pub steps_to_promote: Option<u64>,
 }
 
 impl<'a> Job<'a> {
@@ -86,7 +88,16 @@ impl<'a> Job<'a> {
             notes.extend(choice::check(&chosen, &earlier, &cluster, no_keys, now_ms)?);
         }
         let description = format!("backup {} ({})", chosen.id, chosen.facts(&cluster, now_ms));
-        Ok(Self { connection, options, cluster, dest, chain, description, is_to_moment: false })
+        Ok(Self {
+            connection,
+            options,
+            cluster,
+            dest,
+            chain,
+            description,
+            is_to_moment: false,
+            steps_to_promote: None,
+        })
     }
 
     /// The newest time of the log, if it has writes that the backup lacks.

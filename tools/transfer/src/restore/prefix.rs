@@ -17,6 +17,7 @@ use annulus_types::ShardId;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use serde::Serialize;
+use tokio::sync::RwLock;
 
 use super::job::Job;
 use super::pace::{self, retry};
@@ -25,6 +26,7 @@ use crate::backup::record::Record;
 use crate::connection::may_write;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;
+use crate::quotas::{is_refusal, refused_midway};
 use crate::standby;
 
 /// The backup's keys with the prefix, by outcome. The fields are part of the JSON output of `kvctl`.
@@ -99,7 +101,7 @@ impl Comparison {
         if job.options.dry_run || counts.restored + counts.overwritten == 0 {
             return Ok(counts);
         }
-        let write = async { pass(job, &range, &replaceable, true).await.map_err(partly_applied) };
+        let write = pass(job, &range, &replaceable, true);
         job.change("run it again", Box::pin(write)).await.map(|(counts, _)| counts)
     }
 }
@@ -155,6 +157,8 @@ async fn pass(
     let [restored, overwritten, equal, kept, expired] = &counts;
     let stage = if writes { Stage::Restoring } else { Stage::Verifying };
     let reader = Reader::open(job.dest, &job.chain, stage).await?;
+    // Each write holds this lock for reading.
+    let in_flight = &RwLock::new(());
     let visit = |Record { key, value, ttl_ms, .. }| {
         let value = value.unwrap_or_default();
         let age_ms = clock.wall_ms().saturating_sub(job.chain.backup.created_ms);
@@ -182,9 +186,17 @@ async fn pass(
                 }
                 let cas = job.connection.client.cas(key.clone(), expected, value.clone());
                 let cas = if let Some(ttl) = ttl { cas.ttl(ttl) } else { cas };
-                match retry(limit, |_| cas.clone()).await {
+                let writing = in_flight.read().await;
+                let result = retry(limit, |_| cas.clone()).await;
+                drop(writing);
+                match result {
                     Ok(_) => break count,
                     Err(Error { kind: ErrorKind::PreconditionFailed { .. }, .. }) => {}
+                    Err(error) if is_refusal(&error) => {
+                        // The counts are exact once the other writes have ended.
+                        drop(in_flight.write().await);
+                        return Err(error);
+                    }
                     Err(error) => return Err(error),
                 }
             };
@@ -192,7 +204,14 @@ async fn pass(
             Ok(())
         }
     };
-    let left_out = pace::for_each(reader, range.key_prefix(), limit, visit).await?;
+    let left_out =
+        pace::for_each(reader, range.key_prefix(), limit, visit).await.map_err(|error| {
+            match (is_refusal(&error), restored.load(Relaxed) + overwritten.load(Relaxed)) {
+                (true, 0) => nothing_applied(error),
+                (true, _) => refused_midway(error),
+                (false, _) => partly_applied(error),
+            }
+        })?;
     let [restored, overwritten, equal, kept, expired] = counts.map(AtomicU64::into_inner);
     Ok((Counts { restored, overwritten, equal, kept, expired }, left_out.keys))
 }

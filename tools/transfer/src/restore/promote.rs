@@ -460,7 +460,9 @@ impl<'a> Request<'a> {
                     is_named: true,
                     ..Chain::of(self.dest, backup).await?.unlock(self.identities)?
                 };
-                let job = Job::open(self.connection, self.dest, chain, self.options, notes).await?;
+                let mut job =
+                    Job::open(self.connection, self.dest, chain, self.options, notes).await?;
+                job.steps_to_promote = Some(promoted.steps);
                 let setup = Setup::plan(&job, notes).await?;
                 return Ok((job, setup));
             }

@@ -10,13 +10,18 @@ use annulus_client::{Error, ErrorKind};
 use annulus_health::RESTORE_MARKER;
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
-use futures_util::future::try_join_all;
+use annulus_text::units::counted;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::timeout;
 
 use super::job::{Job, Keys};
 use super::pace::retry;
 use crate::backup::configuration::Quota;
+use crate::backup::reader::Reader;
 use crate::errors::nothing_applied;
+use crate::observer::Stage;
 use crate::quotas;
+use crate::usage::{Amount, find, limits_text, loss_text, measure};
 
 /// Fails if the cluster has limits. Returns a warning if they are unknown, because a restore needs no manager.
 pub async fn check_target(job: &Job<'_>) -> Result<Option<String>, Error> {
@@ -65,6 +70,74 @@ pub async fn plan(job: &Job<'_>, saved: &[Quota], is_admin: bool) -> Result<Vec<
         return Err(refusal(why.to_owned()));
     }
     Ok(wanted)
+}
+
+/// Adds a step and a note for each of the `planned` quotas, and returns their summary, which has the whole loss.
+pub async fn describe(
+    job: &Job<'_>,
+    planned: &[v1::Quota],
+    steps: &mut Vec<String>,
+    notes: &mut Vec<String>,
+) -> Result<Option<String>, Error> {
+    let mut caches: Vec<_> = planned.iter().filter(|quota| quota.evict).cloned().collect();
+    caches.sort_by(|a, b| a.prefix.cmp(&b.prefix));
+    let amounts = Box::pin(measure_caches(job, &caches)).await?;
+    let (mut all_lost, mut all_used) = (Amount::default(), Amount::default());
+    for quota in planned {
+        let step =
+            format!("set the quota of prefix \"{}\" to {}", quota.label(), limits_text(quota));
+        let used =
+            quota::position(&caches, &quota.prefix).map(|index| amounts[index]).unwrap_or_default();
+        let loss = used.excess(quota);
+        if loss == Amount::default() {
+            notes.push(format!("note: --settings will {step}"));
+        } else {
+            notes.push(format!("warning: --settings will {step}{}", loss_text(loss, used)));
+            all_lost.include(loss);
+            all_used.include(used);
+        }
+        steps.push(step);
+    }
+    let loss = (all_lost != Amount::default()).then(|| loss_text(all_lost, all_used));
+    let count = counted(planned.len() as u64, "quota");
+    Ok((!planned.is_empty()).then(|| format!("set {count}{}", loss.unwrap_or_default())))
+}
+
+/// Finds out within about `--timeout` what each of the sorted `caches` will hold when its quota is set.
+async fn measure_caches(job: &Job<'_>, caches: &[v1::Quota]) -> Result<Vec<Amount>, Error> {
+    let (client, limit) = (&job.connection.client, job.connection.timeout);
+    let mut amounts = vec![Amount::UNKNOWN; caches.len()];
+    if caches.is_empty() || job.is_to_moment {
+        return Ok(amounts);
+    }
+    if matches!(job.options.keys, Keys::None) || job.steps_to_promote.is_some() {
+        let current = quotas::usage(&client.admin()).await?;
+        let mut measurements = Vec::new();
+        for cache in caches {
+            measurements.push(measure(client, limit, cache, find(&current, &cache.prefix)));
+        }
+        amounts = join_all(measurements).await.into_iter().map(|(used, _)| used).collect();
+        for used in &mut amounts {
+            // The remaining steps may add keys.
+            used.is_lower_bound |= job.steps_to_promote.is_some_and(|steps| steps > 0);
+        }
+        return Ok(amounts);
+    }
+    let reading = async {
+        let mut reader = Reader::open(job.dest, &job.chain, Stage::Verifying).await?;
+        while let Some(record) = reader.next().await? {
+            let Some(index) = quota::position(caches, &record.key) else { continue };
+            amounts[index].keys += 1;
+            amounts[index].bytes +=
+                (record.key.len() + record.value.unwrap_or_default().len()) as u64;
+        }
+        Ok::<(), Error>(())
+    };
+    let is_whole = timeout(limit, Box::pin(reading)).await.ok().transpose()?.is_some();
+    for used in &mut amounts {
+        used.is_lower_bound = !is_whole;
+    }
+    Ok(amounts)
 }
 
 /// Sets the `planned` quotas. Each change waits for a round of heartbeats, so they run together.

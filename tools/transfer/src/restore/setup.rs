@@ -34,7 +34,9 @@ pub struct Setup {
     stages: Stages,
     settings: Vec<Setting>,
     quotas: Vec<v1::Quota>,
-    /// Describes the changes.
+    /// Stands for all quotas in a prompt.
+    quota_summary: Option<String>,
+    /// Describes the changes, and ends with one step per quota.
     pub steps: Vec<String>,
     notes: Vec<String>,
 }
@@ -109,15 +111,8 @@ impl Setup {
     ) -> Result<(), Error> {
         if job.options.settings {
             self.quotas = quotas::plan(job, saved, is_admin).await?;
-            for quota in &self.quotas {
-                let change = v1::quota_change::Change::Set(quota.clone());
-                self.steps.push(annulus_auth::quota::describe(&change));
-            }
-            if let Some(caches) = named(self.quotas.iter().filter(|quota| quota.evict)) {
-                self.notes.push(format!(
-                    "warning: eviction will delete the keys above the backup's limits under {caches}"
-                ));
-            }
+            self.quota_summary =
+                quotas::describe(job, &self.quotas, &mut self.steps, &mut self.notes).await?;
         } else if !saved.is_empty() {
             let current = match is_admin {
                 true => list_quotas(&job.connection.client.admin()).await.unwrap_or_default(),
@@ -286,7 +281,8 @@ impl Setup {
 
     /// Continues a prompt.
     pub fn text(&self) -> String {
-        self.steps.iter().flat_map(|step| ["; ", step]).collect()
+        let others = self.steps.iter().take(self.steps.len() - self.quotas.len());
+        others.chain(&self.quota_summary).flat_map(|step| ["; ", step]).collect()
     }
 
     /// Sets the quotas, which must wait until the cluster has all keys and no marker.
