@@ -6,13 +6,14 @@
 //!
 //! The delay is derived from the stored moves, so it survives a change of the manager's leader. Moves that were pruned
 //! from the state do not count, and neither do moves that an operator cancelled or a newer plan superseded. Plans that
-//! an operator applies bypass the backoff.
+//! an operator applies bypass the backoff, and a change of the replication factor resets it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
 
+use crate::command::placement::FACTOR_CHANGES;
 use crate::state::{is_ended, main_node};
 
 /// The delay after the first failure, on the group's replicated clock.
@@ -36,6 +37,8 @@ impl Backoff {
         let superseded: BTreeSet<u64> = decisions.map(|decision| decision.move_id).collect();
         let mut ended: Vec<&v1::Move> =
             state.moves.iter().filter(|step| is_ended(step.state())).collect();
+        let resized = state.history.iter().rfind(|it| it.what.starts_with(FACTOR_CHANGES));
+        ended.retain(|step| resized.is_none_or(|it| step.ended_ms > it.at_ms));
         ended.sort_by_key(|step| (step.ended_ms, step.id));
         // The number of consecutive failures, and the time of the last one.
         let mut failures: BTreeMap<(u64, u32), (u32, u64)> = BTreeMap::new();
@@ -158,6 +161,18 @@ mod tests {
         let why = SUPERSEDED_REASON.to_owned();
         state.history.push(v1::Decision { move_id: 2, why, ..Default::default() });
         assert!(!Backoff::of(&state).is_delayed(&step, 2_000));
+    }
+
+    #[test]
+    fn new_replication_factor_resets_the_backoff() {
+        let failed = |id, to, at_ms| ended(id, to, MoveState::Cancelled, at_ms);
+        let mut state = state_of(vec![failed(1, 4, 1_000)]);
+        let change = v1::PlacementChange { replication: Some(1), leader_zones: None };
+        let command = v1::manager_command::Command::Placement(change);
+        crate::testing::put(&mut state, command, 2_000).unwrap();
+        state.moves.push(failed(2, 5, 3_000));
+        let backoff = Backoff::of(&state);
+        assert_eq!([4, 5].map(|to| backoff.is_delayed(&failed(0, to, 0), 3_000)), [false, true]);
     }
 
     #[test]

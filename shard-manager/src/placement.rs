@@ -160,11 +160,14 @@ fn tolerance_warnings(before: &v1::ManagerState, after: &v1::ManagerState) -> Ve
         _ => {}
     }
     if new < old {
+        let loss = match (tolerance(old), tolerance(new)) {
+            (from, to) if from == to => String::new(),
+            (from, to) => {
+                format!(", and the failed nodes that it tolerates go from {from} to {to}")
+            }
+        };
         warnings.push(format!(
-            "each group keeps {new} of its {old} replicas, so fewer nodes serve follower reads, and the failed nodes \
-                that it tolerates go from {} to {}",
-            tolerance(old),
-            tolerance(new)
+            "each group keeps {new} of its {old} replicas, so fewer nodes serve follower reads{loss}"
         ));
     } else if old == 1 && new > 2 {
         warnings.push("each group has 2 replicas for a time, and then needs both nodes".to_owned());
@@ -182,8 +185,11 @@ fn tolerance_warnings(before: &v1::ManagerState, after: &v1::ManagerState) -> Ve
             tolerance(count)
         ));
     }
-    if let Some(zone) = vital_zones(after).difference(&vital_zones(before)).next() {
-        warnings.push(format!("some groups will no longer survive the loss of the zone {zone:?}"));
+    let zones: Vec<String> =
+        vital_zones(after).difference(&vital_zones(before)).map(|it| format!("{it:?}")).collect();
+    if !zones.is_empty() {
+        let zones = zones.join(" or ");
+        warnings.push(format!("some groups will no longer survive the loss of the zone {zones}"));
     }
     warnings
 }

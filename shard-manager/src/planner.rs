@@ -81,7 +81,7 @@ pub use model::{
     Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Step,
     StepKind,
 };
-pub(crate) use outcome::TOO_COARSE;
+pub(crate) use outcome::{LED_SHARDS, TOO_COARSE};
 pub use outcome::{Load, NodeSummary};
 pub use rule::Rule;
 

@@ -9,7 +9,8 @@
 //! and their steps are dropped afterwards. This is safe because no group's steps depend on another's.
 //!
 //! The planner expects a node that is briefly down to return, so it might keep that replica of an oversized group and
-//! drop a healthy one. Such removals are left out until the node is up or dead.
+//! drop a healthy one. Such removals are left out until the node is up or dead. While any group is oversized, so are
+//! the steps that give that node a replica or a leadership, and the later steps of their groups.
 //!
 //! A plan's id is a hash of the table version and the steps, so an equal id means an equal plan.
 
@@ -80,8 +81,15 @@ pub(crate) fn plan_where(
     let mut planned = plan_steps(state, &nodes, &groups);
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
     planned.steps.retain(|step| keep(step) && !moving.contains(&step.kind.group().0));
-    let mut awaited = BTreeSet::new();
+    let (mut awaited, mut held) = (BTreeSet::new(), BTreeSet::new());
     planned.steps.retain(|step| {
+        if let Some(node) = awaited_target(state, now_ms, step) {
+            awaited.insert(node);
+            held.insert(step.kind.group().0);
+        }
+        if held.contains(&step.kind.group().0) {
+            return false;
+        }
         let node = awaited_node(state, corrupt, now_ms, step);
         awaited.extend(node);
         node.is_none()
@@ -111,6 +119,19 @@ pub(crate) fn plan_where(
     }
     let plan = plan_id(state.table_version, &steps);
     v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
+}
+
+/// While any group is oversized, returns the step's target if that is down but not yet dead. Repairs never wait.
+fn awaited_target(state: &v1::ManagerState, now_ms: u64, step: &Step) -> Option<u32> {
+    let to = match step.kind {
+        StepKind::Replace { to, .. } => to?,
+        StepKind::Transfer { to, .. } | StepKind::Rehome { home: to, .. } => to,
+    };
+    state.node(to.0).filter(|node| !is_up(node) && !is_dead(state, node, now_ms))?;
+    let is_oversized = |group: &v1::GroupRecord| {
+        group.members.iter().filter(|it| !it.learner).count() > state.replication as usize
+    };
+    (step.priority != Priority::Repair && state.groups.iter().any(is_oversized)).then_some(to.0)
 }
 
 /// If the step drops a healthy surplus replica, returns a node of its group that is down but not yet dead.
@@ -143,7 +164,11 @@ pub(crate) fn plan_steps(
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     if counts_shards(state) || (is_enabled(state) && !keeps_quotas(state, nodes, groups)) {
         let limits = planner::limits_of(nodes, state.shards.len() as u64, state.replication);
-        planner::plan_shards(nodes, groups, &rules, &limits)
+        let mut plan = planner::plan_shards(nodes, groups, &rules, &limits);
+        // With leader zones, a node's homes do not say what it leads.
+        let is_zoned = !state.leader_zones.is_empty();
+        plan.unmet.retain(|goal| !(is_zoned && goal.contains(planner::LED_SHARDS)));
+        plan
     } else {
         planner::plan(nodes, groups, &rules)
     }

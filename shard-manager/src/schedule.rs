@@ -12,6 +12,9 @@
 //! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains
 //! start. The same holds while [splits](crate::growth) are due. Nothing is planned while moves are paused.
 //!
+//! A vote of the manager moves to another zone once the same step has been possible for a minute, so a node that
+//! keeps failing gets none.
+//!
 //! A failed move is planned again after 30 s, with growing delays (see `backoff`). Until then only the earlier steps of
 //! its group are planned, because later ones may depend on it. A move that an operator cancelled is not planned again
 //! until an input changes.
@@ -35,6 +38,7 @@ use crate::voters;
 /// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
 pub(crate) const REBALANCE: u32 = 2;
 pub(crate) const DRAIN: u32 = 1;
+const SPREAD_AFTER_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {
@@ -111,6 +115,8 @@ pub struct Schedule {
     is_splitting: bool,
     /// The groups that the last plan skipped and that have had unfinished moves ever since.
     left_out: BTreeSet<u64>,
+    /// The step that spreads the manager's voters over the zones, and when it may start.
+    spreading: Option<(v1::Move, u64)>,
 }
 
 impl Schedule {
@@ -142,6 +148,8 @@ impl Schedule {
             return Vec::new();
         }
         let backoff = Backoff::of(state);
+        let spreading =
+            self.awaited(voters::spreading_step(state, corrupt, now_ms, &backoff), now_ms);
         if !self.is_due && !backoff.has_expired_since(self.planned_ms, now_ms) {
             return Vec::new();
         }
@@ -150,7 +158,7 @@ impl Schedule {
         }
         self.is_due = false;
         self.planned_ms = now_ms;
-        let voters = voters::next_due(state, corrupt, now_ms, &backoff);
+        let voters = voters::next_due(state, corrupt, now_ms, &backoff).or(spreading);
         let mut steps: Vec<v1::Move> =
             voters.into_iter().filter(|step| !moving.contains(&step.group)).collect();
         // Every split changes the table, and planning a large cluster after each one would be slow.
@@ -178,6 +186,16 @@ impl Schedule {
             applied: false,
         });
         vec![v1::ManagerCommand { command: Some(change) }]
+    }
+
+    /// Returns the step that spreads the manager's voters once it has waited long enough, and then makes one plan due.
+    fn awaited(&mut self, step: Option<v1::Move>, now_ms: u64) -> Option<v1::Move> {
+        if self.spreading.as_ref().map(|(known, _)| known) != step.as_ref() {
+            self.spreading = step.map(|step| (step, now_ms + SPREAD_AFTER_MS));
+        }
+        let (step, start_ms) = self.spreading.as_ref().filter(|(_, at_ms)| *at_ms <= now_ms)?;
+        self.is_due |= self.planned_ms < *start_ms;
+        Some(step.clone())
     }
 
     /// Makes the next call plan again, because proposing the last plan failed.

@@ -1,9 +1,9 @@
 //! Chooses the voters of the manager's own group (H9). Pure.
 //!
-//! Three nodes with the manager role vote, or five if there are at least nine. The others are standbys. A healthy voter
-//! is never replaced, because every change puts at risk the group that repairs all others. A voter is replaced if its
-//! replica is lost or corrupt, or if its node is draining, has lost the manager role, or has been down for
-//! `down_after_ms`. New voters are spread over the zones.
+//! Three nodes with the manager role vote, or five if there are at least nine. The others are standbys. Every change
+//! puts at risk the group that repairs all others, so changes are rare. A voter is replaced if its replica is lost or
+//! corrupt, or if its node is draining, has lost the manager role, or has been down for `down_after_ms`. New voters are
+//! spread over the zones. A healthy voter is replaced only to let the group survive the loss of any one zone.
 //!
 //! If no node can replace a draining voter, not even one that is briefly down, the voter is removed without
 //! replacement. But while its data cannot leave either, it keeps voting unless `min(3, replication)` other voters
@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 
+use annulus_health::crowded_zone;
 use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
@@ -116,6 +117,39 @@ pub(crate) fn next_due(
         return Some(step(None, Some(to), &rule));
     }
     None
+}
+
+/// The step that takes a vote from a zone whose loss would stop the group. Every voter must be healthy. The step fills
+/// no other zone beyond a minority, so no later step reverses it.
+pub(crate) fn spreading_step(
+    state: &v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    now_ms: u64,
+    backoff: &Backoff,
+) -> Option<v1::Move> {
+    let members = &state.group(0)?.members;
+    let is_healthy = |it: &v1::MemberRoute| {
+        let is_intact = !corrupt.contains(&it.replica) && !state.is_lost(it.replica);
+        !it.learner && is_intact && state.node(it.node).is_some_and(is_eligible)
+    };
+    if !members.iter().all(is_healthy) {
+        return None;
+    }
+    let voters: Vec<u32> = members.iter().map(|member| member.node).collect();
+    let mut nodes: Vec<&v1::NodeRecord> = state.nodes.iter().filter(|it| is_eligible(it)).collect();
+    let infos: Vec<&v1::NodeInfo> =
+        nodes.iter().copied().filter_map(|it| it.info.as_ref()).collect();
+    let crowded = crowded_zone(&voters, &infos)?;
+    let is_in = |node: u32, zone: &str| state.node(node).is_some_and(|it| zone_of(it) == zone);
+    nodes.retain(|node| {
+        let (id, zone) = (id_of(node), zone_of(node));
+        let inside = voters.iter().filter(|voter| is_in(**voter, zone)).count();
+        let has_room = !zone.is_empty() && 2 * (inside + 1) < voters.len();
+        has_room && !voters.contains(&id) && !backoff.is_delayed(&step(None, Some(id), ""), now_ms)
+    });
+    let from = members.iter().filter(|it| is_in(it.node, crowded)).max_by_key(|it| it.node)?;
+    let rule = format!("the group would lose its majority with the zone {crowded:?}");
+    Some(step(Some(*from), Some(best(state, &nodes, &voters)?), &rule))
 }
 
 /// The number of voters below which a data group is under-replicated.
@@ -231,6 +265,20 @@ mod tests {
         assert_eq!(next_step(&state, &none(), 300_999), None);
         let step = next_step(&state, &none(), 301_000).unwrap();
         assert_eq!(nodes(&step), (2, 5));
+    }
+
+    #[test]
+    fn vote_leaves_a_zone_only_if_the_group_then_survives_the_loss_of_any_zone() {
+        let spread = |state: &v1::ManagerState| {
+            spreading_step(state, &none(), 0, &Backoff::default()).map(|step| nodes(&step))
+        };
+        let mut state = zoned(&["a", "b", "a", "b", "c"]);
+        assert_eq!(spread(&state), Some((3, 5)));
+        state.nodes[1].set_state(v1::NodeState::Down);
+        assert_eq!(spread(&state), None, "a voter is down");
+        for zones in [["a", "b", "c", "d"], ["a", "a", "a", "b"], ["a", "b", "a", ""], [""; 4]] {
+            assert_eq!(spread(&zoned(&zones)), None, "{zones:?}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
 use crate::finding::{Finding, Severity, Verdict};
 use crate::leader_zones::LeaderZones;
+use crate::manager_zones;
 use crate::sample::{Sample, placement_of};
 use crate::text::{commas, name_nodes};
 
@@ -59,7 +60,7 @@ pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     findings.extend(hosts.into_iter().flat_map(|id| voters_on(sample, cluster, id)));
     findings.extend(paused(sample));
     findings.extend(uneven_leaders(sample, &status));
-    findings.extend(zones(sample));
+    findings.extend(zones(sample).or_else(|| manager_zones::check(sample)));
     findings.extend(outside_leader_zone(sample));
     findings
 }

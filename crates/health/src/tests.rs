@@ -263,6 +263,22 @@ fn imbalance_is_reported_unless_a_restart_or_a_slow_disk_explains_it() {
 }
 
 #[test]
+fn manager_in_one_zone_is_reported_only_if_it_could_be_spread() {
+    let is_reported = |zones: [&str; 4], voters: [u32; 3]| {
+        let mut sample = sample(4, 0);
+        set_zones(&mut sample, &zones);
+        sample.status.table.as_mut().unwrap().nodes.iter_mut().for_each(|it| it.manager = true);
+        sample.status.manager =
+            voters.map(|node| v1::MemberRoute { node, ..Default::default() }).to_vec();
+        crate::manager_zones::check(&sample).is_some()
+    };
+    assert!(is_reported(["a", "b", "c", "a"], [1, 2, 4]));
+    assert!(!is_reported(["a", "b", "c", "a"], [1, 2, 3]));
+    assert!(!is_reported(["a", "b", "b", "a"], [1, 2, 4]));
+    assert!(!is_reported(["a", "b", "", "a"], [1, 2, 4]));
+}
+
+#[test]
 fn zones_are_reported_if_one_is_missing_or_holds_a_majority() {
     let zones = |zones: [&str; 3]| found(|it| set_zones(it, &zones));
     assert_eq!([["a", "b", "c"], ["a"; 3]].map(zones), [""; 2]);

@@ -18,6 +18,8 @@ pub(crate) const PLACEMENT_VERSION: u16 = 5;
 const MAX_LEADER_ZONES: usize = 16;
 /// The reason is replicated text, like the decisions below, and must never change (see `Change::decide`).
 const REASON: &str = "an operator changed the setting";
+/// The start of the decision that records a new factor. The backoff looks for it.
+pub(crate) const FACTOR_CHANGES: &str = "the replication factor changes";
 
 pub(super) fn apply(change: &mut Change, wanted: &v1::PlacementChange) -> Result<(), Rejection> {
     if wanted.replication.is_none() && wanted.leader_zones.is_none() {
@@ -27,7 +29,7 @@ pub(super) fn apply(change: &mut Change, wanted: &v1::PlacementChange) -> Result
     if let Some(factor) = wanted.replication.filter(|factor| *factor != before) {
         check_factor(&change.state, factor)?;
         change.state.replication = factor;
-        let what = format!("the replication factor changes from {before} to {factor}");
+        let what = format!("{FACTOR_CHANGES} from {before} to {factor}");
         change.decide(Subject::default(), what, REASON);
     }
     let zones = wanted.leader_zones.as_ref().map(|list| &list.zones);

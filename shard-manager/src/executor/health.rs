@@ -10,6 +10,8 @@
 //! - A member is removed without replacement only if the healthy voters that remain are a majority and reach the
 //!   group's target size. That size is the replication factor, capped by the number of eligible nodes.
 //! - A data group with surplus members keeps its healthy voters while it has a broken one.
+//! - A data group drops a healthy voter only on reports that are newer than the move, so a node that failed before the
+//!   move was planned never counts as healthy.
 
 use annulus_proto::v1;
 
@@ -74,10 +76,19 @@ impl View<'_> {
     /// Whether the group keeps its target size without the outgoing member. Always `Yes` if the move adds a replica.
     pub(super) fn can_remove(&self, step: &v1::Move, report: &v1::GroupReport) -> Removable {
         let Some(from) = step.from.filter(|_| step.to.is_none()) else { return Removable::Yes };
+        let is_sound = self.health(from.node, from.replica) != Health::Broken;
+        let planned_ago_ms = self.now.group_ms.saturating_sub(step.planned_ms);
+        let is_outdated = |it: &v1::SeatReport| {
+            let seen = self.observations.replica(it.node, it.replica, self.now.mono_ms);
+            seen.is_none_or(|seen| self.now.mono_ms.saturating_sub(seen.at_ms) > planned_ago_ms)
+        };
         let (mut voters, mut healthy, mut unknown) = (0usize, 0usize, 0usize);
         for member in report.seats.iter().filter(|it| it.voter && it.replica != from.replica) {
             voters += 1;
             match self.health(member.node, member.replica) {
+                Health::Healthy if step.group != 0 && is_sound && is_outdated(member) => {
+                    unknown += 1
+                }
                 Health::Healthy => healthy += 1,
                 Health::Unknown => unknown += 1,
                 Health::Broken => {}
@@ -86,7 +97,6 @@ impl View<'_> {
         let majority = voters / 2 + 1;
         // A group that is shrinking by several members sheds its broken ones first.
         let is_surplus = step.group != 0 && voters > self.state.replication as usize;
-        let is_sound = self.health(from.node, from.replica) != Health::Broken;
         let required = if is_surplus && is_sound {
             voters
         } else {

@@ -102,6 +102,8 @@ fn warnings_name_the_failures_that_are_no_longer_survived() {
     let mut state = cluster("aabbc", 3);
     assert!(warns(&state, factor(1), "take a backup"));
     assert!(warns(&state, factor(2), "from 1 to 0"));
+    assert!(!warns(&cluster("abc", 2), factor(1), "tolerates go"));
+    assert!(warns(&cluster("abc", 3), factor(1), r#"the zone "a" or "b" or "c""#));
     assert!(warns(&state, factor(4), "loss of the zone"));
     assert!(!warns(&state, factor(5), "loss of the zone"));
     assert!(warns(&cluster("aaabc", 3), factor(5), "loss of the zone \"a\""));

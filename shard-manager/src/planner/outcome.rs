@@ -16,6 +16,9 @@ use super::steps::Drafts;
 pub(crate) const TOO_COARSE: &str =
     "the planner finds no better placement for groups of these sizes";
 
+/// The unit of an unmet limit on a node's homes.
+pub(crate) const LED_SHARDS: &str = "shards to lead";
+
 pub(super) fn assemble(
     cluster: &Cluster<'_>,
     choices: &[Option<Choice>],
@@ -148,7 +151,7 @@ fn above_limits(cluster: &Cluster<'_>, after: &[PlannedGroup], limits: &Limits) 
             counted.map(|(view, _)| view.shards()).sum()
         };
         for (unit, has, limit) in [
-            ("shards to lead", count(&|group| group.home == node), limits.leads[at]),
+            (LED_SHARDS, count(&|group| group.home == node), limits.leads[at]),
             ("shard copies", count(&|group| group.members.contains(&node)), limits.copies[at]),
         ] {
             let why = match has {

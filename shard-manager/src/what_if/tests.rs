@@ -216,3 +216,11 @@ fn leaders_in_their_zone_count_as_balanced_and_groups_outside_it_are_noted() {
     state.leader_zones = vec!["a".to_owned()];
     assert!(has_note(&ask(&state, &add(1)), "the first leader zone, \"a\", has no voter of"));
 }
+
+#[test]
+fn uneven_homes_are_noted_only_without_leader_zones() {
+    let mut state = cluster(&["a", "b", "c"], true);
+    assert!(has_note(&ask(&state, &lose_zone("a")), "shards to lead"));
+    state.leader_zones = vec!["a".to_owned(), "b".to_owned()];
+    assert!(!has_note(&ask(&state, &lose_zone("a")), "shards to lead"));
+}

@@ -131,3 +131,50 @@ fn lowering_ends_with_intact_copies_only() {
         cluster.reach(factor);
     }
 }
+
+#[test]
+fn lowering_right_after_a_failure_drops_no_healthy_copy_in_favor_of_the_failed_one() {
+    for counts_shards in [false, true] {
+        let mut cluster = Cluster::new(5, counts_shards);
+        cluster.world.kill(4);
+        cluster.set(3);
+        for _ in 0..100 {
+            cluster.step();
+            assert!(cluster.groups().iter().all(|nodes| nodes.len() == 5 || !nodes.contains(&4)));
+        }
+    }
+}
+
+#[test]
+fn lowering_plans_no_move_to_a_node_that_is_down() {
+    for (counts_shards, down) in [(false, 4), (true, 4), (false, 5), (true, 5)] {
+        let mut cluster = Cluster::new(3, counts_shards);
+        cluster.world.kill(down);
+        (0..20).for_each(|_| cluster.step());
+        cluster.set(1);
+        for _ in 0..100 {
+            cluster.step();
+            let mut targets = cluster.world.state.unfinished().filter_map(|step| step.to);
+            assert!(targets.all(|to| to.node != down));
+            assert!(!cluster.groups().contains(&vec![down]));
+        }
+        cluster.world.revive(down);
+        cluster.reach(1);
+    }
+}
+
+#[test]
+fn manager_vote_moves_to_an_unused_zone_once_its_node_has_stayed_up() {
+    let mut cluster = Cluster { world: World::zoned("abac", 3), schedule: Schedule::default() };
+    let run = |cluster: &mut Cluster, seconds: u32| {
+        (0..4 * seconds).for_each(|_| cluster.step());
+        voters(&cluster.world, 0)
+    };
+    assert_eq!(run(&mut cluster, 40), [1, 2, 3]);
+    cluster.world.kill(4);
+    assert_eq!(run(&mut cluster, 5), [1, 2, 3]);
+    cluster.world.revive(4);
+    assert_eq!(run(&mut cluster, 50), [1, 2, 3]);
+    assert_eq!(run(&mut cluster, 30), [1, 2, 4]);
+    assert_eq!(run(&mut cluster, 90), [1, 2, 4]);
+}

@@ -153,6 +153,9 @@ pub async fn submit(
 fn text(view: &ChangeView, names: &GroupNames) -> String {
     let head = if view.dry_run { "would " } else { "done: " };
     let mut out = format!("{head}{}\n{}", view.asked, decisions_lines(&view.decisions, names));
+    if view.decisions.is_empty() {
+        out.push_str("nothing changes, because the setting already has this value\n");
+    }
     if let Some(plan) = &view.plan {
         out.extend(plan.lines(names).into_iter().map(|line| line + "\n"));
         if !view.dry_run {
@@ -264,6 +267,18 @@ mod tests {
         for bad in ["", "a,", ",", "a\nb"] {
             assert!(zones(bad).is_err(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn current_value_is_reported_as_no_change() {
+        let view = ChangeView {
+            asked: "set replication to 3".to_owned(),
+            dry_run: false,
+            decisions: Vec::new(),
+            plan: None,
+            warnings: Vec::new(),
+        };
+        assert!(text(&view, &GroupNames::default()).contains("nothing changes"));
     }
 
     #[test]
