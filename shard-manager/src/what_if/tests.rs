@@ -212,7 +212,8 @@ fn leaders_in_their_zone_count_as_balanced_and_groups_outside_it_are_noted() {
     for balance in [reply.before, reply.after] {
         assert!((balance.unwrap().leaders - 1.0).abs() < 1e-9, "{balance:?}");
     }
-    let mut state = cluster(&["a", "b", "c", "d", "e"], true);
+    // Even with the added node, the zone has less than a third of the copies.
+    let mut state = cluster(&["a", "b", "c", "d", "e", "f", "g", "h"], true);
     state.leader_zones = vec!["a".to_owned()];
     assert!(has_note(&ask(&state, &add(1)), "the first leader zone, \"a\", has no voter of"));
 }
