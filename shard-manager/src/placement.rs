@@ -17,7 +17,7 @@ use crate::planning::is_dead;
 use crate::schedule::is_manual;
 use crate::state::{StateExt, id_of, is_up};
 use crate::what_if::{Observations, balance, converge};
-use crate::{growth, leader_zones, merging};
+use crate::{leader_zones, merging};
 
 /// The planner reports unmet goals per group and node. A forecast lists only this many.
 const MAX_UNMET_NOTES: usize = 5;
@@ -44,13 +44,7 @@ impl Manager {
     ) -> Result<v1::ChangePlacementReply, Error> {
         let (term, state) = self.read().await?;
         self.version_for("upgrade", "changes of replication and leader_zones", PLACEMENT_VERSION)?;
-        let (observations, now_ms) = {
-            let (leader_state, now) = self.leader_state(term)?;
-            let observed = &leader_state.observations;
-            let mut cannot_split: BTreeSet<u32> = state.nodes.iter().map(id_of).collect();
-            cannot_split.retain(|id| growth::lacks_checkpoints(&state, observed, now, *id));
-            (Observations { corrupt: observed.corrupt(&state), cannot_split }, now.group_ms)
-        };
+        let (observations, now_ms) = self.observations_for(term, &state)?;
         let wanted = change.clone();
         let previewed =
             self.env.blocking.run(move || preview(&state, &observations, now_ms, wanted));

@@ -12,8 +12,8 @@
 //! values that an operator has applied ([`WeightSource::Applied`]). With `rebalance_manual`, only repairs and drains
 //! start. The same holds while [splits](crate::growth) are due. Nothing is planned while moves are paused.
 //!
-//! A vote of the manager moves to another zone once the same step has been possible for a minute, so a node that
-//! keeps failing gets none.
+//! A vote of the manager moves to another zone once the same step has been possible for 10 s, even if an operator
+//! cancelled it before. After a recent move of that group it takes a minute, so a node that keeps failing gets none.
 //!
 //! A failed move is planned again after 30 s, with growing delays (see `backoff`). Until then only the earlier steps of
 //! its group are planned, because later ones may depend on it. A move that an operator cancelled is not planned again
@@ -38,7 +38,10 @@ use crate::voters;
 /// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
 pub(crate) const REBALANCE: u32 = 2;
 pub(crate) const DRAIN: u32 = 1;
-const SPREAD_AFTER_MS: u64 = 60_000;
+const SPREAD_AFTER_MS: u64 = 10_000;
+/// The longer delay applies if a move of the manager's group has ended within [`RECENT_MS`].
+const SPREAD_AGAIN_AFTER_MS: u64 = 60_000;
+const RECENT_MS: u64 = 600_000;
 
 #[derive(Clone, Debug, PartialEq)]
 struct PlanInputs {
@@ -117,6 +120,8 @@ pub struct Schedule {
     left_out: BTreeSet<u64>,
     /// The step that spreads the manager's voters over the zones, and when it may start.
     spreading: Option<(v1::Move, u64)>,
+    /// The manager group's state machine version.
+    pub(crate) version: u16,
 }
 
 impl Schedule {
@@ -148,8 +153,8 @@ impl Schedule {
             return Vec::new();
         }
         let backoff = Backoff::of(state);
-        let spreading =
-            self.awaited(voters::spreading_step(state, corrupt, now_ms, &backoff), now_ms);
+        let spreading = voters::spreading_step(state, corrupt, now_ms, &backoff, self.version);
+        let spreading = self.awaited(state, spreading, now_ms);
         if !self.is_due && !backoff.has_expired_since(self.planned_ms, now_ms) {
             return Vec::new();
         }
@@ -189,9 +194,17 @@ impl Schedule {
     }
 
     /// Returns the step that spreads the manager's voters once it has waited long enough, and then makes one plan due.
-    fn awaited(&mut self, step: Option<v1::Move>, now_ms: u64) -> Option<v1::Move> {
+    fn awaited(
+        &mut self,
+        state: &v1::ManagerState,
+        step: Option<v1::Move>,
+        now_ms: u64,
+    ) -> Option<v1::Move> {
         if self.spreading.as_ref().map(|(known, _)| known) != step.as_ref() {
-            self.spreading = step.map(|step| (step, now_ms + SPREAD_AFTER_MS));
+            let is_recent = |it: &v1::Move| it.group == 0 && now_ms < it.ended_ms + RECENT_MS;
+            let has_moved = state.moves.iter().any(is_recent);
+            let delay_ms = if has_moved { SPREAD_AGAIN_AFTER_MS } else { SPREAD_AFTER_MS };
+            self.spreading = step.map(|step| (step, now_ms + delay_ms));
         }
         let (step, start_ms) = self.spreading.as_ref().filter(|(_, at_ms)| *at_ms <= now_ms)?;
         self.is_due |= self.planned_ms < *start_ms;

@@ -19,6 +19,7 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::backoff::Backoff;
+use crate::command::placement::PLACEMENT_VERSION;
 use crate::plan::voter_count;
 use crate::planning::is_dead;
 use crate::state::{StateExt, id_of, is_up, members_on};
@@ -120,13 +121,21 @@ pub(crate) fn next_due(
 }
 
 /// The step that takes a vote from a zone whose loss would stop the group. Every voter must be healthy. The step fills
-/// no other zone beyond a minority, so no later step reverses it.
+/// no other zone beyond a minority, so no later step reverses it. There is no step while the state machine `version`
+/// still allows a rollback, while the group has a move, or while a zone change awaits `kvctl rebalance apply`.
 pub(crate) fn spreading_step(
     state: &v1::ManagerState,
     corrupt: &BTreeSet<u64>,
     now_ms: u64,
     backoff: &Backoff,
+    version: u16,
 ) -> Option<v1::Move> {
+    let is_pending =
+        |node: &v1::NodeRecord| is_eligible(node) && zone_of(node) != node.planned_zone;
+    let is_moving = state.unfinished().any(|step| step.group == 0);
+    if version < PLACEMENT_VERSION || is_moving || state.nodes.iter().any(is_pending) {
+        return None;
+    }
     let members = &state.group(0)?.members;
     let is_healthy = |it: &v1::MemberRoute| {
         let is_intact = !corrupt.contains(&it.replica) && !state.is_lost(it.replica);
@@ -225,6 +234,7 @@ mod tests {
         let mut state = from_plan(&plan_of(u32::try_from(zones.len()).unwrap())).unwrap();
         for (node, zone) in state.nodes.iter_mut().zip(zones) {
             node.info.as_mut().unwrap().zone = (*zone).to_owned();
+            node.planned_zone = (*zone).to_owned();
         }
         state
     }
@@ -270,10 +280,14 @@ mod tests {
     #[test]
     fn vote_leaves_a_zone_only_if_the_group_then_survives_the_loss_of_any_zone() {
         let spread = |state: &v1::ManagerState| {
-            spreading_step(state, &none(), 0, &Backoff::default()).map(|step| nodes(&step))
+            let step = spreading_step(state, &none(), 0, &Backoff::default(), PLACEMENT_VERSION);
+            step.map(|step| nodes(&step))
         };
         let mut state = zoned(&["a", "b", "a", "b", "c"]);
         assert_eq!(spread(&state), Some((3, 5)));
+        let mut pending = state.clone();
+        pending.nodes[2].planned_zone = "c".to_owned();
+        assert_eq!(spread(&pending), None, "a zone change is not applied");
         state.nodes[1].set_state(v1::NodeState::Down);
         assert_eq!(spread(&state), None, "a voter is down");
         for zones in [["a", "b", "c", "d"], ["a", "a", "a", "b"], ["a", "b", "a", ""], [""; 4]] {

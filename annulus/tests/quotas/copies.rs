@@ -154,6 +154,7 @@ async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
     let imported = import("c/new,1", "").await.json();
     assert!(imported["notes"].to_string().contains("cache"), "{imported}");
     import("other,1\nshop/new,1", "").await.assert(4, "\"may_have_applied\":\"yes\"");
+    import("other,1\nshop/new,1", "").await.assert(3, "is full");
 
     target.kvctl("quota remove c/ --yes").await.json();
     target.fill("c/", 200).await;

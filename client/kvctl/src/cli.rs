@@ -35,8 +35,9 @@ Exit codes:
   1  negative result, such as an absent key or a failed condition
   2  invalid command line
   3  unavailable, timed out, or a full disk or quota; nothing was applied
-  4  unknown outcome; pass the operation id in the error to `kvctl op status`
-  5  permission denied, or a failed TLS handshake";
+  4  unknown outcome (see `kvctl op status`), or a quota stopped an import or restore midway
+  5  missing or invalid credential, permission denied, or a failed TLS handshake
+  130  interrupted by Ctrl-C";
 
 #[derive(Debug, Parser)]
 #[command(

@@ -33,7 +33,8 @@ pub fn check(sample: &Sample) -> Option<Finding> {
     let nodes: Vec<&v1::NodeInfo> = sample.members().filter(responds).collect();
     let zone = crowded_zone(&voters, &nodes)?;
     let problem = format!("The manager loses its majority if the zone {zone:?} fails.");
-    let action = "The manager moves a vote once a node of another zone has been up for a minute. If this lasts, \
-        check that moves are not paused, that no voter is down, and that the other zones' nodes are not draining.";
+    let action = "Once all nodes are upgraded and `kvctl upgrade finish` has run, the manager moves a vote to another \
+        zone within about a minute. If this lasts, apply changed zones with `kvctl rebalance apply`, and check that \
+        moves are not paused, that no voter is down, and that the other zones' nodes are not draining.";
     Some(Finding::new("zone-majority", None, problem, action))
 }

@@ -186,8 +186,8 @@ impl View<'_> {
     }
 
     /// Picks the next leader after `attempts` candidates have been tried, cycling through the eligible voters. Prefers
-    /// voters that are caught up, then those not draining, then those without a slow disk, then the best leader zone,
-    /// then the preferred leader, then the longest log.
+    /// voters with disk space, then those that are caught up, then those not draining, then those without a slow disk,
+    /// then the best leader zone, then the preferred leader, then the longest log.
     pub(super) fn successor(
         &self,
         leader: &ReplicaObservation,
@@ -205,6 +205,7 @@ impl View<'_> {
         let order = |member: &&v1::SeatReport| {
             let draining = self.state.node(member.node).is_some_and(|node| node.draining);
             (
+                self.observations.has_full_disk(member.node),
                 !is_caught_up(report, **member),
                 draining,
                 self.observations.has_slow_disk(member.node),

@@ -129,7 +129,7 @@ impl Splitter {
     /// Runs the split policy unless no split may start, which can take a while. `version` is the manager group's state
     /// machine version, which starts low after an adoption.
     pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
-        self.version = version;
+        (self.version, self.schedule.version) = (version, version);
         let is_held = state.settings().paused || is_manual(state) || is_recovering(state);
         if !is_enabled(state) || version < MIN_VERSION || is_held || running(state).is_some() {
             (self.planned, self.planned_for) = (Vec::new(), None);

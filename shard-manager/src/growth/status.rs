@@ -4,6 +4,7 @@ use annulus_proto::v1;
 
 use super::needed;
 use super::readiness::{Obstacle, first_ready};
+use crate::backoff::Backoff;
 use crate::command::splits::{MIN_VERSION, is_enabled, max_group_bytes, running, stored};
 use crate::executor::Now;
 use crate::leader_zones;
@@ -11,6 +12,7 @@ use crate::observed::ObservedState;
 use crate::planning::{WeightSource, has_unapplied_weights};
 use crate::schedule::{has_delayed_moves, is_manual};
 use crate::state::{StateExt, is_up, members_on};
+use crate::voters::spreading_step;
 
 /// Builds the reply to `Admin.GetGrowth`. `version` is the manager group's state machine version, and `is_idle` says
 /// whether the driver has evaluated this very state and found nothing to propose.
@@ -51,7 +53,7 @@ pub(crate) fn status(
     };
     let is_due = !planned.is_empty() && blocked.is_empty();
     let is_running = running(state).is_some() || crate::state::is_recovering(state);
-    let settled = is_idle && !is_due && !is_running && is_at_rest(state, observed, now);
+    let settled = is_idle && !is_due && !is_running && is_at_rest(state, observed, now, version);
     if let Some(split) = running(state) {
         // The table does not show the running split yet, so the policy still asks for it.
         let same = planned.iter().position(|planned| planned.group == split.group);
@@ -88,7 +90,7 @@ pub(crate) fn leading_splits(
 }
 
 /// Whether no move or leadership transfer is running or due, and every node that is up has the table.
-fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> bool {
+fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now, version: u16) -> bool {
     let has_table = |node: &v1::NodeRecord| {
         observed.table_version(node).is_some_and(|(version, _)| version >= state.table_version)
     };
@@ -103,6 +105,7 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> b
     let has_its_leader = |group: &v1::GroupRecord| {
         let can_lead = |id: &u32| {
             state.node(*id).is_some_and(|node| is_up(node) && !node.draining)
+                && !observed.has_full_disk(*id)
                 && members_on(group, *id).any(|member| {
                     let is_broken =
                         corrupt.contains(&member.replica) || state.is_lost(member.replica);
@@ -117,4 +120,5 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> b
     state.unfinished().next().is_none()
         && state.groups.iter().all(has_its_leader)
         && !has_delayed_moves(state, &corrupt, now.group_ms)
+        && spreading_step(state, &corrupt, now.group_ms, &Backoff::default(), version).is_none()
 }

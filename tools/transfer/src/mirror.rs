@@ -137,7 +137,7 @@ impl Mirror {
     }
 
     /// Says whether the target is full, or may evict mirrored keys without the mirror noticing. It takes at most 2 s.
-    pub async fn cache_warning(&self) -> Option<String> {
+    pub async fn quota_warning(&self) -> Option<String> {
         quotas::write_warning(&self.target_connection(), &self.prefix).await
     }
 

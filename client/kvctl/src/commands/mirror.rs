@@ -86,8 +86,8 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let ended = if args.reset {
         Box::pin(reset(context, args, &mirror)).await
     } else {
-        let cache = Box::pin(mirror.cache_warning()).await;
-        let warning = warning.into_iter().chain(cache).reduce(|all, next| format!("{all}; {next}"));
+        let quota = Box::pin(mirror.quota_warning()).await;
+        let warning = warning.into_iter().chain(quota).reduce(|all, next| format!("{all}; {next}"));
         let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
         let status = mirror.status();
         tokio::select! {

@@ -16,7 +16,7 @@ use annulus_transfer::usage::{Amount, find, measure};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
-use self::preview::{Preview, prefix_text};
+use self::preview::{Preview, prefix_text, small_cache_warning};
 use crate::commands::admin::admin;
 use crate::consent::{self, Consent};
 use crate::context::Context;
@@ -249,6 +249,8 @@ async fn examine(
         let warning;
         (used, warning) = Box::pin(measure(client, context.limit, quota, before)).await;
         warnings.extend(warning);
+        let groups = client.routes().await.map_or(1, |table| table.groups.len());
+        warnings.extend(small_cache_warning(quota, used, groups as u64));
     }
     let old = before.and_then(|it| it.quota.as_ref());
     let mut preview = Preview::of_set(context.encoding, old, quota, used);

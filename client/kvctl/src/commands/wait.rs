@@ -28,8 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const START_GRACE: Duration = Duration::from_secs(2);
 /// How long the manager may be unsettled without any step before the progress line says why.
 const QUIET_GRACE: Duration = Duration::from_secs(10);
-const QUIET: &str = "no step is running, but a failed move awaits its retry, a node lacks the latest routing table, \
-    or a group lacks its preferred leader; run `kvctl doctor`";
+const QUIET: &str = "no step is running, but a failed move awaits its retry, a vote of the manager is about to \
+    move to another zone, a node lacks the latest routing table, or a group lacks its preferred leader; \
+    run `kvctl doctor`";
 const MAX_OUTAGE: Duration = Duration::from_secs(30);
 /// The time between checks for a lost majority. Two in a row must find one, so that a quick restart is tolerated.
 const MAJORITY_INTERVAL: Duration = Duration::from_secs(5);

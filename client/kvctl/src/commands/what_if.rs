@@ -4,7 +4,7 @@ use annulus_client::Error;
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
 use annulus_text::table::{Table, commas, numbers, pairs, words};
-use annulus_text::units::human_bytes;
+use annulus_text::units::{counted, human_bytes};
 use clap::value_parser;
 use serde::Serialize;
 
@@ -45,6 +45,13 @@ struct WhatIfView {
     availability: AvailabilityView,
     before: BalanceView,
     after: BalanceView,
+    #[serde(flatten)]
+    work: ForecastView,
+}
+
+/// The work that a change of the nodes or the replication factor causes.
+#[derive(Debug, Serialize)]
+pub struct ForecastView {
     splits: u32,
     moves: u32,
     merges: u32,
@@ -52,6 +59,36 @@ struct WhatIfView {
     bytes_to_move: u64,
     bytes_stored: u64,
     notes: Vec<String>,
+}
+
+impl From<&v1::WhatIfReply> for ForecastView {
+    fn from(plan: &v1::WhatIfReply) -> Self {
+        Self {
+            splits: plan.splits,
+            moves: plan.moves,
+            merges: plan.merges,
+            replicas_copied: plan.replicas_copied,
+            bytes_to_move: plan.bytes_to_move,
+            bytes_stored: plan.bytes_stored,
+            notes: plan.notes.clone(),
+        }
+    }
+}
+
+impl ForecastView {
+    pub fn lines(&self, names: &GroupNames) -> Vec<String> {
+        let summary = format!(
+            "plan: {}, {} and {}, with {} ({}) to copy; all replicas now hold {}",
+            counted(self.splits.into(), "split"),
+            counted(self.moves.into(), "move"),
+            counted(self.merges.into(), "merge"),
+            counted(self.replicas_copied.into(), "replica"),
+            human_bytes(self.bytes_to_move),
+            human_bytes(self.bytes_stored),
+        );
+        let notes = self.notes.iter().map(|note| format!("note: {}", names.shorten(note)));
+        [summary].into_iter().chain(notes).collect()
+    }
 }
 
 /// Availability right after the change, before any repair.
@@ -79,6 +116,7 @@ impl From<v1::WhatIfReply> for WhatIfView {
             let v1::WhatIfBalance { nodes, groups, copies, leaders } = balance.unwrap_or_default();
             BalanceView { nodes, groups, copies, leaders }
         };
+        let work = ForecastView::from(&reply);
         let availability = reply.availability.unwrap_or_default();
         Self {
             added_nodes: reply.added_nodes,
@@ -93,13 +131,7 @@ impl From<v1::WhatIfReply> for WhatIfView {
             },
             before: balance(reply.before),
             after: balance(reply.after),
-            splits: reply.splits,
-            moves: reply.moves,
-            merges: reply.merges,
-            replicas_copied: reply.replicas_copied,
-            bytes_to_move: reply.bytes_to_move,
-            bytes_stored: reply.bytes_stored,
-            notes: reply.notes,
+            work,
         }
     }
 }
@@ -137,15 +169,16 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
         lines.push(("shards without a copy", lost_shards.to_string()));
     }
     let manager = if view.availability.manager_available { "available" } else { "no majority" };
-    let (moved, stored) = (human_bytes(view.bytes_to_move), human_bytes(view.bytes_stored));
+    let work = &view.work;
+    let (moved, stored) = (human_bytes(work.bytes_to_move), human_bytes(work.bytes_stored));
     lines.extend([
         ("manager", manager.to_owned()),
-        ("splits", view.splits.to_string()),
-        ("moves", view.moves.to_string()),
-        ("replicas to copy", view.replicas_copied.to_string()),
+        ("splits", work.splits.to_string()),
+        ("moves", work.moves.to_string()),
+        ("replicas to copy", work.replicas_copied.to_string()),
         ("bytes to move", format!("{moved} of {stored} stored")),
     ]);
-    lines.extend((view.merges > 0).then(|| ("merges afterwards", view.merges.to_string())));
+    lines.extend((work.merges > 0).then(|| ("merges afterwards", work.merges.to_string())));
 
     let mut table = Table::new([
         words("balance"),
@@ -164,7 +197,7 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
         ]);
     }
     let notes: String =
-        view.notes.iter().map(|note| format!("note: {}\n", names.shorten(note))).collect();
+        work.notes.iter().map(|note| format!("note: {}\n", names.shorten(note))).collect();
     let gap = if notes.is_empty() { "" } else { "\n" };
     format!("{}\n{table}{gap}{notes}", pairs(&lines))
 }

@@ -1,6 +1,7 @@
 //! The schedule and the executor together bring the groups to a new replication factor, with both planners.
 
 use super::*;
+use crate::command::placement::PLACEMENT_VERSION;
 use crate::schedule::Schedule;
 use crate::state::DEFAULT_SETTINGS;
 
@@ -170,11 +171,13 @@ fn manager_vote_moves_to_an_unused_zone_once_its_node_has_stayed_up() {
         (0..4 * seconds).for_each(|_| cluster.step());
         voters(&cluster.world, 0)
     };
-    assert_eq!(run(&mut cluster, 40), [1, 2, 3]);
+    assert_eq!(run(&mut cluster, 90), [1, 2, 3], "the upgrade is not finished");
+    cluster.schedule.version = PLACEMENT_VERSION;
+    assert_eq!(run(&mut cluster, 4), [1, 2, 3]);
     cluster.world.kill(4);
     assert_eq!(run(&mut cluster, 5), [1, 2, 3]);
     cluster.world.revive(4);
-    assert_eq!(run(&mut cluster, 50), [1, 2, 3]);
+    assert_eq!(run(&mut cluster, 8), [1, 2, 3]);
     assert_eq!(run(&mut cluster, 30), [1, 2, 4]);
     assert_eq!(run(&mut cluster, 90), [1, 2, 4]);
 }

@@ -2,7 +2,7 @@
 
 use super::timeouts::pass;
 use super::*;
-use crate::command::splits::MIN_VERSION;
+use crate::command::placement::PLACEMENT_VERSION;
 
 /// A settled cluster with the setting `a,b`. Node N is in the zone that the Nth letter names.
 fn zoned(zones: &str, replication: u32) -> World {
@@ -30,7 +30,7 @@ fn is_at_rest(world: &World) -> bool {
         };
         observed.record_heartbeat(&heartbeat, world.now.mono_ms);
     }
-    crate::growth::status(&world.state, &observed, world.now, MIN_VERSION, true).settled
+    crate::growth::status(&world.state, &observed, world.now, PLACEMENT_VERSION, true).settled
 }
 
 #[test]
@@ -83,6 +83,29 @@ fn full_disk_sends_leaders_to_the_next_zone_until_it_has_space() {
     world.full_disks.clear();
     pass(&mut world, 20_000);
     assert_eq!(leaders(&world), [3; 3]);
+}
+
+#[test]
+fn cluster_without_leader_zones_rests_although_a_home_has_a_full_disk() {
+    let mut world = World::zoned("abc", 3);
+    pass(&mut world, 15_000);
+    world.kill(3);
+    pass(&mut world, 20_000);
+    world.full_disks.insert(3);
+    world.revive(3);
+    pass(&mut world, 20_000);
+    assert!(!leaders(&world).contains(&3));
+    assert!(is_at_rest(&world));
+}
+
+#[test]
+fn cluster_does_not_rest_while_a_vote_of_the_manager_is_about_to_move() {
+    let mut world = World::zoned("abac", 3);
+    pass(&mut world, 15_000);
+    assert!(!is_at_rest(&world));
+    // The vote stays while a zone change is not applied.
+    world.state.nodes[3].planned_zone = "a".to_owned();
+    assert!(is_at_rest(&world));
 }
 
 #[test]

@@ -149,6 +149,7 @@ impl<S: Store> Loader<'_, S> {
         let (mut keys_in_flight, mut bytes_in_flight, mut window) =
             (HashSet::new(), 0, MIN_WINDOW_BYTES);
         let (mut neighbours, mut fastest) = (Neighbours::default(), slow);
+        let resumed = progress.borrow().created;
         loop {
             while let Some((_, next)) = waiting.front()
                 && bytes_in_flight < window
@@ -189,7 +190,7 @@ impl<S: Store> Loader<'_, S> {
             } else {
                 let mut ended = vec![done];
                 ended.extend(puts.by_ref().collect::<Vec<_>>().await);
-                self.finish_one_by_one(ended, progress).await?;
+                self.finish_one_by_one(ended, resumed, progress).await?;
                 keys_in_flight.clear();
                 (bytes_in_flight, window) = (0, MIN_WINDOW_BYTES);
             }
@@ -204,9 +205,11 @@ impl<S: Store> Loader<'_, S> {
         }
     }
 
+    /// `resumed` is the number of keys that earlier runs have changed.
     async fn finish_one_by_one(
         &self,
         ended: Vec<Attempt>,
+        resumed: u64,
         progress: &watch::Sender<Progress>,
     ) -> Result<(), Error> {
         let is_refused = |error: &Error| error.may_have_applied == MayHaveApplied::No;
@@ -221,7 +224,8 @@ impl<S: Store> Loader<'_, S> {
             match result {
                 Ok(is_created) => advance(progress, &attempt, is_created),
                 Err(error)
-                    if is_refusal(&error) && (any_created || progress.borrow().created > 0) =>
+                    if is_refusal(&error)
+                        && (any_created || progress.borrow().created > resumed) =>
                 {
                     return Err(refused_midway(error));
                 }

@@ -9,6 +9,9 @@ use annulus_transfer::usage::{Amount, limits_text, loss_text};
 
 use crate::values::{Encoding, invisible_chars};
 
+/// A cache with room for fewer keys per group can lose a large part of them to one round of eviction.
+const FEW_KEYS_PER_GROUP: u64 = 10;
+
 #[derive(Debug)]
 pub struct Preview {
     /// Follows the word "would".
@@ -64,6 +67,20 @@ impl Preview {
         }
         Self { change, loss, warnings }
     }
+}
+
+/// Says that a cache may lose far more than its excess, if its limits leave few keys to each of the `groups`.
+pub fn small_cache_warning(quota: &v1::Quota, used: Amount, groups: u64) -> Option<String> {
+    let by_size = quota.max_bytes.zip(used.bytes.checked_div(used.keys));
+    let by_size = by_size.and_then(|(max, average)| max.checked_div(average));
+    let room = quota.max_keys.into_iter().chain(by_size).min()?;
+    (quota.evict && groups > 1 && room < FEW_KEYS_PER_GROUP * groups).then(|| {
+        format!(
+            "the limit leaves room for about {} in {groups} groups, which each evict by themselves, so the cache \
+             may lose most of its keys whenever it exceeds the limit",
+            counted(room, "key")
+        )
+    })
 }
 
 /// For example `prefix "shop/"`.
@@ -125,6 +142,17 @@ mod tests {
             assert!(preview.change.contains(&format!("eviction, which {effect}")), "{preview:?}");
             assert_eq!(preview.warnings, [""; 0]);
         }
+    }
+
+    #[test]
+    fn cache_with_few_keys_per_group_may_lose_most_of_them() {
+        let warning = |quota: v1::Quota, groups| small_cache_warning(&quota, held(true), groups);
+        for small in [quota(None, Some(10), true), quota(Some(10 << 10), Some(500), true)] {
+            assert!(warning(small, 3).unwrap().contains("about 10 keys in 3 groups"));
+        }
+        assert_eq!(warning(quota(None, Some(30), true), 3), None);
+        assert_eq!(warning(quota(None, Some(10), false), 3), None);
+        assert_eq!(warning(quota(None, Some(1), true), 1), None);
     }
 
     #[test]

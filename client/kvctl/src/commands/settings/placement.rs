@@ -8,13 +8,14 @@ use annulus_client::{Client, Error};
 use annulus_proto::v1;
 use annulus_ring::placement::MAX_REPLICATION;
 use annulus_text::names::GroupNames;
-use annulus_text::units::{counted, human_bytes};
+use annulus_text::units::human_bytes;
 use serde::Serialize;
 
 use crate::commands::admin::names;
 use crate::commands::autoscale::disks::shares;
 use crate::commands::autoscale::view::{Disk, Member, View};
 use crate::commands::plan::{DecisionView, decisions_lines};
+use crate::commands::what_if::ForecastView;
 use crate::consent::{self, Consent};
 use crate::context::Context;
 use crate::errors::nothing_applied;
@@ -59,48 +60,6 @@ struct ChangeView {
     decisions: Vec<DecisionView>,
     plan: Option<ForecastView>,
     warnings: Vec<String>,
-}
-
-/// The work that a new replication factor causes.
-#[derive(Debug, Serialize)]
-struct ForecastView {
-    splits: u32,
-    moves: u32,
-    merges: u32,
-    replicas_copied: u32,
-    bytes_to_move: u64,
-    bytes_stored: u64,
-    notes: Vec<String>,
-}
-
-impl From<&v1::WhatIfReply> for ForecastView {
-    fn from(plan: &v1::WhatIfReply) -> Self {
-        Self {
-            splits: plan.splits,
-            moves: plan.moves,
-            merges: plan.merges,
-            replicas_copied: plan.replicas_copied,
-            bytes_to_move: plan.bytes_to_move,
-            bytes_stored: plan.bytes_stored,
-            notes: plan.notes.clone(),
-        }
-    }
-}
-
-impl ForecastView {
-    fn lines(&self, names: &GroupNames) -> Vec<String> {
-        let summary = format!(
-            "plan: {}, {} and {}, with {} ({}) to copy; all replicas now hold {}",
-            counted(self.splits.into(), "split"),
-            counted(self.moves.into(), "move"),
-            counted(self.merges.into(), "merge"),
-            counted(self.replicas_copied.into(), "replica"),
-            human_bytes(self.bytes_to_move),
-            human_bytes(self.bytes_stored),
-        );
-        let notes = self.notes.iter().map(|note| format!("note: {}", names.shorten(note)));
-        [summary].into_iter().chain(notes).collect()
-    }
 }
 
 pub async fn submit(
