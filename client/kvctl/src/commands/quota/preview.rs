@@ -62,7 +62,7 @@ impl Preview {
             };
             let bound = if used.is_lower_bound { "at least " } else { "" };
             warnings.push(format!(
-                "the prefix already holds {bound}{held}, so its writes will be refused at once"
+                "the prefix already holds {bound}{held}, so its writes will be refused"
             ));
         }
         Self { change, loss, warnings }
@@ -168,7 +168,7 @@ mod tests {
             [
                 "the quota loses its --bytes, because `set` replaces all of it",
                 "the quota loses its --evict, because `set` replaces all of it",
-                "the prefix already holds 100 keys, so its writes will be refused at once",
+                "the prefix already holds 100 keys, so its writes will be refused",
             ]
         );
         assert_eq!(preview.loss, None);
