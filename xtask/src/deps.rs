@@ -183,7 +183,7 @@ const BINARIES: &[&str] = &["annulus", "annulus-sim", UNIFIER];
 
 /// Packages that must require [`MIN_H2`] although they never call it; see `docs/dependencies.md`.
 const H2_USERS: &[&str] = &["annulus-client", "annulus-node"];
-const MIN_H2: [u64; 3] = [0, 4, 20];
+const MIN_H2: [u64; 3] = [0, 4, 21];
 
 #[derive(Debug, Deserialize)]
 struct Metadata {
@@ -512,12 +512,13 @@ mod tests {
     #[test]
     fn client_package_must_require_a_recent_h2_version() {
         for (to, req, kind, is_reported) in [
-            ("h2", "^0.4.20", NORMAL, false),
+            ("h2", "^0.4.21", NORMAL, false),
+            ("h2", "^0.4.20", NORMAL, true),
             ("h2", "^0.5", NORMAL, false),
             ("h2", "^0.4.9", NORMAL, true),
             ("h2", "^0.4", NORMAL, true),
             ("h2", "*", NORMAL, true),
-            ("h2", "^0.4.20", DEV, true),
+            ("h2", "^0.4.21", DEV, true),
             ("tonic", "^0.14.9", NORMAL, true),
         ] {
             let dependency = format!(r#""name":"{to}","req":"{req}","kind":{kind}"#);
