@@ -11,8 +11,8 @@ permissions:
 env:
   # The same as in ci.yml.
   RUSTUP_TOOLCHAIN: 1.95.0
-  # Release 0.1.4. The scenarios upgrade from it, and its Python tests run against the new server.
-  PREVIOUS_RELEASE: 79e242a
+  # Release 0.1.5. The scenarios upgrade from it, and its Python tests run against the new server.
+  PREVIOUS_RELEASE: 72f274e
 
 jobs:
   nightly:

@@ -2,7 +2,7 @@
 //!
 //! An archive in `testdata/released` is named after the commit that wrote it. It holds either the data directories of
 //! four stopped or killed nodes, or `backups`. Its `want.json` has every key that was ever written, with its value or
-//! null if it was deleted. To pack one:
+//! null if it was deleted. If the backups have a log, `want-log.json` describes its end. To pack one:
 //!
 //! ```text
 //! tar -cS --format=gnu --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 … | zstd -15 --long=26
@@ -24,11 +24,12 @@ use annulus_harness::process::{PortBlock, Process, wait_until};
 use ruzstd::decoding::StreamingDecoder;
 use serde_json::{Value, json};
 
-use crate::{library, library_0_1_4, output};
+use crate::{library, library_0_1_4, library_0_1_5, output};
 
 const LONG: Duration = Duration::from_secs(30);
 const NODES: u16 = 4;
 const WANT: &str = "want.json";
+const BACKUP_0_1_5: &[u8] = include_bytes!("../../testdata/released/72f274e-backup.tar.zst");
 /// What `fix:count` holds after one more.
 const COUNT: u64 = 436;
 /// Longest run of zeros that is written.
@@ -90,13 +91,13 @@ async fn open(archive: &[u8]) -> Cluster {
         cluster.start_node(node).unwrap();
     }
     cluster.wait_ready().await.unwrap();
-    compare(&cluster).await;
+    compare(&cluster, WANT).await;
     cluster
 }
 
-/// Checks that the cluster has exactly the keys of its `want.json`, and accepts writes.
-async fn compare(cluster: &Cluster) {
-    let want = std::fs::read_to_string(cluster.path().join(WANT)).unwrap();
+/// Checks that the cluster has exactly the keys of the file `want` in its directory, and accepts writes.
+async fn compare(cluster: &Cluster, want: &str) {
+    let want = std::fs::read_to_string(cluster.path().join(want)).unwrap();
     let want: BTreeMap<String, Option<String>> = serde_json::from_str(&want).unwrap();
     let client = cluster.client().await.unwrap();
     let found = client.multi_get(want.keys().cloned()).deadline(LONG).await.unwrap();
@@ -210,29 +211,70 @@ async fn check_scans_need_version_5(cluster: &Cluster) {
     assert_eq!(client.incr("v4-commits", 1).await.unwrap().value, 2);
 }
 
-/// Restores an archive with a full backup and an incremental one. `want.json` describes the latter.
-async fn restore(archive: &[u8]) -> Cluster {
+/// Checks the quota that 0.1.5 set.
+fn check_quota_of_0_1_5(cluster: &Cluster) {
+    let quota = &result(cluster, "quota list")[0];
+    assert_eq!(quota["prefix"], "fix:", "{quota}");
+    assert_eq!(quota["max_keys"], 100_000, "{quota}");
+}
+
+#[tokio::test]
+async fn merged_group_and_quota_of_0_1_5_survive_and_its_program_works() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = open(include_bytes!("../../testdata/released/72f274e-killed.tar.zst")).await;
+    assert_eq!(result(&cluster, "upgrade status")["version"], 5);
+    let moves: Vec<Value> = serde_json::from_value(result(&cluster, "moves --all")).unwrap();
+    let merge = moves.iter().find(|change| change["kind"] == "merge").unwrap();
+    let groups: Vec<Value> = serde_json::from_value(result(&cluster, "groups")).unwrap();
+    assert!(groups.iter().any(|group| group["id"] == merge["child"]), "{merge}");
+    check_quota_of_0_1_5(&cluster);
+    check_data_of_0_1_4(&cluster).await;
+    assert_eq!(result(&cluster, "append fix:{q}/ next")["number"], 4);
+    let lease = result(&cluster, "lease inspect 0d62e7d4-980eede9-7 --keys");
+    assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
+    Box::pin(library_0_1_5::program(cluster.endpoints())).await.unwrap();
+}
+
+/// Restores an archive with a full backup and an incremental one, and compares the result with the file `want`.
+async fn restore(archive: &[u8], flags: &[&str], want: &str) -> Cluster {
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
     let cluster = Cluster::start(program, 3, "released-backup").await.unwrap();
     unpack(archive, cluster.path());
-    let restored = kvctl(&cluster, &["restore", cluster.path().join("backups").to_str().unwrap()]);
+    let backups = cluster.path().join("backups");
+    let restored = kvctl(&cluster, &[&["restore", backups.to_str().unwrap()], flags].concat());
     assert!(restored.status.success(), "{restored:?}");
-    compare(&cluster).await;
+    compare(&cluster, want).await;
     cluster
 }
 
 #[tokio::test]
 async fn backup_of_0_1_3_restores() {
     let _turn = ONE_CLUSTER.lock().await;
-    restore(include_bytes!("../../testdata/released/bf3bdd8-backup.tar.zst")).await;
+    restore(include_bytes!("../../testdata/released/bf3bdd8-backup.tar.zst"), &[], WANT).await;
 }
 
 #[tokio::test]
 async fn compressed_backup_of_0_1_4_restores() {
     let _turn = ONE_CLUSTER.lock().await;
-    let cluster = restore(include_bytes!("../../testdata/released/79e242a-backup.tar.zst")).await;
+    let archive = include_bytes!("../../testdata/released/79e242a-backup.tar.zst");
+    let cluster = restore(archive, &[], WANT).await;
     let manifest = cluster.path().join("backups/000002-20261229T063816Z-b2d46880/manifest");
     assert!(std::fs::read_to_string(manifest).unwrap().starts_with("annulus-backup 2 "));
+    check_data_of_0_1_4(&cluster).await;
+}
+
+#[tokio::test]
+async fn backup_of_0_1_5_restores_with_its_quota() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = restore(BACKUP_0_1_5, &["--settings", "--yes"], WANT).await;
+    check_quota_of_0_1_5(&cluster);
+    check_data_of_0_1_4(&cluster).await;
+}
+
+#[tokio::test]
+async fn backup_log_of_0_1_5_restores_to_its_latest_moment() {
+    let _turn = ONE_CLUSTER.lock().await;
+    let cluster = restore(BACKUP_0_1_5, &["--at", "latest", "--yes"], "want-log.json").await;
     check_data_of_0_1_4(&cluster).await;
 }
 

@@ -216,17 +216,44 @@ async fn lasting_commands_of_0_1_4(cluster: &Cluster, lines: &mut BTreeSet<Strin
     let policy = write_file(cluster, "policy.toml", "max-nodes = 4\ninterval = \"1s\"\n");
     follow(&spawn(cluster, "autoscale", &format!("--policy {policy}")), "target", lines).await;
 
+    let target = single_node("released-mirror").await;
+    let words = format!("--to {} --prefix {{out}}", target.endpoint(1));
+    follow(&spawn(cluster, "mirror", &words), "lag_ms", lines).await;
+    ask(cluster, lines, "mirror", &format!("{words} --reset"));
+}
+
+/// Starts an empty cluster with one node and one shard.
+async fn single_node(name: &str) -> Cluster {
     let layout = Layout { nodes: 1, ..Layout::default() };
     let program = Path::new(env!("CARGO_BIN_EXE_annulus"));
-    let mut target = Cluster::prepare(program, "released-mirror", &layout).unwrap();
+    let mut target = Cluster::prepare(program, name, &layout).unwrap();
     target.start_node(1).unwrap();
     let client = target.client().await.unwrap();
     let init = || async { client.init(1, 0, 1).await.is_ok() };
     wait_until("the target is initialized", LONG, init).await.unwrap();
     target.wait_ready().await.unwrap();
-    let words = format!("--to {} --prefix {{out}}", target.endpoint(1));
-    follow(&spawn(cluster, "mirror", &words), "lag_ms", lines).await;
-    ask(cluster, lines, "mirror", &format!("{words} --reset"));
+    target
+}
+
+/// Runs the commands and flags that 0.1.5 added.
+async fn commands_of_0_1_5(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let dir = cluster.path().display();
+    for (name, words) in [
+        ("quota set", "out: --keys 1000 --bytes 1MiB --yes"),
+        ("quota list", ""),
+        ("quota remove", "out: --yes"),
+        ("settings set", "replication 2 --dry-run"),
+        ("export", &format!("{dir}/snapshot.jsonl --snapshot --prefix {{out}}")),
+    ] {
+        ask(cluster, lines, name, words);
+    }
+
+    let log = format!("{dir}/logged");
+    follow(&spawn(cluster, "backup", &format!("{log} --follow")), "restorable_to", lines).await;
+    let standby = single_node("released-standby").await;
+    ask(&standby, lines, "restore", &format!("{log} --at latest --dry-run"));
+    follow(&spawn(&standby, "restore", &format!("{log} --follow")), "as_of", lines).await;
+    ask(&standby, lines, "restore", &format!("{log} --promote --yes"));
 }
 
 /// Runs the commands that have more to report while nodes 1 and 4 are down.
@@ -242,6 +269,15 @@ async fn commands_in_an_outage(cluster: &Cluster, lines: &mut BTreeSet<String>) 
     ] {
         ask(cluster, lines, name, words);
     }
+}
+
+/// Runs `annulus debug` on the data of node 1, which must be stopped. Notes the report, and returns it.
+fn debug(cluster: &Cluster, lines: &mut BTreeSet<String>, name: &str, words: &str) -> Value {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_annulus"));
+    command.args(["debug", name]).args(words.split(' ')).arg("--data-dir").arg(cluster.data_dir(1));
+    let report = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+    fields(&format!("annulus debug {name} "), &report, lines);
+    report
 }
 
 /// Notes the type of each metric of node 1, and the names of its labels.
@@ -325,6 +361,7 @@ pub async fn check(cluster: &mut Cluster) {
     commands_of_0_1_3(cluster, &mut lines);
     commands_of_0_1_4(cluster, &mut lines);
     Box::pin(lasting_commands_of_0_1_4(cluster, &mut lines)).await;
+    Box::pin(commands_of_0_1_5(cluster, &mut lines)).await;
 
     wait_until("node 1 is ready", LONG, || cluster.is_ready(1)).await.unwrap();
     for path in ["healthz", "readyz"] {
@@ -345,10 +382,9 @@ pub async fn check(cluster: &mut Cluster) {
     metrics(cluster, &mut lines);
 
     cluster.stop(1).await.unwrap();
-    let data_dir = cluster.data_dir(1).display().to_string();
-    let find = ["debug", "find", "fix:count", "-o", "json", "--data-dir", &data_dir];
-    let found = Command::new(env!("CARGO_BIN_EXE_annulus")).args(find).output().unwrap();
-    fields("annulus debug find ", &serde_json::from_slice(&found.stdout).unwrap(), &mut lines);
+    let found = debug(cluster, &mut lines, "find", "fix:count -o json");
+    let words = format!("{folder}/salvaged.jsonl --group {}", found[0]["group"]);
+    debug(cluster, &mut lines, "salvage", &words);
     commands_in_an_outage(cluster, &mut lines).await;
     cluster.start_node(4).unwrap();
     start_with_tls(cluster).await;
