@@ -2,7 +2,7 @@ apiVersion: v2
 name: annulus
 description: A sharded, replicated key-value store
 type: application
-version: 0.1.5
-appVersion: "0.1.5"
+version: 0.1.6
+appVersion: "0.1.6"
 # The chart uses the pod index label and the sleep action of preStop hooks.
 kubeVersion: ">=1.30.0-0"
