@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::support::{program, signal};
+use crate::support::{program, signal, with_default_signals};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,7 +31,8 @@ impl Fixture {
     }
 
     fn command(&self) -> Command {
-        let mut command = Command::new(program());
+        let mut command =
+            Command::from(with_default_signals(&std::process::Command::new(program())));
         command.args(["start", "--node-id=1", "--log-format=json", "--data-dir"]);
         command.arg(self.dir.path()).stderr(Stdio::piped()).kill_on_drop(true);
         command.arg(format!("--listen=127.0.0.1:{}", self.ports.client(1)));

@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout};
 use crate::recover::adopt;
 use crate::support::{
     Finished, KVCTL, channel, connect, kvctl, kvctl_command, program, run, signal,
-    start_with_shards,
+    start_with_shards, with_default_signals,
 };
 
 const MIB: usize = 1024 * 1024;
@@ -92,8 +92,8 @@ impl<'a> Mirror<'a> {
         let (to, ports) = (target.cluster.endpoint(1), PortBlock::reserve(1).unwrap());
         let port = ports.http(1);
         let line = format!("mirror --to {to} --prefix={prefix} --http-listen 127.0.0.1:{port}");
-        let mut command =
-            Command::from(kvctl_command(&source.cluster.endpoints(), line.split(' ')));
+        let command = kvctl_command(&source.cluster.endpoints(), line.split(' '));
+        let mut command = Command::from(with_default_signals(&command));
         command.stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
         Self { source, target, prefix, child: command.spawn().unwrap(), ports }
     }
@@ -229,6 +229,8 @@ async fn replaces_keys_after_a_reset_resumes_and_yields_to_its_successor() {
     let reset = format!("{KVCTL} mirror --endpoints {from} --to {to} --prefix p/ --reset");
     let mut terminal = std::process::Command::new("sh");
     terminal.args(["-c", &format!("echo n | script -qc '{reset}' /dev/null")]);
+    // The user's own shell may be `nologin`.
+    terminal.env("SHELL", "/bin/sh");
     let asked = run(terminal, READY).await.stdout;
     assert!(
         asked.contains("1100 keys in the target with the 31 keys in the source? [y/N]"),

@@ -47,6 +47,18 @@ pub fn signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_raw(child.id().unwrap().cast_signed()).unwrap(), signal).unwrap();
 }
 
+/// Makes a command start with the default action for every signal. It would otherwise inherit the signals that `nohup`
+/// or a shell's `&` made the tests ignore, and `kvctl` keeps those ignored. The reset needs GNU `env`, so it
+/// happens only on Linux. The result takes only the program and the arguments from `command`.
+pub fn with_default_signals(command: &Command) -> Command {
+    let mut wrapper = Command::new("env");
+    if cfg!(target_os = "linux") {
+        wrapper.arg("--default-signal");
+    }
+    wrapper.arg(command.get_program()).args(command.get_args());
+    wrapper
+}
+
 /// The exit code and output of a command.
 #[derive(Debug)]
 pub struct Finished {

@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::{HOUR, SECOND, command, exit_of_all, run, spawn, wait_for_count};
-use crate::support::{KVCTL, connect, program, signal};
+use crate::support::{KVCTL, connect, program, signal, with_default_signals};
 
 /// Leaves a process in another session, which prints a line once the command has exited with 7.
 const LEAVES_ORPHAN: &str = r#"setsid sh -c "while kill -0 $$ 2>/dev/null; do sleep 0.05; done
@@ -161,7 +161,9 @@ async fn session_leader_may_be_in_another_pid_namespace(kvctl: &str) {
 }
 
 async fn job_control_works_at_a_terminal(kvctl: &str, client: &Client) {
-    let mut terminal = Command::new("script");
+    let mut terminal = Command::from(with_default_signals(&std::process::Command::new("script")));
+    // The user's own shell may be `nologin`, and an interactive shell runs the file in `ENV`.
+    terminal.env("SHELL", "/bin/sh").env_remove("ENV");
     terminal.args(["-qc", "sh -i", "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let terminal = &mut terminal.kill_on_drop(true).spawn().unwrap();
     let script = "echo step$((1)); read a </dev/tty; echo $a$((2)); exec sleep 600";
