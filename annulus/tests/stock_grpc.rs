@@ -3,11 +3,15 @@
 
 use std::time::Duration;
 
-use annulus_harness::cluster::Cluster;
+use annulus_harness::cluster::{Cluster, READY};
+use annulus_harness::network::http2::{Event, Parser};
 use annulus_proto::v1;
 use annulus_proto::v1::error_detail::Kind;
 use annulus_proto::v1::kv_client::KvClient;
 use prost::Message as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -89,4 +93,47 @@ async fn requests_with_countless_items_are_refused(kv: &mut KvClient<Channel>) {
         }
     };
     assert!(refused.message().contains("more than 65536"), "{refused}");
+}
+
+/// Encodes an HTTP/2 frame with a payload of less than 256 bytes.
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u8::try_from(payload.len()).unwrap();
+    [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Some proxies send such frames, as RFC 9113 allows. h2 0.4.20 closes the connection at the 101st.
+#[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "the test writes its own frames to a real socket")]
+async fn connection_survives_an_empty_data_frame_in_every_call() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    /// The method, scheme, path and content type in HPACK.
+    const GET: &[u8] = b"\x83\x86\x04\x12/annulus.v1.Kv/Get\x0f\x10\x10application/grpc";
+
+    let cluster = Cluster::start(program(), 1, "empty-frames").await.unwrap();
+    let mut socket = TcpStream::connect(cluster.endpoint(1)).await.unwrap();
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
+    socket.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
+    let get = v1::GetRequest { key: "key".into(), ..Default::default() }.encode_to_vec();
+    let message = [&[0, 0, 0, 0, u8::try_from(get.len()).unwrap()][..], &get].concat();
+    let mut replies = Parser::default();
+    for call in 0..300 {
+        let stream = 2 * call + 1;
+        let frames = [
+            frame(HEADERS, END_HEADERS, stream, GET),
+            frame(DATA, 0, stream, &message),
+            frame(DATA, 0, stream, &[]),
+            frame(DATA, END_STREAM, stream, &[]),
+        ];
+        socket.write_all(&frames.concat()).await.unwrap();
+        let mut is_answered = false;
+        while !is_answered {
+            let byte = timeout(READY, socket.read_u8()).await;
+            let Ok(Ok(byte)) = byte else { panic!("call {call} got no reply: {byte:?}") };
+            is_answered = matches!(replies.feed(&[byte])[..], [Event::Message { .. }]);
+        }
+    }
 }
