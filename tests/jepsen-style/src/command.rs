@@ -14,7 +14,7 @@ use clap::{Parser, Subcommand};
 
 use self::workloads::{Preset, RunArgs};
 use crate::run::{Interrupts, Options};
-use crate::scenarios::Scenario;
+use crate::scenarios::{MissedBound, Scenario};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,6 +36,9 @@ Exit codes: 0 if every check passed, 1 if not, 2 for invalid arguments.";
 struct Cli {
     #[command(subcommand)]
     command: Command,
+    /// Print a scenario's missed timing bound, but do not fail for it
+    #[arg(long, global = true, hide = true)]
+    allow_slow: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -50,25 +53,36 @@ enum Command {
     Scenario(Scenario),
 }
 
-fn parse(arguments: &[String]) -> Result<Command, clap::Error> {
+fn parse(arguments: &[String]) -> Result<Cli, clap::Error> {
     let words = ["annulus-harness"].into_iter().chain(arguments.iter().map(String::as_str));
-    Ok(Cli::try_parse_from(words)?.command)
+    Cli::try_parse_from(words)
 }
 
 /// Parses a `run` or `campaign` command. `reports` is the default of `--out`.
 pub fn run_options(arguments: &[String], reports: &Path) -> Result<Options> {
-    match parse(arguments)? {
+    match parse(arguments)?.command {
         Command::Campaign(args) => args.into_options(Preset::Campaign, reports),
         Command::Run(args) => args.into_options(Preset::Run, reports),
         Command::Scenario(_) => bail!("expected the command run or campaign"),
     }
 }
 
+/// Decides whether a scenario has passed. `allow_slow` excuses a missed timing bound, and nothing else.
+fn judge(outcome: Result<()>, allow_slow: bool) -> Result<()> {
+    match outcome {
+        Err(error) if allow_slow && error.is::<MissedBound>() => {
+            println!("{error}");
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
 /// Runs one command. Fails on an error during the run, on a failed check, or with a [`clap::Error`] for its usage.
 pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    if let Command::Scenario(scenario) = parse(arguments)? {
-        return runtime.block_on(scenario.run(reports));
+    if let Cli { command: Command::Scenario(scenario), allow_slow } = parse(arguments)? {
+        return judge(runtime.block_on(scenario.run(reports)), allow_slow);
     }
     let options = run_options(arguments, reports)?;
     runtime.block_on(Box::pin(async {

@@ -5,6 +5,8 @@
 //! bound is exceeded, if a client exits early, or if the situation under test never occurred (for example, no follower
 //! was ever ahead of its leader). A failed scenario keeps its cluster's directory.
 //!
+//! A scenario checks its timing bounds last, and reports a miss as [`MissedBound`].
+//!
 //! Concurrent operations of several clients on one key are better tested with `run` and the history checkers.
 
 mod containers;
@@ -36,10 +38,24 @@ mod tls;
 mod upgrade;
 mod watchers;
 
+use std::fmt;
 use std::path::Path;
 
 use anyhow::Result;
 use clap::Subcommand;
+
+/// The error of a scenario that was too slow, and has passed all its other checks.
+///
+/// `--allow-slow` turns it into a pass. Return it only after the last check of a result or of memory, and never for a
+/// guarantee such as a deadline, or for a wait that timed out.
+#[derive(Debug)]
+pub struct MissedBound(pub String);
+
+impl fmt::Display for MissedBound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "missed a timing bound: {}", self.0)
+    }
+}
 
 #[derive(Debug, Subcommand)]
 pub enum Scenario {

@@ -134,3 +134,12 @@ fn errors_name_the_flag_and_the_remedy() {
         assert!(format!("{error:#}").contains(expected), "{line}: {error:#}");
     }
 }
+
+#[test]
+fn allow_slow_excuses_only_a_missed_timing_bound() {
+    assert!(parse(&words("refill --allow-slow")).unwrap().allow_slow);
+    let slow = || Err(anyhow::anyhow!(MissedBound("p99".to_owned())));
+    judge(slow(), true).unwrap();
+    judge(slow(), false).unwrap_err();
+    judge(Err(anyhow::anyhow!("missed a timing bound: a write was lost")), true).unwrap_err();
+}

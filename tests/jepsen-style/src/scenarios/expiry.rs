@@ -16,6 +16,7 @@ use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::MissedBound;
 use super::setup::{on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::load::{Load, Spec};
@@ -91,8 +92,10 @@ async fn drive(cluster: &Cluster, options: &Options) -> Result<()> {
         table_bytes(cluster) >> 20,
         idle.elapsed()
     );
-    ensure!(wait.p99() < MAX_P99, "p99 latency was {:.1?}, limit {MAX_P99:?}", wait.p99());
-    reclaimed
+    reclaimed?;
+    let p99 = wait.p99();
+    ensure!(p99 < MAX_P99, MissedBound(format!("p99 latency was {p99:.1?}, limit {MAX_P99:?}")));
+    Ok(())
 }
 
 /// Writes incompressible values that expire at `deadline`.

@@ -13,6 +13,7 @@
 use anyhow::{Result, ensure};
 use clap::Args;
 
+use super::MissedBound;
 use super::setup::{Seed, on_cluster, positive};
 use crate::cluster::{Cluster, Layout};
 use crate::faults::nodes::{self, Outage};
@@ -88,7 +89,10 @@ fn check_limits(maxima: &[Samples; 2]) -> Result<()> {
             above.push(format!("{name}: {count} of {times} faults"));
         }
     }
-    ensure!(above.is_empty(), "request latency exceeded the limit: {}", above.join(", "));
+    ensure!(
+        above.is_empty(),
+        MissedBound(format!("request latency exceeded the limit: {}", above.join(", ")))
+    );
     Ok(())
 }
 

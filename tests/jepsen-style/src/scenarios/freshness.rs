@@ -28,6 +28,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
+use super::MissedBound;
 use super::setup::{Seed, on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::faults::nodes::Outage;
@@ -115,11 +116,13 @@ pub async fn run(options: &Options) -> Result<()> {
         load.stop().await?;
         let available = check_availability(&load.stats());
         load.finish(&cluster.client().await?).await.and(available)?;
+        println!("no read was staler than guaranteed");
         ensure!(
             p99_us <= HEALTHY_BOUND_US,
-            "staleness bounds of healthy followers: p99 {p99_us} us, limit {HEALTHY_BOUND_US} us"
+            MissedBound(format!(
+                "staleness bounds of healthy followers: p99 {p99_us} us, limit {HEALTHY_BOUND_US} us"
+            ))
         );
-        println!("no read was staler than guaranteed");
         Ok(())
     })
     .await

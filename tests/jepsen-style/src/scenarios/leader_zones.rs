@@ -20,6 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::MissedBound;
 use super::setup::{Seed, on_cluster};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::faults::{status, waits};
@@ -67,7 +68,8 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     load.wait_for_ops(100).await?;
     println!("times outside the zone are per shard, and sampled every {SAMPLE_INTERVAL:?}");
 
-    step(client, "the setting", "a", kvctl.set("leader_zones", "a,b")).await?;
+    let mut times_outside = Vec::new();
+    times_outside.push(step(client, "the setting", "a", kvctl.set("leader_zones", "a,b")).await?);
     let mut joined = Instant::now();
     let join = async {
         let node = cluster.add_node()?;
@@ -81,32 +83,38 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         .await?;
         waits::idle(client, STEP_TIMEOUT).await.map(drop)
     };
-    step(client, "a join", "a", Box::pin(join)).await?;
-    step(client, "a split", "a", Box::pin(split_largest(cluster, client))).await?;
+    times_outside.push(step(client, "a join", "a", Box::pin(join)).await?);
+    times_outside
+        .push(step(client, "a split", "a", Box::pin(split_largest(cluster, client))).await?);
     if !options.no_doctor {
         let rest = async {
             sleep_until(joined + DOCTOR_UPTIME).await;
             check_doctor(&kvctl).await
         };
-        step(client, "a quiet period", "a", Box::pin(rest)).await?;
+        times_outside.push(step(client, "a quiet period", "a", Box::pin(rest)).await?);
     }
 
     FIRST_ZONE_NODES.iter().try_for_each(|node| cluster.kill(*node))?;
-    step(client, "the loss of zone a", "b", async { Ok(()) }).await?;
+    times_outside.push(step(client, "the loss of zone a", "b", async { Ok(()) }).await?);
     load.wait_for_ops(100).await?;
     FIRST_ZONE_NODES.iter().try_for_each(|node| cluster.start_node(*node))?;
-    step(client, "the return of zone a", "a", async { Ok(()) }).await?;
+    times_outside.push(step(client, "the return of zone a", "a", async { Ok(()) }).await?);
     waits::idle(client, STEP_TIMEOUT).await?;
-    load.finish(client).await
+    load.finish(client).await?;
+    ensure!(
+        times_outside.iter().all(|time| *time <= MAX_OUTSIDE),
+        MissedBound(format!("a leader was outside its zone for over {MAX_OUTSIDE:?}"))
+    );
+    Ok(())
 }
 
-/// Runs `action`, waits until `zone` leads every shard, and reports how long other zones led them meanwhile.
+/// Runs `action`, waits until `zone` leads every shard, and returns the longest time that another zone led one.
 async fn step(
     client: &Client,
     name: &str,
     zone: &str,
     action: impl Future<Output = Result<()>>,
-) -> Result<()> {
+) -> Result<Duration> {
     let (began, mut outside) = (Instant::now(), BTreeMap::new());
     let what = format!("zone {zone} leads every shard after {name}");
     let acting = async {
@@ -130,8 +138,7 @@ async fn step(
         outside.len(),
         longest.as_secs_f64()
     );
-    ensure!(longest <= MAX_OUTSIDE, "a leader was outside its zone for over {MAX_OUTSIDE:?}");
-    Ok(())
+    Ok(longest)
 }
 
 /// Adds up, by shard, the time with a leader in another zone.

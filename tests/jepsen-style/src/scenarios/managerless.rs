@@ -20,6 +20,7 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
+use super::MissedBound;
 use super::setup::{Seed, on_cluster, positive, seconds};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::load::{Load, Spec};
@@ -102,7 +103,6 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
             {first_ms} ms, the last after {last_ms} ms",
         keys.len()
     );
-    ensure!(last_ms <= MAX_RECOVERY_MS, "recovery took {last_ms} ms, limit {MAX_RECOVERY_MS} ms");
 
     // Wait for all operations that overlapped the outage to complete.
     sleep(DEADLINE + DEADLINE_SLACK).await;
@@ -111,7 +111,12 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     load.stop().await?;
     let since = load.total().failed() - failed;
     ensure!(since == 0, "{since} operations failed after every group had recovered");
-    load.finish(&client).await
+    load.finish(&client).await?;
+    ensure!(
+        last_ms <= MAX_RECOVERY_MS,
+        MissedBound(format!("recovery took {last_ms} ms, limit {MAX_RECOVERY_MS} ms"))
+    );
+    Ok(())
 }
 
 /// Writes all keys concurrently, and returns the milliseconds from `began` to each acknowledgement.

@@ -15,6 +15,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
+use super::MissedBound;
 use super::setup::{Volume, on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::load::{Load, Spec};
@@ -115,7 +116,10 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
         idle.iter().zip(&peaks).all(|(idle, peak)| *peak <= idle + MAX_EXTRA_MIB);
     ensure!(is_memory_bounded, "a node used more than {MAX_EXTRA_MIB} MiB above its idle memory");
     let bound = MIN_P99_BOUND.max(before.min(after) * MAX_SLOWDOWN);
-    ensure!(during.p99() <= bound, "p99 latency during the catch-up is more than {bound:.1?}");
+    ensure!(
+        during.p99() <= bound,
+        MissedBound(format!("p99 latency during the catch-up is more than {bound:.1?}"))
+    );
     Ok(())
 }
 

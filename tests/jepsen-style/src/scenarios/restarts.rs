@@ -17,6 +17,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use tokio::time::Instant;
 
+use super::MissedBound;
 use super::setup::{Volume, on_cluster, positive};
 use crate::cluster::{Cluster, Layout, READY};
 use crate::load::Load;
@@ -95,20 +96,24 @@ async fn drive(cluster: &mut Cluster, options: &Options) -> Result<()> {
     if is_sled {
         return Ok(());
     }
-    let slowest = slowest.max(last.first_read);
-    ensure!(
-        slowest <= MAX_FIRST_READ,
-        "the first read after a restart took {slowest:.2?}, limit {MAX_FIRST_READ:?}"
-    );
-    ensure!(
-        last.put <= MAX_FIRST_PUT,
-        "the put after the last restart took {:.2?}, limit {MAX_FIRST_PUT:?}",
-        last.put
-    );
     ensure!(
         last.peak_mib <= MAX_STARTUP_MIB,
         "the last restart used {} MiB, limit {MAX_STARTUP_MIB}",
         last.peak_mib
+    );
+    let slowest = slowest.max(last.first_read);
+    ensure!(
+        slowest <= MAX_FIRST_READ,
+        MissedBound(format!(
+            "the first read after a restart took {slowest:.2?}, limit {MAX_FIRST_READ:?}"
+        ))
+    );
+    ensure!(
+        last.put <= MAX_FIRST_PUT,
+        MissedBound(format!(
+            "the put after the last restart took {:.2?}, limit {MAX_FIRST_PUT:?}",
+            last.put
+        ))
     );
     Ok(())
 }
