@@ -2,11 +2,12 @@
 //!
 //! Scenarios are discovered from the harness's help, and scripts from `tests/interop`, so a new one cannot be
 //! forgotten. The checks run one at a time, because many measure latencies. A failure or a missing tool fails its
-//! check, and the rest still run. [`verdict`] then decides whether the run has passed.
+//! check, and the rest still run. The run passes only if every check exits with 0.
+//!
+//! A scenario whose timing bound is noisy gets `--allow-slow` in [`RUNS`]. The harness then prints a miss and exits
+//! with 0, but only if all other checks of the scenario have passed. No other failure can be excused.
 
 #![expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
-
-mod verdict;
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -14,11 +15,12 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use self::verdict::{KNOWN_FAILURES, KnownFailure, Outcome, Verdict};
 use crate::{dist, fuzz, python, step};
 
 const LOGS: &str = "target/nightly";
 const LIMIT_S: u32 = 1_200;
+/// Starts the line in which the harness reports a miss that `--allow-slow` has excused.
+const MISSED_BOUND: &str = "missed a timing bound";
 
 /// The harness commands that do not just run once with their defaults, each with the name of its check. The long
 /// scenarios get less data or fewer faults. No bound is changed. `OLD` stands for the previous release, and `DYNAMIC`
@@ -43,7 +45,15 @@ const RUNS: &[(&str, &str)] = &[
     ("moves-manager", "moves --keys 1000 --clients 4 --lanes 2 --kills manager-leader --times 7"),
     ("once", "once --increments 1000"),
     ("power", "power --kills 5 --cuts 5 --program DYNAMIC"),
-    ("refill", "refill --puts 7000 --keys 500"),
+    (
+        "redis",
+        "run --via redis --seconds 12 --workload register,counter,bank \
+         --think-ms 20 --clients 4 --nemesis kill,isolate",
+    ),
+    // One pause of a shared disk exceeds the bound on the p99; see docs/performance.md#node-catch-up.
+    ("refill", "refill --puts 7000 --keys 500 --allow-slow"),
+    // With its defaults, the scenario reverses only a change between three and five voters.
+    ("replication-1-3", "replication --factors 1,3"),
     ("restarts", "restarts --puts 8000 --keys 500 --kills 3"),
     ("stuck", "stuck --times 1 --program DYNAMIC"),
     ("upgrade", "upgrade --from OLD"),
@@ -55,6 +65,8 @@ const OTHERS: &[(&str, &str)] = &[
     ("advisories", "cargo deny --locked check advisories"),
     ("bench-overload", "BENCH overload --seconds 40 --program NEW"),
     ("fuzz", "cargo xtask fuzz --seconds 120"),
+    ("install-git", "target/install-git/bin/annulus demo"),
+    ("install-path", "target/install-path/bin/annulus demo"),
     ("merge-model", "env LARGE_SCOPES=1 cargo test --locked -p annulus-raft --test merge_model"),
     ("python-oldest", "cargo xtask python oldest --program NEW"),
     ("python-released", "cargo xtask python released COMMIT --program NEW"),
@@ -65,6 +77,9 @@ const OTHERS: &[(&str, &str)] = &[
     ("sim-merges", "SIM --merge-cases all"),
     ("sim-voters", "SIM --voters 5 --seeds 100..105"),
 ];
+
+/// The scripts that could exceed the time limit as a whole, with all their parts. Each part is a check.
+const PARTS: [(&str, &[&str]); 1] = [("standby", &["cost", "faults"])];
 
 /// The programs besides the release artifacts: the word for one, its path in the target directory, and the arguments
 /// that build it. The benchmark has the `dist` profile, because it must send several times more than the nodes apply.
@@ -111,14 +126,25 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
     checks.extend(OTHERS.iter().map(|(name, line)| Check::new(name, line)));
     for entry in fs::read_dir(root.join("tests/interop"))? {
         if let Some(name) = entry?.file_name().to_string_lossy().strip_suffix(".py") {
-            let line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
-            checks.push(Check::new(&format!("interop-{name}"), &line));
+            checks.extend(script(name));
         }
     }
     checks.sort_by(|a, b| a.name.cmp(&b.name));
-    let all: Vec<&str> = checks.iter().map(|check| check.name.as_str()).collect();
-    let mut problems = verdict::stale_entries(KNOWN_FAILURES, &all);
     let mut checks = select(checks, names)?;
+
+    // The installs replace `release/annulus` in the target directory, so they precede the other builds.
+    let mut problems = Vec::new();
+    let url = format!("file://{}", root.display());
+    for (name, source) in
+        [("install-git", &["--git", &url, "annulus"][..]), ("install-path", &["--path", "annulus"])]
+    {
+        if checks.iter().any(|check| check.name == name)
+            && let Err(error) = install(&root, name, source)
+        {
+            problems.push(format!("{name} failed ({error:#})"));
+            checks.retain(|check| check.name != name);
+        }
+    }
 
     let mut fill = |word, value: &str| {
         checks.iter_mut().map(|check| usize::from(check.fill(word, value))).sum::<usize>() > 0
@@ -144,8 +170,29 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
         let build = ["test", "--locked", "-p", "annulus-raft", "--test", "merge_model", "--no-run"];
         step::run_cargo(&root, &build, &[])?;
     }
-    problems.extend(run_checks(&root, &checks, KNOWN_FAILURES, LIMIT_S)?);
+    problems.extend(run_checks(&root, &checks, LIMIT_S)?);
     step::report(&problems)
+}
+
+/// Installs the programs into `target/NAME`, and shares the target directory with the other builds.
+fn install(root: &Path, name: &str, source: &[&str]) -> Result<()> {
+    let destination = format!("target/{name}");
+    let target = step::target(root).display().to_string();
+    let args = ["install", "--locked", "--force", "--root", &destination, "--target-dir", &target];
+    step::run_cargo(root, &[&args, source].concat(), &[])
+}
+
+/// Returns the checks of a script in `tests/interop`.
+fn script(name: &str) -> Vec<Check> {
+    let check = format!("interop-{name}");
+    let line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
+    let Some((_, parts)) = PARTS.iter().find(|(script, _)| *script == name) else {
+        return vec![Check::new(&check, &line)];
+    };
+    parts
+        .iter()
+        .map(|part| Check::new(&format!("{check}-{part}"), &format!("{line} {part}")))
+        .collect()
 }
 
 /// Finds the commit in the output of `annulus version`.
@@ -174,23 +221,26 @@ fn select(mut checks: Vec<Check>, names: &[&str]) -> Result<Vec<Check>> {
     Ok(checks)
 }
 
-/// Runs each check with its output in a log, and returns a line for each outcome that fails the run.
-fn run_checks(
-    root: &Path,
-    checks: &[Check],
-    known: &[KnownFailure],
-    limit_s: u32,
-) -> Result<Vec<String>> {
+/// Runs each check with its output in a log, and returns a line for each that fails.
+fn run_checks(root: &Path, checks: &[Check], limit_s: u32) -> Result<Vec<String>> {
     fs::create_dir_all(root.join(LOGS))?;
-    let (mut passed, mut expected, mut problems) = (0, Vec::new(), Vec::new());
+    let mut missed_bounds = Vec::new();
+    let mut problems = Vec::new();
     for Check { name, command } in checks {
         let path = format!("{LOGS}/{name}.log");
-        let mut code = None;
         let result = step::timed(name, || {
             let log = File::create(root.join(&path))?;
+            let mut setpriv = Command::new("setpriv");
+            // A check that runs cargo needs the environment of the builds, or it would repeat them within its limit.
+            for (variable, value) in step::cargo(root, &[]).get_envs() {
+                match value {
+                    Some(value) => setpriv.env(variable, value),
+                    None => setpriv.env_remove(variable),
+                };
+            }
             // `timeout` signals the check's process group, with its nodes. Ctrl-C does not reach that group, so
             // `setpriv` passes on the end of xtask. SIGINT lets the Python checks clean up.
-            let status = Command::new("setpriv")
+            let status = setpriv
                 .args([
                     "--pdeathsig=INT",
                     "timeout",
@@ -205,27 +255,21 @@ fn run_checks(
                 .stderr(log)
                 .status()
                 .context("cannot run setpriv; install the package util-linux")?;
-            code = status.code();
-            ensure!(code != Some(124), "stopped after {limit_s} s");
+            ensure!(status.code() != Some(124), "stopped after {limit_s} s");
             ensure!(status.success(), "{status}");
             Ok(())
         });
-        let outcome = match result {
-            Ok(()) => Outcome::Passed,
-            Err(_) if code == Some(1) => Outcome::Failed {
-                log: String::from_utf8_lossy(&fs::read(root.join(&path))?).into(),
-            },
-            Err(error) => Outcome::Aborted { cause: format!("{error:#}") },
-        };
-        passed += usize::from(matches!(outcome, Outcome::Passed));
-        match verdict::judge(known, name, &outcome) {
-            Verdict::Passed => {}
-            Verdict::Known(reason) => expected.push(format!("{name} is a known failure: {reason}")),
-            Verdict::Unexpected(problem) => problems.push(format!("{name} {problem}; see {path}")),
+        let log = fs::read(root.join(&path))?;
+        let log = String::from_utf8_lossy(&log);
+        let last_line = log.trim_end().lines().last().unwrap_or("no output");
+        if let Err(error) = result {
+            problems.push(format!("{name} failed ({error:#}): {last_line}; see {path}"));
+        } else if let Some(line) = log.lines().find(|line| line.starts_with(MISSED_BOUND)) {
+            missed_bounds.push(format!("{name} is known to be noisy, and {line}"));
         }
     }
-    eprintln!("xtask: {passed} of {} checks passed", checks.len());
-    for line in expected {
+    eprintln!("xtask: {} of {} checks passed", checks.len() - problems.len(), checks.len());
+    for line in missed_bounds {
         eprintln!("{line}");
     }
     Ok(problems)
@@ -256,17 +300,17 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn crash_timeout_and_missing_tool_are_not_the_known_failure() {
-        let root = std::env::temp_dir().join(format!("annulus-nightly-{}", std::process::id()));
-        let known = [KnownFailure { check: "slow", reason: "", errors: &["too slow"] }];
-        let problems = |end: &str, limit_s| {
+    fn failure_crash_timeout_and_missing_tool_fail_even_after_a_missed_bound() {
+        let root = tempfile::tempdir().unwrap();
+        let fails = |end: &str, limit_s| {
             let mut check = Check::new("slow", "sh -c SCRIPT");
-            check.fill("SCRIPT", &format!("echo too slow; exec 2>/dev/null; {end}"));
-            run_checks(&root, &[check], &known, limit_s).unwrap().len()
+            check.fill("SCRIPT", &format!("echo {MISSED_BOUND}; exec 2>/dev/null; {end}"));
+            !run_checks(root.path(), &[check], limit_s).unwrap().is_empty()
         };
-        let found = ["exit 1", "exit 0", "kill -KILL $$", "./absent"].map(|end| problems(end, 60));
-        let after_timeout = problems("trap 'exit 1' INT; sleep 60", 1);
-        fs::remove_dir_all(&root).unwrap();
-        assert_eq!((found, after_timeout), ([0, 1, 1, 1], 1));
+        assert!(!fails("exit 0", 60));
+        for end in ["exit 1", "kill -KILL $$", "./absent"] {
+            assert!(fails(end, 60), "{end}");
+        }
+        assert!(fails("trap 'exit 0' INT; sleep 60", 1), "a timeout");
     }
 }
