@@ -4,50 +4,22 @@
 //! is not on the data path: nodes keep the table on disk, and each group decides for itself who leads it and which
 //! shards it hosts (H7).
 //!
-//! Three things are kept apart. The [`state`] is desired and stored, and only [`command`]s change it. The [`observed`]
-//! state exists only in the current leader's memory. Actions follow from both: [`executor`] advances running moves, and
-//! [`schedule`] and [`planner`] create new ones. All of these are pure. [`machine`] replicates the state in group 0,
-//! and [`manager`] and [`driver`] do the I/O.
+//! The code has three layers, and each imports only from those before it:
 //!
-//! Reading order: [`plan`] (bootstrap plan to first table), [`state`], [`command`], [`machine`], [`node_command`]
-//! (commands to nodes), [`observed`], [`executor`], [`planner`], [`planning`], [`voters`], `backoff`, [`schedule`],
-//! [`growth`] (splits), `merging`, [`manager`], `operators`, `placement`, `auth` (the access policy), `quotas`,
-//! `usage`, `dispatcher`, [`driver`], [`adopt`] (rebuilding a lost manager).
+//! 1. [`stored`] is the desired state, which group 0 replicates and only commands change.
+//! 2. [`policy`] is pure. It derives actions from the stored state and from the observed state, which exists only in
+//!    the current leader's memory.
+//! 3. [`io`] serves requests and performs the actions.
 
-pub mod adopt;
-mod auth;
-mod backoff;
-mod channels;
-pub mod command;
-mod dispatcher;
-pub mod driver;
-pub mod executor;
-pub mod growth;
-mod leader_zones;
-pub mod machine;
-pub mod manager;
-mod merge_reports;
-mod merging;
-pub mod node_command;
-pub mod observed;
-mod operators;
-mod placement;
-pub mod plan;
-pub mod planner;
-pub mod planning;
-mod quotas;
-mod rebuild;
-mod recovery;
-pub mod schedule;
-pub mod state;
+pub mod io;
+pub mod policy;
+pub mod stored;
 #[cfg(test)]
 mod testing;
-mod upgrade;
-mod usage;
-pub mod voters;
-pub mod what_if;
 
-pub use driver::{Bootstrap, Driver};
-pub use machine::ManagerMachine;
-pub use manager::Manager;
-pub use plan::{PlanError, add_policy, initial_replicas, table_of, voter_count};
+pub use io::driver::{Bootstrap, Driver};
+pub use io::manager::Manager;
+pub use policy::{adopt, growth, node_command, planning, voters, what_if};
+pub use stored::machine::ManagerMachine;
+pub use stored::plan::{PlanError, add_policy, initial_replicas, table_of, voter_count};
+pub use stored::state;

@@ -3,7 +3,7 @@
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 
-use crate::command::{Outcome, Rejection, apply};
+use crate::stored::command::{Outcome, Rejection, apply};
 
 /// A node with the storage and manager roles and the default weight.
 pub fn node_of(id: u32) -> v1::NodeInfo {

@@ -1,0 +1,31 @@
+//! The manager's decisions: pure functions from the stored and the observed state to proposals and node commands.
+//!
+//! Nothing here reads a clock, a disk or the network, so tests and predictions run the same code as the leader.
+//!
+//! - [`observed`] and `usage` hold the nodes' reports, and [`node_command`] defines the commands to nodes.
+//! - [`schedule`] decides when to plan, and `backoff` delays failed moves. [`planner`] computes the steps, which
+//!   [`planning`] turns into moves. [`voters`] plans for the manager's own group.
+//! - [`executor`] advances the running moves, and `leader_zones` gives it the preferred leaders.
+//! - [`growth`] splits groups, and `merging` merges them.
+//! - `recovery` replaces groups that have lost their majority, [`adopt`] rebuilds a lost manager, and `rebuild` counts
+//!   the replicas that a node has yet to regain.
+//! - [`what_if`] and `placement` predict the effect of a change.
+
+pub mod adopt;
+mod backoff;
+pub mod executor;
+pub mod growth;
+pub(crate) mod leader_zones;
+pub(crate) mod merge_reports;
+pub(crate) mod merging;
+pub mod node_command;
+pub mod observed;
+pub(crate) mod placement;
+pub mod planner;
+pub mod planning;
+pub(crate) mod rebuild;
+pub(crate) mod recovery;
+pub mod schedule;
+pub(crate) mod usage;
+pub mod voters;
+pub mod what_if;

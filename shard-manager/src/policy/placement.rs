@@ -1,0 +1,240 @@
+//! Operators' requests for the replication factor and the leader zones, and the forecast that a change returns.
+//!
+//! Invariant: a change is proposed only after its forecast is complete, so nothing can fail once it is committed.
+
+use std::collections::BTreeSet;
+
+use annulus_proto::v1;
+use annulus_proto::v1::manager_command::Command;
+use annulus_types::Error;
+
+use crate::io::manager::Manager;
+use crate::policy::planning::is_dead;
+use crate::policy::schedule::is_manual;
+use crate::policy::what_if::{Observations, balance, converge};
+use crate::policy::{leader_zones, merging};
+use crate::stored::command::apply;
+use crate::stored::command::merges::is_pinned;
+use crate::stored::command::placement::PLACEMENT_VERSION;
+use crate::stored::plan::voter_count;
+use crate::stored::state::{StateExt, id_of, is_up};
+
+/// The planner reports unmet goals per group and node. A forecast lists only this many.
+const MAX_UNMET_NOTES: usize = 5;
+
+impl Manager {
+    /// The replication factor and the leader zones.
+    pub async fn placement(&self) -> Result<v1::PlacementSettings, Error> {
+        Ok(settings_of(self.read().await?.1.as_ref()))
+    }
+
+    /// Like [`Manager::placement`], but needs no leader. `None` until this replica has the manager's state.
+    pub fn stored_placement(&self) -> Option<v1::PlacementSettings> {
+        self.state().ok().map(|state| settings_of(&state))
+    }
+
+    /// Changes the replication factor or the leader zones, and predicts the moves that follow.
+    ///
+    /// # Errors
+    /// `BadRequest` if the change is invalid, or the upgrade to state machine version 5 is not finished.
+    pub async fn change_placement(
+        &self,
+        change: v1::PlacementChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangePlacementReply, Error> {
+        let (term, state) = self.read().await?;
+        self.version_for("upgrade", "changes of replication and leader_zones", PLACEMENT_VERSION)?;
+        let (observations, now_ms) = self.observations_for(term, &state)?;
+        let wanted = change.clone();
+        let previewed =
+            self.env.blocking.run(move || preview(&state, &observations, now_ms, wanted));
+        let mut reply = previewed.await.map_err(|error| Error::not_ready(error.to_string()))??;
+        if !dry_run {
+            reply.decisions = self.propose(Command::Placement(change)).await?.decisions;
+        }
+        Ok(reply)
+    }
+}
+
+fn settings_of(state: &v1::ManagerState) -> v1::PlacementSettings {
+    let leader_zones = state.leader_zones.clone();
+    v1::PlacementSettings { replication: state.replication, leader_zones }
+}
+
+/// Applies the change to a copy of the state, and describes the result. Pure.
+fn preview(
+    state: &v1::ManagerState,
+    observations: &Observations,
+    now_ms: u64,
+    change: v1::PlacementChange,
+) -> Result<v1::ChangePlacementReply, Error> {
+    let command = v1::ManagerCommand { command: Some(Command::Placement(change)) };
+    let (mut after, outcome) =
+        apply(Some(state), &command, now_ms).map_err(|rejection| Error::from(&rejection))?;
+    let (mut plan, mut warnings) = (None, Vec::new());
+    if after.replication != state.replication {
+        plan = Some(forecast(&mut after, observations, now_ms));
+        warnings.extend(tolerance_warnings(state, &after));
+        warnings.extend(delay_warnings(state, after.replication, now_ms));
+    }
+    if !outcome.decisions.is_empty() {
+        warnings.extend(leader_warnings(&after));
+        if state.settings().paused {
+            warnings
+                .push("moves are paused, so nothing happens until `kvctl rebalance resume`".into());
+        }
+    }
+    Ok(v1::ChangePlacementReply {
+        before: Some(settings_of(state)),
+        after: Some(settings_of(&after)),
+        decisions: outcome.decisions,
+        plan,
+        warnings,
+    })
+}
+
+/// Brings `state` to rest, and returns the work that this takes.
+fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v1::WhatIfReply {
+    let stored = |group: &v1::GroupRecord| group.bytes.saturating_mul(voters(group).count() as u64);
+    let bytes_stored = state.groups.iter().map(stored).fold(0, u64::saturating_add);
+    let before = Some(balance(state, now_ms));
+    let is_blocked = state.groups.iter().flat_map(voters).any(|id| seen.cannot_split.contains(&id));
+    if let Some(growth) = state.growth.as_mut().filter(|_| is_blocked) {
+        growth.counts_shards |= growth.enabled;
+        growth.enabled = false;
+    }
+    state.moves.clear();
+    let work = converge(state, &seen.corrupt, now_ms);
+    let mut notes = work.unmet;
+    if notes.len() > MAX_UNMET_NOTES {
+        let more = notes.split_off(MAX_UNMET_NOTES).len();
+        notes.push(format!("more unmet goals: {more}"));
+    }
+    v1::WhatIfReply {
+        before,
+        after: Some(balance(state, now_ms)),
+        splits: work.splits,
+        moves: work.moves,
+        replicas_copied: work.replicas_copied,
+        bytes_to_move: work.bytes,
+        bytes_stored,
+        notes,
+        merges: merging::planned(state).len() as u32,
+        ..Default::default()
+    }
+}
+
+/// The nodes of a group's voters.
+fn voters(group: &v1::GroupRecord) -> impl Iterator<Item = u32> {
+    group.members.iter().filter(|member| !member.learner).map(|member| member.node)
+}
+
+/// The number of failures that a majority of this many voters survives.
+fn tolerance(voters: u32) -> u32 {
+    voters.saturating_sub(1) / 2
+}
+
+/// Describes the failures that the cluster does not survive with the new factor. `after` is at rest.
+fn tolerance_warnings(before: &v1::ManagerState, after: &v1::ManagerState) -> Vec<String> {
+    let (old, new) = (before.replication, after.replication);
+    let mut warnings = Vec::new();
+    match new {
+        1 => warnings.push(
+            "every key will have one copy: it is unavailable while its node is down, and lost if that disk fails or \
+                is corrupt; take a backup first"
+                .to_owned(),
+        ),
+        2 => warnings.push(
+            "a group of 2 replicas stops while either node is down, and needs `kvctl recover` if one is lost"
+                .to_owned(),
+        ),
+        _ if new.is_multiple_of(2) => {
+            warnings.push(format!("{new} replicas survive no more failures than {}", new - 1));
+        }
+        _ => {}
+    }
+    if new < old {
+        let loss = match (tolerance(old), tolerance(new)) {
+            (from, to) if from == to => String::new(),
+            (from, to) => {
+                format!(", and the failed nodes that it tolerates go from {from} to {to}")
+            }
+        };
+        warnings.push(format!(
+            "each group keeps {new} of its {old} replicas, so fewer nodes serve follower reads{loss}"
+        ));
+    } else if old == 1 && new > 2 {
+        warnings.push("each group has 2 replicas for a time, and then needs both nodes".to_owned());
+    }
+    let managers = after.nodes.iter().filter(|node| {
+        is_up(node) && !node.draining && node.info.as_ref().is_some_and(|info| info.manager)
+    });
+    let present = after.manager.iter().flat_map(voters).count();
+    let count = present.max(voter_count(managers.count())) as u32;
+    if tolerance(count) < tolerance(new) {
+        let needed = if count < 3 { "3 voters with 3 nodes" } else { "5 voters with 9 nodes" };
+        warnings.push(format!(
+            "the data tolerates more failed nodes ({}) than the manager ({}), which gets {needed} of the manager role",
+            tolerance(new),
+            tolerance(count)
+        ));
+    }
+    let zones: Vec<String> =
+        vital_zones(after).difference(&vital_zones(before)).map(|it| format!("{it:?}")).collect();
+    if !zones.is_empty() {
+        let zones = zones.join(" or ");
+        warnings.push(format!("some groups will no longer survive the loss of the zone {zones}"));
+    }
+    warnings
+}
+
+/// The zones that hold at least half of the voters of some data group.
+fn vital_zones(state: &v1::ManagerState) -> BTreeSet<&str> {
+    let mut vital = BTreeSet::new();
+    for group in &state.groups {
+        let zones: Vec<&str> = voters(group).map(|node| zone_of(state, node)).collect();
+        let is_vital =
+            |zone: &&str| 2 * zones.iter().filter(|it| *it == zone).count() >= zones.len();
+        vital.extend(zones.iter().copied().filter(is_vital));
+    }
+    vital
+}
+
+fn zone_of(state: &v1::ManagerState, node: u32) -> &str {
+    state.node(node).and_then(|node| node.info.as_ref()).map_or("", |info| info.zone.as_str())
+}
+
+/// Describes what delays the change to `factor`.
+fn delay_warnings(state: &v1::ManagerState, factor: u32, now_ms: u64) -> Vec<String> {
+    let is_missed = |node: &&v1::NodeRecord| {
+        let stores = node.info.as_ref().is_some_and(|info| info.storage);
+        stores && !is_up(node) && !is_dead(state, node, now_ms)
+    };
+    let mut warnings = Vec::new();
+    if let Some(id) = state.nodes.iter().find(is_missed).map(id_of) {
+        warnings.push(format!(
+            "node {id} is down, so the change may wait until it returns or has been down for down_after_ms"
+        ));
+    }
+    if factor < state.replication && is_manual(state) {
+        warnings.push(
+            "rebalancing is manual, so the replicas stay until you run `kvctl rebalance plan` and `kvctl rebalance \
+                apply`"
+                .to_owned(),
+        );
+    }
+    warnings
+}
+
+/// Describes the groups that the first leader zone will not lead.
+fn leader_warnings(state: &v1::ManagerState) -> impl Iterator<Item = String> {
+    let pinned = state.groups.iter().filter(|group| is_pinned(group)).count();
+    let pinned = (pinned > 0 && !state.leader_zones.is_empty()).then(|| {
+        let all = state.groups.len();
+        format!("{pinned} of {all} groups keep their pinned leader until `kvctl leader balance`")
+    });
+    leader_zones::warning(state).into_iter().chain(pinned)
+}
+
+#[cfg(test)]
+mod tests;
