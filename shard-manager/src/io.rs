@@ -10,5 +10,4 @@ mod dispatcher;
 pub mod driver;
 pub mod manager;
 mod operators;
-mod quotas;
 mod upgrade;

@@ -4,25 +4,24 @@
 //!
 //! - [`observed`] and `usage` hold the nodes' reports, and [`node_command`] defines the commands to nodes.
 //! - [`schedule`] decides when to plan, and `backoff` delays failed moves. [`planner`] computes the steps, which
-//!   [`planning`] turns into moves. [`voters`] plans for the manager's own group.
+//!   [`planner_adapter`] turns into moves. [`voters`] plans for the manager's own group.
 //! - [`executor`] advances the running moves, and `leader_zones` gives it the preferred leaders.
 //! - [`growth`] splits groups, and `merging` merges them.
 //! - `recovery` replaces groups that have lost their majority, [`adopt`] rebuilds a lost manager, and `rebuild` counts
 //!   the replicas that a node has yet to regain.
-//! - [`what_if`] and `placement` predict the effect of a change.
+//! - [`what_if`] and `placement_preview` predict the effect of a change.
 
 pub mod adopt;
 mod backoff;
 pub mod executor;
 pub mod growth;
 pub(crate) mod leader_zones;
-pub(crate) mod merge_reports;
 pub(crate) mod merging;
 pub mod node_command;
 pub mod observed;
-pub(crate) mod placement;
+pub(crate) mod placement_preview;
 pub mod planner;
-pub mod planning;
+pub mod planner_adapter;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub mod schedule;

@@ -3,10 +3,10 @@
 //! Every replica of the manager runs this code and must get the same result (W8). It imports nothing from
 //! [`policy`](crate::policy) or [`io`](crate::io).
 //!
-//! Reading order: [`plan`] (from the bootstrap plan), [`state`] (queries), [`command`] (transitions), [`machine`]
-//! (replication).
+//! Reading order: [`first_table`] (from the bootstrap plan), [`state`] (queries), [`command`] (transitions),
+//! [`machine`] (replication).
 
 pub mod command;
+pub mod first_table;
 pub mod machine;
-pub mod plan;
 pub mod state;

@@ -6,6 +6,8 @@
 //! Reads fail with `NotLeader`, with `NoQuorum`, or with `NotReady` before bootstrap. Changes fail with `BadRequest` if
 //! they are invalid, and otherwise like any proposal.
 
+mod prefix_quotas;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +25,7 @@ use crate::io::manager::Manager;
 use crate::policy::growth::{self, MIN_VERSION};
 use crate::policy::merging;
 use crate::policy::planner::{Priority, Step};
-use crate::policy::planning::{WeightSource, is_coarse, plan_where};
+use crate::policy::planner_adapter::{WeightSource, is_coarse, plan_where};
 use crate::policy::voters;
 use crate::policy::what_if::converge;
 use crate::stored::command::merges::MERGE_VERSION;

@@ -44,7 +44,7 @@ use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
 use crate::stored::command::splits::{MIN_VERSION, hosted_by, publish};
-use crate::stored::plan::FIRST_COUNTER;
+use crate::stored::first_table::FIRST_COUNTER;
 use crate::stored::state::{
     DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, is_settled, manager_group,
     members_on, new_node, order_members, reported_members,

@@ -36,7 +36,7 @@ use self::draft::Draft;
 use crate::policy::planner::{
     Limit, Limits, NodeState, PlanGroup, PlanNode, Rules, limits_of, plan_shards,
 };
-use crate::policy::planning::{WeightSource, keeps_quotas, nodes_of};
+use crate::policy::planner_adapter::{WeightSource, keeps_quotas, nodes_of};
 use crate::stored::command::splits::{max_group_bytes, publish};
 use crate::stored::state::{StateExt, is_up, members_on};
 

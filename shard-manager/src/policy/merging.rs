@@ -17,15 +17,15 @@
 //! other work. That only ends the record: a late child is still recorded. A merge is *aborted* if only the first source
 //! becomes the child. Both outcomes delay the next merge like a failed move.
 //!
-//! `policy` chooses the groups, `readiness` says whether they may merge now, and `merger` runs the merges.
-//! [`merge_reports`](crate::policy::merge_reports) reads their progress from the nodes' reports.
+//! `pairs` chooses the groups, `readiness` says whether they may merge now, and `merger` runs the merges.
+//! [`merge_reports`](crate::policy::observed::merge_reports) reads their progress from the nodes' reports.
 
 mod merger;
-mod policy;
+mod pairs;
 mod readiness;
 
 pub(crate) use merger::{Merger, add_status, advance};
-pub(crate) use policy::{apply, next, planned};
+pub(crate) use pairs::{apply, next, planned};
 
 #[cfg(test)]
 mod tests;

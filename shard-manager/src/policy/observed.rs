@@ -12,6 +12,7 @@
 //! - Failure timers restart with every term, so no move is aborted because of what an earlier leader observed.
 
 mod copies;
+pub(crate) mod merge_reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -14,15 +14,15 @@
 //! 6. the fewest bytes over the network;
 //! 7. to break ties, the walk from the token of `lane{home}-{lane}`, using the group's current home and lane.
 //!
-//! [`plan`] counts groups, as if they were of one size, and meets these rules exactly. [`plan_shards`] counts shards. It
-//! brings every node within its `limits` as far as the groups' sizes allow, by a local search (`spread`, `homes`) that
-//! approximates rules 4 and 5 and ignores rules 6 and 7.
+//! [`plan`] counts groups, as if they were of one size, and meets these rules exactly. [`plan_shards`] counts shards.
+//! It brings every node within its `limits` as far as the groups' sizes allow, by a local search (`spread`, `homes`)
+//! that approximates rules 4 and 5 and ignores rules 6 and 7.
 //!
 //! The stages of a plan that counts groups:
 //!
 //! - `cluster` normalizes the input. Only nodes that are up have a quota and may receive replicas. The caller passes a
 //!   node that has been down only briefly as up.
-//! - `quotas` computes each node's number of homes and replicas. With more than three replicas and a small zone, rules
+//! - `node_quotas` computes each node's number of homes and replicas. With more than three replicas and a small zone, rules
 //!   1 and 2 may leave replicas unassigned. Those go above quota, as in `ring::place`.
 //! - `choice` finds the target table by min-cost flow (`flow`). Rules 1 and 2 shape the network, rule 3 sets the
 //!   capacities, and rules 4 to 7 set the costs. All groups are solved together, so the costs are minimized across
@@ -65,8 +65,8 @@ mod flow;
 mod homes;
 mod limits;
 mod model;
+mod node_quotas;
 mod outcome;
-mod quotas;
 mod rule;
 mod spread;
 mod steps;
@@ -117,15 +117,15 @@ fn solve(cluster: &Cluster<'_>) -> Plan {
 pub fn limits_of(nodes: &[PlanNode], shards: u64, replication: u32) -> Limits {
     let up = cluster::up_nodes(nodes);
     let size = up.len().min(replication.max(1) as usize);
-    Limits::new(&up, &quotas::zones(&up, size), shards, size)
+    Limits::new(&up, &node_quotas::zones(&up, size), shards, size)
 }
 
 /// Whether every home and replica is on a node that is up, and within the quotas of [`plan`].
 pub(crate) fn meets_quotas(nodes: &[PlanNode], groups: &[PlanGroup], replication: u32) -> bool {
     let up = cluster::up_nodes(nodes);
     let size = up.len().min(replication.max(1) as usize);
-    let zones = quotas::zones(&up, size);
-    let mut left = quotas::Quotas::new(&up, &zones, groups.len(), size, replication.max(1));
+    let zones = node_quotas::zones(&up, size);
+    let mut left = node_quotas::Quotas::new(&up, &zones, groups.len(), size, replication.max(1));
     let take = |quotas: &mut [u64], node| {
         let at = up.binary_search_by_key(&node, |known| known.id).ok();
         at.and_then(|at| quotas[at].checked_sub(1).map(|rest| quotas[at] = rest)).is_some()

@@ -34,14 +34,14 @@
 //! survivor that is down until the node returns or is declared lost too. A choice is void if its node loses its data
 //! directory, and steps 3 to 5 are then repeated.
 //!
-//! `survey` finds the lost groups, `merges` adds those that are tied to them, `copies` chooses among the frozen
+//! `survey` finds the lost groups, `tied_groups` adds those that are tied to them, `copies` chooses among the frozen
 //! replicas, `spares` decides when they can go, and `steps` drives steps 2 to 6. All are pure.
 
 mod copies;
-mod merges;
 mod spares;
 mod steps;
 mod survey;
+mod tied_groups;
 
 use std::sync::Arc;
 

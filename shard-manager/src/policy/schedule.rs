@@ -3,7 +3,7 @@
 //! A plan is due when one of its inputs changes: the nodes and their states, corrupt replicas, settings or the table.
 //! It is made once every unfinished move has either been blocked for [`MOVE_TIMEOUT_MS`] or has no membership change
 //! left, so no move blocks planning for other groups. Groups with a move are skipped (see
-//! [`planning`](crate::policy::planning)) and are planned as soon as their own moves finish.
+//! [`planner_adapter`](crate::policy::planner_adapter)) and are planned as soon as their own moves finish.
 //!
 //! If the *nodes* or the replication factor change, a plan's unstarted moves are cancelled: a repair must not wait
 //! behind an hour of rebalancing, and the old steps may no longer make sense. Started moves run to completion.
@@ -30,7 +30,7 @@ use annulus_proto::v1::{MoveState, NodeState};
 
 use crate::policy::backoff::{Backoff, SUPERSEDED_REASON};
 use crate::policy::executor::MOVE_TIMEOUT_MS;
-use crate::policy::planning::{WeightSource, is_dead, plan};
+use crate::policy::planner_adapter::{WeightSource, is_dead, plan};
 use crate::policy::voters;
 use crate::stored::command::splits::is_approved;
 use crate::stored::state::{StateExt, is_up};

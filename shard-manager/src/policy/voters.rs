@@ -19,9 +19,9 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::policy::backoff::Backoff;
-use crate::policy::planning::is_dead;
+use crate::policy::planner_adapter::is_dead;
 use crate::stored::command::placement::PLACEMENT_VERSION;
-use crate::stored::plan::voter_count;
+use crate::stored::first_table::voter_count;
 use crate::stored::state::{StateExt, id_of, is_up, members_on};
 
 /// While a draining node still holds data, at least this many voters are kept, capped by the replication factor.

@@ -22,7 +22,7 @@ pub use outlook::{Work, balance, converge, merge_groups};
 
 use crate::io::manager::Manager;
 use crate::policy::planner::NodeState;
-use crate::policy::planning::{WeightSource, groups_of, is_dead, nodes_of};
+use crate::policy::planner_adapter::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::policy::{growth, leader_zones, merging};
 use crate::stored::command::merges::merge_after_ms;
 use crate::stored::command::splits::max_group_bytes;

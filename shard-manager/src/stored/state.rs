@@ -20,7 +20,7 @@ use annulus_types::{
 };
 
 use crate::stored::command::splits::COUNTING_VERSION;
-use crate::stored::plan::{FIRST_COUNTER, PlanError, initial_replicas, nodes_of, table_of};
+use crate::stored::first_table::{FIRST_COUNTER, PlanError, initial_replicas, nodes_of, table_of};
 
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =
     v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: false, paused: false };
@@ -218,7 +218,7 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         era: plan.era,
         incarnation: plan.incarnation,
         counter: last.max(FIRST_COUNTER),
-        shards_total: crate::stored::plan::shards_of(plan),
+        shards_total: crate::stored::first_table::shards_of(plan),
         lanes: plan.lanes,
         replication: plan.replication,
         settings: Some(DEFAULT_SETTINGS),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_raft::GroupStatus;
-use annulus_shard_manager::planning::{WeightSource, plan};
+use annulus_shard_manager::policy::planner_adapter::{WeightSource, plan};
 use annulus_shard_manager::state::{StateExt as _, id_of, is_up};
 use annulus_shard_manager::{Manager, voters};
 use annulus_types::{GroupId, ReplicaId, ShardId};

@@ -17,7 +17,7 @@ use annulus_proto::v1;
 
 use super::view::{View, is_caught_up};
 use crate::policy::observed::REPORT_TTL_MS;
-use crate::policy::planning::is_dead;
+use crate::policy::planner_adapter::is_dead;
 use crate::stored::state::{StateExt, is_up};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

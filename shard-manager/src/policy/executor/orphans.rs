@@ -51,7 +51,7 @@ use super::leadership::TRANSFER_ATTEMPT_MS;
 use super::round::{CallStatus, RETRY_INTERVAL_MS, Round};
 use super::view::reported_member;
 use crate::policy::observed::ReplicaObservation;
-use crate::policy::planning::is_dead;
+use crate::policy::planner_adapter::is_dead;
 use crate::stored::state::{StateExt, find_member, is_settled};
 
 const CLEANUP_RETRY_MS: u64 = 5_000;

@@ -8,8 +8,8 @@ use annulus_proto::v1::MoveKind;
 use annulus_proto::v1::command_request::Command;
 
 use crate::policy::leader_zones;
-use crate::policy::merge_reports::sealed_groups;
 use crate::policy::node_command::NodeCommand;
+use crate::policy::observed::merge_reports::sealed_groups;
 use crate::policy::observed::{ObservedState, ReplicaObservation};
 use crate::stored::state::{StateExt, find_member, is_up, members_on};
 

@@ -9,7 +9,7 @@ use annulus_types::GroupId;
 use annulus_types::token::slice_bounds;
 
 use crate::policy::planner::{PlanGroup, PlanNode};
-use crate::policy::planning::groups_of;
+use crate::policy::planner_adapter::groups_of;
 use crate::stored::command::splits::{lowest_free, used_lanes};
 
 pub(super) struct Draft<'a> {

@@ -9,8 +9,8 @@ use annulus_proto::v1;
 
 use crate::policy::backoff::delay_ms;
 use crate::policy::executor::Now;
-use crate::policy::merge_reports::awaits_child;
 use crate::policy::observed::ObservedState;
+use crate::policy::observed::merge_reports::awaits_child;
 use crate::stored::command::splits::{MIN_VERSION, shards_of, stored};
 use crate::stored::state::{StateExt, is_up};
 

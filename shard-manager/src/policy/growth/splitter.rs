@@ -18,7 +18,7 @@ use super::readiness::{Obstacle, first_ready};
 use crate::policy::executor::{Action, Now};
 use crate::policy::node_command::NodeCommand;
 use crate::policy::observed::{CommandStatus, ObservedState};
-use crate::policy::planning::{WeightSource, is_coarse};
+use crate::policy::planner_adapter::{WeightSource, is_coarse};
 use crate::policy::schedule::{DRAIN, Schedule, is_manual, is_unblocked};
 use crate::stored::command::splits::{
     COUNTING_VERSION, MIN_VERSION, counts_shards, hosted_by, is_approved, is_enabled, running,

@@ -8,7 +8,7 @@ use crate::policy::backoff::Backoff;
 use crate::policy::executor::Now;
 use crate::policy::leader_zones;
 use crate::policy::observed::ObservedState;
-use crate::policy::planning::{WeightSource, has_unapplied_weights};
+use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights};
 use crate::policy::schedule::{has_delayed_moves, is_manual};
 use crate::policy::voters::spreading_step;
 use crate::stored::command::splits::{MIN_VERSION, is_enabled, max_group_bytes, running, stored};

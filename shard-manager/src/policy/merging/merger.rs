@@ -9,14 +9,14 @@ use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
 
-use super::policy::has_pairs;
+use super::pairs::has_pairs;
 use super::readiness::{Readiness, check, cluster_blocker, due_at_ms, node_blocker};
 use super::{next, planned};
 use crate::policy::executor::{Action, Now};
 use crate::policy::growth::{Turn, proposal, send_if_due};
-use crate::policy::merge_reports::{Parties, sealed_groups};
 use crate::policy::observed::ObservedState;
-use crate::policy::planning::plan_id;
+use crate::policy::observed::merge_reports::{Parties, sealed_groups};
+use crate::policy::planner_adapter::plan_id;
 use crate::policy::schedule::REBALANCE;
 use crate::stored::command::merges::{MERGE_VERSION, merge_after_ms, running, stored};
 use crate::stored::command::splits::{self, lowest_free, used_lanes};

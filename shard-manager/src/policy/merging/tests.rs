@@ -1,6 +1,6 @@
 //! Tests of running merges, with the real state machine, splitter and executor, and nodes that act at once.
 
-mod policy;
+mod pairs;
 mod zones;
 
 use std::collections::BTreeMap;
@@ -18,8 +18,8 @@ use super::*;
 use crate::policy::backoff::INITIAL_BACKOFF_MS;
 use crate::policy::executor::{self, Action, Now};
 use crate::policy::growth::{self, Splitter, Turn};
-use crate::policy::merge_reports::Parties;
 use crate::policy::observed::ObservedState;
+use crate::policy::observed::merge_reports::Parties;
 use crate::stored::command::merges::{DEFAULT_MERGE_AFTER_MS, MERGE_VERSION, running, stored};
 use crate::stored::command::splits::{self, is_approved, publish};
 use crate::stored::state::{StateExt, check, from_plan, id_of, is_up, members_on};

@@ -17,7 +17,7 @@ use annulus_types::{NodeId, Token};
 use super::flow::Cost;
 use super::limits::Limits;
 use super::model::{NodeState, PlanGroup, PlanNode, Rules};
-use super::quotas::{Quotas, Zone, zones};
+use super::node_quotas::{Quotas, Zone, zones};
 
 /// Positions in a shard's walk count from 0 and are capped at this value, so all later nodes cost the same.
 const MAX_POSITION: i64 = 3;

@@ -7,7 +7,7 @@ use std::ops::{Add, Sub};
 
 use annulus_ring::PlacementNode;
 
-use super::quotas::{Quotas, Zone};
+use super::node_quotas::{Quotas, Zone};
 
 /// The most that a node should have, as a percentage of its share. It may always have its share rounded up.
 const MAX_PERCENT: u64 = 115;

@@ -6,9 +6,9 @@ use annulus_proto::v1;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{Error, GroupId};
 
-use super::merges::with_tied_groups;
+use super::tied_groups::with_tied_groups;
 use crate::policy::executor::MOVE_TIMEOUT_MS;
-use crate::policy::merge_reports::sealed_groups;
+use crate::policy::observed::merge_reports::sealed_groups;
 use crate::policy::observed::{ObservedState, REPORT_TTL_MS, ReplicaObservation};
 use crate::stored::state::{StateExt, id_of, is_up, members_on, reported_members};
 

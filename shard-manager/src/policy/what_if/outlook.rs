@@ -12,7 +12,9 @@ use annulus_proto::v1;
 use annulus_types::NodeId;
 
 use crate::policy::planner::{Member, NodeState, PlanNode, Priority, StepKind};
-use crate::policy::planning::{WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps};
+use crate::policy::planner_adapter::{
+    WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps,
+};
 use crate::policy::{growth, leader_zones, merging};
 use crate::stored::command::splits::counts_shards;
 use crate::stored::state::{StateExt, order_members};

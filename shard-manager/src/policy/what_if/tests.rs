@@ -86,7 +86,8 @@ fn prediction_matches_the_plan_after_a_real_join() {
     let reply = ask(&state, &add(1));
     state.nodes.push(new_node(crate::testing::node_of(6), 7));
     let steps =
-        crate::policy::planning::plan(&state, &BTreeSet::new(), 10, WeightSource::Applied).steps;
+        crate::policy::planner_adapter::plan(&state, &BTreeSet::new(), 10, WeightSource::Applied)
+            .steps;
     assert!(reply.bytes_to_move > 0);
     assert_eq!(reply.moves as usize, steps.len());
     assert_eq!(reply.bytes_to_move, steps.iter().map(|step| step.bytes).sum::<u64>());

@@ -6,7 +6,7 @@ use annulus_proto::v1;
 use proptest::prelude::*;
 
 use crate::policy::planner;
-use crate::policy::planning::{WeightSource, groups_of, nodes_of, plan_steps};
+use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, plan_steps};
 use crate::policy::what_if::{Work, converge};
 use crate::stored::state::{from_plan, new_node};
 use crate::testing::{node_of, plan_of};

@@ -1,7 +1,7 @@
 //! Recoveries that meet a merge. Its sources are the first two groups of the cluster.
 
 use super::*;
-use crate::policy::merge_reports::Parties;
+use crate::policy::observed::merge_reports::Parties;
 use crate::stored::command::splits::publish;
 
 /// The last index of every replica's log before the merge.

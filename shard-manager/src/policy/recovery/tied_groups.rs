@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 
 use super::survey::Survey;
-use crate::policy::merge_reports::{Parties, reported_merges};
+use crate::policy::observed::merge_reports::{Parties, reported_merges};
 use crate::stored::command::merges::stored;
 use crate::stored::state::StateExt;
 

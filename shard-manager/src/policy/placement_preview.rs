@@ -9,14 +9,14 @@ use annulus_proto::v1::manager_command::Command;
 use annulus_types::Error;
 
 use crate::io::manager::Manager;
-use crate::policy::planning::is_dead;
+use crate::policy::planner_adapter::is_dead;
 use crate::policy::schedule::is_manual;
 use crate::policy::what_if::{Observations, balance, converge};
 use crate::policy::{leader_zones, merging};
 use crate::stored::command::apply;
 use crate::stored::command::merges::is_pinned;
 use crate::stored::command::placement::PLACEMENT_VERSION;
-use crate::stored::plan::voter_count;
+use crate::stored::first_table::voter_count;
 use crate::stored::state::{StateExt, id_of, is_up};
 
 /// The planner reports unmet goals per group and node. A forecast lists only this many.

@@ -15,9 +15,9 @@ use annulus_proto::v1;
 use annulus_types::ids::allocated_id;
 
 use crate::policy::growth;
-use crate::policy::merge_reports::Parties;
+use crate::policy::observed::merge_reports::Parties;
 use crate::policy::planner::{Limit, NodeState, limits_of};
-use crate::policy::planning::{WeightSource, groups_of, nodes_of, plan_steps};
+use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, plan_steps};
 use crate::stored::command::merges::{is_merging_on, is_pinned, nodes_with, recent_failures};
 use crate::stored::command::splits::{max_group_bytes, publish};
 use crate::stored::state::StateExt;
