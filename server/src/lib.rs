@@ -34,12 +34,12 @@ pub mod usage;
 pub mod watch;
 pub mod writers;
 
+mod editor;
 mod expiry;
 mod forwarding;
 mod removals;
 mod serving;
 mod turns;
-mod txn;
 mod weaken;
 
 pub use backup::BackupService;

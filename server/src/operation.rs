@@ -68,10 +68,10 @@ pub use self::batch::{Guard, Item};
 pub use self::decide::Decision;
 pub use self::fields::Expect;
 pub(crate) use self::plan::{Plan, Vote};
+use crate::editor::{RowKey, ShardEditor};
 use crate::intents::{Part, SHARING_VERSION};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
-use crate::txn::{RowKey, Txn};
 use crate::writers::OpId;
 
 /// Upper bound on the encoded size of an operation without its [`Operation::payload_bytes`].
@@ -118,7 +118,7 @@ pub(crate) trait Operation: Sized {
     /// Applies the operation. `keys` are the engine keys for [`Self::scope`], in the same order, followed by
     /// those that depend on the shard's state: the new key of an append, or the keys of a lease or an intent. Must be
     /// deterministic.
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome;
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome;
 }
 
 /// The type of a variant of [`Op`]. Large operations are boxed, because every put is moved as an `Op`.
@@ -153,8 +153,8 @@ macro_rules! operations {
                 match self { $(Self::$name(op) => op.grows()),+ }
             }
 
-            pub(crate) fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-                match self { $(Self::$name(op) => op.apply(txn, keys)),+ }
+            pub(crate) fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+                match self { $(Self::$name(op) => op.apply(editor, keys)),+ }
             }
 
             fn max_encoded_bytes(&self) -> usize {

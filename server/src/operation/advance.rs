@@ -12,8 +12,8 @@ use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 14;
 
@@ -59,11 +59,11 @@ impl Operation for Advance {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        if txn.head.revision < self.min_revision {
-            txn.head.revision = self.min_revision;
-            txn.history.skip_to(self.min_revision);
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        if editor.head.revision < self.min_revision {
+            editor.head.revision = self.min_revision;
+            editor.history.skip_to(self.min_revision);
         }
-        txn.done(Revision(0))
+        editor.done(Revision(0))
     }
 }

@@ -18,8 +18,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{check_ttl, check_value, put_key, take_key};
 use super::{Expect, Incr, Op, Operation, Origin, Scope, Work, incr};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 19;
 
@@ -94,22 +94,23 @@ impl Operation for Append {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let [counter, next] = keys else {
-            return match txn.get(&keys[0]).and_then(|state| state.number) {
-                Some(number) => Outcome::OutOfBounds { number, at: txn.point() },
-                None => Outcome::NotANumber { at: txn.point() },
+            return match editor.get(&keys[0]).and_then(|state| state.number) {
+                Some(number) => Outcome::OutOfBounds { number, at: editor.point() },
+                None => Outcome::NotANumber { at: editor.point() },
             };
         };
-        if let Some(failure) = Expect::Absent.violation(txn.get(next)) {
+        if let Some(failure) = Expect::Absent.violation(editor.get(next)) {
             return failure;
         }
         let Self { namespace, counter: key, crc, value, ttl_ms } = self;
         let number = parse_number(&next.bytes[next.bytes.len() - APPEND_DIGITS..]);
-        let last = txn.get(counter).and_then(|state| state.number).unwrap_or(0);
+        let last = editor.get(counter).and_then(|state| state.number).unwrap_or(0);
         let delta = number.expect("an appended key ends in its number") - last;
-        let outcome = Incr { namespace, key, delta, min: None, max: None }.add(txn, counter, None);
-        txn.set(next, crc, value, txn.deadline_ms(ttl_ms));
+        let outcome =
+            Incr { namespace, key, delta, min: None, max: None }.add(editor, counter, None);
+        editor.set(next, crc, value, editor.deadline_ms(ttl_ms));
         outcome
     }
 }

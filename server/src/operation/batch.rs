@@ -20,8 +20,8 @@ use super::fields::{
     Expect, check_count, check_ttl, check_value, put_key, put_ttl, take, take_key, take_ttl,
 };
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 10;
 const ITEM_PUT: u8 = 1;
@@ -238,27 +238,27 @@ impl Operation for Batch {
         Ok(Self { namespace, guards, items })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let (guard_keys, item_keys) = keys.split_at(self.guards.len());
         for (guard, key) in self.guards.iter().zip(guard_keys) {
-            if let Some(failure) = guard.expect.violation(txn.get(key)) {
+            if let Some(failure) = guard.expect.violation(editor.get(key)) {
                 return failure;
             }
         }
-        if !self.grows() && item_keys.iter().all(|key| txn.get(key).is_none()) {
+        if !self.grows() && item_keys.iter().all(|key| editor.get(key).is_none()) {
             // The batch only deletes keys that do not exist, so nothing changes.
-            return txn.done(Revision(0));
+            return editor.done(Revision(0));
         }
-        let version = txn.advance_revision();
+        let version = editor.advance_revision();
         for (item, key) in self.items.into_iter().zip(item_keys) {
             match item {
                 Item::Put { crc, value, ttl_ms, .. } => {
-                    txn.set(key, crc, value, txn.deadline_ms(ttl_ms));
+                    editor.set(key, crc, value, editor.deadline_ms(ttl_ms));
                 }
-                Item::Delete { .. } if txn.get(key).is_some() => txn.remove(key),
+                Item::Delete { .. } if editor.get(key).is_some() => editor.remove(key),
                 Item::Delete { .. } => {}
             }
         }
-        txn.done(version)
+        editor.done(version)
     }
 }

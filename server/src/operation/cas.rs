@@ -14,8 +14,8 @@ use super::fields::{
     Expect, check_ttl, check_value, put_key, put_ttl, take_key, take_ttl, write_reply,
 };
 use super::{Op, Operation, Origin, Scope, Work, leased};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 3;
 pub(super) const KIND_WITH_TTL: u8 = 12;
@@ -76,12 +76,12 @@ impl Operation for Cas {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        if let Some(failure) = self.expect.violation(txn.get(&keys[0])) {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        if let Some(failure) = self.expect.violation(editor.get(&keys[0])) {
             return failure;
         }
-        let version = txn.advance_revision();
-        txn.set(&keys[0], self.crc, self.value, txn.deadline_ms(self.ttl_ms));
-        txn.done(version)
+        let version = editor.advance_revision();
+        editor.set(&keys[0], self.crc, self.value, editor.deadline_ms(self.ttl_ms));
+        editor.done(version)
     }
 }

@@ -10,8 +10,8 @@ use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 7;
 
@@ -48,11 +48,11 @@ impl Operation for CloseWriter {
         Ok(Self { token: Token(input.try_get_u32()?), writer: Revision(input.try_get_u64()?) })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        if txn.writers.forbids(self.writer, txn.caller) {
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        if editor.writers.forbids(self.writer, editor.caller) {
             return Outcome::Forbidden;
         }
-        txn.writers.close(self.writer);
-        txn.done(Revision(0))
+        editor.writers.close(self.writer);
+        editor.done(Revision(0))
     }
 }

@@ -8,8 +8,8 @@ use annulus_types::Epoch;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 4;
 
@@ -43,7 +43,7 @@ impl Operation for Create {
         Ok(Self { first, count, epoch: Epoch(input.try_get_u64()?) })
     }
 
-    fn apply(self, _: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+    fn apply(self, _: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         Outcome::NotHere
     }
 }

@@ -11,9 +11,9 @@ use prost::Message;
 
 use super::fields::put_message;
 use super::{Op, Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::intents::{self, Attempt, CommitRecord};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::writers::RequestHash;
 
 pub(super) const KIND: u8 = 27;
@@ -87,11 +87,11 @@ impl Operation for Box<Decide> {
             .ok_or(Undecodable("decided mutation"))
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let Decide { decision: Decision { attempt, is_fenced, record, .. }, op, .. } = *self;
-        let outcome = if is_fenced { Outcome::Fenced } else { op.apply(txn, keys) };
+        let outcome = if is_fenced { Outcome::Fenced } else { op.apply(editor, keys) };
         if outcome.committed_by().is_some() && !record.intents.is_empty() {
-            txn.intents.set_record(txn.head.prefix, attempt.id, Some(record), txn.batch);
+            editor.intents.set_record(editor.head.prefix, attempt.id, Some(record), editor.batch);
         }
         outcome
     }

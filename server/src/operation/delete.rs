@@ -10,8 +10,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{Expect, put_key, take_key, write_reply};
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 2;
 
@@ -56,15 +56,15 @@ impl Operation for Delete {
         Ok(Self { namespace, expect: Expect::decode(input)?, key: take_key(input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let found = txn.get(&keys[0]);
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let found = editor.get(&keys[0]);
         if let Some(failure) = self.expect.violation(found) {
             return failure;
         }
         if found.is_some() {
-            txn.advance_revision();
-            txn.remove(&keys[0]);
+            editor.advance_revision();
+            editor.remove(&keys[0]);
         }
-        txn.done(Revision(0))
+        editor.done(Revision(0))
     }
 }

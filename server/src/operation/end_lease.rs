@@ -11,9 +11,9 @@ use annulus_types::{ReplicaId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 23;
 
@@ -50,14 +50,14 @@ impl Operation for EndLease {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        if txn.leadership != (self.term, self.leader) {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        if editor.leadership != (self.term, self.leader) {
             return Outcome::NotHere;
         }
-        if txn.leases.get(self.lease).is_some() {
-            txn.set_lease(self.lease, None);
+        if editor.leases.get(self.lease).is_some() {
+            editor.set_lease(self.lease, None);
         }
-        txn.purge_lease(self.lease, keys);
-        txn.done(Revision(0))
+        editor.purge_lease(self.lease, keys);
+        editor.done(Revision(0))
     }
 }

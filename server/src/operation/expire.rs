@@ -13,8 +13,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{Expect, check_ttl, put_key, take_key, write_reply};
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 32;
 
@@ -72,18 +72,18 @@ impl Operation for Expire {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        match (self.expect.violation(txn.get(&keys[0])), txn.old_value.take()) {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        match (self.expect.violation(editor.get(&keys[0])), editor.old_value.take()) {
             (Some(failure), _) => failure,
             (None, None) => Outcome::PreconditionFailed { current: None },
             (None, Some(old)) if old.lease.is_some() => Outcome::HasLease,
             (None, Some(old)) if old.deadline_ms == 0 && self.ttl_ms.is_none() => {
-                txn.done(old.revision)
+                editor.done(old.revision)
             }
             (None, Some(old)) => {
-                let version = txn.advance_revision();
-                txn.set(&keys[0], old.crc, old.value, txn.deadline_ms(self.ttl_ms));
-                txn.done(version)
+                let version = editor.advance_revision();
+                editor.set(&keys[0], old.crc, old.value, editor.deadline_ms(self.ttl_ms));
+                editor.done(version)
             }
         }
     }

@@ -8,9 +8,9 @@ use annulus_types::Revision;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::lease_table::{Lease, LeaseKey};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 22;
 
@@ -39,11 +39,11 @@ impl Operation for ExtendLease {
         Ok(Self { lease: LeaseKey::decode(input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        let Some(Lease { ttl_ms, owner, .. }) = txn.leases.get(self.lease) else {
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        let Some(Lease { ttl_ms, owner, .. }) = editor.leases.get(self.lease) else {
             return Outcome::LeaseEnded;
         };
-        txn.set_lease(self.lease, Some(Lease::starting(txn.shard_time_ms, ttl_ms, owner)));
-        txn.done(Revision(0))
+        editor.set_lease(self.lease, Some(Lease::starting(editor.shard_time_ms, ttl_ms, owner)));
+        editor.done(Revision(0))
     }
 }

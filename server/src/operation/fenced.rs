@@ -11,8 +11,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
 use super::{Op, Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::weaken::Weaken;
 
 pub(super) const KIND: u8 = 16;
@@ -76,10 +76,10 @@ impl Operation for Fenced {
         if op.is_mutation() { Ok(Self { fence, op }) } else { Err(Undecodable("fenced mutation")) }
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let holds = txn.get(&keys[0]).is_some_and(|lock| lock.version == self.fence.token);
-        if holds || txn.weakened.is(Weaken::IgnoreFence) {
-            self.op.apply(txn, &keys[1..])
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let holds = editor.get(&keys[0]).is_some_and(|lock| lock.version == self.fence.token);
+        if holds || editor.weakened.is(Weaken::IgnoreFence) {
+            self.op.apply(editor, &keys[1..])
         } else {
             Outcome::Fenced
         }

@@ -15,8 +15,8 @@ use annulus_types::limits::{MAX_TTL_MS, VALUE_BYTES};
 use annulus_types::{Error, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
+use crate::editor::KeyState;
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::KeyState;
 
 /// A precondition on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

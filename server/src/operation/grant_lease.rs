@@ -10,9 +10,9 @@ use annulus_types::{Error, LeaseId, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::lease_table::{Lease, LeaseKey};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 21;
 
@@ -67,12 +67,13 @@ impl Operation for GrantLease {
         Ok(Self { token: Token(input.try_get_u32()?), ttl_ms: input.try_get_u64()? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        if txn.leases.is_full() {
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        if editor.leases.is_full() {
             return Outcome::LeasesFull;
         }
-        let id = LeaseKey { token: self.token, revision: txn.advance_revision() };
-        txn.set_lease(id, Some(Lease::starting(txn.shard_time_ms, self.ttl_ms, txn.caller)));
-        txn.done(Revision(0))
+        let id = LeaseKey { token: self.token, revision: editor.advance_revision() };
+        editor
+            .set_lease(id, Some(Lease::starting(editor.shard_time_ms, self.ttl_ms, editor.caller)));
+        editor.done(Revision(0))
     }
 }

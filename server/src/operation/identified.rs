@@ -8,8 +8,8 @@ use annulus_types::{Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::writers::OpId;
 
 pub(super) const KIND: u8 = 5;
@@ -53,7 +53,7 @@ impl Operation for Identified {
         Ok(Self { id, token: Token(input.try_get_u32()?), body: std::mem::take(input) })
     }
 
-    fn apply(self, _: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+    fn apply(self, _: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         Outcome::NotHere
     }
 }

@@ -14,8 +14,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{KeyState, RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{KeyState, RowKey, Txn};
 
 pub(super) const KIND: u8 = 9;
 const HAS_MIN: u8 = 1;
@@ -85,8 +85,8 @@ impl Operation for Incr {
         Ok(Self { namespace, key: take_key(input)?, delta, min, max })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        self.add(txn, &keys[0], None)
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        self.add(editor, &keys[0], None)
     }
 }
 
@@ -108,25 +108,25 @@ impl Incr {
     /// Stores the sum. `ttl_ms` applies only if the key has neither a deadline nor a lease.
     pub(super) fn add(
         &self,
-        txn: &mut Txn<'_>,
+        editor: &mut ShardEditor<'_>,
         key: &RowKey,
         ttl_ms: Option<NonZeroU64>,
     ) -> Outcome {
-        let (number, deadline_ms, lease) = match txn.get(key) {
+        let (number, deadline_ms, lease) = match editor.get(key) {
             None => (0, 0, None),
             Some(KeyState { number: Some(number), deadline_ms, lease, .. }) => {
                 (number, deadline_ms, lease)
             }
-            Some(_) => return Outcome::NotANumber { at: txn.point() },
+            Some(_) => return Outcome::NotANumber { at: editor.point() },
         };
         let Some(sum) = sum_within(number, self.delta, self.min, self.max) else {
-            return Outcome::OutOfBounds { number, at: txn.point() };
+            return Outcome::OutOfBounds { number, at: editor.point() };
         };
         let text = Bytes::from(sum.to_string());
-        txn.advance_revision();
+        editor.advance_revision();
         let is_permanent = deadline_ms == 0 && lease.is_none();
-        let deadline_ms = if is_permanent { txn.deadline_ms(ttl_ms) } else { deadline_ms };
-        txn.set_with_lease(key, crc32fast::hash(&text), text, deadline_ms, lease);
-        Outcome::Counted { number: sum, at: txn.point() }
+        let deadline_ms = if is_permanent { editor.deadline_ms(ttl_ms) } else { deadline_ms };
+        editor.set_with_lease(key, crc32fast::hash(&text), text, deadline_ms, lease);
+        Outcome::Counted { number: sum, at: editor.point() }
     }
 }

@@ -13,8 +13,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::fields::{check_ttl, put_ttl, take_ttl};
 use super::{Incr, Op, Operation, Origin, Scope, Work, incr};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 18;
 
@@ -64,7 +64,7 @@ impl Operation for IncrWithTtl {
         Ok(Self { ttl_ms: take_ttl(input, true)?, incr: Incr::decode(incr::KIND, input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        self.incr.add(txn, &keys[0], self.ttl_ms)
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        self.incr.add(editor, &keys[0], self.ttl_ms)
     }
 }

@@ -13,9 +13,9 @@ use annulus_types::{ClusterId, Error, LeaseId};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Cas, Expect, Op, Operation, Put, Scope, cas, put};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 17;
 
@@ -78,20 +78,20 @@ impl Operation for Leased {
         Ok(Self { lease, op: Box::new(Op::decode(std::mem::take(input))?) })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let (expect, crc, value) = match *self.op {
             Op::Put(Put { crc, value, .. }) => (Expect::Anything, crc, value),
             Op::Cas(Cas { expect, crc, value, .. }) => (expect, crc, value),
             _ => return Outcome::NotHere,
         };
-        if txn.head.owns(self.lease.token) && txn.leases.get(self.lease).is_none() {
+        if editor.head.owns(self.lease.token) && editor.leases.get(self.lease).is_none() {
             return Outcome::LeaseEnded;
         }
-        if let Some(failure) = expect.violation(txn.get(&keys[0])) {
+        if let Some(failure) = expect.violation(editor.get(&keys[0])) {
             return failure;
         }
-        let version = txn.advance_revision();
-        txn.set_with_lease(&keys[0], crc, value, 0, Some(self.lease));
-        txn.done(version)
+        let version = editor.advance_revision();
+        editor.set_with_lease(&keys[0], crc, value, 0, Some(self.lease));
+        editor.done(version)
     }
 }

@@ -10,8 +10,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::usage::{PrefixUsage, ShardUsage};
 
 pub(super) const KIND: u8 = 33;
@@ -75,7 +75,7 @@ impl Operation for Meter {
     }
 
     /// `shards::apply` has done the work already, because counting must precede the entry's changes.
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        txn.done(Revision(0))
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        editor.done(Revision(0))
     }
 }

@@ -11,8 +11,8 @@ use annulus_types::{Error, Revision, ShardId, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{MutationStatus, Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::writers::{EVICTION_VERSION, Lookup, OpId};
 
 pub(super) const KIND: u8 = 8;
@@ -74,20 +74,22 @@ impl Operation for OpStatus {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         // Writer ids are revisions, so a writer with this id could still be opened, and no status would be final.
-        if self.writer > txn.head.revision {
+        if self.writer > editor.head.revision {
             return Outcome::OutsideWindow;
         }
-        if txn.writers.forbids(self.writer, txn.caller) {
+        if editor.writers.forbids(self.writer, editor.caller) {
             return Outcome::Forbidden;
         }
         let id = OpId { writer: self.writer, seq: self.seq, lowest_unacked: 0 };
-        if txn.version >= EVICTION_VERSION && !txn.writers.make_slot_room(&id, txn.shard_time_ms) {
+        if editor.version >= EVICTION_VERSION
+            && !editor.writers.make_slot_room(&id, editor.shard_time_ms)
+        {
             return Outcome::ResultsFull;
         }
-        let status = match txn.writers.status(self.writer, self.seq) {
-            Lookup::Executed(outcome) => match txn.replay(outcome) {
+        let status = match editor.writers.status(self.writer, self.seq) {
+            Lookup::Executed(outcome) => match editor.replay(outcome) {
                 Outcome::Unfinished => return Outcome::Unfinished,
                 outcome => status_of(outcome),
             },
@@ -96,7 +98,7 @@ impl Operation for OpStatus {
             Lookup::UnknownWriter => MutationStatus::WriterExpired,
             Lookup::TooManyBlocked => return Outcome::OutsideWindow,
         };
-        Outcome::Status { status, at: txn.point() }
+        Outcome::Status { status, at: editor.point() }
     }
 }
 

@@ -9,8 +9,8 @@ use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 use crate::writers::EVICTION_VERSION;
 
 pub(super) const KIND: u8 = 6;
@@ -47,13 +47,13 @@ impl Operation for OpenWriter {
         Ok(Self { token: Token(input.try_get_u32()?) })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         // Later versions have made room before this point, because that takes all shards of the group.
-        if txn.version < EVICTION_VERSION && txn.writers.is_full() {
+        if editor.version < EVICTION_VERSION && editor.writers.is_full() {
             return Outcome::WritersFull;
         }
-        let id = txn.advance_revision();
-        txn.writers.open(id, txn.shard_time_ms, txn.caller);
-        txn.done(Revision(0))
+        let id = editor.advance_revision();
+        editor.writers.open(id, editor.shard_time_ms, editor.caller);
+        editor.done(Revision(0))
     }
 }

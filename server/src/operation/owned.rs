@@ -9,9 +9,9 @@ use annulus_types::Owner;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::take_owner;
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 15;
 
@@ -50,7 +50,7 @@ impl Operation for Owned {
         Ok(Self { owner: take_owner(input)?, body: std::mem::take(input) })
     }
 
-    fn apply(self, _: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
+    fn apply(self, _: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         Outcome::NotHere
     }
 }

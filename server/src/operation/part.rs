@@ -10,9 +10,9 @@ use annulus_types::{Error, ErrorKind, KeyRange, Revision};
 use bytes::Bytes;
 
 use super::fields::{Expect, check_ttl, check_value};
+use crate::editor::{RowKey, ShardEditor};
 use crate::intents::Part;
 use crate::outcome::Report;
-use crate::txn::{RowKey, Txn};
 
 /// Checks an item, and gives a put its checksum.
 fn check_item(item: &mut v1::TxnItem) -> Result<(), Error> {
@@ -130,10 +130,10 @@ impl Part {
     }
 
     /// Checks the guards and computes the sums, without changing anything. `keys` correspond to [`Part::keys`].
-    pub(super) fn evaluate(&self, txn: &Txn<'_>, keys: &[RowKey]) -> Report {
+    pub(super) fn evaluate(&self, editor: &ShardEditor<'_>, keys: &[RowKey]) -> Report {
         let failed = |kind: TxnFailureKind, index: usize, key: &RowKey, value| {
-            let is_range = kind == TxnFailureKind::Guard && txn.phantom == Some(index);
-            let version = txn.get(key).filter(|_| !is_range).map_or(0, |state| state.version.0);
+            let is_range = kind == TxnFailureKind::Guard && editor.phantom == Some(index);
+            let version = editor.get(key).filter(|_| !is_range).map_or(0, |state| state.version.0);
             let failure = v1::TxnFailure {
                 kind: kind.into(),
                 key: Bytes::new(),
@@ -150,13 +150,13 @@ impl Part {
                 GuardKind::Present => Expect::Present,
                 GuardKind::Version => Expect::Version(Revision(guard.version)),
             };
-            if expect.violation(txn.get(key)).is_some() || txn.phantom == Some(index) {
+            if expect.violation(editor.get(key)).is_some() || editor.phantom == Some(index) {
                 return failed(TxnFailureKind::Guard, index, key, 0);
             }
         }
         let mut report = Report::default();
         for (index, (item, key)) in self.items.iter().zip(&keys[self.guards.len()..]).enumerate() {
-            let state = txn.get(key);
+            let state = editor.get(key);
             report.existed.push(state.is_some());
             if item.kind() == TxnKind::Incr {
                 let Some(number) = state.map_or(Some(0), |state| state.number) else {
@@ -172,32 +172,32 @@ impl Part {
     }
 
     /// Applies the items under one revision, unless `report` has a failure. It must start with their evaluation.
-    pub(super) fn write(&self, report: &Report, txn: &mut Txn<'_>, keys: &[RowKey]) {
+    pub(super) fn write(&self, report: &Report, editor: &mut ShardEditor<'_>, keys: &[RowKey]) {
         let keys = &keys[self.guards.len()..];
         if report.failure.is_some()
-            || !(self.grows() || keys.iter().any(|key| txn.get(key).is_some()))
+            || !(self.grows() || keys.iter().any(|key| editor.get(key).is_some()))
         {
             return;
         }
-        txn.advance_revision();
+        editor.advance_revision();
         let mut sums = report.sums.iter();
         for (item, key) in self.items.iter().zip(keys) {
-            let old = txn.get(key);
+            let old = editor.get(key);
             let (deadline_ms, lease) = old.map_or((0, None), |old| (old.deadline_ms, old.lease));
             let (crc, value) = (item.value_crc32(), item.value.clone());
             match item.kind() {
                 TxnKind::Put if item.keep_ttl => {
-                    txn.set_with_lease(key, crc, value, deadline_ms, lease)
+                    editor.set_with_lease(key, crc, value, deadline_ms, lease)
                 }
                 TxnKind::Put => {
-                    txn.set(key, crc, value, txn.deadline_ms(NonZeroU64::new(item.ttl_ms())))
+                    editor.set(key, crc, value, editor.deadline_ms(NonZeroU64::new(item.ttl_ms())))
                 }
                 TxnKind::Incr => {
                     let text =
                         Bytes::from(sums.next().expect("each increment has a sum").to_string());
-                    txn.set_with_lease(key, crc32fast::hash(&text), text, deadline_ms, lease);
+                    editor.set_with_lease(key, crc32fast::hash(&text), text, deadline_ms, lease);
                 }
-                TxnKind::Delete if old.is_some() => txn.remove(key),
+                TxnKind::Delete if old.is_some() => editor.remove(key),
                 TxnKind::Delete | TxnKind::Unspecified => {}
             }
         }

@@ -15,8 +15,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 13;
 
@@ -77,17 +77,17 @@ impl Operation for Purge {
         Ok(Self { namespace, max_version, keys })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let mut deleted = 0;
         for key in keys {
-            if txn.get(key).is_some_and(|state| state.version <= self.max_version) {
+            if editor.get(key).is_some_and(|state| state.version <= self.max_version) {
                 if deleted == 0 {
-                    txn.advance_revision();
+                    editor.advance_revision();
                 }
-                txn.remove(key);
+                editor.remove(key);
                 deleted += 1;
             }
         }
-        Outcome::Counted { number: deleted, at: txn.point() }
+        Outcome::Counted { number: deleted, at: editor.point() }
     }
 }

@@ -11,9 +11,9 @@ use annulus_types::Token;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 25;
 
@@ -45,10 +45,10 @@ impl Operation for PurgeLease {
         Ok(Self { token: Token(input.try_get_u32()?), lease: LeaseKey::decode(input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let number = txn.purge_lease(self.lease, keys);
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let number = editor.purge_lease(self.lease, keys);
         // Waiting in line keeps a stream of transactions from protecting a key forever.
-        let blocked = keys.iter().find_map(|key| txn.obstacle(key.token, None, false));
-        blocked.unwrap_or(Outcome::Counted { number, at: txn.point() })
+        let blocked = keys.iter().find_map(|key| editor.obstacle(key.token, None, false));
+        blocked.unwrap_or(Outcome::Counted { number, at: editor.point() })
     }
 }

@@ -12,8 +12,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{check_ttl, check_value, put_key, put_ttl, take_key, take_ttl, write_reply};
 use super::{Op, Operation, Origin, Scope, Work, leased};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 1;
 pub(super) const KIND_WITH_TTL: u8 = 11;
@@ -70,9 +70,9 @@ impl Operation for Put {
         })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let version = txn.advance_revision();
-        txn.set(&keys[0], self.crc, self.value, txn.deadline_ms(self.ttl_ms));
-        txn.done(version)
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let version = editor.advance_revision();
+        editor.set(&keys[0], self.crc, self.value, editor.deadline_ms(self.ttl_ms));
+        editor.done(version)
     }
 }

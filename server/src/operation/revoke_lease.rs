@@ -10,9 +10,9 @@ use annulus_types::{Error, LeaseId, Revision};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::{LeaseKey, may_use};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 24;
 
@@ -55,19 +55,19 @@ impl Operation for RevokeLease {
         Ok(Self { lease: LeaseKey::decode(input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let lease = txn.leases.get(self.lease);
-        if lease.is_some_and(|lease| !may_use(lease.owner, txn.caller)) {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let lease = editor.leases.get(self.lease);
+        if lease.is_some_and(|lease| !may_use(lease.owner, editor.caller)) {
             return Outcome::Forbidden;
         }
         // A lock's key must go with its release, or its fence would still hold.
-        if let Some(blocked) = keys.iter().find_map(|key| txn.obstacle(key.token, None, false)) {
+        if let Some(blocked) = keys.iter().find_map(|key| editor.obstacle(key.token, None, false)) {
             return blocked;
         }
         if lease.is_some() {
-            txn.set_lease(self.lease, None);
+            editor.set_lease(self.lease, None);
         }
-        txn.purge_lease(self.lease, keys);
-        txn.done(Revision(0))
+        editor.purge_lease(self.lease, keys);
+        editor.done(Revision(0))
     }
 }

@@ -11,8 +11,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
 use super::{Operation, Scope};
+use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 20;
 
@@ -47,8 +47,9 @@ impl Operation for Subscribe {
         Ok(Self { token: Token(input.try_get_u32()?), prefix: take_key(input)? })
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        let since = txn.history.subscribe(txn.head, &self.prefix, txn.shard_time_ms, txn.batch);
-        txn.done(since)
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        let since =
+            editor.history.subscribe(editor.head, &self.prefix, editor.shard_time_ms, editor.batch);
+        editor.done(since)
     }
 }

@@ -13,9 +13,9 @@ use bytes::Bytes;
 
 use super::fields::{check_count, message_codec};
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::intents::{self, Part};
 use crate::outcome::{Outcome, Report};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const KIND: u8 = 26;
 
@@ -132,13 +132,14 @@ impl Operation for Box<Transact> {
         self.part.grows()
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let mut report = Report { attempt: self.others.attempt, ..self.part.evaluate(txn, keys) };
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let mut report =
+            Report { attempt: self.others.attempt, ..self.part.evaluate(editor, keys) };
         report.append(&self.others);
-        self.part.write(&report, txn, keys);
+        self.part.write(&report, editor, keys);
         if !self.results || report.failure.is_some() {
             (report.existed, report.sums) = (Vec::new(), Vec::new());
         }
-        Outcome::Transacted { report: Arc::new(report), at: txn.point() }
+        Outcome::Transacted { report: Arc::new(report), at: editor.point() }
     }
 }

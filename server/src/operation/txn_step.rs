@@ -14,9 +14,9 @@ use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
 
 use super::fields::message_codec;
 use super::{Op, Operation, Origin, Scope, Work};
+use crate::editor::{RowKey, ShardEditor};
 use crate::intents::{Attempt, Intent, MIN_VERSION, Part, SHARING_VERSION};
 use crate::outcome::{Outcome, Point};
-use crate::txn::{RowKey, Txn};
 
 pub(super) const PREPARE: u8 = 28;
 pub(super) const FINISH: u8 = 29;
@@ -145,30 +145,32 @@ impl Operation for Prepare {
         self.part.grows()
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
         let (token, Self { attempt, part, holds_locks }) = (self.part.token(), self);
-        if let Some(intent) = txn.intents.held_by(token, attempt.id) {
-            let at = Point { revision: Revision(intent.revision), ..txn.point() };
+        if let Some(intent) = editor.intents.held_by(token, attempt.id) {
+            let at = Point { revision: Revision(intent.revision), ..editor.point() };
             return Outcome::Transacted { report: Arc::new(intent.report.clone()), at };
         }
-        let is_shared = txn.version >= SHARING_VERSION && part.items.is_empty() && attempt.id != 0;
+        let is_shared =
+            editor.version >= SHARING_VERSION && part.items.is_empty() && attempt.id != 0;
         // Overlapping guards would keep an overdue key for ever.
         let joins = is_shared
-            && txn.intents.admits_sharer(token)
-            && !keys.iter().any(|key| txn.is_overdue(key));
-        if !joins && let Some(obstacle) = txn.obstacle(token, holds_locks.then_some(attempt), true)
+            && editor.intents.admits_sharer(token)
+            && !keys.iter().any(|key| editor.is_overdue(key));
+        if !joins
+            && let Some(obstacle) = editor.obstacle(token, holds_locks.then_some(attempt), true)
         {
             return obstacle;
         }
-        let mut report = part.evaluate(txn, keys);
+        let mut report = part.evaluate(editor, keys);
         if !report.has_failed_guard() {
-            let revision = txn.advance_revision().0;
+            let revision = editor.advance_revision().0;
             let intent = Intent { attempt, revision, part, report, is_shared };
-            txn.intents.lock(txn.head.prefix, token, &intent, txn.batch);
-            txn.set_expiring(keys, false);
+            editor.intents.lock(editor.head.prefix, token, &intent, editor.batch);
+            editor.set_expiring(keys, false);
             report = intent.report;
         }
-        Outcome::Transacted { report: Arc::new(report), at: txn.point() }
+        Outcome::Transacted { report: Arc::new(report), at: editor.point() }
     }
 }
 
@@ -185,31 +187,31 @@ impl Operation for Finish {
         false
     }
 
-    fn apply(self, txn: &mut Txn<'_>, keys: &[RowKey]) -> Outcome {
-        let Some(intent) = txn.intents.held_by(Token(self.token), self.attempt) else {
-            return txn.done(Revision(0));
+    fn apply(self, editor: &mut ShardEditor<'_>, keys: &[RowKey]) -> Outcome {
+        let Some(intent) = editor.intents.held_by(Token(self.token), self.attempt) else {
+            return editor.done(Revision(0));
         };
-        txn.intents.unlock(txn.head.prefix, Token(self.token), &intent, txn.batch);
-        let has_ttl = |key: &RowKey| txn.get(key).is_some_and(|state| state.deadline_ms != 0);
+        editor.intents.unlock(editor.head.prefix, Token(self.token), &intent, editor.batch);
+        let has_ttl = |key: &RowKey| editor.get(key).is_some_and(|state| state.deadline_ms != 0);
         let mut freed: BTreeMap<_, _> =
             intent.part.keys().zip(keys).filter(|(_, key)| has_ttl(key)).collect();
         if !freed.is_empty() {
-            for other in txn.intents.holders(Token(self.token)) {
+            for other in editor.intents.holders(Token(self.token)) {
                 for key in other.part.keys() {
                     freed.remove(key);
                 }
             }
         }
-        if freed.values().any(|key| txn.is_overdue(key)) {
+        if freed.values().any(|key| editor.is_overdue(key)) {
             // The next entry expires the key before another guard can keep it.
-            txn.intents.lock_for_entry(Token(self.token));
+            editor.intents.lock_for_entry(Token(self.token));
         }
         // This precedes the writes, which remove the deadlines that they replace.
-        txn.set_expiring(freed.into_values(), true);
+        editor.set_expiring(freed.into_values(), true);
         if intent.revision == self.committed {
-            intent.part.write(&intent.report, txn, keys);
+            intent.part.write(&intent.report, editor, keys);
         }
-        txn.done(Revision(intent.revision))
+        editor.done(Revision(intent.revision))
     }
 }
 
@@ -226,8 +228,10 @@ impl Operation for Resolve {
         false
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        txn.done(Revision(txn.intents.committed(self.attempt.id, self.participant).unwrap_or(0)))
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        editor.done(Revision(
+            editor.intents.committed(self.attempt.id, self.participant).unwrap_or(0),
+        ))
     }
 }
 
@@ -244,8 +248,8 @@ impl Operation for Forget {
         false
     }
 
-    fn apply(self, txn: &mut Txn<'_>, _: &[RowKey]) -> Outcome {
-        txn.intents.set_record(txn.head.prefix, self.attempt, None, txn.batch);
-        txn.done(Revision(0))
+    fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
+        editor.intents.set_record(editor.head.prefix, self.attempt, None, editor.batch);
+        editor.done(Revision(0))
     }
 }

@@ -32,10 +32,10 @@ use super::phantoms::MAX_SCANNED_ROWS_PER_ENTRY;
 use super::prefix_keys::MAX_COUNTING_WORK_PER_ENTRY;
 use super::state::{Entry, MutationId};
 use super::{MachineState, ShardMachine, ShardState, records, shard_of};
+use crate::editor::{KeyStates, RowKey, StateSource};
 use crate::history::Allowance;
 use crate::operation::{Create, Identified, Op, Operation as _, Owned};
 use crate::outcome::Outcome;
-use crate::txn::{KeyStates, RowKey, StateSource};
 use crate::writers::{EVICTION_VERSION, RequestHash};
 
 /// The maximum number of keys that the operations of one entry delete because their leases have ended.

@@ -30,10 +30,10 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use super::ShardMachine;
 use super::load::{key_state_of, peek_rows, read_rows, row_key};
 use super::phantoms::part_with_ranges;
+use crate::editor::KeyState;
 use crate::operation::{Identified, Op, Owned};
 use crate::outcome::Undecodable;
 use crate::stored::LeaseKey;
-use crate::txn::KeyState;
 
 const UNKNOWN: u8 = 0;
 const ABSENT: u8 = 1;

@@ -19,7 +19,7 @@
 use annulus_types::Revision;
 use parking_lot::Mutex;
 
-use crate::txn::{Fingerprint, KeyState};
+use crate::editor::{Fingerprint, KeyState};
 
 const STRIPES: usize = 256;
 const WAYS: usize = 8;

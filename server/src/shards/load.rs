@@ -10,10 +10,10 @@ use annulus_types::{NamespaceId, Revision, token_of};
 use bytes::Bytes;
 
 use super::{Shards, decode_value};
+use crate::editor::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 use crate::intents::Part;
 use crate::operation::{Op, Scope};
 use crate::stored::{Value, unreadable};
-use crate::txn::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 
 /// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
 const VALUES_PER_READ: usize = 32;

@@ -14,8 +14,8 @@ use bytes::Bytes;
 
 use super::load::row_key;
 use super::state::{Entry, ShardState};
+use crate::editor::RowKey;
 use crate::operation::{Append, Op};
-use crate::txn::RowKey;
 
 const REPAIR_VERSION: u16 = 4;
 /// The search for the highest entry gives up after this many other keys that sort among the entries.

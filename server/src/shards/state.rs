@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::Shards;
 use super::live::TailSender;
 use super::load::{part_keys, row_keys};
+use crate::editor::{KeyStates, RowKey, ShardEditor};
 use crate::expiry::ExpiryIndex;
 use crate::history::History;
 use crate::intents::IntentTable;
@@ -19,7 +20,6 @@ use crate::lease_table::LeaseTable;
 use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{ShardHead, Value};
-use crate::txn::{KeyStates, RowKey, Txn};
 use crate::usage::UsageTable;
 use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
 
@@ -139,16 +139,16 @@ impl ShardState {
                 self.deadlines.put_back(&due);
                 return Ok(());
             }
-            self.txn(entry).expire(due);
+            self.editor(entry).expire(due);
             entry.expiries_left -= 1;
         }
         entry.expiries_left -= self.writers.expire(now_ms, entry.expiries_left).len();
         Ok(())
     }
 
-    fn txn<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> Txn<'a> {
+    fn editor<'a>(&'a mut self, entry: &'a mut Entry<'_>) -> ShardEditor<'a> {
         let shard_time_ms = self.head.shard_time_ms(entry.group_time_ms);
-        Txn {
+        ShardEditor {
             writers: &mut self.writers,
             head: &mut self.head,
             deadlines: &mut self.deadlines,
@@ -177,9 +177,9 @@ impl ShardState {
         entry: &mut Entry<'_>,
     ) -> Result<Outcome, EngineError> {
         let phantom = self.find_phantom(&op, entry)?;
-        let mut txn = Txn { old_value, phantom, ..self.txn(entry) };
-        let outcome = op.apply(&mut txn, keys);
-        txn.finish();
+        let mut editor = ShardEditor { old_value, phantom, ..self.editor(entry) };
+        let outcome = op.apply(&mut editor, keys);
+        editor.finish();
         Ok(outcome)
     }
 
@@ -257,7 +257,7 @@ impl ShardState {
             return None;
         }
         let locked = keys.iter().find(|key| self.intents.is_locked(key.token))?;
-        self.txn(entry).obstacle(locked.token, holds, false)
+        self.editor(entry).obstacle(locked.token, holds, false)
     }
 
     fn mutate(
@@ -282,7 +282,7 @@ impl ShardState {
             }
             match self.writers.admit(&mutation.id, mutation.hash, shard_time_ms) {
                 Verdict::Fresh => {}
-                Verdict::Replay(first) => return Ok(self.txn(entry).replay(first)),
+                Verdict::Replay(first) => return Ok(self.editor(entry).replay(first)),
                 Verdict::Rejected(Rejection::OpIdReused) => return Ok(Outcome::OpIdReused),
                 Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
                 Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),

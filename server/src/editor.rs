@@ -35,7 +35,8 @@ fn key_bytes(row_key: &Bytes) -> u64 {
     row_key.len().saturating_sub(DATA_HEADER) as u64
 }
 
-pub(crate) struct Txn<'a> {
+/// Reads and changes one shard on behalf of one operation.
+pub(crate) struct ShardEditor<'a> {
     pub(crate) head: &'a mut ShardHead,
     pub(crate) writers: &'a mut Writers,
     pub(crate) deadlines: &'a mut ExpiryIndex,
@@ -60,7 +61,7 @@ pub(crate) struct Txn<'a> {
     pub(crate) weakened: Weakened,
 }
 
-impl Txn<'_> {
+impl ShardEditor<'_> {
     pub(crate) fn get(&self, key: &RowKey) -> Option<KeyState> {
         self.states.get(key)
     }
