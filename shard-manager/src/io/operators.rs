@@ -6,7 +6,10 @@
 //! Reads fail with `NotLeader`, with `NoQuorum`, or with `NotReady` before bootstrap. Changes fail with `BadRequest` if
 //! they are invalid, and otherwise like any proposal.
 
+mod placement;
 mod prefix_quotas;
+mod recovery;
+mod what_if;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

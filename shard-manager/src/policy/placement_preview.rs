@@ -1,6 +1,4 @@
-//! Operators' requests for the replication factor and the leader zones, and the forecast that a change returns.
-//!
-//! Invariant: a change is proposed only after its forecast is complete, so nothing can fail once it is committed.
+//! Checks a change of the replication factor or the leader zones, and predicts its moves and risks. Pure.
 
 use std::collections::BTreeSet;
 
@@ -8,61 +6,25 @@ use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_types::Error;
 
-use crate::io::manager::Manager;
 use crate::policy::planner_adapter::is_dead;
 use crate::policy::schedule::is_manual;
 use crate::policy::what_if::{Observations, balance, converge};
 use crate::policy::{leader_zones, merging};
 use crate::stored::command::apply;
 use crate::stored::command::merges::is_pinned;
-use crate::stored::command::placement::PLACEMENT_VERSION;
 use crate::stored::first_table::voter_count;
 use crate::stored::state::{StateExt, id_of, is_up};
 
 /// The planner reports unmet goals per group and node. A forecast lists only this many.
 const MAX_UNMET_NOTES: usize = 5;
 
-impl Manager {
-    /// The replication factor and the leader zones.
-    pub async fn placement(&self) -> Result<v1::PlacementSettings, Error> {
-        Ok(settings_of(self.read().await?.1.as_ref()))
-    }
-
-    /// Like [`Manager::placement`], but needs no leader. `None` until this replica has the manager's state.
-    pub fn stored_placement(&self) -> Option<v1::PlacementSettings> {
-        self.state().ok().map(|state| settings_of(&state))
-    }
-
-    /// Changes the replication factor or the leader zones, and predicts the moves that follow.
-    ///
-    /// # Errors
-    /// `BadRequest` if the change is invalid, or the upgrade to state machine version 5 is not finished.
-    pub async fn change_placement(
-        &self,
-        change: v1::PlacementChange,
-        dry_run: bool,
-    ) -> Result<v1::ChangePlacementReply, Error> {
-        let (term, state) = self.read().await?;
-        self.version_for("upgrade", "changes of replication and leader_zones", PLACEMENT_VERSION)?;
-        let (observations, now_ms) = self.observations_for(term, &state)?;
-        let wanted = change.clone();
-        let previewed =
-            self.env.blocking.run(move || preview(&state, &observations, now_ms, wanted));
-        let mut reply = previewed.await.map_err(|error| Error::not_ready(error.to_string()))??;
-        if !dry_run {
-            reply.decisions = self.propose(Command::Placement(change)).await?.decisions;
-        }
-        Ok(reply)
-    }
-}
-
-fn settings_of(state: &v1::ManagerState) -> v1::PlacementSettings {
+pub(crate) fn settings_of(state: &v1::ManagerState) -> v1::PlacementSettings {
     let leader_zones = state.leader_zones.clone();
     v1::PlacementSettings { replication: state.replication, leader_zones }
 }
 
-/// Applies the change to a copy of the state, and describes the result. Pure.
-fn preview(
+/// Applies the change to a copy of the state, and describes the result.
+pub(crate) fn preview(
     state: &v1::ManagerState,
     observations: &Observations,
     now_ms: u64,

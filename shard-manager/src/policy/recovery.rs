@@ -1,11 +1,11 @@
-//! Recovery of groups that have lost their majority for good: `kvctl recover`, the exception to H4 (see H8).
+//! Recovery of groups that have lost their majority for good: `kvctl recover`, the exception to H4 (see H8). Pure.
 //!
 //! A lost group is never revived. It is *abandoned*, and the newest surviving copy of each of its shards becomes a new
 //! group with one voter. Ordinary repair then adds members. Writes that no survivor has are lost.
 //!
 //! # Steps
 //!
-//! 1. [`Manager::recover`] upgrades the manager's group without the lost nodes, removes them, and abandons the groups.
+//! 1. `Manager::recover` upgrades the manager's group without the lost nodes, removes them, and abandons the groups.
 //! 2. Every node that is up stores the routing table, and with it rejects the lost data directories (N1).
 //! 3. The surviving replicas are frozen. A split at the end of a log creates a child, which is abandoned too.
 //!    So are the other groups of an unfinished merge.
@@ -35,7 +35,7 @@
 //! directory, and steps 3 to 5 are then repeated.
 //!
 //! `survey` finds the lost groups, `tied_groups` adds those that are tied to them, `copies` chooses among the frozen
-//! replicas, `spares` decides when they can go, and `steps` drives steps 2 to 6. All are pure.
+//! replicas, `spares` decides when they can go, and `steps` drives steps 2 to 6.
 
 mod copies;
 mod spares;
@@ -43,80 +43,41 @@ mod steps;
 mod survey;
 mod tied_groups;
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_proto::v1::manager_command::Command;
 use annulus_types::Error;
 
 pub(crate) use self::steps::next;
 use self::survey::Survey;
-use crate::io::manager::Manager;
-use crate::stored::command::splits::MIN_VERSION;
+use crate::policy::observed::ObservedState;
 use crate::stored::state::is_recovering;
 
-impl Manager {
-    /// Starts a recovery or adds to the running one, and returns the remaining work. Changes nothing in a dry run, or
-    /// if every group has a majority without the lost nodes. Idempotent.
-    ///
-    /// # Errors
-    /// `BadRequest` if a lost node is unknown or alive, a survivor is down or too old, or a shard has no copy and
-    /// `allow_empty` is not set. `NotReady` until every node that is up has sent a heartbeat.
-    pub async fn recover(
-        self: &Arc<Self>,
-        request: v1::RecoverRequest,
-    ) -> Result<v1::RecoverReply, Error> {
-        let (term, state) = self.read().await?;
-        let (reply, start) = self.assess(term, &state, &request)?;
-        if reply.groups.is_empty() && !reply.running {
-            return Ok(reply);
-        }
-        let upgrades = self.group.machine_version() < MIN_VERSION;
-        if upgrades {
-            self.check_upgrade_without(term, &request.lost)?;
-        }
-        if request.dry_run {
-            return Ok(v1::RecoverReply { upgrades, ..reply });
-        }
-        if reply.needs_allow_empty {
-            let shards: usize = reply.groups.iter().map(|group| group.empty_slices.len()).sum();
-            let message = format!("is required, because {shards} shards have no surviving copy");
-            return Err(Error::bad_request("allow_empty", message));
-        }
-        let (manager, lost) = (Arc::clone(self), request.lost.clone());
-        let is_supported = move || manager.check_upgrade_without(term, &lost);
-        self.group.upgrade_version(MIN_VERSION, is_supported).await?;
-        let command = Some(v1::recovery_command::Command::Start(start));
-        self.propose(Command::Recovery(v1::RecoveryCommand { command })).await?;
-        Ok(v1::RecoverReply { running: true, ..reply })
+/// Returns the remaining work of a recovery with the losses in `request`, and the command that starts it.
+pub(crate) fn assess(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now_ms: u64,
+    lease: Duration,
+    request: &v1::RecoverRequest,
+) -> Result<(v1::RecoverReply, v1::StartRecovery), Error> {
+    let survey = Survey { state, observed, now_ms };
+    let (mut reply, start) = survey.assess(request)?;
+    let progress = steps::progress(survey, lease);
+    for group in &mut reply.groups {
+        let slices = group.slices.iter().copied();
+        let is_empty = |slice: &u32| {
+            group.empty_slices.contains(slice) || progress.empty_slices.contains(slice)
+        };
+        group.empty_slices = slices.filter(is_empty).collect();
     }
-
-    fn assess(
-        &self,
-        term: u64,
-        state: &v1::ManagerState,
-        request: &v1::RecoverRequest,
-    ) -> Result<(v1::RecoverReply, v1::StartRecovery), Error> {
-        let (leader_state, now) = self.leader_state(term)?;
-        let (observed, lease) = (&leader_state.observations, self.host.options().own.timing.lease);
-        let survey = Survey { state, observed, now_ms: now.mono_ms };
-        let (mut reply, start) = survey.assess(request)?;
-        let progress = steps::progress(survey, lease);
-        for group in &mut reply.groups {
-            let slices = group.slices.iter().copied();
-            let is_empty = |slice: &u32| {
-                group.empty_slices.contains(slice) || progress.empty_slices.contains(slice)
-            };
-            group.empty_slices = slices.filter(is_empty).collect();
-        }
-        let is_allowed =
-            request.allow_empty || state.recovery.as_ref().is_some_and(|it| it.allow_empty);
-        let has_empty = reply.groups.iter().any(|group| !group.empty_slices.is_empty());
-        reply.needs_allow_empty = has_empty && !is_allowed;
-        reply.running = is_recovering(state);
-        reply.waiting = progress.waiting;
-        Ok((reply, start))
-    }
+    let is_allowed =
+        request.allow_empty || state.recovery.as_ref().is_some_and(|it| it.allow_empty);
+    let has_empty = reply.groups.iter().any(|group| !group.empty_slices.is_empty());
+    reply.needs_allow_empty = has_empty && !is_allowed;
+    reply.running = is_recovering(state);
+    reply.waiting = progress.waiting;
+    Ok((reply, start))
 }
 
 #[cfg(test)]

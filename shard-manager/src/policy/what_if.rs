@@ -20,7 +20,6 @@ use annulus_types::Error;
 
 pub use outlook::{Work, balance, converge, merge_groups};
 
-use crate::io::manager::Manager;
 use crate::policy::planner::NodeState;
 use crate::policy::planner_adapter::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::policy::{growth, leader_zones, merging};
@@ -42,30 +41,6 @@ pub struct Observations {
     pub corrupt: BTreeSet<u64>,
     /// The nodes whose storage engine cannot split groups.
     pub cannot_split: BTreeSet<u32>,
-}
-
-impl Manager {
-    /// Predicts the effect of a change to the nodes. See [`predict`].
-    pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::WhatIfReply, Error> {
-        let (term, state) = self.read().await?;
-        let (observations, now_ms) = self.observations_for(term, &state)?;
-        let predicted =
-            self.env.blocking.run(move || predict(&state, &observations, now_ms, &request));
-        predicted.await.map_err(|error| Error::not_ready(error.to_string()))?
-    }
-
-    /// The observations for a prediction from `state`, and the time on the replicated clock.
-    pub(crate) fn observations_for(
-        &self,
-        term: u64,
-        state: &v1::ManagerState,
-    ) -> Result<(Observations, u64), Error> {
-        let (leader_state, now) = self.leader_state(term)?;
-        let observed = &leader_state.observations;
-        let mut cannot_split: BTreeSet<u32> = state.nodes.iter().map(id_of).collect();
-        cannot_split.retain(|id| growth::lacks_checkpoints(state, observed, now, *id));
-        Ok((Observations { corrupt: observed.corrupt(state), cannot_split }, now.group_ms))
-    }
 }
 
 /// Predicts the effect of `request` at `now_ms` on the replicated clock. Pure.

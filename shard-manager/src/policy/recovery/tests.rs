@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use annulus_proto::v1::command_request::Command as NodeAction;
+use annulus_proto::v1::manager_command::Command;
 use annulus_types::ErrorKind;
 
 use super::*;
