@@ -37,12 +37,12 @@ impl Allowed {
 /// The layering of the workspace.
 const EDGES: &[(&str, Allowed)] = &[
     ("annulus-types", Allowed::Only(&[])),
-    ("annulus-ring", Allowed::Only(&["annulus-types"])),
+    ("annulus-ring", Allowed::Only(&["annulus-types", "annulus-proto"])),
     ("annulus-runtime", Allowed::Only(&["annulus-types"])),
     ("annulus-wal", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-engine", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-proto", Allowed::Only(&["annulus-types"])),
-    ("annulus-health", Allowed::Only(&["annulus-types", "annulus-proto"])),
+    ("annulus-health", Allowed::Only(&["annulus-types", "annulus-proto", "annulus-ring"])),
     ("annulus-tls", Allowed::Only(&["annulus-runtime"])),
     ("annulus-auth", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-proto"])),
     (

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
+use annulus_ring::LeaderZones;
 use annulus_types::GroupId;
 
 use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
 use crate::finding::{Finding, Severity, Verdict};
-use crate::leader_zones::LeaderZones;
 use crate::manager_zones;
 use crate::sample::{Sample, placement_of};
 use crate::text::{commas, name_nodes};

@@ -1,4 +1,4 @@
-//! Data placement: the ring of virtual nodes, quotas, and the initial placement of a cluster.
+//! Data placement: the ring of virtual nodes, quotas, the initial placement of a cluster, and the rules for zones.
 //!
 //! A key hashes to a token, each slice of the token space is a *shard*, and each shard is hosted by a *group* of
 //! replicas. Given the nodes (with weights and zones) and the cluster settings, this crate computes the *home* node of
@@ -13,6 +13,9 @@
 //!
 //! A shard goes to the first node on its walk that is below its quota. A replica goes to the node with the most quota
 //! left, and the walk breaks ties. The same quota rule distributes homes, groups, and replicas per zone and per node.
+//!
+//! The manager and the health checks share two more rules: [`LeaderZones`] chooses each group's preferred leader, and
+//! [`crowded_zone`] finds a zone with too many of the manager's voters.
 //!
 //! All functions are pure: no clock, randomness, I/O, floating point or hash-seed-dependent ordering. The same nodes
 //! and settings give the same table on every machine and build, in any input order. An independent implementation
@@ -31,6 +34,11 @@ pub mod replicas;
 
 pub mod placement;
 
+mod leader_zones;
+mod manager_zones;
+
+pub use leader_zones::LeaderZones;
+pub use manager_zones::crowded_zone;
 pub use placement::{
     PlacedGroup, Placement, PlacementError, PlacementNode, Settings, SettingsError, first_nodes,
     place, ring_of,

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_health::LeaderZones;
 use annulus_proto::v1;
+use annulus_ring::LeaderZones;
 
 use crate::policy::observed::ObservedState;
 use crate::stored::state::{id_of, is_up, members_on};

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
-use annulus_health::crowded_zone;
 use annulus_proto::v1;
+use annulus_ring::crowded_zone;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::policy::backoff::Backoff;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_health::LeaderZones;
 use annulus_proto::v1;
 use annulus_proto::v1::MoveKind;
 use annulus_proto::v1::command_request::Command;
+use annulus_ring::LeaderZones;
 
 use crate::policy::leader_zones;
 use crate::policy::node_command::NodeCommand;

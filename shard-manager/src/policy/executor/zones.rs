@@ -1,6 +1,7 @@
 //! Keeps leaders in their preferred zone, in a cluster with the setting `leader_zones`.
 //!
-//! [`leader_zones`](crate::policy::leader_zones) names each group's preferred leader, and `leadership` sends the transfers.
+//! [`leader_zones`](crate::policy::leader_zones) names each group's preferred leader, and `leadership` sends the
+//! transfers.
 //!
 //! Invariants:
 //! - A preferred leader that cannot take over yet only delays the transfer. Leadership goes to a worse zone instead
@@ -8,8 +9,8 @@
 //! - A planned change of home transfers nothing.
 //! - A leader that is replaced hands over to its replacement, if the other voters are in worse zones.
 
-use annulus_health::LeaderZones;
 use annulus_proto::v1;
+use annulus_ring::LeaderZones;
 
 use super::view::View;
 use crate::policy::observed::ReplicaObservation;

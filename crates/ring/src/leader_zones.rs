@@ -83,7 +83,8 @@ impl<'a> LeaderZones<'a> {
     }
 
     /// Whether no storage node is in the first zone.
-    pub(crate) fn is_first_empty(&self) -> bool {
+    #[must_use]
+    pub fn is_first_empty(&self) -> bool {
         self.nodes.keys().all(|node| self.rank(*node) > 0)
     }
 
