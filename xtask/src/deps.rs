@@ -85,7 +85,6 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-client",
             "annulus-text",
             "annulus-auth",
-            "annulus-health",
         ]),
     ),
     ("annulus-server", Allowed::Only(ROLE)),

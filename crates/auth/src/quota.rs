@@ -9,12 +9,11 @@
 use annulus_proto::v1::quota_change::Change;
 use annulus_proto::{printable, v1};
 use annulus_types::Error;
+use annulus_types::reserved::RESERVED_PREFIX;
 
 /// Every shard stores a row per quota, and its leader reports them in every heartbeat.
 pub const MAX_QUOTAS: usize = 64;
 pub const MAX_PREFIX_BYTES: usize = 256;
-/// Restores, mirrors and the autoscaler keep their state under this prefix.
-const RESERVED_PREFIX: &str = "annulus/";
 /// A cache is not full below this percentage of a limit.
 const CACHE_CEILING_PERCENT: u128 = 125;
 

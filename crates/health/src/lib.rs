@@ -51,10 +51,4 @@ pub use crate::report::{Report, diagnose};
 pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
-pub use crate::standby::{STANDBY_PREFIX, standby_as_of_ms, standby_status};
-
-/// A key that exists while a restore replaces the cluster's data. A cut that has it is not backed up.
-pub const RESTORE_MARKER: &[u8] = b"annulus/restore-in-progress";
-
-/// A key that replaces the restore marker when a standby is promoted. It is never copied to another cluster.
-pub const PROMOTED_KEY: &[u8] = b"annulus/{standby}/promoted";
+pub use crate::standby::standby_status;

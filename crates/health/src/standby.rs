@@ -4,22 +4,12 @@
 //! reports have a time, and nothing else of the key's value.
 
 use annulus_proto::v1;
+use annulus_types::reserved::standby_as_of_ms;
 
 use crate::finding::{Finding, Severity};
 
-/// Starts the restore marker of a standby. The line continues with the Unix time of the last complete mark in
-/// milliseconds, or with 0 during the first copy. Other releases compare this string.
-pub const STANDBY_PREFIX: &str = "standby ";
-
 /// The log of an idle source has a step every minute.
 const MAX_AGE_MS: u64 = 5 * 60_000;
-
-/// Returns the time in the first line of a restore marker, or `None` if the marker is not that of a standby.
-#[must_use]
-pub fn standby_as_of_ms(marker: &[u8]) -> Option<u64> {
-    let rest = marker.strip_prefix(STANDBY_PREFIX.as_bytes())?;
-    str::from_utf8(rest.split(|byte| *byte == b'\n').next()?).ok()?.parse().ok()
-}
 
 /// The report of a node that has this restore marker, and whose wall time is `now_ms`.
 #[must_use]
@@ -64,6 +54,8 @@ pub(crate) fn finding(status: v1::StandbyStatus) -> Finding {
 
 #[cfg(test)]
 mod tests {
+    use annulus_types::reserved::STANDBY_PREFIX;
+
     use super::*;
     use crate::finding::Verdict;
 

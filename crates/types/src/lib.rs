@@ -12,6 +12,7 @@ pub mod limits;
 mod overload;
 pub mod range;
 pub mod receipt;
+pub mod reserved;
 pub mod routes;
 pub mod session;
 pub mod token;

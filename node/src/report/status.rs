@@ -9,12 +9,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_health::{RESTORE_MARKER, standby_status};
+use annulus_health::standby_status;
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
 use annulus_server::shards::Shard;
+use annulus_types::reserved::RESTORE_MARKER;
 use annulus_types::token::token_of;
 use annulus_types::{Error, GroupId, MemberRole, MemberRoute, NamespaceId, NodeInfo, ReplicaId};
 

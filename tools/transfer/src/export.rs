@@ -31,7 +31,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use annulus_client::{Client, Error, ErrorKind, KeyRange};
-use annulus_health::RESTORE_MARKER;
+use annulus_types::reserved::RESTORE_MARKER;
 use annulus_types::routing_key;
 use bytes::Bytes;
 use rustix::fs::Access;

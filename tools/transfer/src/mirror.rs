@@ -23,13 +23,14 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision};
 use annulus_runtime::{BootTime, Clock};
 use annulus_text::units::counted;
+use annulus_types::reserved::LOCAL_PREFIXES;
 use bytes::Bytes;
 use tokio::sync::watch;
 
 pub use self::inbound::{Inbound, inbound};
 pub(crate) use self::inbound::{incomplete_note, writing_to};
-pub(crate) use self::marker::{AUTOSCALER_KEYS, is_local};
-use self::marker::{LOCAL_PREFIXES, Marker, refusal};
+pub(crate) use self::marker::is_local;
+use self::marker::{Marker, refusal};
 use self::writer::Writer;
 use crate::connection::{Connection, check_reports_leases};
 use crate::{quotas, standby};

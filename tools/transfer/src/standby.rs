@@ -3,7 +3,7 @@
 //! Invariant: no message about a standby advises `--force` or deleting its marker, because that would destroy it.
 
 use annulus_client::{Error, ErrorKind};
-use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 
 use crate::connection::{Connection, may_read};
 

@@ -28,6 +28,7 @@ use std::time::Duration;
 use annulus_client::Error;
 use annulus_runtime::Env;
 use annulus_transfer::files::read_file;
+use annulus_types::reserved::AUTOSCALER_LOCK_KEY;
 use clap::Args;
 
 use self::driver::{Control, Driver};
@@ -75,7 +76,6 @@ Examples:
   kvctl autoscale --policy policy.toml
   kvctl autoscale --policy policy.toml --exec 'annulus dev scale --dir /tmp/five'"#;
 
-const LOCK_KEY: &str = "annulus/{autoscale}/lock";
 const LOCK_TTL: Duration = Duration::from_secs(10);
 const MAX_POLICY_BYTES: u64 = 64 << 10;
 
@@ -129,8 +129,8 @@ async fn scale(
         };
     };
     loop {
-        log.print("wait", None, &format!("acquiring the lock {LOCK_KEY}"));
-        let request = client.lock(LOCK_KEY).ttl(LOCK_TTL);
+        log.print("wait", None, &format!("acquiring the lock {AUTOSCALER_LOCK_KEY}"));
+        let request = client.lock(AUTOSCALER_LOCK_KEY).ttl(LOCK_TTL);
         let lock = match Box::pin(request.acquire_until(&mut stop)).await.map_err(nothing_applied) {
             Ok(Some(lock)) => lock,
             Ok(None) => return Ok(Answer::default()),

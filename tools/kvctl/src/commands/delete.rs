@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, KeyCount, KeyRange};
-use annulus_health::RESTORE_MARKER;
 use annulus_proto::calls::KvRequest as _;
 use annulus_proto::v1;
 use annulus_transfer::{Connection, check_standby, is_standby};
+use annulus_types::reserved::RESTORE_MARKER;
 use annulus_types::{MayHaveApplied, Receipt, Revision};
 use bytes::Bytes;
 use clap::Args;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::RESTORE_MARKER;
 use annulus_runtime::{Clock, Env};
 use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, Status};
+use annulus_types::reserved::RESTORE_MARKER;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch::Receiver;

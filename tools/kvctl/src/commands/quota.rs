@@ -6,13 +6,13 @@
 mod preview;
 
 use annulus_client::{Client, Error};
-use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::human_bytes;
 use annulus_transfer::usage::{Amount, find, measure};
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 

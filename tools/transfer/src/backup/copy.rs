@@ -8,13 +8,14 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use annulus_client::{Backup, BackupEntry, BackupShard, Error, ErrorKind, Revision};
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use futures_util::{TryStreamExt, stream};
 use prost::Message;
 
 use super::dest::Dest;
 use super::manifest::{BackupId, DATA_SUFFIX, DataFile, Manifest, Shard};
 use super::packing::Packing;
-use super::record::{Contents, RESTORE_MARKER, Record};
+use super::record::{Contents, Record};
 use crate::errors::internal;
 use crate::observer::{Meter, Stage};
 
@@ -160,7 +161,7 @@ impl<'a> Files<'a> {
 }
 
 fn restore_in_progress(marker: &[u8]) -> Error {
-    if annulus_health::standby_as_of_ms(marker).is_some() {
+    if standby_as_of_ms(marker).is_some() {
         let message = "the cluster is a standby, and cannot be backed up until `kvctl restore DEST --promote` \
                        has finished";
         return Error::bad_request("cluster", message);

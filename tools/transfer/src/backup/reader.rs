@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use annulus_client::Error;
+use annulus_types::reserved::RESTORE_MARKER;
 use bytes::{Buf, Bytes};
 use futures_util::{TryStreamExt, stream};
 
@@ -16,7 +17,7 @@ use super::catalog::Chain;
 use super::dest::{Dest, damage};
 use super::manifest::{BackupId, DAMAGE_MARK, DataFile, MANIFEST, Manifest};
 use super::packing::Identities;
-use super::record::{Contents, Hash, Position, RESTORE_MARKER, Record};
+use super::record::{Contents, Hash, Position, Record};
 use crate::observer::{Meter, Stage};
 
 const CONCURRENT_CHECKS: usize = 4;

@@ -2,7 +2,6 @@
 //!
 //! `docs/backup-format.md` specifies both. They are stored data, so they must never change.
 
-pub use annulus_health::RESTORE_MARKER;
 use annulus_types::limits::{KEY_BYTES, MAX_TTL_MS, VALUE_BYTES};
 use annulus_types::token_of;
 use bytes::Bytes;

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::Error;
+use annulus_types::reserved::RESTORE_MARKER;
 use prost::Message;
 
 use super::manifest::{
     DAMAGE_MARK, DataFile, MANIFEST, Manifest, NEWER_FORMAT, REVISION_JUMP, Shard,
 };
-use super::record::{RESTORE_MARKER, Record};
+use super::record::Record;
 use super::*;
 use crate::observer::{Silent, Stage};
 

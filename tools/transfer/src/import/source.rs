@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use annulus_health::RESTORE_MARKER;
 use annulus_types::limits::{KEY_BYTES, VALUE_BYTES};
+use annulus_types::reserved::RESTORE_MARKER;
 use bytes::Bytes;
 use encoding_rs::Encoding;
 use xxhash_rust::xxh3::Xxh3;

@@ -13,9 +13,9 @@ use std::time::Duration;
 use annulus_client::{
     Change, ChangeKind, Error, ErrorKind, Position, RoutingTable, ShardId, WatchEvent, Watcher,
 };
-use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
 use annulus_runtime::BootTime;
 use annulus_types::limits::BATCH_ITEMS;
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use annulus_types::token_of;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
 use annulus_runtime::Clock;
+use annulus_types::reserved::MIRROR_MARKERS;
 use bytes::Bytes;
 
-use super::marker::{self, MARKERS};
+use super::marker;
 use super::recoveries;
 use crate::connection::{Connection, may_read};
 
@@ -29,7 +30,11 @@ pub struct Inbound {
 
 /// Lists the mirrors that write to the cluster, whether they run or not.
 pub async fn inbound(connection: &Connection) -> Result<Vec<Inbound>, Error> {
-    if connection.caller().await.is_some_and(|it| it.enabled && !may_read(&it.grants, MARKERS)) {
+    if connection
+        .caller()
+        .await
+        .is_some_and(|it| it.enabled && !may_read(&it.grants, MIRROR_MARKERS))
+    {
         return Err(Error::refused(ErrorKind::Forbidden));
     }
     let (client, mut all) = (&connection.client, Vec::new());

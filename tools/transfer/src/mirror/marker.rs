@@ -1,19 +1,16 @@
-//! The key in which a mirror keeps its state in the target: [`MARKERS`] and the mirrored prefix. Its value is JSON.
+//! The key in which a mirror keeps its state in the target: [`MIRROR_MARKERS`] and the mirrored prefix. Its value is
+//! JSON.
 
 use std::collections::BTreeMap;
 
 use annulus_client::{Client, Error, KeyRange, Revision};
+use annulus_types::reserved::{LOCAL_PREFIXES, MIRROR_MARKERS};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, at_target};
 
-/// The tag makes their scan a single call.
-pub const MARKERS: &[u8] = b"annulus/{mirror}/";
-pub const AUTOSCALER_KEYS: &[u8] = b"annulus/{autoscale}/";
-/// Keys that belong to one cluster.
-pub const LOCAL_PREFIXES: [&[u8]; 3] = [MARKERS, AUTOSCALER_KEYS, b"annulus/{standby}/"];
 const MAX_PREFIX_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -64,7 +61,7 @@ impl Marker {
 }
 
 pub fn key(prefix: &[u8]) -> Bytes {
-    [MARKERS, prefix].concat().into()
+    [MIRROR_MARKERS, prefix].concat().into()
 }
 
 /// The marker's key, as an argument of `kvctl delete`.
@@ -100,9 +97,10 @@ pub async fn overlapping(
     client: &Client,
     prefix: &[u8],
 ) -> Result<Vec<(Bytes, Marker, Revision)>, Error> {
-    let (mut entries, mut found) = (client.scan(KeyRange::prefix(MARKERS)).stream(), Vec::new());
+    let (mut entries, mut found) =
+        (client.scan(KeyRange::prefix(MIRROR_MARKERS)).stream(), Vec::new());
     while let Some(entry) = entries.try_next().await? {
-        let other = entry.key.slice(MARKERS.len()..);
+        let other = entry.key.slice(MIRROR_MARKERS.len()..);
         if other.starts_with(prefix) || prefix.starts_with(&other) {
             let marker = serde_json::from_slice(&entry.value).map_err(|_| {
                 let why = format!("the key {} is damaged; delete it", name(&other));
@@ -130,7 +128,7 @@ mod tests {
     fn name_can_be_pasted_into_a_shell() {
         assert_eq!(name("größe/$x".as_bytes()), "'annulus/{mirror}/größe/$x'");
         for (prefix, digits) in [(b"\xff", "ff"), (b"'", "27"), (b"\n", "0a")] {
-            assert_eq!(name(prefix), format!("--hex {}{digits}", hex::encode(MARKERS)));
+            assert_eq!(name(prefix), format!("--hex {}{digits}", hex::encode(MIRROR_MARKERS)));
         }
     }
 }

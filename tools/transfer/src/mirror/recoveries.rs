@@ -5,8 +5,7 @@
 
 use annulus_client::{Client, Error, KeyRange};
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
-
-use super::marker::MARKERS;
+use annulus_types::reserved::MIRROR_MARKERS;
 
 /// A number that rises whenever a shard that can hold keys with `prefix` is recovered.
 pub async fn of_source(client: &Client, prefix: &[u8]) -> Result<u64, Error> {
@@ -18,7 +17,7 @@ pub async fn of_source(client: &Client, prefix: &[u8]) -> Result<u64, Error> {
 
 /// Also covers the marker's shard, whose recovery can bring back a marker that a failover has deleted.
 pub async fn of_target(client: &Client, prefix: &[u8]) -> Result<u64, Error> {
-    Ok(of_source(client, prefix).await? + of_source(client, MARKERS).await?)
+    Ok(of_source(client, prefix).await? + of_source(client, MIRROR_MARKERS).await?)
 }
 
 /// Whether there was a recovery since the number was `stored`.

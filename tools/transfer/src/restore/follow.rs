@@ -13,8 +13,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind, KeyRange, Revision};
-use annulus_health::RESTORE_MARKER;
 use annulus_types::ClusterId;
+use annulus_types::reserved::{AUTOSCALER_KEYS, RESTORE_MARKER};
 use futures_util::TryStreamExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -29,7 +29,7 @@ use crate::backup::manifest::{BackupId, REVISION_JUMP};
 use crate::backup::{self, Identities, reader};
 use crate::connection::Connection;
 use crate::errors::StorageFailure;
-use crate::mirror::{AUTOSCALER_KEYS, recoveries};
+use crate::mirror::recoveries;
 use crate::quotas;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,9 +11,9 @@
 use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind, KeyCount, KeyRange, Revision};
-use annulus_health::standby_as_of_ms;
 use annulus_runtime::Clock;
 use annulus_types::limits::MAX_ADVANCE_REVISION;
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use futures_util::TryStreamExt;
 
 use super::job::Job;
@@ -22,7 +22,7 @@ use super::point::Tail;
 use super::standby::take_mark;
 use crate::backup::manifest::{Manifest, REVISION_JUMP, time_text};
 use crate::backup::reader::Reader;
-use crate::backup::record::{Contents, RESTORE_MARKER};
+use crate::backup::record::Contents;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;

@@ -4,8 +4,8 @@
 //! later releases must read.
 
 use annulus_client::{Error, Revision};
-use annulus_health::{PROMOTED_KEY, RESTORE_MARKER, STANDBY_PREFIX, standby_as_of_ms};
 use annulus_text::json::json_line;
+use annulus_types::reserved::{PROMOTED_KEY, RESTORE_MARKER, STANDBY_PREFIX, standby_as_of_ms};
 use serde::{Deserialize, Serialize};
 
 use super::pace::retry;

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
 use annulus_types::limits::MAX_DEADLINE;
+use annulus_types::reserved::RESTORE_MARKER;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::backup::reader::Reader;
-use crate::backup::record::{Contents, RESTORE_MARKER, Record};
+use crate::backup::record::{Contents, Record};
 use crate::errors::is_unavailable;
 use crate::mirror::is_local;
 

@@ -8,8 +8,8 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
-use annulus_health::RESTORE_MARKER;
 use annulus_runtime::Clock;
+use annulus_types::reserved::RESTORE_MARKER;
 
 use super::choice::age_text;
 use super::job::{Job, Keys, Options, change};

@@ -7,10 +7,10 @@
 
 use annulus_auth::{ADMIN, quota};
 use annulus_client::{Error, ErrorKind};
-use annulus_health::RESTORE_MARKER;
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::units::counted;
+use annulus_types::reserved::RESTORE_MARKER;
 use futures_util::future::{join_all, try_join_all};
 use tokio::time::timeout;
 

@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use annulus_client::Error;
-use annulus_health::RESTORE_MARKER;
 use annulus_runtime::{BootTime, Clock};
 use annulus_types::limits::MAX_TTL_MS;
+use annulus_types::reserved::RESTORE_MARKER;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -194,8 +194,8 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use annulus_health::PROMOTED_KEY;
     use annulus_types::ClusterId;
+    use annulus_types::reserved::PROMOTED_KEY;
 
     use super::*;
     use crate::backup::log::History;

@@ -14,9 +14,9 @@
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, KeyRange, Revision, ScanEntry, ScanPage};
-use annulus_health::{PROMOTED_KEY, RESTORE_MARKER};
 use annulus_runtime::Clock;
 use annulus_text::json::json_line;
+use annulus_types::reserved::{PROMOTED_KEY, RESTORE_MARKER};
 use annulus_types::token::MICRO_SLICES;
 use annulus_types::token_of;
 use bytes::Bytes;

@@ -13,13 +13,14 @@ use annulus_health::Sample;
 use annulus_proto::v1;
 use annulus_runtime::Clock;
 use annulus_text::table::commas;
+use annulus_types::reserved::AUTOSCALER_STEP_KEY;
 
 use super::hook;
 use super::log::Log;
 use super::metrics::Metrics;
 use super::policy::Policy;
 use super::scaler::{Decision, Now, Scaler};
-use super::step::{Action, Phase, STEP_KEY, Step, zones_to_add};
+use super::step::{Action, Phase, Step, zones_to_add};
 use super::view::{Member, View};
 use crate::context::Context;
 use crate::errors::{exit_code, nothing_applied};
@@ -220,7 +221,7 @@ impl<'a> Driver<'a> {
                 for node in undrain {
                     admin.set_surplus(node, false).await?;
                 }
-                self.client.delete(STEP_KEY).fence(control.lock.fence()).await?;
+                self.client.delete(AUTOSCALER_STEP_KEY).fence(control.lock.fence()).await?;
                 if step.phase == Phase::Draining && view.nodes.iter().any(Member::is_short_of_space)
                 {
                     self.scaler.pause_scale_in(self.elapsed());
@@ -229,7 +230,7 @@ impl<'a> Driver<'a> {
                 self.note(&format!("cancelled the step to {target} nodes"), &why).await?;
             }
             Action::Finish => {
-                self.client.delete(STEP_KEY).fence(control.lock.fence()).await?;
+                self.client.delete(AUTOSCALER_STEP_KEY).fence(control.lock.fence()).await?;
                 self.note(&format!("reached {} nodes", view.count()), "").await?;
                 self.log.print("done", counts, "the step has finished");
             }
@@ -281,15 +282,22 @@ impl<'a> Driver<'a> {
     }
 
     async fn load(&self) -> Result<Option<Step>, Error> {
-        let value = self.client.get(STEP_KEY).await?.value;
+        let value = self.client.get(AUTOSCALER_STEP_KEY).await?.value;
         self.metrics.gauges().set_has_step(value.is_some(), self.elapsed());
         value.map(|json| serde_json::from_slice(&json)).transpose().map_err(|error| {
-            Error::bad_request(STEP_KEY, format!("is not a step ({error}); delete this key"))
+            Error::bad_request(
+                AUTOSCALER_STEP_KEY,
+                format!("is not a step ({error}); delete this key"),
+            )
         })
     }
 
     async fn store(&self, control: Control<'_>, step: &Step) -> Result<(), Error> {
-        self.client.put(STEP_KEY, json_line(step)).fence(control.lock.fence()).await.map(drop)
+        self.client
+            .put(AUTOSCALER_STEP_KEY, json_line(step))
+            .fence(control.lock.fence())
+            .await
+            .map(drop)
     }
 
     /// Adds an event to the console's timeline, unless it repeats the last one. Fails only if permission is denied.

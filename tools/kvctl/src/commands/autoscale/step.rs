@@ -20,8 +20,6 @@ use super::disks::check_room;
 use super::policy::Policy;
 use super::view::{Member, View};
 
-pub const STEP_KEY: &str = "annulus/{autoscale}/step";
-
 /// Stored as JSON, which later releases must be able to read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {

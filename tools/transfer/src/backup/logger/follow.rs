@@ -13,7 +13,7 @@ use std::time::Duration;
 use annulus_client::{
     ChangeKind, Client, Error, ErrorKind, Marks, Position, Revision, WatchEvent, Watcher,
 };
-use annulus_health::{RESTORE_MARKER, standby_as_of_ms};
+use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
