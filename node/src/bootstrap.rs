@@ -30,7 +30,8 @@ use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_raft::GroupSpec;
 use annulus_runtime::{Env, OnEnd};
-use annulus_shard_manager::{growth, initial_replicas, table_of};
+use annulus_shard_manager::{initial_replicas, table_of};
+use annulus_types::features::SPLIT_VERSION;
 use annulus_types::{
     ClusterId, Error, GroupId, MemberRole, MemberRoute, NodeId, NodeInfo, ReplicaId,
 };
@@ -135,8 +136,7 @@ impl Bootstrapper {
                 ));
             }
         }
-        let growth =
-            request.lanes == 0 && can_split && machine_version >= u32::from(growth::MIN_VERSION);
+        let growth = request.lanes == 0 && can_split && machine_version >= u32::from(SPLIT_VERSION);
         let mut plan = v1::Plan {
             cluster_id: cluster_bytes(ClusterId(self.local.env.random.identity())),
             era: FIRST_ERA,

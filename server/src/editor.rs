@@ -15,12 +15,13 @@ use std::num::NonZeroU64;
 use annulus_engine::Batch;
 use annulus_engine::key::DATA_HEADER;
 use annulus_types::counter::parse_number;
+use annulus_types::features::LEASED_PUT_VERSION;
 use annulus_types::{Owner, ReplicaId, Revision, Token};
 use bytes::Bytes;
 
 pub(crate) use self::keys::{Fingerprint, KeyState, KeyStates, RowKey, StateSource};
 use crate::expiry::{DueKey, ExpiryIndex};
-use crate::history::{Change, History, LEASED_PUT_VERSION};
+use crate::history::{Change, History};
 use crate::intents::{Attempt, IntentTable};
 use crate::lease_table::{Lease, LeaseTable};
 use crate::outcome::{Outcome, Point};

@@ -35,8 +35,6 @@ pub use self::commit::{Change, Commit, Event};
 pub use self::subscriptions::{SUBSCRIPTION_MS, Subscription, Subscriptions};
 use crate::stored::{ShardHead, unreadable};
 
-/// The state machine version from which the history says whether a put has a lease.
-pub(crate) const LEASED_PUT_VERSION: u16 = 4;
 const KEEP_MS: u64 = 60 * 60 * 1_000;
 /// Carries watchers through bursts and elections.
 const MIN_KEEP_MS: u64 = 30_000;

@@ -27,10 +27,6 @@ pub use self::rows::{Attempt, CommitRecord, Part};
 pub(crate) use self::rows::{Intent, guarded_range};
 use crate::stored::for_each_table_row;
 
-/// The first state machine version with transactions.
-pub const MIN_VERSION: u16 = 4;
-/// The first state machine version with shared intents, range guards and transactions without items.
-pub const SHARING_VERSION: u16 = 5;
 /// Changing this requires a new state machine version (W8).
 const MAX_SHARERS: usize = 256;
 /// The memory that an intent counts as for each of its keys, besides its encoding.

@@ -24,6 +24,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
 use annulus_raft::{Group, ReadGrant};
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{
     Error, ErrorKind, GroupId, LeaseId, MayHaveApplied, Mode, NamespaceId, Owner, Receipt,
     Revision, Role, ShardId,
@@ -39,8 +40,6 @@ use crate::operation::{EndLease, ExtendLease, Op};
 use crate::serving::{Serving, stale_route};
 use crate::shards::{ReadFrom, ReadResult, Shard};
 
-/// The first state machine version that has leases.
-pub(crate) const MIN_VERSION: u16 = 3;
 /// A call needs at most one proposal, unless the leadership or the lease changes meanwhile.
 const MAX_ROUNDS: usize = 3;
 
@@ -127,7 +126,7 @@ pub(crate) async fn serve(
     let unsettled = || Error::not_ready("the lease is being extended or ended");
     for _ in 0..MAX_ROUNDS {
         let (shard, group) = serving.locate(query.lease().token())?;
-        serving.check_version(&group, MIN_VERSION)?;
+        serving.check_version(&group, LEASE_VERSION)?;
         let grant = match group.read_grant_now() {
             Some(grant) => grant,
             None => Box::pin(group.read_grant(false, remaining())).await?,

@@ -61,6 +61,7 @@ use annulus_proto::convert::Header;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::features::SHARING_VERSION;
 use annulus_types::{ClusterId, Error, LeaseId, NamespaceId, Owner, ShardId, Token, token_of};
 use bytes::{Buf as _, Bytes, BytesMut};
 
@@ -69,7 +70,7 @@ pub use self::decide::Decision;
 pub use self::fields::Expect;
 pub(crate) use self::plan::{Plan, Vote};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{Part, SHARING_VERSION};
+use crate::intents::Part;
 use crate::outcome::{Outcome, Undecodable};
 use crate::stored::LeaseKey;
 use crate::writers::OpId;

@@ -18,8 +18,9 @@
 //!
 //! A writer is removed when it is closed or has been idle for ten minutes of shard time. A table is full at
 //! [`SHARD_WRITERS`] writers or [`SHARD_RESULT_BYTES`] of encoded outcomes, and up to state machine version 3 it then
-//! rejects new writers. From `EVICTION_VERSION`, further writers take places that the group shares, and outcomes are
-//! limited to `MAX_SLOTS`. If there is no room for a writer or an outcome, the least recently used writer is evicted.
+//! rejects new writers. From `WRITER_EVICTION_VERSION`, further writers take places that the group shares, and outcomes
+//! are limited to `MAX_SLOTS`. If there is no room for a writer or an outcome, the least recently used writer is
+//! evicted.
 //!
 //! Eviction is as safe as expiry, but a client that still waits for an outcome could no longer learn it. A writer that
 //! was used within [`WRITER_MIN_IDLE`] is therefore never evicted, and the new writer or mutation is rejected instead.
@@ -86,10 +87,8 @@ pub struct OpId {
 
 const IDLE_MS: u64 = WRITER_IDLE.as_millis() as u64;
 const MIN_IDLE_MS: u64 = WRITER_MIN_IDLE.as_millis() as u64;
-/// The first state machine version in which idle writers make room.
-pub(crate) const EVICTION_VERSION: u16 = 4;
-/// The limit on outcomes and blocked numbers from [`EVICTION_VERSION`]. Each counts as 256 bytes, because a slot and
-/// its share of spare capacity take far more memory than its encoding.
+/// The limit on outcomes and blocked numbers from `WRITER_EVICTION_VERSION`. Each counts as 256 bytes, because a slot
+/// and its share of spare capacity take far more memory than its encoding.
 const MAX_SLOTS: usize = (SHARD_RESULT_BYTES / 256) as usize;
 /// The most writers that one operation evicts to make room for outcomes.
 const MAX_EVICTIONS: usize = 64;
@@ -167,7 +166,7 @@ impl Writers {
         self.writers.len()
     }
 
-    /// Whether the writers or their outcomes have reached the limits that apply before `EVICTION_VERSION`.
+    /// Whether the writers or their outcomes have reached the limits that apply before `WRITER_EVICTION_VERSION`.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.count() >= SHARD_WRITERS || self.result_bytes >= SHARD_RESULT_BYTES

@@ -6,17 +6,8 @@
 //! - A *peer feature* is a message or transport between two nodes. It is used only with a peer that advertised it on
 //!   the current connection.
 //! - A *state machine version* applies to all replicas of a group, which must apply each entry by the same rules (W8).
-//!   A group upgrades by committing a log entry; see `annulus-raft`.
-//!
-//! State machine versions:
-//!
-//! | version | adds |
-//! | --- | --- |
-//! | 1 | the rules of release 0.1.1 |
-//! | 2 | the manager does not admit a node that lacks support for the entry's version |
-//! | 3 | the `Purge`, `Advance` and `Append` operations; leases, fences, owners and the access policy |
-//! | 4 | a full writer table uses places that its group shares, and then evicts idle writers |
-//! | 5 | guards share their locks; range guards; transactions without items |
+//!   A group upgrades by committing a log entry; see `annulus-raft`. [`annulus_types::features`] lists what each
+//!   version adds.
 //!
 //! A node that advertises nothing runs release 0.1.1, which has version 1 and no features.
 

@@ -25,6 +25,7 @@
 use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_proto::v1;
 use annulus_types::ShardId;
+use annulus_types::features::{HINT_VERSION, MERGE_VERSION, SPLIT_VERSION};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -40,13 +41,6 @@ const LATER_VERSION: u16 = 2 << 12;
 const UPGRADE: u16 = 4 << 12;
 const SPLIT: u16 = 5 << 12;
 const SEAL: u16 = 6 << 12;
-
-/// The first state machine version with splits.
-pub(crate) const SPLIT_VERSION: u16 = 3;
-/// The first state machine version whose entries may have hints.
-pub(crate) const HINT_VERSION: u16 = 5;
-/// The first state machine version with merges.
-pub(crate) const MERGE_VERSION: u16 = 5;
 
 pub const HEADER_BYTES: usize = 22;
 /// Encoding overhead per operation, in bytes.

@@ -26,13 +26,14 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_runtime::OnEnd;
+use annulus_types::features::MERGE_VERSION;
 use annulus_types::{Error, ErrorKind, GroupId};
 use annulus_wal::Vote;
 use futures_util::future::join;
 use tokio::sync::{MutexGuard, RwLockWriteGuard, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::entry::{MERGE_VERSION, SealEntry};
+use crate::entry::SealEntry;
 use crate::group::Group;
 use crate::proposal::batcher::PauseGuard;
 use crate::registry::Registry;

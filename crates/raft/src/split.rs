@@ -20,11 +20,12 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_runtime::OnEnd;
+use annulus_types::features::{MERGE_VERSION, SPLIT_VERSION};
 use annulus_types::{Error, ErrorKind, GroupId};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::entry::{ControlEntry, MERGE_VERSION, SPLIT_VERSION, SplitEntry};
+use crate::entry::{ControlEntry, SplitEntry};
 use crate::group::Group;
 use crate::weaken::Weaken;
 

@@ -6,6 +6,7 @@
 
 pub mod counter;
 pub mod error;
+pub mod features;
 pub mod ids;
 pub mod lease;
 pub mod limits;

@@ -9,7 +9,7 @@
 use annulus_auth::{ADMIN, Authority, Caller};
 use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
-use annulus_shard_manager::growth::MIN_VERSION;
+use annulus_types::features::ACCESS_CONTROL_VERSION;
 use annulus_types::{Error, NodeId};
 
 use crate::control::policy;
@@ -17,8 +17,10 @@ use crate::local::Local;
 
 /// Adds an enabled policy to the plan, with the caller as its only user.
 pub(super) fn secure(plan: &mut v1::Plan, admin: &Caller) -> Result<(), Error> {
-    if plan.machine_version < u32::from(MIN_VERSION) {
-        let message = format!("access control needs at least {MIN_VERSION}; pass 0 for the newest");
+    if plan.machine_version < u32::from(ACCESS_CONTROL_VERSION) {
+        let message = format!(
+            "access control needs at least {ACCESS_CONTROL_VERSION}; pass 0 for the newest"
+        );
         return Err(Error::bad_request("max_machine_version", message));
     }
     if admin.is_node() {

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use annulus_engine::{Batch, key};
 use annulus_peers::{Capabilities, MIN_MACHINE_VERSION, ManagerEpoch};
-use annulus_raft::{Group, GroupSpec, Host, HostError, Machine, Remains};
+use annulus_raft::{Group, GroupSpec, Host, HostError, Machine};
 use annulus_runtime::OnEnd;
 use annulus_runtime::blocking::in_place;
 use annulus_server::operation::{Create, Op};
 use annulus_shard_manager::state::from_plan;
 use annulus_shard_manager::{Bootstrap, Driver, ManagerMachine};
+use annulus_types::features::MERGE_VERSION;
 use annulus_types::token::MICRO_SLICES;
 use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, ReplicaId, RoutingTable, ShardRoute,
@@ -24,7 +25,7 @@ use crate::machines::Machines;
 use crate::store::Store;
 use crate::view::ClusterView;
 
-/// The interval between two rounds of [`Remains::resolve`].
+/// The interval between two rounds of [`annulus_raft::Remains::resolve`].
 const REMAINS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Opens, closes and destroys the replicas of this node.
@@ -149,7 +150,7 @@ impl Replicas {
         let owners = |group: GroupId| self.possible_owners(group);
         loop {
             ticker.tick().await;
-            if host.cluster_version().is_some_and(|version| version < Remains::MIN_VERSION) {
+            if host.cluster_version().is_some_and(|version| version < MERGE_VERSION) {
                 continue;
             }
             for group in host.remains().resolve(&owners).await {

@@ -18,6 +18,7 @@ use annulus_proto::v1::{self, BackupAction};
 use annulus_raft::Host;
 use annulus_raft::cut::{Cut, CutFiles, HeldGroups, Hold};
 use annulus_runtime::{OnEnd, Tasks};
+use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::{Error, ErrorKind, GroupId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -25,7 +26,6 @@ use tokio::time::{sleep, timeout};
 
 use super::pages::{self, ShardReader};
 use super::{DRAIN_HOLDS, hold_limit, micros};
-use crate::intents;
 use crate::serving::Serving;
 use crate::transactions::Paused;
 
@@ -68,7 +68,7 @@ fn prepared(serving: &Serving, led: &[GroupId]) -> v1::ControlBackupReply {
     let groups = serving.host.groups();
     v1::ControlBackupReply {
         groups: led.iter().map(|id| id.0).collect(),
-        needs_drain: groups.iter().any(|it| it.machine_version() >= intents::MIN_VERSION),
+        needs_drain: groups.iter().any(|it| it.machine_version() >= TRANSACTION_VERSION),
         ..Default::default()
     }
 }

@@ -15,6 +15,7 @@ use annulus_proto::calls::{CallSpec, KvRequest as _};
 use annulus_proto::convert::{Header, op_for, shared_header_of};
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_call::Call;
+use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::limits::{DEFAULT_DEADLINE, KEY_BYTES, MAX_DEADLINE};
 use annulus_types::{ClusterId, Error, LeaseId, Owner, ShardId, Token};
 use bytes::Bytes;
@@ -23,7 +24,6 @@ use tokio::time::Instant;
 use super::access::Restricted;
 use super::audit::Notable;
 use crate::deadline::working_limit;
-use crate::intents;
 use crate::leases::Query;
 use crate::operation::{self, BuildAnswer, Op, Plan, Scan, Work};
 use crate::quotas::Quotas;
@@ -226,7 +226,7 @@ pub(super) fn admit(
             };
             let plan = Plan::of(&op, token);
             let (body, version) = match plan {
-                Some(_) => (Bytes::new(), intents::MIN_VERSION.max(op.min_version())),
+                Some(_) => (Bytes::new(), TRANSACTION_VERSION.max(op.min_version())),
                 None => op.encode_for(id, token, owner),
             };
             let claimant = owner.map(|_| context.caller.clone());

@@ -14,6 +14,7 @@ use annulus_engine::EngineError;
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::Group;
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{Error, Owner, Receipt};
 use prost::Message as _;
 
@@ -40,7 +41,7 @@ impl KvService {
         charge.add(0)?;
         let serving = self.serving.get(&context.header)?;
         let (shard, group) = serving.locate(lookup.token())?;
-        serving.check_version(&group, leases::MIN_VERSION)?;
+        serving.check_version(&group, LEASE_VERSION)?;
         let grant = group.read_grant(context.header.strict, context.remaining()).await?;
         let (table, shard_ms) = leases::table_of(serving, &shard, &group)?;
         let receipt = leases::receipt(serving, &shard, &group, grant, shard_ms);

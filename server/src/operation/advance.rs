@@ -7,6 +7,7 @@
 //! ```
 
 use annulus_proto::v1;
+use annulus_types::features::ADVANCE_VERSION;
 use annulus_types::limits::MAX_ADVANCE_REVISION;
 use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -36,7 +37,7 @@ pub(super) fn validate(request: v1::AdvanceRequest, _: Origin) -> Result<Work, E
 }
 
 impl Operation for Advance {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = ADVANCE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.token)

@@ -12,6 +12,7 @@ use std::num::NonZeroU64;
 
 use annulus_proto::v1;
 use annulus_types::counter::parse_number;
+use annulus_types::features::APPEND_VERSION;
 use annulus_types::limits::{APPEND_DIGITS, KEY_BYTES};
 use annulus_types::{Error, NamespaceId, routing_key};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -57,7 +58,7 @@ pub(super) fn validate(
 }
 
 impl Operation for Append {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = APPEND_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Key(self.namespace, &self.counter)

@@ -6,13 +6,14 @@
 //! ```
 
 use annulus_types::ReplicaId;
+use annulus_types::features::TRANSACTION_VERSION;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message;
 
 use super::fields::put_message;
 use super::{Op, Operation, Scope};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{self, Attempt, CommitRecord};
+use crate::intents::{Attempt, CommitRecord};
 use crate::outcome::{Outcome, Undecodable};
 use crate::writers::RequestHash;
 
@@ -53,7 +54,7 @@ impl Decision {
 }
 
 impl Operation for Box<Decide> {
-    const MIN_VERSION: u16 = intents::MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         self.op.scope()

@@ -7,6 +7,7 @@
 //! kind u8 | lease token u32 | lease revision u64 | term u64 | leader u64
 //! ```
 
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{ReplicaId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -25,7 +26,7 @@ pub struct EndLease {
 }
 
 impl Operation for EndLease {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.lease.token)

@@ -8,6 +8,7 @@
 use std::num::NonZeroU64;
 
 use annulus_proto::v1;
+use annulus_types::features::EXPIRE_VERSION;
 use annulus_types::{Error, NamespaceId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -41,7 +42,7 @@ pub(super) fn validate(
 }
 
 impl Operation for Expire {
-    const MIN_VERSION: u16 = 4;
+    const MIN_VERSION: u16 = EXPIRE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Key(self.namespace, &self.key)

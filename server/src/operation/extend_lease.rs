@@ -5,6 +5,7 @@
 //! ```
 
 use annulus_types::Revision;
+use annulus_types::features::LEASE_VERSION;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
@@ -20,7 +21,7 @@ pub struct ExtendLease {
 }
 
 impl Operation for ExtendLease {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.lease.token)

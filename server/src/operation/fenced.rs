@@ -6,6 +6,7 @@
 //! kind u8 | fencing token u64 | lock key | encoded mutation
 //! ```
 
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{Error, Fence, Revision, token_of};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -37,7 +38,7 @@ pub(super) fn guard(op: Op, fence: &Fence) -> Result<Op, Error> {
 }
 
 impl Operation for Fenced {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         let lock = &self.fence.key;

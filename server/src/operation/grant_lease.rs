@@ -5,6 +5,7 @@
 //! ```
 
 use annulus_proto::v1;
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::limits::{MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use annulus_types::{Error, LeaseId, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -47,7 +48,7 @@ pub(super) fn validate(
 }
 
 impl Operation for GrantLease {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.token)

@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 
 use annulus_proto::v1;
 use annulus_types::Error;
+use annulus_types::features::INCR_WITH_TTL_VERSION;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::fields::{check_ttl, put_ttl, take_ttl};
@@ -36,7 +37,7 @@ pub(super) fn validate(
 }
 
 impl Operation for IncrWithTtl {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = INCR_WITH_TTL_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         self.incr.scope()

@@ -9,6 +9,7 @@
 
 use std::num::NonZeroU64;
 
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{ClusterId, Error, LeaseId};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -50,7 +51,7 @@ pub(super) fn attach(
 }
 
 impl Operation for Leased {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         self.op.scope()

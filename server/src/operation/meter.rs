@@ -5,6 +5,7 @@
 //! kind u8 | token u32 | policy era u64 | policy version u64 | count u16 | prefixes, each encoded as a key
 //! ```
 
+use annulus_types::features::QUOTA_VERSION;
 use annulus_types::{Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
@@ -36,7 +37,7 @@ impl Meter {
 }
 
 impl Operation for Meter {
-    const MIN_VERSION: u16 = 5;
+    const MIN_VERSION: u16 = QUOTA_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.token)

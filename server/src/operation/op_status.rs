@@ -7,13 +7,14 @@
 
 use annulus_proto::convert::{number_of, writer_of};
 use annulus_proto::v1;
+use annulus_types::features::WRITER_EVICTION_VERSION;
 use annulus_types::{Error, Revision, ShardId, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{MutationStatus, Outcome, Undecodable};
-use crate::writers::{EVICTION_VERSION, Lookup, OpId};
+use crate::writers::{Lookup, OpId};
 
 pub(super) const KIND: u8 = 8;
 
@@ -83,7 +84,7 @@ impl Operation for OpStatus {
             return Outcome::Forbidden;
         }
         let id = OpId { writer: self.writer, seq: self.seq, lowest_unacked: 0 };
-        if editor.version >= EVICTION_VERSION
+        if editor.version >= WRITER_EVICTION_VERSION
             && !editor.writers.make_slot_room(&id, editor.shard_time_ms)
         {
             return Outcome::ResultsFull;

@@ -5,13 +5,13 @@
 //! ```
 
 use annulus_proto::v1;
+use annulus_types::features::WRITER_EVICTION_VERSION;
 use annulus_types::{Error, Revision, Token};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::editor::{RowKey, ShardEditor};
 use crate::outcome::{Outcome, Undecodable};
-use crate::writers::EVICTION_VERSION;
 
 pub(super) const KIND: u8 = 6;
 
@@ -49,7 +49,7 @@ impl Operation for OpenWriter {
 
     fn apply(self, editor: &mut ShardEditor<'_>, _: &[RowKey]) -> Outcome {
         // Later versions have made room before this point, because that takes all shards of the group.
-        if editor.version < EVICTION_VERSION && editor.writers.is_full() {
+        if editor.version < WRITER_EVICTION_VERSION && editor.writers.is_full() {
             return Outcome::WritersFull;
         }
         let id = editor.advance_revision();

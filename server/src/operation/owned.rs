@@ -6,6 +6,7 @@
 //! ```
 
 use annulus_types::Owner;
+use annulus_types::features::ACCESS_CONTROL_VERSION;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
@@ -26,7 +27,7 @@ pub struct Owned {
 }
 
 impl Operation for Owned {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = ACCESS_CONTROL_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::None

@@ -9,6 +9,7 @@
 
 use annulus_proto::convert::number_of;
 use annulus_proto::v1;
+use annulus_types::features::PURGE_VERSION;
 use annulus_types::limits::PURGE_KEYS;
 use annulus_types::{Error, NamespaceId, Revision};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -45,7 +46,7 @@ pub(super) fn validate(
 }
 
 impl Operation for Purge {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = PURGE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Keys(self.namespace, self.keys.iter().collect())

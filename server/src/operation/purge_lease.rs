@@ -8,6 +8,7 @@
 //! ```
 
 use annulus_types::Token;
+use annulus_types::features::LEASE_VERSION;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::{Operation, Scope};
@@ -25,7 +26,7 @@ pub struct PurgeLease {
 }
 
 impl Operation for PurgeLease {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.token)

@@ -6,6 +6,7 @@
 //! ```
 
 use annulus_proto::v1;
+use annulus_types::features::LEASE_VERSION;
 use annulus_types::{Error, LeaseId, Revision};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -36,7 +37,7 @@ pub(super) fn validate(
 }
 
 impl Operation for RevokeLease {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = LEASE_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.lease.token)

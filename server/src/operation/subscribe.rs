@@ -7,6 +7,7 @@
 //! ```
 
 use annulus_types::Token;
+use annulus_types::features::WATCH_VERSION;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 use super::fields::{put_key, take_key};
@@ -23,7 +24,7 @@ pub struct Subscribe {
 }
 
 impl Operation for Subscribe {
-    const MIN_VERSION: u16 = 3;
+    const MIN_VERSION: u16 = WATCH_VERSION;
 
     fn scope(&self) -> Scope<'_> {
         Scope::Shard(self.token)

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use annulus_proto::v1::{self, GuardKind, TxnKind};
+use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::limits::{TXN_KEYS, TXN_SUMS};
 use annulus_types::{Error, NamespaceId, token_of};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use super::fields::{check_count, message_codec};
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{self, Part};
+use crate::intents::Part;
 use crate::outcome::{Outcome, Report};
 
 pub(super) const KIND: u8 = 26;
@@ -116,7 +117,7 @@ impl Layout {
 }
 
 impl Operation for Box<Transact> {
-    const MIN_VERSION: u16 = intents::MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     message_codec!(KIND);
 

@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
+use annulus_types::features::{SHARING_VERSION, TRANSACTION_VERSION};
 use annulus_types::limits::{KEY_BYTES, TXN_BYTES, TXN_KEYS};
 use annulus_types::{Error, NamespaceId, Revision, Token, token_of};
 
 use super::fields::message_codec;
 use super::{Op, Operation, Origin, Scope, Work};
 use crate::editor::{RowKey, ShardEditor};
-use crate::intents::{Attempt, Intent, MIN_VERSION, Part, SHARING_VERSION};
+use crate::intents::{Attempt, Intent, Part};
 use crate::outcome::{Outcome, Point};
 
 pub(super) const PREPARE: u8 = 28;
@@ -129,7 +130,7 @@ pub(crate) fn answer(outcome: Outcome, receipt: v1::Receipt) -> Option<Answer> {
 }
 
 impl Operation for Prepare {
-    const MIN_VERSION: u16 = MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     message_codec!(PREPARE);
 
@@ -175,7 +176,7 @@ impl Operation for Prepare {
 }
 
 impl Operation for Finish {
-    const MIN_VERSION: u16 = MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     message_codec!(FINISH);
 
@@ -216,7 +217,7 @@ impl Operation for Finish {
 }
 
 impl Operation for Resolve {
-    const MIN_VERSION: u16 = MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     message_codec!(RESOLVE);
 
@@ -236,7 +237,7 @@ impl Operation for Resolve {
 }
 
 impl Operation for Forget {
-    const MIN_VERSION: u16 = MIN_VERSION;
+    const MIN_VERSION: u16 = TRANSACTION_VERSION;
 
     message_codec!(FORGET);
 

@@ -22,6 +22,7 @@ use std::ops::Range;
 
 use annulus_engine::{Batch, Engine, EngineError};
 use annulus_raft::{ApplyContext, Operation};
+use annulus_types::features::{LIGHT_EXPIRY_VERSION, WRITER_EVICTION_VERSION};
 use annulus_types::limits::{GROUP_INTENT_BYTES, GROUP_SHARED_WRITERS, PURGE_KEYS, SHARD_WRITERS};
 use annulus_types::{Owner, Revision, ShardId, Token};
 use bytes::Bytes;
@@ -36,7 +37,7 @@ use crate::editor::{KeyStates, RowKey, StateSource};
 use crate::history::Allowance;
 use crate::operation::{Create, Identified, Op, Operation as _, Owned};
 use crate::outcome::Outcome;
-use crate::writers::{EVICTION_VERSION, RequestHash};
+use crate::writers::RequestHash;
 
 /// The maximum number of keys that the operations of one entry delete because their leases have ended.
 const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
@@ -44,8 +45,6 @@ const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
 const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
 /// An entry defers further TTL changes once it has rewritten values of this size.
 const MAX_REWRITTEN_BYTES_PER_ENTRY: u64 = 4 * 1024 * 1024;
-/// From this state machine version, entries with operations leave most of a backlog to the entries without.
-const LIGHT_EXPIRY_VERSION: u16 = 4;
 const LIGHT_MIN_EXPIRIES: usize = 32;
 
 struct DecodedOp {
@@ -275,7 +274,7 @@ fn make_room(
     let intent_bytes = || shards.values().map(|state| state.intents.bytes()).sum::<usize>();
     match op {
         Some(Op::Prepare(_)) if intent_bytes() >= GROUP_INTENT_BYTES => Err(Outcome::IntentsFull),
-        Some(Op::OpenWriter(open)) if at.version >= EVICTION_VERSION => {
+        Some(Op::OpenWriter(open)) if at.version >= WRITER_EVICTION_VERSION => {
             make_writer_room(shards, shard, open.token, at.group_time_ms)
         }
         _ => Ok(()),

@@ -1,14 +1,15 @@
 //! Chooses the key that an append creates.
 //!
 //! The counter normally gives the number. A copy of a queue may lack the counter, which is outside the queue's prefix,
-//! or hold an older one. From [`REPAIR_VERSION`], an append that finds no counter, or whose key exists, therefore
-//! continues after the highest entry.
+//! or hold an older one. From [`APPEND_REPAIR_VERSION`], an append that finds no counter, or whose key exists,
+//! therefore continues after the highest entry.
 //!
 //! Invariant: the result depends only on the shard's keys, including the earlier changes of the same log entry (W8).
 
 use annulus_engine::EngineError;
 use annulus_runtime::blocking::in_place;
 use annulus_types::counter::parse_number;
+use annulus_types::features::APPEND_REPAIR_VERSION;
 use annulus_types::limits::APPEND_DIGITS;
 use bytes::Bytes;
 
@@ -17,7 +18,6 @@ use super::state::{Entry, ShardState};
 use crate::editor::RowKey;
 use crate::operation::{Append, Op};
 
-const REPAIR_VERSION: u16 = 4;
 /// The search for the highest entry gives up after this many other keys that sort among the entries.
 const MAX_SEARCHED_ROWS: usize = 64;
 
@@ -37,7 +37,7 @@ impl ShardState {
         let mut key = self.entry_key(append, last + 1);
         entry.load(std::slice::from_ref(&key))?;
         let is_taken = entry.key_states.get(&key).is_some();
-        if entry.version >= REPAIR_VERSION
+        if entry.version >= APPEND_REPAIR_VERSION
             && (counter.is_none() || is_taken)
             && let Some(highest) = self.highest_entry(append, last + 1, entry)?
         {

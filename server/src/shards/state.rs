@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use annulus_engine::{Batch, Engine, EngineError};
+use annulus_types::features::WRITER_EVICTION_VERSION;
 use annulus_types::limits::PURGE_KEYS;
 use annulus_types::{Owner, ReplicaId, Token};
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use crate::operation::{Finish, Op, Scope};
 use crate::outcome::{Outcome, Point};
 use crate::stored::{ShardHead, Value};
 use crate::usage::UsageTable;
-use crate::writers::{EVICTION_VERSION, OpId, Rejection, RequestHash, Verdict, Writers};
+use crate::writers::{OpId, Rejection, RequestHash, Verdict, Writers};
 
 /// The state of a shard after the last applied log entry.
 pub(super) struct ShardState {
@@ -287,7 +288,7 @@ impl ShardState {
                 Verdict::Rejected(Rejection::WriterExpired) => return Ok(Outcome::WriterExpired),
                 Verdict::Rejected(Rejection::OutsideWindow) => return Ok(Outcome::OutsideWindow),
             }
-            if entry.version >= EVICTION_VERSION
+            if entry.version >= WRITER_EVICTION_VERSION
                 && !self.writers.make_slot_room(&mutation.id, shard_time_ms)
             {
                 return Ok(Outcome::ResultsFull);

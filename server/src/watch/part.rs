@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_types::features::WATCH_VERSION;
 use annulus_types::limits::DEFAULT_DEADLINE;
 use annulus_types::{Error, ErrorKind, Revision, Token};
 use futures_util::TryStreamExt as _;
@@ -31,7 +32,6 @@ use crate::serving::stale_route;
 /// down.
 const FIRST_CURSOR_DELAY: Duration = Duration::from_millis(500);
 const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(5 * 60);
-const MIN_MACHINE_VERSION: u16 = 3;
 
 /// Serves a part until it fails.
 pub(super) async fn serve(
@@ -118,7 +118,7 @@ impl<'a> Part<'a> {
             let granted = group.read_grant(false, GRANT_TIMEOUT).await;
             // After a split, a redirect would be wrong for some of the shards. The client must divide the part.
             granted.map_err(|error| if groups.len() > 1 { stale_route() } else { error })?;
-            serving.check_version(group, MIN_MACHINE_VERSION)?;
+            serving.check_version(group, WATCH_VERSION)?;
         }
         let tracks = located.into_iter().zip(&request.tokens).zip(&request.cursors).enumerate();
         let tracks = tracks.map(|(index, ((located, token), cursor))| async move {

@@ -13,11 +13,11 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_proto::v1::auth_change::Change;
 use annulus_proto::v1::manager_command::Command;
+use annulus_types::features::ACCESS_CONTROL_VERSION;
 use annulus_types::{Error, MayHaveApplied};
 
 use crate::io::manager::Manager;
 use crate::policy::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
-use crate::stored::command::splits::MIN_VERSION;
 use crate::stored::state::id_of;
 
 /// How long a change waits for the nodes that are up to report the new policy.
@@ -112,15 +112,15 @@ fn is_distributing(state: &v1::ManagerState, observed: &ObservedState, now_ms: u
 }
 
 fn check_version(state: &v1::ManagerState, version: u16) -> Result<(), Error> {
-    if version >= MIN_VERSION {
+    if version >= ACCESS_CONTROL_VERSION {
         return Ok(());
     }
     if state.auth.is_some() {
         return Err(Error::not_ready("the new manager has not reached the cluster's version yet"));
     }
     let message = format!(
-        "access control needs state machine version {MIN_VERSION}, but the cluster uses {version}; upgrade all nodes \
-            and run `kvctl upgrade finish`"
+        "access control needs state machine version {ACCESS_CONTROL_VERSION}, but the cluster uses {version}; \
+            upgrade all nodes and run `kvctl upgrade finish`"
     );
     Err(Error::bad_request("change", message))
 }

@@ -2,8 +2,8 @@
 //!
 //! Each round reconciles the stored state with the state observed in this term. It bootstraps the cluster, marks silent
 //! nodes down, advances moves ([`crate::policy::executor`]), splits groups ([`crate::policy::growth`]), creates plans
-//! ([`crate::policy::schedule`]), merges groups, and pushes the table until every node confirms it. A new leader therefore
-//! needs nothing from the old leader's memory.
+//! ([`crate::policy::schedule`]), merges groups, and pushes the table until every node confirms it. A new leader
+//! therefore needs nothing from the old leader's memory.
 //!
 //! Every outgoing message names the manager's era and term (H6) and the target's incarnation (N1). Nodes reject
 //! messages that are stale or meant for another incarnation.
@@ -21,6 +21,7 @@ use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
 use annulus_runtime::blocking::in_place;
+use annulus_types::features::SPLIT_VERSION;
 use annulus_types::{Error, ErrorKind};
 
 use crate::io::dispatcher::{Dispatcher, Issuer};
@@ -180,7 +181,7 @@ impl Driver {
             .filter_map(|node| Some((id_of(node), leader_state.observations.table_version(node)?)))
             .collect();
         let observed = &leader_state.observations;
-        let can_record = version >= growth::MIN_VERSION;
+        let can_record = version >= SPLIT_VERSION;
         let record = growth::unrecorded(state, observed).filter(|_| can_record);
         let lease = self.manager.host.options().own.timing.lease;
         let mut actions = Vec::new();

@@ -20,20 +20,20 @@ use annulus_proto::v1::explain_request::About;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_runtime::blocking::in_place;
+use annulus_types::features::{COUNTING_VERSION, MERGE_VERSION, SPLIT_VERSION, SURPLUS_VERSION};
 use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
 use crate::io::manager::Manager;
-use crate::policy::growth::{self, MIN_VERSION};
+use crate::policy::growth;
 use crate::policy::merging;
 use crate::policy::planner::{Priority, Step};
 use crate::policy::planner_adapter::{WeightSource, is_coarse, plan_where};
 use crate::policy::voters;
 use crate::policy::what_if::converge;
-use crate::stored::command::merges::MERGE_VERSION;
-use crate::stored::command::splits::{COUNTING_VERSION, counts_shards};
-use crate::stored::command::{SURPLUS_VERSION, apply};
+use crate::stored::command::apply;
+use crate::stored::command::splits::counts_shards;
 use crate::stored::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
@@ -197,7 +197,7 @@ impl Manager {
         dry_run: bool,
     ) -> Result<v1::ChangeReply, Error> {
         let (_, state) = self.read().await?;
-        let version = self.version_for("growth", "splits", MIN_VERSION)?;
+        let version = self.version_for("growth", "splits", SPLIT_VERSION)?;
         let starts = settings.enabled == Some(true) && !growth::is_enabled(&state);
         let reply = self.change(growth_command(Growth::Settings(settings)), dry_run).await?;
         // Turning growth on adopts the balance by shards, even if the groups meet their quotas.

@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use annulus_peers::MIN_MACHINE_VERSION;
 use annulus_proto::v1;
+use annulus_types::features::RECOVERY_VERSION;
 use annulus_types::{Error, MayHaveApplied};
 
 use crate::io::manager::Manager;
 use crate::policy::observed::ObservedState;
-use crate::stored::command::splits::MIN_VERSION;
 use crate::stored::state::{id_of, is_up};
 
 impl Manager {
@@ -123,7 +123,7 @@ fn pending_groups(state: &v1::ManagerState, observed: &ObservedState, version: u
 
 fn check_recovery_support(mut status: v1::UpgradeStatus, lost: &[u32]) -> Result<(), Error> {
     status.nodes.retain(|it| it.supported_version.is_some() || !lost.contains(&it.node));
-    v1::UpgradeStatus { newest_version: MIN_VERSION.into(), ..status }.check_nodes()
+    v1::UpgradeStatus { newest_version: RECOVERY_VERSION.into(), ..status }.check_nodes()
 }
 
 #[cfg(test)]

@@ -40,10 +40,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
 use annulus_ring::placement::MAX_REPLICATION;
+use annulus_types::features::SPLIT_VERSION;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 use annulus_types::{GroupId, NodeId, RoutingTable, ShardRoute};
 
-use crate::stored::command::splits::{MIN_VERSION, hosted_by, publish};
+use crate::stored::command::splits::{hosted_by, publish};
 use crate::stored::first_table::FIRST_COUNTER;
 use crate::stored::state::{
     DEFAULT_SETTINGS, StateExt as _, check, counter_of, id_of, is_settled, manager_group,
@@ -177,7 +178,7 @@ fn policy_of(
 }
 
 /// The export's growth settings, or else the inferred ones. No split starts until the new manager's group has reached
-/// [`MIN_VERSION`].
+/// [`SPLIT_VERSION`].
 fn growth_of(
     surveys: &[NodeSurvey],
     shards: &[v1::ShardRoute],
@@ -195,7 +196,7 @@ fn growth_of(
     }
     let can_grow = |it: &v1::HeartbeatRequest| {
         let stores_data = it.info.as_ref().is_some_and(|info| info.storage);
-        it.machine_version >= u32::from(MIN_VERSION) && (it.can_split || !stores_data)
+        it.machine_version >= u32::from(SPLIT_VERSION) && (it.can_split || !stores_data)
     };
     // Only splits, merges and recoveries raise an epoch.
     let enabled = shards.iter().any(|shard| shard.epoch > 1)

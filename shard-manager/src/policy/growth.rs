@@ -27,7 +27,7 @@ use std::cmp::Reverse;
 use annulus_proto::v1;
 use annulus_types::ids::allocated_id;
 
-pub use crate::stored::command::splits::{DEFAULT_MAX_GROUP_BYTES, MIN_VERSION, is_enabled};
+pub use crate::stored::command::splits::{DEFAULT_MAX_GROUP_BYTES, is_enabled};
 pub(crate) use readiness::lacks_checkpoints;
 pub(crate) use splitter::{Splitter, Turn, advance, proposal, send_if_due, unrecorded};
 pub(crate) use status::{leading_splits, status};

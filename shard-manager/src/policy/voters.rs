@@ -16,11 +16,11 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 use annulus_ring::crowded_zone;
+use annulus_types::features::PLACEMENT_VERSION;
 use annulus_types::limits::RECOVERY_EPOCH_GAP;
 
 use crate::policy::backoff::Backoff;
 use crate::policy::planner_adapter::is_dead;
-use crate::stored::command::placement::PLACEMENT_VERSION;
 use crate::stored::first_table::voter_count;
 use crate::stored::state::{StateExt, id_of, is_up, members_on};
 

@@ -34,10 +34,6 @@ pub use self::change::{MAX_ENDED_MOVES, MAX_HISTORY, Outcome, Rejection};
 use crate::stored::state::{StateExt, check};
 
 const MIN_DOWN_AFTER_MS: u64 = 1_000;
-/// The first state machine version that records which drains a scale-down started.
-pub(crate) const SURPLUS_VERSION: u16 = 4;
-/// The state machine version that introduced quotas.
-pub(crate) const QUOTA_VERSION: u16 = 5;
 
 /// Applies `command` at `now_ms` on the group's replicated clock, and returns the next state.
 pub fn apply(

@@ -7,9 +7,9 @@
 //! snapshot    one file, with at most one row: `state` -> state
 //! ```
 //!
-//! [`command`](crate::stored::command) defines what commands do. This module decodes them from the log, writes the result to
-//! the engine, and notifies watchers. The state is a single row that is rewritten in full, because it is small and
-//! changes rarely.
+//! [`command`](crate::stored::command) defines what commands do. This module decodes them from the log, writes the
+//! result to the engine, and notifies watchers. The state is a single row that is rewritten in full, because it is
+//! small and changes rarely.
 //!
 //! Invariants:
 //!
@@ -25,17 +25,18 @@ use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
+use annulus_types::features::{
+    ACCESS_CONTROL_VERSION, COUNTING_VERSION, MERGE_VERSION, PLACEMENT_VERSION, QUOTA_VERSION,
+    RECOVERY_VERSION, SPLIT_VERSION, SURPLUS_VERSION,
+};
 use annulus_types::{Error, GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::watch;
 
-use crate::stored::command::merges::MERGE_VERSION;
 use crate::stored::command::nodes::outdated;
-use crate::stored::command::placement::PLACEMENT_VERSION;
-use crate::stored::command::splits::{COUNTING_VERSION, MIN_VERSION};
-use crate::stored::command::{Outcome, QUOTA_VERSION, Rejection, SURPLUS_VERSION, apply};
+use crate::stored::command::{Outcome, Rejection, apply};
 
 const STATE_VERSION: u8 = 2;
 /// The ids of a snapshot's only file and only row.
@@ -81,9 +82,10 @@ fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejec
             Some(Growth::StartMerge(_) | Growth::FailMerge(_) | Growth::MergeAfterMs(_)) => {
                 MERGE_VERSION
             }
-            _ => MIN_VERSION,
+            _ => SPLIT_VERSION,
         },
-        Some(Command::Recovery(_) | Command::Auth(_)) => MIN_VERSION,
+        Some(Command::Recovery(_)) => RECOVERY_VERSION,
+        Some(Command::Auth(_)) => ACCESS_CONTROL_VERSION,
         Some(Command::Surplus(_)) => SURPLUS_VERSION,
         Some(Command::Quota(_)) => QUOTA_VERSION,
         Some(Command::Placement(_)) => PLACEMENT_VERSION,
@@ -360,9 +362,9 @@ mod tests {
         let command = Some(v1::growth_command::Command::Approve(true));
         let approve =
             [v1::ManagerCommand { command: Some(Command::Growth(v1::GrowthCommand { command })) }];
-        assert!(entry_of(&engine, &machine, &approve, MIN_VERSION - 1)[0].is_err());
+        assert!(entry_of(&engine, &machine, &approve, SPLIT_VERSION - 1)[0].is_err());
         assert_eq!(machine.state().unwrap().growth, None);
-        assert!(entry_of(&engine, &machine, &approve, MIN_VERSION)[0].is_ok());
+        assert!(entry_of(&engine, &machine, &approve, SPLIT_VERSION)[0].is_ok());
     }
 
     #[test]

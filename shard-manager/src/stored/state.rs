@@ -14,12 +14,12 @@
 
 use annulus_proto::convert::{ConvertError, cluster_of};
 use annulus_proto::v1;
+use annulus_types::features::COUNTING_VERSION;
 use annulus_types::limits::SHARDS;
 use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
 };
 
-use crate::stored::command::splits::COUNTING_VERSION;
 use crate::stored::first_table::{FIRST_COUNTER, PlanError, initial_replicas, nodes_of, table_of};
 
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =

@@ -20,6 +20,7 @@ use std::io;
 use std::sync::Arc;
 
 use annulus_engine::{Batch, EngineError};
+use annulus_types::features::SPLIT_VERSION;
 use annulus_types::limits::{RECOVERY_EPOCH_GAP, RECOVERY_REVISION_JUMP};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::{EntryId, StreamId};
@@ -27,7 +28,6 @@ use bytes::Buf as _;
 use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 
-use crate::entry::SPLIT_VERSION;
 use crate::error::HostError;
 use crate::group::last_entry_wall_ms;
 use crate::host::load::Loader;

@@ -20,10 +20,10 @@ use std::time::Duration;
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;
 use annulus_runtime::Env;
+use annulus_types::features::MERGE_VERSION;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::StreamId;
 
-use crate::entry::MERGE_VERSION;
 use crate::group::Group;
 use crate::membership::retire::was_retired;
 use crate::registry::Registry;

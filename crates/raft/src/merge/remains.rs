@@ -36,7 +36,6 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 
 use super::build::ChildBuilder;
-use crate::entry::MERGE_VERSION;
 use crate::group::Group;
 use crate::membership::retire::{Keep, REPLY_TIMEOUT, Retirement, proves_removal};
 use crate::storage::children::BASE;
@@ -67,9 +66,6 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// The lowest state machine version at which groups merge.
-    pub const MIN_VERSION: u16 = MERGE_VERSION;
-
     pub(crate) fn new(
         retirement: Arc<Retirement>,
         builder: Arc<ChildBuilder>,

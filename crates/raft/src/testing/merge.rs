@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_proto::v1;
+use annulus_types::features::MERGE_VERSION;
 use annulus_types::{Error, GroupId, NodeId, ReplicaId, ShardId};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::entry::{MERGE_VERSION, SealEntry};
+use crate::entry::SealEntry;
 use crate::error::HostError;
 use crate::group::Group;
 use crate::host::open::GroupSpec;

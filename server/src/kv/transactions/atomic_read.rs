@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use annulus_proto::convert::multi::{Item, Items};
 use annulus_proto::v1;
+use annulus_types::features::TRANSACTION_VERSION;
 use annulus_types::limits::{TXN_BYTES, TXN_GET_BYTES};
 use annulus_types::{Consistency, Error, MayHaveApplied, Token, token_of};
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 use super::coordinator::{Coordinator, aborted_by};
 use super::steps::until;
 use crate::forwarding::CountValues;
-use crate::intents::{self, Part};
+use crate::intents::Part;
 use crate::kv::admit::Context;
 use crate::kv::budget::Charge;
 use crate::operation::get;
@@ -115,7 +116,7 @@ impl Serving {
         }
         let (home, namespace) = (token_of(&keys[0]), context.header.namespace.0);
         let (_, group) = self.locate(home)?;
-        self.check_version(&group, intents::MIN_VERSION)?;
+        self.check_version(&group, TRANSACTION_VERSION)?;
         // A follower redirects the caller here, before it reads anything.
         group.read_grant(false, context.remaining()).await?;
         let header =

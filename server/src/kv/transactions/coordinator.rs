@@ -11,6 +11,7 @@ use std::time::Duration;
 use annulus_proto::v1;
 use annulus_raft::{Group, ReadGrant};
 use annulus_runtime::OnEnd;
+use annulus_types::features::SHARING_VERSION;
 use annulus_types::{Error, ErrorKind, Limit, MayHaveApplied, Token};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -18,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::steps::until;
-use crate::intents::{Attempt, Part, SHARING_VERSION};
+use crate::intents::{Attempt, Part};
 use crate::operation::{Finish, Op, Prepare, Vote};
 use crate::outcome::Outcome;
 use crate::serving::{Serving, stale_route};

@@ -8,6 +8,7 @@ mod sharing;
 use annulus_proto::calls::Pipelined as _;
 use annulus_proto::convert::Header;
 use annulus_proto::v1::{self, GuardKind, TxnKind};
+use annulus_types::features::{SHARING_VERSION, TRANSACTION_VERSION};
 use annulus_types::{ClusterId, Fence};
 
 use super::dedup::{open, status, with_id};
@@ -129,11 +130,11 @@ impl Run {
 
 impl Fixture {
     pub(super) fn with_transactions() -> Self {
-        Self { version: crate::intents::MIN_VERSION, ..Self::new() }
+        Self { version: TRANSACTION_VERSION, ..Self::new() }
     }
 
     fn with_sharing() -> Self {
-        Self { version: crate::intents::SHARING_VERSION, ..Self::new() }
+        Self { version: SHARING_VERSION, ..Self::new() }
     }
 
     fn prepare(&mut self, id: u64, request: &v1::TxnRequest) -> Run {

@@ -5,10 +5,10 @@
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_types::Error;
+use annulus_types::features::PLACEMENT_VERSION;
 
 use crate::io::manager::Manager;
 use crate::policy::placement_preview::{preview, settings_of};
-use crate::stored::command::placement::PLACEMENT_VERSION;
 
 impl Manager {
     /// The replication factor and the leader zones.

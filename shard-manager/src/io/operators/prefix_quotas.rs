@@ -9,10 +9,10 @@ use annulus_auth::quota;
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_proto::v1::quota_change::Change;
+use annulus_types::features::QUOTA_VERSION;
 use annulus_types::{Error, MayHaveApplied};
 
 use crate::io::manager::Manager;
-use crate::stored::command::QUOTA_VERSION;
 use crate::stored::state::{id_of, quotas_of};
 
 impl Manager {

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
 use annulus_types::Error;
+use annulus_types::features::RECOVERY_VERSION;
 
 use crate::io::manager::Manager;
 use crate::policy::recovery;
-use crate::stored::command::splits::MIN_VERSION;
 
 impl Manager {
     /// Starts a recovery or adds to the running one, and returns the remaining work. Changes nothing in a dry run, or
@@ -26,7 +26,7 @@ impl Manager {
         if reply.groups.is_empty() && !reply.running {
             return Ok(reply);
         }
-        let upgrades = self.group.machine_version() < MIN_VERSION;
+        let upgrades = self.group.machine_version() < RECOVERY_VERSION;
         if upgrades {
             self.check_upgrade_without(term, &request.lost)?;
         }
@@ -40,7 +40,7 @@ impl Manager {
         }
         let (manager, lost) = (Arc::clone(self), request.lost.clone());
         let is_supported = move || manager.check_upgrade_without(term, &lost);
-        self.group.upgrade_version(MIN_VERSION, is_supported).await?;
+        self.group.upgrade_version(RECOVERY_VERSION, is_supported).await?;
         let command = Some(v1::recovery_command::Command::Start(start));
         self.propose(Command::Recovery(v1::RecoveryCommand { command })).await?;
         Ok(v1::RecoverReply { running: true, ..reply })

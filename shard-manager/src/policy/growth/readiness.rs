@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
+use annulus_types::features::SPLIT_VERSION;
 
 use crate::policy::backoff::delay_ms;
 use crate::policy::executor::Now;
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::awaits_child;
-use crate::stored::command::splits::{MIN_VERSION, shards_of, stored};
+use crate::stored::command::splits::{shards_of, stored};
 use crate::stored::state::{StateExt, is_up};
 
 /// The reason why a group cannot split now, most temporary first.
@@ -60,7 +61,7 @@ pub(crate) fn lacks_checkpoints(
     node: u32,
 ) -> bool {
     let version = state.node(node).and_then(|it| observed.supported_version(it, now.mono_ms));
-    version >= Some(MIN_VERSION) && !observed.can_split(node)
+    version >= Some(SPLIT_VERSION) && !observed.can_split(node)
 }
 
 fn obstacle(
@@ -91,7 +92,7 @@ fn obstacle(
         report.membership_committed
             && !report.joint
             && report.membership_index == group.membership_index
-            && report.machine_version >= u32::from(MIN_VERSION)
+            && report.machine_version >= u32::from(SPLIT_VERSION)
             && shards == shards_of(state, group.id)
     };
     let is_ready = leader.is_some_and(matches_table)

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
+use annulus_types::features::{COUNTING_VERSION, SPLIT_VERSION};
 
 use super::needed;
 use super::readiness::{Obstacle, first_ready};
@@ -20,9 +21,7 @@ use crate::policy::node_command::NodeCommand;
 use crate::policy::observed::{CommandStatus, ObservedState};
 use crate::policy::planner_adapter::{WeightSource, is_coarse};
 use crate::policy::schedule::{DRAIN, Schedule, is_manual, is_unblocked};
-use crate::stored::command::splits::{
-    COUNTING_VERSION, MIN_VERSION, counts_shards, hosted_by, is_approved, is_enabled, running,
-};
+use crate::stored::command::splits::{counts_shards, hosted_by, is_approved, is_enabled, running};
 use crate::stored::state::{StateExt, is_recovering};
 
 /// How long a split may run before it fails.
@@ -131,7 +130,7 @@ impl Splitter {
     pub(crate) fn prepare(&mut self, state: &Arc<v1::ManagerState>, version: u16) {
         (self.version, self.schedule.version) = (version, version);
         let is_held = state.settings().paused || is_manual(state) || is_recovering(state);
-        if !is_enabled(state) || version < MIN_VERSION || is_held || running(state).is_some() {
+        if !is_enabled(state) || version < SPLIT_VERSION || is_held || running(state).is_some() {
             (self.planned, self.planned_for) = (Vec::new(), None);
         } else if !self.planned_for.as_ref().is_some_and(|known| Arc::ptr_eq(known, state)) {
             self.planned = needed(state, WeightSource::Applied);
@@ -186,7 +185,7 @@ impl Splitter {
         self.schedule.wait_for_splits(matches!(turn, Turn::Wait | Turn::Start(_)));
         let mut proposals = self.schedule.next(state, corrupt, now_ms);
         // A drain can end in a table that meets the quotas. The approval then keeps the cluster going until it is even.
-        let may_approve = self.version >= MIN_VERSION && !is_approved(state) && !is_manual(state);
+        let may_approve = self.version >= SPLIT_VERSION && !is_approved(state) && !is_manual(state);
         if is_unstored && may_approve && proposals.iter().any(starts_drain) {
             proposals.push(proposal(Growth::Approve(true)));
         }

@@ -1,6 +1,7 @@
 //! Describes splits to operators: which are needed, why they do not start, and whether the cluster is at rest. Pure.
 
 use annulus_proto::v1;
+use annulus_types::features::SPLIT_VERSION;
 
 use super::needed;
 use super::readiness::{Obstacle, first_ready};
@@ -11,7 +12,7 @@ use crate::policy::observed::ObservedState;
 use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights};
 use crate::policy::schedule::{has_delayed_moves, is_manual};
 use crate::policy::voters::spreading_step;
-use crate::stored::command::splits::{MIN_VERSION, is_enabled, max_group_bytes, running, stored};
+use crate::stored::command::splits::{is_enabled, max_group_bytes, running, stored};
 use crate::stored::state::{StateExt, is_up, members_on};
 
 /// Builds the reply to `Admin.GetGrowth`. `version` is the manager group's state machine version, and `is_idle` says
@@ -34,12 +35,12 @@ pub(crate) fn status(
         Some(Obstacle::Engine(node)) => format!(
             "the storage engine of node {node} cannot split groups; replace it with a node that uses fjall"
         ),
-        _ if !is_enabled(state) && version < MIN_VERSION => {
+        _ if !is_enabled(state) && version < SPLIT_VERSION => {
             "growth is off; run `kvctl upgrade finish`, and then `kvctl settings set growth on`"
                 .to_owned()
         }
         _ if !is_enabled(state) => "growth is off; run `kvctl settings set growth on`".to_owned(),
-        _ if version < MIN_VERSION => {
+        _ if version < SPLIT_VERSION => {
             "the manager runs an older state machine version; run `kvctl upgrade finish`".to_owned()
         }
         _ if state.settings().paused => "moves are paused; run `kvctl rebalance resume`".to_owned(),
@@ -79,7 +80,7 @@ pub(crate) fn leading_splits(
     now: Now,
     version: u16,
 ) -> usize {
-    if !is_enabled(state) || version < MIN_VERSION {
+    if !is_enabled(state) || version < SPLIT_VERSION {
         return 0;
     }
     let planned = needed(state, WeightSource::Wanted);

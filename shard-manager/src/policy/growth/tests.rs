@@ -9,6 +9,7 @@ use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveKind, SplitState};
 use annulus_ring::{PlacementNode, first_nodes};
+use annulus_types::features::SPLIT_VERSION;
 
 use super::splitter::{READY_TIMEOUT_MS, SPLIT_TIMEOUT_MS};
 use super::*;
@@ -37,7 +38,7 @@ impl World {
     fn new(nodes: u32) -> Self {
         let state = from_plan(&v1::Plan { lanes: 1, growth: true, ..plan_of(nodes) }).unwrap();
         let splitter = Splitter::default();
-        let (children, version) = (Vec::new(), MIN_VERSION);
+        let (children, version) = (Vec::new(), SPLIT_VERSION);
         Self { state, splitter, now_ms: 1, fault: |_| {}, can_commit: true, children, version }
     }
 
@@ -88,7 +89,7 @@ impl World {
             membership_index: group.membership_index,
             membership_committed: true,
             seats: group.members.iter().map(voter).collect(),
-            machine_version: MIN_VERSION.into(),
+            machine_version: SPLIT_VERSION.into(),
             shards: hosted.map(|it| v1::ShardEpoch { shard: it.id, epoch: it.epoch }).collect(),
             ..Default::default()
         }
@@ -105,7 +106,7 @@ impl World {
                 info: node.info.clone(),
                 incarnation: node.incarnation,
                 table_version: self.state.table_version,
-                machine_version: MIN_VERSION.into(),
+                machine_version: SPLIT_VERSION.into(),
                 can_split: true,
                 groups,
                 ..Default::default()
@@ -215,7 +216,7 @@ impl World {
         }
         let names: BTreeSet<_> = self.state.groups.iter().map(|it| (it.home, it.lane)).collect();
         assert_eq!(names.len(), self.state.groups.len());
-        assert!(self.status(MIN_VERSION).settled);
+        assert!(self.status(SPLIT_VERSION).settled);
     }
 }
 
@@ -376,12 +377,12 @@ fn status_names_the_remedy_until_the_splits_may_start() {
     ];
     for (remedy, change) in steps {
         world.run();
-        let status = world.status(MIN_VERSION);
+        let status = world.status(SPLIT_VERSION);
         assert!(status.blocked.contains(remedy) && status.settled, "{status:?}");
         assert_eq!((status.planned.len(), status.splits.len()), (3, 0));
         world.put(change);
     }
-    assert!(!world.status(MIN_VERSION).settled);
+    assert!(!world.status(SPLIT_VERSION).settled);
     world.run();
     world.assert_balanced(6);
     assert!(!is_approved(&world.state));
@@ -403,7 +404,7 @@ fn failed_split_backs_off_and_its_late_child_is_recorded() {
     assert!(world.load(4).0 > 0, "a failed split blocks no plan");
     world.now_ms += INITIAL_BACKOFF_MS - 1;
     world.run();
-    assert!(running(&world.state).is_none() && !world.status(MIN_VERSION).settled);
+    assert!(running(&world.state).is_none() && !world.status(SPLIT_VERSION).settled);
 
     world.commit(&split.command.unwrap());
     world.run();
@@ -437,7 +438,7 @@ fn group_that_cannot_split_is_rebalanced_as_it_is() {
     sled.resize(4);
     sled.run();
     assert!(stored(&sled.state).is_empty() && sled.load(4).0 > 0);
-    assert!(sled.status(MIN_VERSION).blocked.contains("storage engine"));
+    assert!(sled.status(SPLIT_VERSION).blocked.contains("storage engine"));
 
     let mut outdated = World::new(3);
     outdated.fault = |heartbeat| heartbeat.groups.iter_mut().for_each(|it| it.machine_version = 2);

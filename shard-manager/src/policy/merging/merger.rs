@@ -8,6 +8,7 @@ use std::sync::Arc;
 use annulus_proto::v1;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
+use annulus_types::features::MERGE_VERSION;
 
 use super::pairs::has_pairs;
 use super::readiness::{Readiness, check, cluster_blocker, due_at_ms, node_blocker};
@@ -18,7 +19,7 @@ use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::{Parties, sealed_groups};
 use crate::policy::planner_adapter::plan_id;
 use crate::policy::schedule::REBALANCE;
-use crate::stored::command::merges::{MERGE_VERSION, merge_after_ms, running, stored};
+use crate::stored::command::merges::{merge_after_ms, running, stored};
 use crate::stored::command::splits::{self, lowest_free, used_lanes};
 use crate::stored::state::{StateExt, is_recovering, is_up};
 

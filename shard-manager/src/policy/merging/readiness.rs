@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
+use annulus_types::features::MERGE_VERSION;
 
 use crate::policy::backoff::{Backoff, delay_ms};
 use crate::policy::executor::Now;
@@ -12,7 +13,7 @@ use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::Parties;
 use crate::policy::planner_adapter::has_unapplied_weights;
 use crate::policy::schedule::is_manual;
-use crate::stored::command::merges::{MERGE_VERSION, merge_after_ms, recent_failures};
+use crate::stored::command::merges::{merge_after_ms, recent_failures};
 use crate::stored::command::splits::shards_of;
 use crate::stored::state::{StateExt, id_of, is_recovering, is_settled, is_up};
 

@@ -11,6 +11,7 @@ use annulus_proto::v1::MergeState::{Aborted, Done, Failed};
 use annulus_proto::v1::command_request::Command as NodeAction;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command as Change;
+use annulus_types::features::MERGE_VERSION;
 
 use super::merger::MERGE_TIMEOUT_MS;
 use super::readiness::READY_TIMEOUT_MS;
@@ -20,7 +21,7 @@ use crate::policy::executor::{self, Action, Now};
 use crate::policy::growth::{self, Splitter, Turn};
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::Parties;
-use crate::stored::command::merges::{DEFAULT_MERGE_AFTER_MS, MERGE_VERSION, running, stored};
+use crate::stored::command::merges::{DEFAULT_MERGE_AFTER_MS, running, stored};
 use crate::stored::command::splits::{self, is_approved, publish};
 use crate::stored::state::{StateExt, check, from_plan, id_of, is_up, members_on};
 use crate::testing::{node_of, plan_of, put};

@@ -2,7 +2,7 @@
 //!
 //! A merge's record only reserves ids. The table changes when a replica reports the child, as after a split (S9).
 //!
-//! These commands need state machine version [`MERGE_VERSION`]. Their texts are replicated state (see
+//! These commands need state machine version `MERGE_VERSION`. Their texts are replicated state (see
 //! `Change::decide`).
 
 use std::collections::BTreeSet;
@@ -16,8 +16,6 @@ use super::change::{Change, Rejection, Subject};
 use super::splits::{self, counts_shards, is_enabled, lowest_free, shards_of, used_lanes};
 use crate::stored::state::{StateExt, id_of, is_recovering, members_on};
 
-/// The state machine version that introduced merges.
-pub(crate) const MERGE_VERSION: u16 = 5;
 /// How long the nodes must have been unchanged before groups merge, unless an operator sets another time.
 pub(crate) const DEFAULT_MERGE_AFTER_MS: u64 = 600_000;
 const MAX_ENDED_MERGES: usize = 100;
@@ -91,7 +89,7 @@ fn set_merge_after(change: &mut Change, ms: u64) {
 }
 
 /// Restarts the wait for `merge_after` if the nodes have changed, or if the cluster has just begun to balance shards.
-/// Only [`MERGE_VERSION`] stores that it does, so the states of older versions are not affected.
+/// Only `MERGE_VERSION` stores that it does, so the states of older versions are not affected.
 pub(super) fn note_node_changes(change: &mut Change, before: &v1::ManagerState) {
     let key = |node: &v1::NodeRecord| {
         let placement = (node.draining, node.planned_weight, node.planned_zone.clone());

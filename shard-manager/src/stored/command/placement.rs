@@ -13,8 +13,6 @@ use annulus_ring::placement::MAX_REPLICATION;
 use super::change::{Change, Rejection, Subject};
 use crate::stored::state::{is_recovering, is_up};
 
-/// The state machine version that introduced the placement command.
-pub(crate) const PLACEMENT_VERSION: u16 = 5;
 const MAX_LEADER_ZONES: usize = 16;
 /// The reason is replicated text, like the decisions below, and must never change (see `Change::decide`).
 const REASON: &str = "an operator changed the setting";

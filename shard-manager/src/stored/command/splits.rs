@@ -3,7 +3,7 @@
 //! A split's record only reserves ids. The table changes when a replica reports shards with a higher epoch, whether or
 //! not this manager started the split, and even if it has given up on it (S9).
 //!
-//! These commands need state machine version [`MIN_VERSION`]. Their texts are replicated state (see `Change::decide`).
+//! These commands need state machine version `SPLIT_VERSION`. Their texts are replicated state (see `Change::decide`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,6 @@ use super::change::{Change, Rejection, Subject};
 use super::merges;
 use crate::stored::state::{StateExt, is_ended, main_node, order_members, reported_members};
 
-/// The state machine version that introduced splits and recoveries.
-pub const MIN_VERSION: u16 = 3;
-/// The state machine version that stores whether the cluster balances shards.
-pub(crate) const COUNTING_VERSION: u16 = 5;
 /// The size above which a group is split, unless an operator sets another.
 pub const DEFAULT_MAX_GROUP_BYTES: u64 = 4 << 30;
 const MIN_GROUP_BYTES: u64 = 1 << 20;

@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_runtime::{Blocking, Clock};
+use annulus_types::features::HINT_VERSION;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::entry::{EntryBody, HINT_VERSION};
+use crate::entry::EntryBody;
 use crate::machine::{HintLookup, HintRead, Machine};
 
 /// A lookup starts no further disk reads after this time.

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use annulus_engine::{Batch, EngineError};
 use annulus_proto::v1;
+use annulus_types::features::MERGE_VERSION;
 use annulus_types::{NodeId, ReplicaId, ShardId};
 
 use super::StateMachine;
-use crate::entry::{MERGE_VERSION, SplitEntry};
+use crate::entry::SplitEntry;
 use crate::storage::children::{base_state, child_of};
 use crate::weaken::Weaken;
 

@@ -1,6 +1,7 @@
 //! Tests of range guards.
 
 use annulus_types::ErrorKind;
+use annulus_types::features::SHARING_VERSION;
 
 use super::*;
 
@@ -88,8 +89,7 @@ fn retry_of_a_committed_insert_into_its_own_range_replays_the_success() {
 #[test]
 fn only_the_guard_keeps_two_runs_from_booking_the_same_empty_range() {
     let bookings = |weakened| {
-        let mut fixture =
-            Fixture { version: crate::intents::SHARING_VERSION, ..Fixture::weakened(weakened) };
+        let mut fixture = Fixture { version: SHARING_VERSION, ..Fixture::weakened(weakened) };
         let book = |name| validated(&request(&[range("", "")], &[set(name, "")]), None).0;
         let outcomes = fixture.all(["{r}/a", "{r}/b"].map(book));
         outcomes.iter().filter(|it| failed_guard(it).is_none()).count()

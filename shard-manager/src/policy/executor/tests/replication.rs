@@ -1,8 +1,9 @@
 //! The schedule and the executor together bring the groups to a new replication factor, with both planners.
 
+use annulus_types::features::PLACEMENT_VERSION;
+
 use super::*;
 use crate::policy::schedule::Schedule;
-use crate::stored::command::placement::PLACEMENT_VERSION;
 use crate::stored::state::DEFAULT_SETTINGS;
 
 struct Cluster {

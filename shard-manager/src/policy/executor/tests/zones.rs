@@ -1,8 +1,9 @@
 //! With `leader_zones`, leadership gathers in the best zone, and stays there through moves and late heartbeats.
 
+use annulus_types::features::PLACEMENT_VERSION;
+
 use super::timeouts::pass;
 use super::*;
-use crate::stored::command::placement::PLACEMENT_VERSION;
 
 /// A settled cluster with the setting `a,b`. Node N is in the zone that the Nth letter names.
 fn zoned(zones: &str, replication: u32) -> World {

@@ -6,13 +6,12 @@ use std::time::Duration;
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose, millicores, placement_of};
 use annulus_proto::v1;
+use annulus_types::features::SURPLUS_VERSION;
 
 use super::scaler::Load;
 use crate::commands::growth;
 use crate::commands::observe::{Depth, Observer};
 
-/// The first state machine version that tells the drains of a scale-in from those of an operator.
-const MIN_MACHINE_VERSION: u32 = 4;
 /// A scale-in leaves the manager this many voters, or as many as it has.
 const MANAGER_VOTERS: usize = 3;
 /// The findings that prevent a scale-in. The first two are about space.
@@ -100,7 +99,7 @@ impl View {
             Some("moves are paused until `kvctl rebalance resume`".to_owned())
         } else if settings.rebalance_manual {
             Some("the setting `rebalance` is manual, so no move would start".to_owned())
-        } else if version < MIN_MACHINE_VERSION {
+        } else if version < u32::from(SURPLUS_VERSION) {
             Some("the upgrade is unfinished; see `kvctl upgrade status`".to_owned())
         } else {
             None
