@@ -42,7 +42,10 @@ const EDGES: &[(&str, Allowed)] = &[
     ("annulus-wal", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-engine", Allowed::Only(&["annulus-types", "annulus-runtime"])),
     ("annulus-proto", Allowed::Only(&["annulus-types"])),
-    ("annulus-health", Allowed::Only(&["annulus-types", "annulus-proto", "annulus-ring"])),
+    (
+        "annulus-health",
+        Allowed::Only(&["annulus-types", "annulus-proto", "annulus-ring", "annulus-text"]),
+    ),
     ("annulus-tls", Allowed::Only(&["annulus-runtime"])),
     ("annulus-auth", Allowed::Only(&["annulus-types", "annulus-runtime", "annulus-proto"])),
     (

@@ -10,7 +10,7 @@ use annulus_types::{MemberRole, token_of};
 
 use super::copy::{ReadBack, ReadMode, read_back};
 use super::files::SourceFile;
-use super::text::{counted, millis, seconds};
+use super::text::{grouped_count, millis, seconds};
 use super::tour::{Tour, TourState};
 
 /// The staleness bound that bounded reads request.
@@ -105,7 +105,7 @@ impl Tour<'_> {
         self.report.note(&format!(
             "{}: {} matched in {}{late}; served by node {}",
             how.mode(),
-            counted(back.equal, "file"),
+            grouped_count(back.equal, "file"),
             seconds(back.us),
             nodes.join(", ")
         ));

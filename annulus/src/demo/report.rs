@@ -2,7 +2,7 @@
 //!
 //! All numbers are measured. A failed check stays failed, and a skipped check fails the demo too.
 
-use super::text::{counted, grouped};
+use super::text::{grouped, grouped_count};
 
 const MAX_PROBLEMS_SHOWN: usize = 5;
 
@@ -75,7 +75,7 @@ impl Report {
 
     /// Counts the checks, and lists the skipped ones on further lines.
     pub(super) fn verdict(&self) -> String {
-        let held = counted(self.passed, "check");
+        let held = grouped_count(self.passed, "check");
         let counts = match self.failed {
             0 => format!("{held} passed, none failed"),
             failed => format!("{held} passed, {} FAILED", grouped(failed)),

@@ -7,8 +7,8 @@ pub(super) fn grouped(number: u64) -> String {
     HumanCount(number).to_string()
 }
 
-/// A count with its noun: `1 file`, `2 files`.
-pub(super) fn counted(number: u64, noun: &str) -> String {
+/// A count with thousands separators and its noun: `1 file`, `2,000 files`.
+pub(super) fn grouped_count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", grouped(number))
 }
@@ -34,7 +34,10 @@ mod tests {
 
     #[test]
     fn numbers_are_rounded_and_get_thousands_separators() {
-        assert_eq!(counted(1, "file") + ", " + &counted(2000, "file"), "1 file, 2,000 files");
+        assert_eq!(
+            grouped_count(1, "file") + ", " + &grouped_count(2000, "file"),
+            "1 file, 2,000 files"
+        );
         assert_eq!([49_999, 1_949_999, 61_000_000].map(seconds), ["0.0 s", "1.9 s", "61.0 s"]);
         assert_eq!(millis(812_499), "812 ms");
         assert_eq!((per_second(300, 100_000), per_second(1, 0)), (3000, 1_000_000));

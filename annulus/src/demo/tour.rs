@@ -20,7 +20,7 @@ use super::files::{Selection, SourceFile};
 use super::load::{Load, run_load};
 use super::moves::{Join, Joined, before_and_after, shares};
 use super::report::Report;
-use super::text::{counted, grouped, millis, seconds};
+use super::text::{grouped, grouped_count, millis, seconds};
 use super::verify::compare_all;
 use crate::cluster::{LocalCluster, Port, connect, wait_ready};
 use crate::init::{self, STARTUP_TIMEOUT, Settings};
@@ -247,8 +247,8 @@ impl Tour<'_> {
         let compared = compare_all(self.env, &state.client, &table).await;
         let counts = format!(
             "{} in {} match their leaders, checked in {}",
-            counted(compared.equal, "replica"),
-            counted(compared.groups, "group"),
+            grouped_count(compared.equal, "replica"),
+            grouped_count(compared.groups, "group"),
             seconds(compared.us)
         );
         self.report.note(&counts);
@@ -264,15 +264,15 @@ fn report_join(report: &mut Report, id: u32, joined: &Joined, load: &Load) {
         joined;
     let cost = format!(
         "{}, {} of {}, {} copied, in {}",
-        counted(*splits, "split"),
+        grouped_count(*splits, "split"),
         grouped(*finished),
-        counted(*moves, "move"),
+        grouped_count(*moves, "move"),
         human_bytes(*bytes),
         seconds(*moving_us)
     );
     report.note(&format!("node {id} was up after {}; {cost}", seconds(*up_us)));
     if *rolled_back > 0 {
-        let rolled_back = counted(*rolled_back, "move");
+        let rolled_back = grouped_count(*rolled_back, "move");
         report.note(&format!("{rolled_back} rolled back and planned again"));
     }
     let found = if *splits == 0 { vec!["no group was split".to_owned()] } else { Vec::new() };
@@ -280,7 +280,7 @@ fn report_join(report: &mut Report, id: u32, joined: &Joined, load: &Load) {
     let guarantee = format!("node {id} gets its share of shard copies and homes");
     if *timed_out && *finished > 0 {
         // Slow rebalancing neither violates nor proves the guarantee, so skip the check.
-        let left = counted(moves.saturating_sub(*finished), "move");
+        let left = grouped_count(moves.saturating_sub(*finished), "move");
         report.skip(&guarantee, &format!("rebalancing ran out of time with {left} left"));
         report.note("rebalancing is now paused, as with:");
         report.command("rebalance pause --yes");
@@ -290,7 +290,8 @@ fn report_join(report: &mut Report, id: u32, joined: &Joined, load: &Load) {
         report.check(&guarantee, &found);
     }
     let Load { writes, reads, write_us_max, read_us_max, problems, .. } = load;
-    let meanwhile = format!("{} and {}", counted(*writes, "write"), counted(*reads, "read"));
+    let meanwhile =
+        format!("{} and {}", grouped_count(*writes, "write"), grouped_count(*reads, "read"));
     let longest =
         format!("slowest write {}, slowest read {}", millis(*write_us_max), millis(*read_us_max));
     report.note(&format!("during the join: {meanwhile}; {longest}"));

@@ -16,7 +16,7 @@ use futures_util::TryStreamExt as _;
 
 use super::files::Selection;
 use super::report::Report;
-use super::text::{counted, per_second, seconds};
+use super::text::{grouped_count, per_second, seconds};
 use super::tour::{Tour, TourState};
 use crate::cluster::Layout;
 
@@ -29,7 +29,7 @@ impl Tour<'_> {
         self.report.step(&format!("2. Import files from {}", root.display()));
         self.report.note(&format!(
             "{}, {}",
-            counted(files.len() as u64, "file"),
+            grouped_count(files.len() as u64, "file"),
             human_bytes(*bytes)
         ));
         let rest = skipped.line();
@@ -63,7 +63,8 @@ impl Tour<'_> {
         let (count, us) = (state.files.len() as u64, state.imported_us - began_us);
         let bytes = state.files.iter().map(|file| file.data.len() as u64).sum();
         let (size, rate) = (human_bytes(bytes), human_bytes(per_second(bytes, us)));
-        let summary = format!("{}, {size} in {} ({rate}/s)", counted(count, "file"), seconds(us));
+        let summary =
+            format!("{}, {size} in {} ({rate}/s)", grouped_count(count, "file"), seconds(us));
         self.report.note(&summary);
         self.report.add_summary("imported", summary);
 
@@ -101,7 +102,7 @@ impl Tour<'_> {
             .check("the backup is intact and has as many keys as the cluster", problem.as_slice());
         self.report.add_summary(
             "backed up",
-            format!("{}, verified, in {}", counted(keys, "key"), seconds(us)),
+            format!("{}, verified, in {}", grouped_count(keys, "key"), seconds(us)),
         );
         Ok(())
     }
@@ -111,7 +112,7 @@ impl Tour<'_> {
 fn check_import(report: &mut Report, is_complete: bool, files: u64, keys: u64) {
     let guarantee = "the cluster has a key for every imported file";
     if is_complete {
-        let problem = (keys < files).then(|| format!("found only {}", counted(keys, "key")));
+        let problem = (keys < files).then(|| format!("found only {}", grouped_count(keys, "key")));
         report.check(guarantee, problem.as_slice());
     } else {
         let limit = MAX_IMPORT_TIME.as_secs();

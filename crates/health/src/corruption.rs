@@ -1,11 +1,12 @@
 //! The rules about corrupt data, and the choice of the node that may restart to mend it.
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::text::{commas, human_bytes};
+use crate::text::commas;
 
 /// A finding names at most this many files.
 const MAX_PLACES: usize = 3;

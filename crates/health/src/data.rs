@@ -1,13 +1,13 @@
 //! The rules about the data itself: the number of its copies, whether it can grow, and whether it is complete.
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 use annulus_types::GroupId;
 
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::Sample;
 use crate::standby;
-use crate::text::human_bytes;
 
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -12,10 +12,11 @@
 //! - With too few such pairs there are no figures, only the time that is still needed.
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 use serde::Serialize;
 
 use crate::sample::Sample;
-use crate::text::{human_bytes, name_nodes};
+use crate::text::name_nodes;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_HOURS: u64 = 24;

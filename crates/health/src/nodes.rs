@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 
 use crate::finding::Finding;
 use crate::sample::{Sample, Space, percent};
-use crate::text::{commas, human_bytes, name_nodes};
+use crate::text::{commas, name_nodes};
 
 /// A disk is slow above this sync latency, if it is also [`SLOW_FACTOR`] times slower than the others.
 const MIN_SLOW_SYNC_US: u64 = 25_000;

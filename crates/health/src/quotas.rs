@@ -4,10 +4,11 @@
 //! unchanged, so they delay no restart and no scaling.
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 
 use crate::finding::Finding;
 use crate::sample::{Sample, percent};
-use crate::text::{commas, human_bytes};
+use crate::text::commas;
 
 const NEAR_LIMIT_PERCENT: u64 = 90;
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::text::{commas, human_bytes, name_nodes};
+use crate::text::{commas, name_nodes};
 
 const DAY_MS: u64 = 86_400_000;
 const MIN_CERTIFICATE_MS: u64 = 14 * DAY_MS;

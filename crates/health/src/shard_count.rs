@@ -4,12 +4,12 @@
 //! instead of findings, because a low count may be deliberate and only a new cluster can change it.
 
 use annulus_proto::v1;
+use annulus_text::units::human_bytes;
 use annulus_types::limits::SHARDS;
 
 use crate::capacity::Advice;
 use crate::cluster::Cluster;
 use crate::sample::Sample;
-use crate::text::human_bytes;
 
 /// The most shards that a node should lead, as a percentage of its share.
 const MAX_LEADERS_PERCENT: u64 = 150;

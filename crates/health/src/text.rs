@@ -6,10 +6,6 @@ pub fn commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-pub fn human_bytes(bytes: u64) -> String {
-    bytesize::ByteSize(bytes).display().iec().to_string()
-}
-
 /// Formats ids as "node 1" or "nodes 1, 2".
 pub fn name_nodes(ids: &[u32]) -> String {
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, commas(ids))
