@@ -32,17 +32,45 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     tonic_prost_build::configure().bytes(".").out_dir(&out).compile_fds(descriptors)?;
     let code = out.join("annulus.v1.rs");
-    std::fs::write(&code, with_server_codec(&std::fs::read_to_string(&code)?))?;
+    std::fs::write(&code, with_our_codecs(&std::fs::read_to_string(&code)?))?;
     Ok(())
 }
 
-/// The generator's `codec_path` would also apply to clients and to the peer service, whose messages have other bounds.
-fn with_server_codec(code: &str) -> String {
-    let modules = code.split_inclusive("\npub mod ").map(|module| match module.split(' ').next() {
-        Some(name) if name.ends_with("_server") && name != "peer_server" => {
-            module.replace("tonic_prost::ProstCodec", "crate::codec::ServerCodec")
+const PROST_CODEC: &str = "tonic_prost::ProstCodec";
+const CLIENT_CALL: &str = "self.inner.unary(req, path, codec)";
+const SERVER_CALL: &str = "grpc.unary(method, req)";
+
+/// Sends unary RPCs through the module `unary`, and bounds the fields of clients' requests.
+///
+/// The generator's `codec_path` cannot do that, because it applies to all methods of clients and servers alike.
+fn with_our_codecs(code: &str) -> String {
+    let mut patched = String::new();
+    for module in code.split_inclusive("\npub mod ") {
+        let name = module.split(' ').next().unwrap_or_default();
+        // The messages of the peer service have other bounds.
+        let is_bounded = name.ends_with("_server") && name != "peer_server";
+        for method in module.split_inclusive("let codec = ") {
+            patched += &with_our_codec(method, is_bounded);
         }
-        _ => module.to_owned(),
-    });
-    modules.collect()
+    }
+    for call in [CLIENT_CALL, SERVER_CALL] {
+        assert!(code.contains(call), "tonic no longer generates `{call}`");
+    }
+    patched
+}
+
+/// Patches the code from one method's codec up to that of the next.
+fn with_our_codec(method: &str, is_bounded: bool) -> String {
+    if method.contains(CLIENT_CALL) || method.contains(SERVER_CALL) {
+        let decode = if is_bounded { "codec::decode_request" } else { "unary::decode" };
+        let serve = format!("grpc.unary(crate::unary::Method::new(method, crate::{decode}), req)");
+        method
+            .replace(PROST_CODEC, "crate::unary::UnaryCodec")
+            .replace(CLIENT_CALL, "crate::unary::call(&mut self.inner, req, path, codec)")
+            .replace(SERVER_CALL, &serve)
+    } else if is_bounded {
+        method.replace(PROST_CODEC, "crate::codec::ServerCodec")
+    } else {
+        method.to_owned()
+    }
 }

@@ -12,6 +12,7 @@ pub mod codec;
 pub mod convert;
 pub mod metadata;
 mod quota;
+mod unary;
 
 pub use admin_request::AdminRequest;
 #[doc(hidden)]
