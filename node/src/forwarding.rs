@@ -20,7 +20,7 @@ use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{NodeId, NodeInfo};
 use futures_util::future::join_all;
 use tokio::time::timeout;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -40,8 +40,8 @@ pub(crate) fn forwarded_request<Q>(message: Q, limit: Duration) -> Request<Q> {
     request
 }
 
-pub(crate) fn is_forwarded<Q>(request: &Request<Q>) -> bool {
-    request.metadata().contains_key(FORWARDED_HEADER)
+pub(crate) fn is_forwarded(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(FORWARDED_HEADER)
 }
 
 /// Keeps clients off the peer port. This catches a mistyped port; it is not authentication.

@@ -23,6 +23,7 @@ use annulus_shard_manager::Manager;
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId};
 use futures_util::future::BoxFuture;
+use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -67,30 +68,60 @@ type LocalHandler<Q, R> = fn(Arc<Manager>, Q, Caller) -> BoxFuture<'static, Resu
 type RemoteHandler<Q, R> =
     fn(AdminClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<R>, Status>>;
 
-/// A request message with its metadata.
-struct ParsedRequest<Q> {
-    message: Q,
+/// An authorized request, without its message.
+struct Call {
     /// The time available for handling the request, including any forwarding.
     limit: Duration,
     was_forwarded: bool,
-    permit: Arc<Permit>,
+    permit: Permit,
 }
 
+/// The place where a request for the manager runs.
+enum Target {
+    Local(Arc<Manager>),
+    Remote(Box<Relay>),
+}
+
+/// A connection over which one request is forwarded.
+struct Relay {
+    client: AdminClient<Channel>,
+    limit: Duration,
+    on_behalf_of: String,
+}
+
+impl Relay {
+    async fn send<Q: AdminRequest, R>(
+        self,
+        mut message: Q,
+        remote: RemoteHandler<Q, R>,
+    ) -> Result<R, Status> {
+        let header = message.header().cloned().unwrap_or_default();
+        message.set_header(v1::RequestHeader { on_behalf_of: self.on_behalf_of, ..header });
+        let result = remote(self.client, forwarded_request(message, self.limit)).await;
+        // Drop the response metadata, which belongs to the other connection.
+        result.map(Response::into_inner).map_err(|status| to_status(error_of(&status)))
+    }
+}
+
+// The compiler copies the generic methods for each RPC, so they leave all the work to the others.
 impl AdminService {
-    /// Authorizes and parses a request, and validates its header.
-    fn open<Q: AdminRequest>(
+    /// Authorizes a request, and validates its header.
+    fn open<Q: AdminRequest>(&self, method: &str, request: &Request<Q>) -> Result<Call, Status> {
+        let header = request.get_ref().header();
+        let permit = Permit::check(method, request.extensions(), header)?;
+        self.admit(permit, request.metadata(), header)
+    }
+
+    fn admit(
         &self,
-        method: &str,
-        request: Request<Q>,
-    ) -> Result<ParsedRequest<Q>, Status> {
-        let permit = Arc::new(Permit::check(method, &request, request.get_ref().header())?);
-        let timeout = deadline_of(request.metadata()).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
-        let limit = working_limit(timeout);
-        let was_forwarded = is_forwarded(&request);
-        let message = request.into_inner();
-        let header = header_of(message.header()).map_err(to_status)?;
+        permit: Permit,
+        metadata: &MetadataMap,
+        header: Option<&v1::RequestHeader>,
+    ) -> Result<Call, Status> {
+        let timeout = deadline_of(metadata).unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE);
+        let header = header_of(header).map_err(to_status)?;
         self.view.serving.get(&header).map_err(to_status)?;
-        Ok(ParsedRequest { message, limit, was_forwarded, permit })
+        Ok(Call { limit: working_limit(timeout), was_forwarded: is_forwarded(metadata), permit })
     }
 
     /// Handles a request locally if this node is the manager's leader, and forwards it otherwise. `detail` describes
@@ -105,53 +136,49 @@ impl AdminService {
         remote: RemoteHandler<Q, R>,
     ) -> BoxFuture<'_, Result<Response<R>, Status>> {
         Box::pin(async move {
-            let parsed = self.open(method, request)?;
-            let permit = Arc::clone(&parsed.permit);
-            let work = async {
-                match self.view.manager_leader() {
-                    ManagerLeader::Here(manager) => {
-                        let reply = local(manager, parsed.message, permit.caller.clone()).await;
-                        reply.map(Response::new).map_err(to_status)
-                    }
-                    ManagerLeader::At(leader) => {
-                        self.forward_to(leader, "the manager", parsed, remote).await
-                    }
-                    ManagerLeader::Unknown => Err(not_leader(None)),
+            let call = self.open(method, &request)?;
+            let message = request.into_inner();
+            let audit = call.permit.begin_audit(detail);
+            let result = match Box::pin(self.find_manager(&call)).await {
+                Ok(Target::Local(manager)) => {
+                    local(manager, message, call.permit.caller.clone()).await.map_err(to_status)
                 }
+                Ok(Target::Remote(relay)) => relay.send(message, remote).await,
+                Err(status) => Err(status),
             };
-            permit.audit(detail, Box::pin(work)).await
+            audit.end(result.as_ref().err());
+            result.map(Response::new)
         })
     }
 
-    /// Forwards a request to `leader`, unless it was already forwarded. `what` names the group for error messages.
-    async fn forward_to<Q: AdminRequest, R>(
-        &self,
-        leader: NodeId,
-        what: &str,
-        parsed: ParsedRequest<Q>,
-        remote: RemoteHandler<Q, R>,
-    ) -> Result<Response<R>, Status> {
-        let ParsedRequest { mut message, limit, was_forwarded, permit } = parsed;
-        if was_forwarded {
+    async fn find_manager(&self, call: &Call) -> Result<Target, Status> {
+        match self.view.manager_leader() {
+            ManagerLeader::Here(manager) => Ok(Target::Local(manager)),
+            ManagerLeader::At(leader) => {
+                let relay = self.relay_to(leader, "the manager", call).await?;
+                Ok(Target::Remote(Box::new(relay)))
+            }
+            ManagerLeader::Unknown => Err(not_leader(None)),
+        }
+    }
+
+    /// Connects to `leader`, unless the request was already forwarded. `what` names the group for error messages.
+    async fn relay_to(&self, leader: NodeId, what: &str, call: &Call) -> Result<Relay, Status> {
+        if call.was_forwarded {
             return Err(not_leader(Some(leader)));
         }
-        let header = message.header().cloned().unwrap_or_default();
-        message
-            .set_header(v1::RequestHeader { on_behalf_of: permit.caller.forwarded_as(), ..header });
         let Some(info) = self.view.book.find(leader) else { return Err(not_leader(Some(leader))) };
         let clock = &self.view.local.env.clock;
         let started_us = clock.monotonic_us();
-        let Ok(Some(client)) = tokio::time::timeout(limit, self.view.connect_admin(leader)).await
-        else {
+        let connecting = tokio::time::timeout(call.limit, self.view.connect_admin(leader));
+        let Ok(Some(client)) = connecting.await else {
             let addr = info.peer_addr;
             let reason = format!("node {leader} ({addr}), which leads {what}, cannot be reached");
             return Err(to_status(Error::not_ready(reason)));
         };
         let spent = Duration::from_micros(clock.monotonic_us().saturating_sub(started_us));
-        let result = remote(client, forwarded_request(message, limit.saturating_sub(spent))).await;
-        // Drop the response metadata, which belongs to the other connection.
-        let result = result.map(|response| Response::new(response.into_inner()));
-        result.map_err(|status| to_status(error_of(&status)))
+        let on_behalf_of = call.permit.caller.forwarded_as();
+        Ok(Relay { client, limit: call.limit.saturating_sub(spent), on_behalf_of })
     }
 }
 
@@ -185,7 +212,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitReply>, Status> {
-        let permit = Permit::check("Init", &request, None)?;
+        let permit = Permit::check("Init", request.extensions(), None)?;
         let request = request.get_ref();
         let work = async { self.bootstrap.init(request, None).await.map_err(to_status) };
         permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
@@ -195,7 +222,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::InitRequest>,
     ) -> Result<Response<v1::InitReply>, Status> {
-        let permit = Permit::check("InitWithAuth", &request, None)?;
+        let permit = Permit::check("InitWithAuth", request.extensions(), None)?;
         let (request, admin) = (request.get_ref(), Some(&permit.caller));
         let work = async { self.bootstrap.init(request, admin).await.map_err(to_status) };
         permit.audit(format!("{request:?}"), Box::pin(work)).await.map(Response::new)
@@ -205,7 +232,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::AdoptNodesRequest>,
     ) -> Result<Response<v1::AdoptNodesReply>, Status> {
-        let permit = Permit::check("AdoptNodes", &request, None)?;
+        let permit = Permit::check("AdoptNodes", request.extensions(), None)?;
         let timeout = deadline_of(request.metadata()).unwrap_or(MAX_DEADLINE).min(MAX_DEADLINE);
         let (limit, request) = (working_limit(timeout), request.into_inner());
         let v1::AdoptNodesRequest { dry_run, force, from, .. } = &request;
@@ -218,7 +245,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
-        Permit::check("Status", &request, request.get_ref().header.as_ref())?;
+        Permit::check("Status", request.extensions(), request.get_ref().header.as_ref())?;
         let request = request.get_ref();
         let header = header_of(request.header.as_ref()).map_err(to_status)?;
         self.view.serving.get(&header).map_err(to_status)?;
@@ -230,8 +257,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::DiagnosticsRequest>,
     ) -> Result<Response<v1::DiagnosticsReply>, Status> {
-        let parsed = self.open("Diagnostics", request)?;
-        Box::pin(self.diagnostics.collect(&parsed.message))
+        self.open("Diagnostics", &request)?;
+        Box::pin(self.diagnostics.collect(request.get_ref()))
             .await
             .map(Response::new)
             .map_err(to_status)
@@ -241,8 +268,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::HotRequest>,
     ) -> Result<Response<v1::HotReply>, Status> {
-        let parsed = self.open("Hot", request)?;
-        let reply = Box::pin(self.diagnostics.hot(&parsed.message, &parsed.permit.caller)).await;
+        let call = self.open("Hot", &request)?;
+        let reply = Box::pin(self.diagnostics.hot(request.get_ref(), &call.permit.caller)).await;
         reply.map(Response::new).map_err(to_status)
     }
 
@@ -250,7 +277,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::HistoryRequest>,
     ) -> Result<Response<v1::HistoryReply>, Status> {
-        self.open("History", request)?;
+        self.open("History", &request)?;
         Ok(Response::new(self.recorder.own_history()))
     }
 
@@ -374,7 +401,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::WhoAmIRequest>,
     ) -> Result<Response<v1::WhoAmIReply>, Status> {
-        let ParsedRequest { message, permit, .. } = self.open("WhoAmI", request)?;
+        let Call { permit, .. } = self.open("WhoAmI", &request)?;
+        let message = request.into_inner();
         let declared = message.declaration.is_some();
         if let Some(declaration) = message.declaration {
             permit.caller.declare(declaration).map_err(to_status)?;
@@ -406,29 +434,32 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyReply>, Status> {
-        let parsed = self.open("Verify", request)?;
-        let (permit, detail) =
-            (Arc::clone(&parsed.permit), format!("group {}", parsed.message.group));
-        permit.audit(detail, Box::pin(self.verify_group(parsed))).await
+        let call = self.open("Verify", &request)?;
+        let message = request.into_inner();
+        let detail = format!("group {}", message.group);
+        let verifying = Box::pin(self.verify_group(&call, message));
+        call.permit.audit(detail, verifying).await.map(Response::new)
     }
 }
 
 impl AdminService {
     async fn verify_group(
         &self,
-        parsed: ParsedRequest<v1::VerifyRequest>,
-    ) -> Result<Response<v1::VerifyReply>, Status> {
-        let id = GroupId(parsed.message.group);
+        call: &Call,
+        message: v1::VerifyRequest,
+    ) -> Result<v1::VerifyReply, Status> {
+        let id = GroupId(message.group);
         match self.view.leader_of(id).map_err(to_status)? {
             verify::Leader::Here(group) => {
-                let compared = Box::pin(group.verify_voters(parsed.limit)).await;
+                let compared = Box::pin(group.verify_voters(call.limit)).await;
                 let compared = compared.map_err(to_status)?;
-                Ok(Response::new(verify::reply_of(&compared)))
+                Ok(verify::reply_of(&compared))
             }
             verify::Leader::At(leader) => {
                 let remote: RemoteHandler<v1::VerifyRequest, v1::VerifyReply> =
                     |mut admin, parsed| Box::pin(async move { admin.verify(parsed).await });
-                self.forward_to(leader, &format!("group {id}"), parsed, remote).await
+                let relay = self.relay_to(leader, &format!("group {id}"), call).await?;
+                relay.send(message, remote).await
             }
             verify::Leader::Unknown => Err(not_leader(None)),
         }
