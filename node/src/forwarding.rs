@@ -1,30 +1,17 @@
-//! Forwarding of requests between nodes. A forwarded request is never forwarded again.
-//!
-//! This module finds the other node and forwards administrative requests. `proxy` forwards the calls on keys.
-//!
-//! Requests go to the peer address if the target announces [`PEER_FORWARDING`], because its client address may belong
-//! to another network. Nodes of older releases serve them only at their client address.
-
-mod proxy;
+//! Sends administrative requests to other nodes. A forwarded request is never forwarded again.
 
 use std::time::Duration;
 
-use annulus_peers::PEER_FORWARDING;
-use annulus_proto::metadata::NODE_AGENT;
-use annulus_proto::v1;
+use annulus_ports::forwarding::resolve;
 use annulus_proto::v1::admin_client::AdminClient;
-use annulus_proto::v1::peer_client::PeerClient;
-use annulus_raft::Host;
-use annulus_runtime::Env;
+use annulus_types::NodeId;
 use annulus_types::limits::DECODE_BYTES;
-use annulus_types::{NodeId, NodeInfo};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-pub(crate) use self::proxy::Forwarder;
 use crate::view::ClusterView;
 
 /// The timeout for another node's reply, excluding network latency.
@@ -42,33 +29,6 @@ pub(crate) fn forwarded_request<Q>(message: Q, limit: Duration) -> Request<Q> {
 
 pub(crate) fn is_forwarded(metadata: &MetadataMap) -> bool {
     metadata.contains_key(FORWARDED_HEADER)
-}
-
-/// Keeps clients off the peer port. This catches a mistyped port; it is not authentication.
-pub(crate) fn reject_non_nodes(request: Request<()>) -> Result<Request<()>, Status> {
-    match request.metadata().get("user-agent") {
-        Some(agent) if agent.as_bytes().starts_with(NODE_AGENT.as_bytes()) => Ok(request),
-        _ => Err(Status::unimplemented("this is the peer port of a node; use its client port")),
-    }
-}
-
-/// The address at which a node with these features serves `Kv`, `Routes` and `Admin` to other nodes.
-pub(crate) fn address(info: &NodeInfo, features: u64) -> &str {
-    if features & PEER_FORWARDING == 0 { &info.addr } else { &info.peer_addr }
-}
-
-/// Returns the [`address`] of `node`, or `None` if the node is unreachable. The caller must apply a timeout.
-pub(crate) async fn resolve(env: &Env, host: &Host, node: NodeId) -> Option<String> {
-    let info = host.address_book().find(node)?;
-    if let Some(capabilities) = host.capabilities(node) {
-        return Some(address(&info, capabilities.features).to_owned());
-    }
-    // Nodes that share no group are not connected, so ask the node which features it supports.
-    let channel = annulus_peers::channel(env, &info.peer_addr).await.ok()?;
-    let reply = PeerClient::new(channel).describe(v1::DescribeRequest {}).await.ok()?.into_inner();
-    let is_expected_node =
-        reply.info?.id == node.0 && reply.cluster_id.as_ref() == host.options().own.cluster.0;
-    is_expected_node.then(|| address(&info, reply.features).to_owned())
 }
 
 /// The replies of the other nodes, and the ids of those without one. All are sorted by node id.
@@ -121,17 +81,5 @@ impl ClusterView {
     /// Adds four round trips to `limit`: enough to resolve, connect to and query a node, or to transfer leadership.
     pub(crate) fn with_latency(&self, limit: Duration) -> Duration {
         limit + self.opening_host().map(|host| host.round_trip()).unwrap_or_default() * 4
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_go_to_the_peer_address_only_if_the_node_supports_forwarding() {
-        let info = NodeInfo { addr: "a:1".into(), peer_addr: "a:2".into(), ..NodeInfo::default() };
-        assert_eq!(address(&info, !PEER_FORWARDING), "a:1");
-        assert_eq!(address(&info, annulus_peers::Capabilities::OWN.features), "a:2");
     }
 }

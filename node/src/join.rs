@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use annulus_auth::Authority;
 use annulus_peers::OnDead;
+use annulus_ports::forwarding::Forwarder;
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_raft::Host;
@@ -25,7 +26,6 @@ use parking_lot::Mutex;
 use crate::bootstrap::adoption::Adopter;
 use crate::bootstrap::{Bootstrapper, access};
 use crate::control::replicas::Replicas;
-use crate::forwarding::Forwarder;
 use crate::local::Local;
 use crate::report::health::Readiness;
 use crate::space;
@@ -148,8 +148,7 @@ impl HostStarter {
             tracing::error!(%error, "failed to remove a replica of a previous manager; it stays closed");
         }
         self.backups.inherit(&env.tasks, &host).await;
-        let forwarder =
-            || Arc::new(Forwarder::new(env, &host, &self.view.tables, options.memory.queues)) as _;
+        let forwarder = || Forwarder::boxed(env, &host, &self.view.tables, options.memory.queues);
         // Start serving before any replica opens, so that an elected leader can always serve its group.
         let serving = Arc::new(Serving {
             env: env.clone(),

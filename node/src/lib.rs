@@ -14,6 +14,8 @@
 //!
 //! # Components
 //!
+//! The path of a request is in `annulus-ports`, so this package has only the control plane and the console.
+//!
 //! Each component owns its state and holds handles to the components that it uses; `wiring` connects them. Most build
 //! on `local` (settings and data directory), `view` (what the node knows of its cluster) and `store` (engine and
 //! shards). No component refers to [`Node`], which is the handle for the program that runs the node.
@@ -29,7 +31,6 @@
 
 mod bootstrap;
 mod cgroup;
-mod connections;
 mod containment;
 mod control;
 mod data_dir;

@@ -2,5 +2,4 @@
 
 pub(crate) mod history;
 mod manager_clock;
-pub(crate) mod plain_text;
 pub(crate) mod startup;

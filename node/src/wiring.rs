@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use annulus_auth::Authority;
 use annulus_peers::AddressBook;
+use annulus_ports::{Connections, PlainTextClients};
 use annulus_server::Tables;
 use annulus_server::backup::Copies;
 use annulus_server::kv::Observer;
@@ -16,7 +17,6 @@ use tonic_health::server::HealthReporter;
 
 use crate::bootstrap::Bootstrapper;
 use crate::bootstrap::adoption::Adopter;
-use crate::connections::Connections;
 use crate::containment::Containment;
 use crate::control::command::Commands;
 use crate::control::fences::Fences;
@@ -44,7 +44,6 @@ use crate::services::http::console::Console;
 use crate::services::http::console::snapshot::Sources;
 use crate::services::metrics::Metrics;
 use crate::services::peer::PeerService;
-use crate::state::plain_text::PlainTextClients;
 use crate::store::Store;
 use crate::view::ClusterView;
 

@@ -92,6 +92,7 @@ const EDGES: &[(&str, Allowed)] = &[
     ),
     ("annulus-server", Allowed::Only(ROLE)),
     ("annulus-shard-manager", Allowed::Only(ROLE)),
+    ("annulus-ports", Allowed::Only(PORTS)),
     ("annulus-node", Allowed::Only(NODE)),
     (
         "annulus-harness",
@@ -147,6 +148,19 @@ const ROLE: &[&str] = &[
     "annulus-health",
 ];
 
+/// Allowed dependencies of a node's request path.
+const PORTS: &[&str] = &[
+    "annulus-types",
+    "annulus-runtime",
+    "annulus-proto",
+    "annulus-peers",
+    "annulus-raft",
+    "annulus-server",
+    "annulus-client",
+    "annulus-auth",
+    "annulus-tls",
+];
+
 /// Allowed dependencies of `annulus-node`.
 const NODE: &[&str] = &[
     "annulus-types",
@@ -159,6 +173,7 @@ const NODE: &[&str] = &[
     "annulus-raft",
     "annulus-server",
     "annulus-shard-manager",
+    "annulus-ports",
     "annulus-client",
     "annulus-auth",
     "annulus-tls",

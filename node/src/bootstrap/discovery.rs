@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_peers::AddressBook;
+use annulus_ports::forwarding;
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::peer_client::PeerClient;
@@ -117,8 +118,7 @@ pub(crate) async fn find_cluster_to_join(
     }
     // Fetch the routing table, because the manager's leader may not be in the join list.
     for (info, features) in &members {
-        if let Some(table) = table_at(&local.env, crate::forwarding::address(info, *features)).await
-        {
+        if let Some(table) = table_at(&local.env, forwarding::address(info, *features)).await {
             book.record_from_table(&table.nodes);
             break;
         }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use annulus_peers::{MAX_MACHINE_VERSION, MIN_MACHINE_VERSION};
+use annulus_ports::Connections;
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::blocking::in_place;
@@ -17,7 +18,6 @@ use tokio::time::timeout;
 
 use super::forecast::Forecaster;
 use super::setup::Setup;
-use crate::connections::Connections;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
 use crate::forwarding::Collected;

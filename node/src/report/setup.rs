@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_auth::Authority;
+use annulus_ports::PlainTextClients;
 use annulus_proto::v1;
 use annulus_tls::NodeTls;
 use parking_lot::Mutex;
@@ -15,7 +16,6 @@ use crate::data_dir::identity::Identity;
 use crate::data_dir::stores;
 use crate::local::Local;
 use crate::memory_limit_bytes;
-use crate::state::plain_text::PlainTextClients;
 use crate::view::ClusterView;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

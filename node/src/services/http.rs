@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_auth::{Authority, Caller};
+use annulus_ports::{Accepted, Acceptor, PlainTextClients, authenticate};
 use annulus_runtime::OnEnd;
 use annulus_server::KvService;
 use annulus_types::{Error, ErrorKind};
@@ -22,13 +23,10 @@ use hyper_util::service::TowerToHyperService;
 use prometheus::TEXT_FORMAT;
 use tower::util::MapRequest;
 
-use super::guard::authenticate;
 use super::http::console::Console;
-use super::incoming::{Accepted, Acceptor};
 use super::metrics::Metrics;
 use crate::local::Local;
 use crate::report::health::Readiness;
-use crate::state::plain_text::PlainTextClients;
 
 /// Limits both the time to send a request header and the time that a connection may be idle.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use annulus_auth::Authority;
 use annulus_health::{Verdict, days_until_full};
+use annulus_ports::Connections;
 use annulus_proto::v1;
 use annulus_raft::Host;
 use annulus_runtime::Env;
@@ -13,7 +14,6 @@ use prometheus::{
     Counter, GaugeVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry, Result, TextEncoder,
 };
 
-use crate::connections::Connections;
 use crate::local::Local;
 use crate::report::diagnostics::Diagnostics;
 use crate::report::health::Readiness;

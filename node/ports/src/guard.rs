@@ -21,8 +21,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-use super::incoming::ConnectionInfo;
-use crate::state::plain_text::PlainTextClients;
+use crate::incoming::ConnectionInfo;
+use crate::plain_text::PlainTextClients;
 
 /// The services whose calls count against the rate limit here. `Kv` and `Watch` count their calls themselves. Routes and
 /// health checks are exempt, so that a throttled client does not take the node for dead.
@@ -31,13 +31,13 @@ const THROTTLED: [&str; 2] = ["/annulus.v1.Admin/", "/annulus.v1.Backup/"];
 const MAX_PUBLIC_REQUEST_BYTES: usize = 4 * 1024;
 /// Limits a request's HTTP/2 headers. It is well above the token limit, so that a token that is too long gets an error
 /// that says so.
-pub(super) const MAX_HEADER_BYTES: u32 = 2 * MAX_TOKEN_BYTES as u32;
+pub(crate) const MAX_HEADER_BYTES: u32 = 2 * MAX_TOKEN_BYTES as u32;
 const PEER_SERVICE: &str = "/annulus.v1.Peer/";
 const WATCH_SERVICE: &str = "/annulus.v1.Watch/";
 const REFLECTION: &str = "/grpc.reflection.";
 
 /// Identifies the sender of a request.
-pub(super) fn authenticate<B>(
+pub fn authenticate<B>(
     authority: &Arc<Authority>,
     connection: &Connection,
     request: &Request<B>,
@@ -47,11 +47,11 @@ pub(super) fn authenticate<B>(
 
 /// Wraps all gRPC services of one port.
 #[derive(Clone)]
-pub(super) struct Guard<S> {
-    pub(super) services: S,
-    pub(super) authority: Arc<Authority>,
-    pub(super) port: Port,
-    pub(super) plain_text: Arc<PlainTextClients>,
+pub(crate) struct Guard<S> {
+    pub(crate) services: S,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) port: Port,
+    pub(crate) plain_text: Arc<PlainTextClients>,
 }
 
 impl<S> Guard<S> {

@@ -19,7 +19,7 @@ const MEMORY_US: u64 = 60_000_000;
 /// Probes do not count, because their configuration changes together with the node's.
 const HEALTH_CHECKS: [&str; 3] = ["/grpc.health.v1.Health/", "/healthz", "/readyz"];
 
-pub(crate) struct PlainTextClients {
+pub struct PlainTextClients {
     clock: Clock,
     connections: Mutex<BTreeMap<SocketAddr, Seen>>,
 }
@@ -37,12 +37,12 @@ impl Seen {
 }
 
 impl PlainTextClients {
-    pub(crate) fn new(clock: Clock) -> Self {
+    pub fn new(clock: Clock) -> Self {
         Self { clock, connections: Mutex::default() }
     }
 
     /// Notes a request on the client port or the HTTP port. The connection counts as open until it is dropped.
-    pub(crate) fn record<B>(&self, connection: &Arc<Connection>, request: &Request<B>) {
+    pub fn record<B>(&self, connection: &Arc<Connection>, request: &Request<B>) {
         let Some(addr) = connection.remote.filter(|_| connection.skips_tls) else { return };
         if HEALTH_CHECKS.iter().any(|path| request.uri().path().starts_with(path)) {
             return;
@@ -70,7 +70,7 @@ impl PlainTextClients {
     }
 
     /// Returns one connection of each host, most recent first.
-    pub(crate) fn report(&self) -> Vec<v1::PlainTextClient> {
+    pub fn report(&self) -> Vec<v1::PlainTextClient> {
         let now_us = self.clock.monotonic_us();
         let mut all = self.connections.lock();
         all.retain(|_, seen| seen.is_open() || now_us < seen.last_request_us + MEMORY_US);

@@ -83,7 +83,7 @@ impl RequestBudget {
 }
 
 /// Forwards the calls of clients that have no routing table.
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     env: Env,
     host: Weak<Host>,
     tables: Arc<Tables>,
@@ -95,11 +95,17 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    pub(crate) fn new(env: &Env, host: &Arc<Host>, tables: &Arc<Tables>, max_bytes: usize) -> Self {
+    /// Returns a trait object, so that the calls are compiled in this package.
+    pub fn boxed(
+        env: &Env,
+        host: &Arc<Host>,
+        tables: &Arc<Tables>,
+        max_bytes: usize,
+    ) -> Arc<dyn Forward> {
         let network = Arc::new(ByNodeId { env: env.clone(), host: Arc::downgrade(host) });
         // Shutdown does not need to wait for the client's connection tasks.
         let env = Env { tasks: Tasks::new(), network, ..env.clone() };
-        Self {
+        Arc::new(Self {
             env,
             host: Arc::downgrade(host),
             tables: Arc::clone(tables),
@@ -107,7 +113,7 @@ impl Forwarder {
             in_flight: RequestBudget::new(max_bytes),
             tag_scans: Semaphore::new((max_bytes / TAG_SCAN_BYTES).max(1)),
             wide_scans: Semaphore::new((max_bytes / WIDE_SCAN_BYTES).max(1)),
-        }
+        })
     }
 
     async fn client(&self, limit: Duration) -> Result<&Client, annulus_client::Error> {

@@ -9,39 +9,43 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use annulus_auth::Connection;
-use annulus_runtime::{Listener, Stream};
+use annulus_runtime::{Listener, Stream, Tasks};
 use annulus_server::intake::{Intake, RequestMemory};
-use annulus_server::kv::ReplyBudget;
+use annulus_server::kv::{ReplyBudget, ServingCell};
 use annulus_tls::{NodeTls, Port};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::server::Connected;
 
-use super::handshakes::Handshakes;
 use crate::connections::{Connections, OpenConnection};
-use crate::process;
-use crate::view::ClusterView;
+use crate::handshakes::Handshakes;
 
 /// An accepted connection.
-pub(super) struct Accepted {
-    pub(super) stream: Stream,
-    pub(super) connection: Connection,
+pub struct Accepted {
+    pub stream: Stream,
+    pub connection: Connection,
     /// This connection's slot in the connection limit, released on drop.
-    pub(super) permit: Option<OwnedSemaphorePermit>,
+    pub permit: Option<OwnedSemaphorePermit>,
 }
 
 /// Accepts the connections of one port, and completes their handshakes if the node has certificates.
-pub(super) struct Acceptor {
+pub struct Acceptor {
     sockets: Sockets,
     handshakes: Option<Handshakes>,
 }
 
 impl Acceptor {
-    pub(super) fn new(listener: Arc<dyn Listener>, port: Port, tls: Option<NodeTls>) -> Self {
+    /// `max_clients` is the number of client connections that the limit on open files allows.
+    pub fn new(
+        listener: Arc<dyn Listener>,
+        port: Port,
+        tls: Option<NodeTls>,
+        max_clients: usize,
+    ) -> Self {
         let limit = match port {
-            Port::Client => Some(process::max_clients()),
+            Port::Client => Some(max_clients),
             // Health checks need no credential, so their connections must not use up the file descriptors.
-            Port::Http => Some((process::max_clients() / 4).max(16)),
+            Port::Http => Some((max_clients / 4).max(16)),
             Port::Peer => None,
         };
         let permits = limit.map(|limit| Arc::new(Semaphore::new(limit)));
@@ -50,7 +54,7 @@ impl Acceptor {
     }
 
     /// Waits for the next connection. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Accepted {
+    pub async fn next(&mut self) -> Accepted {
         match &mut self.handshakes {
             Some(handshakes) => handshakes.next(&mut self.sockets).await,
             None => self.sockets.next().await,
@@ -58,7 +62,7 @@ impl Acceptor {
     }
 
     /// Returns the connections as a stream. They share the memory budgets, and count in `open`.
-    pub(super) fn incoming(
+    pub(crate) fn incoming(
         self,
         requests: Arc<RequestMemory>,
         replies: ReplyBudget,
@@ -80,7 +84,7 @@ impl Acceptor {
 }
 
 /// The connections of a port before any handshake.
-pub(super) struct Sockets {
+pub(crate) struct Sockets {
     listener: Arc<dyn Listener>,
     port: Port,
     permits: Option<Arc<Semaphore>>,
@@ -91,7 +95,7 @@ pub(super) struct Sockets {
 impl Sockets {
     /// Waits for the next connection. A failed accept is retried, because it affects only one connection or means that
     /// the process is out of file descriptors. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Accepted {
+    pub(crate) async fn next(&mut self) -> Accepted {
         let permit = match self.permits.clone() {
             Some(permits) => {
                 if permits.available_permits() == 0 {
@@ -132,14 +136,14 @@ impl Sockets {
 
 /// The state that the requests of a connection share.
 #[derive(Clone)]
-pub(super) struct ConnectionInfo {
-    pub(super) connection: Arc<Connection>,
-    pub(super) intake: Arc<Intake>,
-    pub(super) replies: ReplyBudget,
+pub(crate) struct ConnectionInfo {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) replies: ReplyBudget,
 }
 
 /// An accepted connection, in the form that tonic expects.
-pub(super) struct Incoming {
+pub(crate) struct Incoming {
     stream: Stream,
     info: ConnectionInfo,
     _permit: Option<OwnedSemaphorePermit>,
@@ -148,17 +152,21 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Hands the connection to the Raft host if it turns out to be a plain peer link. It then still counts in `open`.
-    pub(super) fn divert_link(mut self, view: &Arc<ClusterView>, open: &Connections) -> Self {
+    pub(crate) fn divert_link(
+        mut self,
+        tasks: &Tasks,
+        serving: &Arc<ServingCell>,
+        open: &Connections,
+    ) -> Self {
         if self.info.connection.is_node {
-            let (tasks, view, open) =
-                (view.local.env.tasks.clone(), Arc::clone(view), open.clone());
+            let (serving, open) = (Arc::clone(serving), open.clone());
             let serve = move |stream: Stream| async move {
                 let _counted = open.add();
-                if let Some(host) = view.opening_host() {
+                if let Some(host) = serving.peek().map(|serving| Arc::clone(&serving.host)) {
                     host.serve_plain_link(stream).await;
                 }
             };
-            self.stream = annulus_peers::plain::divert(self.stream, tasks, serve);
+            self.stream = annulus_peers::plain::divert(self.stream, tasks.clone(), serve);
         }
         self
     }

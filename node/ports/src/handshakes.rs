@@ -13,7 +13,7 @@ use annulus_tls::{NodeTls, Port, TlsError, handshake_failure};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
-use super::incoming::{Accepted, Sockets};
+use crate::incoming::{Accepted, Sockets};
 
 const MAX_CLIENT_HANDSHAKES: usize = 512;
 /// The limit for the other ports, whose connections use the node's reserved file descriptors.
@@ -25,7 +25,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection and why its certificate was ignored, or an address and why its handshake failed.
 type Outcome = Result<(Accepted, Option<TlsError>), (Option<SocketAddr>, io::Error)>;
 
-pub(super) struct Handshakes {
+pub(crate) struct Handshakes {
     tls: NodeTls,
     port: Port,
     tasks: JoinSet<Outcome>,
@@ -35,12 +35,12 @@ pub(super) struct Handshakes {
 }
 
 impl Handshakes {
-    pub(super) fn new(tls: NodeTls, port: Port) -> Self {
+    pub(crate) fn new(tls: NodeTls, port: Port) -> Self {
         Self { tls, port, tasks: JoinSet::new(), pending: VecDeque::new(), last_logged: None }
     }
 
     /// Returns the next connection that completes its handshake. Cancel-safe.
-    pub(super) async fn next(&mut self, sockets: &mut Sockets) -> Accepted {
+    pub(crate) async fn next(&mut self, sockets: &mut Sockets) -> Accepted {
         let limit = match self.port {
             Port::Client => MAX_CLIENT_HANDSHAKES,
             _ => MAX_OTHER_HANDSHAKES,

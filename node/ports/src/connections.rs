@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Clones share the count.
 #[derive(Clone, Default)]
-pub(crate) struct Connections(Arc<AtomicU64>);
+pub struct Connections(Arc<AtomicU64>);
 
 /// Counts until it is dropped.
 pub(crate) struct OpenConnection(Connections);
@@ -16,7 +16,7 @@ impl Connections {
         OpenConnection(self.clone())
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    pub fn count(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
