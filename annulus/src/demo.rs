@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::EngineKind;
-use annulus_runtime::Env;
+use annulus_runtime::{Env, UNOPTIMISED_NOTE};
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use tempfile::TempDir;
@@ -113,6 +113,9 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     layout.check()?;
     layout.nodes = NODES;
     println!("Annulus demo (seed {seed}), running in {}", dir.path().display());
+    if let Some(note) = UNOPTIMISED_NOTE {
+        println!("{note}");
+    }
 
     let mut cluster = LocalCluster::new(&env, layout);
     let mut report = Report::default();
@@ -125,6 +128,9 @@ async fn run_demo(args: DemoArgs) -> anyhow::Result<bool> {
     }
     let took_us = env.clock.monotonic_us().saturating_sub(began_us);
     report.add_summary("took", text::seconds(took_us));
+    if let Some(note) = UNOPTIMISED_NOTE {
+        report.add_summary("speeds", note.to_owned());
+    }
     report.print_summary();
     let is_success = match outcome {
         TourEnd::Completed => report.is_success(),

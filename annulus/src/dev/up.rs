@@ -445,6 +445,9 @@ fn print_instructions(
         seconds(first),
         seconds(all)
     );
+    if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
+        println!("{note}");
+    }
     let fixed_now = options.shards.is_some() || options.lanes.is_some();
     if fixed_now && !created.now {
         notice("--shards and --lanes were ignored: they apply only to a new cluster");

@@ -41,7 +41,11 @@ use crate::args::{Action, Cli};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().action {
+    let action = Cli::parse().action;
+    if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
+        eprintln!("{note}");
+    }
+    let done = match action {
         Action::Compare(args) => host::prepare()
             .and_then(|()| runtime())
             .and_then(|runtime| runtime.block_on(bench::compare(&args))),

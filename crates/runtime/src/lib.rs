@@ -25,6 +25,13 @@ pub use random::Random;
 pub use round::wake_after_round;
 pub use tasks::{OnEnd, Tasks};
 
+/// The note that a program adds to every speed that it reports. `None` in an optimised build.
+pub const UNOPTIMISED_NOTE: Option<&str> = if cfg!(debug_assertions) {
+    Some("unoptimised: this build is several times slower than one from `cargo install`")
+} else {
+    None
+};
+
 /// A component's only access to the operating system.
 #[derive(Clone, Debug)]
 pub struct Env {

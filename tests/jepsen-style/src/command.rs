@@ -81,7 +81,11 @@ fn judge(outcome: Result<()>, allow_slow: bool) -> Result<()> {
 /// Runs one command. Fails on an error during the run, on a failed check, or with a [`clap::Error`] for its usage.
 pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    if let Cli { command: Command::Scenario(scenario), allow_slow } = parse(arguments)? {
+    let Cli { command, allow_slow } = parse(arguments)?;
+    if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
+        eprintln!("{note}");
+    }
+    if let Command::Scenario(scenario) = command {
         return judge(runtime.block_on(scenario.run(reports)), allow_slow);
     }
     let options = run_options(arguments, reports)?;

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use annulus_runtime::UNOPTIMISED_NOTE;
 use annulus_transfer::{Meter, Observer, Stage};
 use indicatif::ProgressBar;
 
@@ -43,6 +44,9 @@ impl Observer for Terminal {
             Stage::VerifyingLog => "{msg} {wide_bar} {human_pos}/{human_len} steps, {eta} left",
             Stage::Importing | Stage::Exporting => {
                 "{msg} {wide_bar} {human_pos}/{human_len} keys, {eta} left"
+            }
+            _ if UNOPTIMISED_NOTE.is_some() => {
+                "{msg} {wide_bar} {bytes}/{total_bytes}, {bytes_per_sec} (unoptimised), {eta} left"
             }
             _ => "{msg} {wide_bar} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left",
         });

@@ -28,6 +28,7 @@ pub(super) fn render(report: &Report) -> Markup {
                     h1 { (report.headline()) }
                     @if let Some(error) = &report.error { p.error { (sentence(error)) } }
                     @if report.checks.is_empty() { p { "No workload ran, so nothing was checked." } }
+                    @if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE { p.hint { (note) } }
                 }
                 @if !report.checks.is_empty() { (verdicts(report)) }
                 @for check in report.checks.iter().filter(|check| check.verdict.is_violation()) { (evidence(check)) }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind, RoutingTable};
 use annulus_load::{Cluster, Failure, Meter, Plan, Report, Second, Space, Workload};
-use annulus_runtime::Env;
+use annulus_runtime::{Env, UNOPTIMISED_NOTE};
 use annulus_text::json::json_line;
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -237,6 +237,11 @@ fn answer(
     let mut err = String::new();
     if report.is_none() && args.remove.is_none() {
         err.push_str("interrupted before anything was measured\n");
+    }
+    if report.is_some()
+        && let Some(note) = UNOPTIMISED_NOTE
+    {
+        let _ = writeln!(err, "{note}");
     }
     let out = match format {
         Format::Json | Format::Jsonl => {
