@@ -8,6 +8,7 @@ mod bench;
 mod book;
 mod check;
 mod cycles;
+mod demo;
 mod deps;
 mod dist;
 mod fuzz;
@@ -39,6 +40,7 @@ usage: cargo xtask COMMAND
           (with --program PATH, each measures that binary instead of building one)
   book    build the manual in target/book, and check its links; needs mdbook and lychee
   check   check formatting, lints, documentation, the rules for project files and the generated reference pages
+  demo    build unoptimised programs, as the tests need them, and run `annulus demo`: [its OPTIONS]
   deps    check the dependencies between packages
   dist    build the release artifacts and the image's build context: [--profile dist|release]
   fuzz    run the parsers on mutated input, with fresh seeds: [--seconds N] [TARGET], by default 120 s for each of
@@ -89,6 +91,7 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["bench", rest @ ..] => bench::run(rest),
         ["book", rest @ ..] => book::run(rest),
         ["check"] => Some(check::run()),
+        ["demo", rest @ ..] => Some(demo::run(rest)),
         ["deps"] => Some(deps::run()),
         ["dist", rest @ ..] => dist::run(rest),
         ["fuzz", rest @ ..] => fuzz::run(rest),
