@@ -242,11 +242,16 @@ async fn commands_of_0_1_5(cluster: &Cluster, lines: &mut BTreeSet<String>) {
         ("quota set", "out: --keys 1000 --bytes 1MiB --yes"),
         ("quota list", ""),
         ("quota remove", "out: --yes"),
+        ("quota set", "cache: --keys 1000 --bytes 1MiB --evict --yes"),
         ("settings set", "replication 2 --dry-run"),
         ("export", &format!("{dir}/snapshot.jsonl --snapshot --prefix {{out}}")),
     ] {
         ask(cluster, lines, name, words);
     }
+    let usage = r#"annulus_quota_used_keys{prefix="cache:"}"#;
+    let has_usage = || async { http(&cluster.http(1), "metrics").contains(usage) };
+    wait_until("node 1 exports the cache's usage", LONG, has_usage).await.unwrap();
+    metrics(cluster, lines);
 
     let log = format!("{dir}/logged");
     follow(&spawn(cluster, "backup", &format!("{log} --follow")), "restorable_to", lines).await;
