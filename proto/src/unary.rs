@@ -111,3 +111,15 @@ impl UnaryService<Bytes> for Method {
         (self.0)(request).unwrap_or_else(|status| Box::pin(std::future::ready(Err(status))))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_generated_unary_call_uses_this_module() {
+        let code = include_str!(concat!(env!("OUT_DIR"), "/annulus.v1.rs"));
+        let methods = code.matches("tonic::server::UnaryService<").count();
+        assert!(methods > 0);
+        assert_eq!(code.matches("crate::unary::call(").count(), methods, "in the clients");
+        assert_eq!(code.matches("crate::unary::Method::new(").count(), methods, "in the servers");
+    }
+}
