@@ -179,7 +179,8 @@ fn install(root: &Path, name: &str, source: &[&str]) -> Result<()> {
     let destination = format!("target/{name}");
     let target = step::target(root).display().to_string();
     let args = ["install", "--locked", "--force", "--root", &destination, "--target-dir", &target];
-    step::run_cargo(root, &[&args, source].concat(), &[])
+    step::run_cargo(root, &[&args, source].concat(), &[])?;
+    step::output(Command::new(root.join(destination).join("bin/kvctl")).arg("version")).map(drop)
 }
 
 /// Returns the checks of a script in `tests/interop`.
