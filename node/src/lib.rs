@@ -14,7 +14,8 @@
 //!
 //! # Components
 //!
-//! The path of a request is in `annulus-ports`, so this package has only the control plane and the console.
+//! The path of a request is in `annulus-ports`. This package has the control plane, the console, and the gRPC services
+//! for peers and backups, which carry large messages.
 //!
 //! Each component owns its state and holds handles to the components that it uses; `wiring` connects them. Most build
 //! on `local` (settings and data directory), `view` (what the node knows of its cluster) and `store` (engine and

@@ -19,7 +19,7 @@ mod testing;
 
 pub use io::driver::{Bootstrap, Driver};
 pub use io::manager::Manager;
-pub use policy::{adopt, growth, node_command, voters, what_if};
+pub use policy::{adopt, node_command, voters, what_if};
 pub use stored::first_table::{PlanError, add_policy, initial_replicas, table_of, voter_count};
 pub use stored::machine::ManagerMachine;
 pub use stored::state;

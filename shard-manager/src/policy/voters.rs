@@ -1,6 +1,6 @@
 //! Chooses the voters of the manager's own group (H9). Pure.
 //!
-//! Three nodes with the manager role vote, or five if there are at least nine. The others are standbys. Every change
+//! Three nodes with the manager role vote, or five if there are at least nine. The others are candidates. Every change
 //! puts at risk the group that repairs all others, so changes are rare. A voter is replaced if its replica is lost or
 //! corrupt, or if its node is draining, has lost the manager role, or has been down for `down_after_ms`. New voters are
 //! spread over the zones. A healthy voter is replaced only to let the group survive the loss of any one zone.
@@ -49,12 +49,12 @@ pub(crate) fn next_due(
     let group = state.group(0)?;
     let eligible: Vec<&v1::NodeRecord> =
         state.nodes.iter().filter(|node| is_eligible(node)).collect();
-    let standbys: Vec<&v1::NodeRecord> = eligible
+    let candidates: Vec<&v1::NodeRecord> = eligible
         .iter()
         .copied()
         .filter(|node| members_on(group, id_of(node)).next().is_none())
         .collect();
-    let candidates: Vec<&v1::NodeRecord> = standbys
+    let ready: Vec<&v1::NodeRecord> = candidates
         .iter()
         .copied()
         .filter(|node| is_due(&step(None, Some(id_of(node)), "")))
@@ -66,7 +66,7 @@ pub(crate) fn next_due(
         let is_briefly_down = node.state() == v1::NodeState::Down && !is_dead(state, node, now_ms);
         is_candidate && is_briefly_down && members_on(group, id_of(node)).next().is_none()
     };
-    let has_successor = !standbys.is_empty() || state.nodes.iter().any(may_return);
+    let has_successor = !candidates.is_empty() || state.nodes.iter().any(may_return);
     let has_spare_voter = voters.len() > MIN_VOTERS.min(state.replication as usize);
     for from in &voters {
         let node = state.node(from.node);
@@ -93,7 +93,7 @@ pub(crate) fn next_due(
         }
         let rest: Vec<u32> =
             voters.iter().filter(|voter| voter.replica != from.replica).map(|v| v.node).collect();
-        if let Some(to) = best(state, &candidates, &rest) {
+        if let Some(to) = best(state, &ready, &rest) {
             let rule = "the voter's node is draining, dead, or no longer a manager";
             return Some(step(Some(*from), Some(to), rule));
         }
@@ -109,7 +109,7 @@ pub(crate) fn next_due(
     }
     if voters.len() < voter_count(eligible.len()) {
         let nodes: Vec<u32> = voters.iter().map(|voter| voter.node).collect();
-        let to = best(state, &candidates, &nodes)?;
+        let to = best(state, &ready, &nodes)?;
         let rule = format!(
             "the group has only {} of {} voters",
             voters.len(),
@@ -267,8 +267,8 @@ mod tests {
     }
 
     #[test]
-    fn dead_voter_is_replaced_by_a_standby_in_the_same_zone() {
-        // The initial voters are 1, 2 and 3. Node 5 is the only standby in node 2's zone.
+    fn dead_voter_is_replaced_by_a_candidate_in_the_same_zone() {
+        // The initial voters are 1, 2 and 3. Node 5 is the only candidate in node 2's zone.
         let mut state = zoned(&["a", "b", "c", "a", "b"]);
         state.nodes[1].set_state(v1::NodeState::Down);
         state.nodes[1].down_since_ms = 1_000;
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_voter_is_replaced_by_a_standby_or_stays_while_it_holds_data() {
+    fn draining_voter_is_replaced_by_a_candidate_or_stays_while_it_holds_data() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         state.nodes[0].draining = true;
         assert_eq!(nodes(&next_step(&state, &none(), 0).unwrap()), (1, 4));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_voter_waits_for_a_standby_that_is_briefly_down() {
+    fn draining_voter_waits_for_a_candidate_that_is_briefly_down() {
         let mut state = from_plan(&plan_of(4)).unwrap();
         state.nodes[0].draining = true;
         state.nodes[3].set_state(v1::NodeState::Down);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn standbys_are_tried_in_turn_and_the_voter_stays_if_all_of_them_fail() {
+    fn candidates_are_tried_in_turn_and_the_voter_stays_if_all_of_them_fail() {
         let mut state = from_plan(&plan_of(5)).unwrap();
         state.nodes[0].draining = true;
         let due = |state: &v1::ManagerState, now_ms| {
@@ -374,7 +374,7 @@ mod tests {
             assert_eq!(nodes(&step), (1, node));
             failed(&mut state, &step, at_ms);
         }
-        // The voter is not removed without replacement while standbys exist.
+        // The voter is not removed without replacement while candidates exist.
         assert_eq!(due(&state, 3_000), None);
         assert_eq!(nodes(&due(&state, 31_000).unwrap()), (1, 4));
     }
