@@ -37,6 +37,15 @@ async fn reply(replies: &mut Replies) -> Result<v1::WatchReply, Status> {
     timeout(ms(20_000), replies.message()).await.unwrap().map(Option::unwrap)
 }
 
+/// The status that the node ended a stream with. tonic reports its own `error` instead if that interrupts a message.
+async fn sent_status<T>(replies: &mut Streaming<T>, error: Status) -> Status {
+    if error.code() != Code::Internal {
+        return error;
+    }
+    let trailers = replies.trailers().await.unwrap().unwrap();
+    Status::from_header_map(&trailers.into_headers()).unwrap()
+}
+
 /// Reads until the stream fails, and returns the replies before that.
 async fn until_unavailable(replies: &mut Replies) -> Vec<v1::WatchReply> {
     let mut all = Vec::new();
@@ -234,7 +243,8 @@ async fn unread_watchers_give_their_memory_to_those_that_are_read() {
         loop {
             match reply(&mut replies).await {
                 Ok(reply) if !reply.synced => {}
-                end => return end.err(),
+                Ok(_) => return None,
+                Err(error) => return Some(sent_status(&mut replies, error).await),
             }
         }
     }));
@@ -242,8 +252,8 @@ async fn unread_watchers_give_their_memory_to_those_that_are_read() {
     assert!(ends.len() >= 8, "only {} streams were ended", ends.len());
     let drained = async {
         loop {
-            if let Err(status) = session.message().await {
-                return status;
+            if let Err(error) = session.message().await {
+                return sent_status(&mut session, error).await;
             }
         }
     };
