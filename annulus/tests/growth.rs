@@ -1,5 +1,5 @@
 //! Clusters grow and shrink under load. These are small runs of the harness's `growth` scenario, which has the pass
-//! criteria.
+//! criteria. `ALONE` in `xtask/src/test.rs` lists them by name.
 
 use crate::support::program;
 

@@ -27,6 +27,13 @@ const TIME_LIMIT: Duration = Duration::from_secs(10 * 60);
 /// The binaries with the longest tests. They start first, so that short tests fill the cores at the end.
 const FIRST: &[&str] = &["process", "released", "simulation", "annulus_sim"];
 
+/// The tests that run with no other beside them. No request may fail while they keep up to five processes busy, and
+/// their deadlines leave no room for other tests on a machine that also has other work.
+const ALONE: &[&str] = &[
+    "growth::groups_merge_after_a_node_has_left_while_no_request_fails",
+    "growth::groups_split_and_spread_as_nodes_join_while_no_request_fails",
+];
+
 #[derive(Debug, Default, PartialEq)]
 struct Selection<'a> {
     /// Empty for the whole workspace.
@@ -124,7 +131,12 @@ fn run_selected(root: &Path, selection: &Selection) -> anyhow::Result<()> {
         let stop = Arc::default();
         flag::register_conditional_default(SIGTERM, Arc::clone(&stop))?;
         flag::register(SIGTERM, Arc::clone(&stop))?;
-        let finished = queue::run(jobs, slots, TIME_LIMIT, &logs, &stop, print_result);
+        let run = |jobs, slots| queue::run(jobs, slots, TIME_LIMIT, &logs, &stop, print_result);
+        let (alone, others) = jobs.into_iter().partition(|job| ALONE.contains(&job.test.as_str()));
+        let finished = run(alone, 1).and_then(|mut finished| {
+            finished.extend(run(others, slots)?);
+            Ok(finished)
+        });
         stop.store(true, Ordering::Relaxed);
         summarise(finished?, &logs)
     })?;
