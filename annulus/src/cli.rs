@@ -140,8 +140,7 @@ fn parse() -> Result<Cli, ExitCode> {
     Cli::try_parse().map_err(|error| {
         match suggestion(&error) {
             Some(suggestion) => eprintln!("error: {suggestion}"),
-            // Ignore a closed pipe.
-            None => drop(error.print()),
+            None => crate::out::record(error.print()),
         }
         ExitCode::from(if error.use_stderr() { 2 } else { 0 })
     })
@@ -150,10 +149,10 @@ fn parse() -> Result<Cli, ExitCode> {
 /// Runs `annulus` with the process's command line.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = match parse() {
-        Ok(cli) => cli,
-        Err(code) => return code,
-    };
+    crate::out::checked(parse().map_or_else(|code| code, run))
+}
+
+fn run(cli: Cli) -> ExitCode {
     if matches!(cli.command, Command::Start(_) | Command::Statefulset { .. } | Command::Debug(_)) {
         hide_new_files();
     }
@@ -303,6 +302,9 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     if config.insecure && !config.requires_tls() {
         tracing::warn!("--insecure: listening on non-loopback addresses without TLS");
+    }
+    if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
+        tracing::info!("{note}");
     }
     if let Some(note) = config.memory.explain() {
         tracing::info!(budget_bytes = config.memory.budget().0, "{note}");

@@ -164,3 +164,15 @@ fn closed_stdout_is_not_an_error() {
         assert_eq!((ended.status.code(), &*stderr), (Some(0), ""), "{line}");
     }
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn lost_output_is_an_error() {
+    for line in ["config docs", "version", "--help", "kvctl --help", "kvctl version"] {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let ended = Command::new(program()).args(line.split(' ')).stdout(full).output().unwrap();
+        let stderr = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!(ended.status.code(), Some(4), "{line}: {stderr}");
+        assert!(stderr.contains("No space left"), "{line}: {stderr}");
+    }
+}
