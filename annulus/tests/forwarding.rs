@@ -372,5 +372,7 @@ async fn stage_times_are_returned_on_every_way_in() {
     assert_eq!((&printed["value"], &last["node"]), (&"v".into(), &leader.into()));
     let table = kvctl(&cluster, "put {t} v --explain -o table").await.stdout;
     assert!(table.starts_with("version") && table.contains("\nreplicate "), "{table}");
+    assert_eq!(table.contains("unoptimised"), cfg!(debug_assertions), "{table}");
+    assert_eq!(printed["explain"][0]["note"].as_str(), annulus_runtime::UNOPTIMISED_NOTE);
     assert_eq!(kvctl(&cluster, "scan --explain").await.code, 2);
 }

@@ -1,6 +1,7 @@
 //! `--explain`: adds the stage times of a command's requests to its output.
 
 use annulus_client::{Error, Explanation};
+use annulus_runtime::UNOPTIMISED_NOTE;
 use annulus_text::units::counted;
 use serde::Serialize;
 
@@ -17,6 +18,9 @@ struct CallView {
     /// Why the stages of the executing node are missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing: Option<&'static str>,
+    /// Says that the build is unoptimised.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<&'static str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -35,7 +39,8 @@ impl From<Explanation> for CallView {
             node: stage.node.map(|node| node.0),
             took_us: stage.took.as_micros(),
         });
-        Self { operation, took_us: took.as_micros(), attempts, stages: stages.collect(), missing }
+        let (took_us, stages) = (took.as_micros(), stages.collect());
+        Self { operation, took_us, attempts, stages, missing, note: UNOPTIMISED_NOTE }
     }
 }
 
@@ -100,11 +105,12 @@ fn table(call: &CallView) -> String {
             (numbers("time"), |stage| millis(stage.took_us)),
         ],
     );
-    let CallView { operation, took_us, attempts, missing, .. } = call;
-    let attempts = counted((*attempts).into(), "attempt");
-    let note = missing.map(|why| format!("the executing node's stages are missing: {why}\n"));
-    let (took, note) = (millis(*took_us), note.unwrap_or_default());
-    format!("\n{operation} took {took} in {attempts}\n{stages}{note}")
+    let CallView { operation, took_us, attempts, missing, note, .. } = call;
+    let (took, attempts) = (millis(*took_us), counted((*attempts).into(), "attempt"));
+    let missing = missing.map(|why| format!("the executing node's stages are missing: {why}\n"));
+    let missing = missing.unwrap_or_default();
+    let note = note.map(|note| format!("{note}\n")).unwrap_or_default();
+    format!("\n{operation} took {took} in {attempts}\n{stages}{missing}{note}")
 }
 
 fn millis(us: u128) -> String {
@@ -124,7 +130,8 @@ mod tests {
             StageView { name: "forward", node: Some(3), took_us: 2_005 },
         ];
         let missing = Some("it is old");
-        let call = CallView { operation: "put", took_us: 2_085, attempts: 1, stages, missing };
+        let call =
+            CallView { operation: "put", took_us: 2_085, attempts: 1, stages, missing, note: None };
         render(Answer::text(out.to_owned()), &[call], is_json, is_apart)
     }
 

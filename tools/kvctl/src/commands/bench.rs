@@ -40,6 +40,9 @@ struct BenchView<'a> {
     report: Option<&'a Report>,
     value_bytes: usize,
     keys: Cleanup,
+    /// Says that the build is unoptimised.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<&'static str>,
 }
 
 /// The result of deleting the benchmark's keys.
@@ -238,14 +241,13 @@ fn answer(
     if report.is_none() && args.remove.is_none() {
         err.push_str("interrupted before anything was measured\n");
     }
-    if report.is_some()
-        && let Some(note) = UNOPTIMISED_NOTE
-    {
+    let note = report.and(UNOPTIMISED_NOTE);
+    if let Some(note) = note {
         let _ = writeln!(err, "{note}");
     }
     let out = match format {
         Format::Json | Format::Jsonl => {
-            json_line(&BenchView { report, value_bytes: args.value_bytes, keys: cleanup })
+            json_line(&BenchView { report, value_bytes: args.value_bytes, keys: cleanup, note })
         }
         Format::Table | Format::Value => {
             let plot = report.and_then(|report| report.plot(COLUMNS));
