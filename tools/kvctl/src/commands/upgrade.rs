@@ -271,7 +271,13 @@ fn text(view: &UpgradeView) -> String {
     let summary = if view.version.is_none() {
         "No node runs 0.1.3 or newer yet.".to_owned()
     } else if view.finished {
-        format!("The cluster is at state machine version {version}. The upgrade is finished.")
+        let is_mixed = view.nodes.windows(2).any(|pair| pair[0].release != pair[1].release);
+        let state = if is_mixed {
+            "There is no newer version to switch to, but not all nodes report the same release."
+        } else {
+            "The upgrade is finished."
+        };
+        format!("The cluster is at state machine version {version}. {state}")
     } else if view.version >= view.newest_version {
         let pending = view.pending_groups.len();
         format!(
@@ -340,6 +346,9 @@ mod tests {
         let shown: Value = view.nodes.iter().map(|it| json!([it.release, it.commit])).collect();
         assert_eq!(shown, json!([[null, null], ["0.1.0", null], ["0.1.4", "abc1234"]]));
         assert!(text(&view).contains("call themselves 0.1.0"));
+        assert!(view.finished && text(&view).contains("not all nodes report the same release"));
+        let same = [1, 2, 3].map(|id| report(id, "0.1.4", "abc1234"));
+        assert!(text(&view.with_binaries(&same)).contains("The upgrade is finished"));
 
         let remark = |reports| answer(Format::Json, UpgradeView::from(&status), &reports).err;
         assert_eq!(remark(Ok(reports.to_vec())), "");
