@@ -417,7 +417,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
         check_rules(Path(directory))
         outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
-        files = [f"annulus/v1/{name}.proto" for name in ["common", "kv", "watch", "diagnostics"]]
+        files = map(str, (ROOT / "proto/annulus/v1").glob("*.proto"))
         run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)
         sys.path.insert(0, directory)
         for tls in [False, True]:
