@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_client::Client;
+use annulus_client::{Client, ErrorKind};
 use annulus_runtime::{Env, Listener, Network, Stream};
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
@@ -228,7 +228,7 @@ async fn drive(
     watch: &mut Stopwatch,
 ) -> Result<()> {
     compose.run(OLD_IMAGE, true, &["up", "-d"]).await?;
-    waits::even(client, &[1, 2, 3, 4, 5]).await?;
+    wait_balanced(client, &[1, 2, 3, 4, 5]).await?;
     load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("two nodes added, groups moved");
 
@@ -239,7 +239,7 @@ async fn drive(
     let alias = format!("node{CUT}");
     podman(&["network", "connect", "--alias", &alias, &network, &cut]).await?;
     waits::back(client, CUT).await?;
-    waits::even(client, &[1, 2, 3, 4, 5]).await?;
+    wait_balanced(client, &[1, 2, 3, 4, 5]).await?;
     load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("one node disconnected until marked down, then reconnected");
 
@@ -256,8 +256,7 @@ async fn drive(
         for node in [4, 5] {
             admin::drain(client, node, true).await?;
         }
-        // The new binary need not meet the quotas, and it promises the fine limits only once the upgrade is finished.
-        Box::pin(waits::grown(client, &[1, 2, 3])).await?.check(Limits::Coarse)
+        wait_balanced(client, &[1, 2, 3]).await
     };
     let (drained, counted) = tokio::join!(drained, increment_via_forwarding());
     drained.and(counted)?;
@@ -268,6 +267,14 @@ async fn drive(
     load.wait_for_ops(OPS_PER_STEP).await?;
     watch.step("two nodes drained and removed");
     Ok(())
+}
+
+/// Waits for the balance that every release promises. One that splits groups need not meet the quotas of replicas.
+async fn wait_balanced(client: &Client, nodes: &[u16]) -> Result<()> {
+    match client.admin().growth().await {
+        Err(error) if error.kind == ErrorKind::Unimplemented => waits::even(client, nodes).await,
+        _ => Box::pin(waits::grown(client, nodes)).await?.check(Limits::Coarse),
+    }
 }
 
 /// Increments a counter through the published ports of three nodes, and verifies every result.
