@@ -116,6 +116,8 @@ async fn locks_are_fair_fenced_and_usable_from_kvctl() {
     let (cluster, client) = start("locks").await;
     waiters_take_turns(&client).await;
     observer_sees_every_leader(&client).await;
+    #[cfg(target_os = "linux")]
+    observer_reports_lost_output(&cluster).await;
     kvctl_runs_a_command_under_the_lock(&cluster, &client).await;
     paused_holder_is_fenced_and_stops_its_command(&cluster, &client).await;
 }
@@ -160,6 +162,14 @@ async fn observer_sees_every_leader(client: &Client) {
         assert_eq!(observer.next().await.unwrap(), Some(leader));
         assert_eq!(observer.next().await.unwrap(), None);
     }
+}
+
+#[cfg(target_os = "linux")]
+async fn observer_reports_lost_output(cluster: &Cluster) {
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let mut observer = command(cluster, "elect vote --observe", None);
+    let ended = timeout(READY, observer.stdout(full).status()).await.unwrap().unwrap();
+    assert_eq!(ended.code(), Some(3));
 }
 
 /// A `kvctl` command line, followed by `-- sh -c SCRIPT` if there is a script. Scripts can call `kv`.

@@ -1,10 +1,11 @@
 //! `elect`: campaigns in an election, or shows or follows its leader.
 
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::time::Duration;
 
 use annulus_client::{Error, LeaseLoss, Revision};
 use annulus_text::json::BytesField;
+use annulus_transfer::files::io_error;
 use clap::Args;
 use serde::Serialize;
 
@@ -61,8 +62,10 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
         loop {
             let leader = observer.next().await?;
             let line = leader_answer(context, leader.as_ref().map(|it| (&*it.value, it.token))).out;
-            if std::io::stdout().write_all(&line).is_err() {
-                return Ok(Answer::default());
+            match std::io::stdout().write_all(&line) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(Answer::default()),
+                Err(error) => return Err(io_error("write to", "standard output", &error)),
             }
         }
     }
