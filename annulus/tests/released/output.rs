@@ -15,7 +15,7 @@ use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::{Process, wait_until};
 use annulus_proto::v1;
 use annulus_proto::v1::kv_client::KvClient;
-use annulus_runtime::Env;
+use annulus_runtime::{Env, UNOPTIMISED_NOTE};
 use annulus_types::token_of;
 use serde_json::Value;
 
@@ -41,6 +41,8 @@ fn fields(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
             items.iter().for_each(|item| fields(&format!("{path}[]"), item, lines));
             return;
         }
+        // No release prints this note.
+        Value::String(text) if Some(text.as_str()) == UNOPTIMISED_NOTE => return,
         Value::Bool(_) => "boolean",
         Value::Number(_) => "number",
         Value::String(_) => "string",
