@@ -271,9 +271,11 @@ fn text(view: &UpgradeView) -> String {
     let summary = if view.version.is_none() {
         "No node runs 0.1.3 or newer yet.".to_owned()
     } else if view.finished {
-        let is_mixed = view.nodes.windows(2).any(|pair| pair[0].release != pair[1].release);
-        let state = if is_mixed {
-            "There is no newer version to switch to, but not all nodes report the same release."
+        let releases: Vec<_> = view.nodes.iter().map(|it| it.release.as_deref()).collect();
+        let state = if releases.contains(&None) {
+            "There is nothing to finish. Some nodes did not report their release."
+        } else if releases.iter().any(|it| *it != releases[0]) {
+            "There is nothing to finish, but the nodes run different releases."
         } else {
             "The upgrade is finished."
         };
@@ -346,9 +348,12 @@ mod tests {
         let shown: Value = view.nodes.iter().map(|it| json!([it.release, it.commit])).collect();
         assert_eq!(shown, json!([[null, null], ["0.1.0", null], ["0.1.4", "abc1234"]]));
         assert!(text(&view).contains("call themselves 0.1.0"));
-        assert!(view.finished && text(&view).contains("not all nodes report the same release"));
-        let same = [1, 2, 3].map(|id| report(id, "0.1.4", "abc1234"));
-        assert!(text(&view.with_binaries(&same)).contains("The upgrade is finished"));
+        assert!(view.finished && text(&view).contains("did not report their release"));
+        for (first, summary) in [("0.1.4", "different releases"), ("0.1.5", "upgrade is finished")]
+        {
+            let all = [report(1, first, ""), report(2, "0.1.5", ""), report(3, "0.1.5", "")];
+            assert!(text(&UpgradeView::from(&status).with_binaries(&all)).contains(summary));
+        }
 
         let remark = |reports| answer(Format::Json, UpgradeView::from(&status), &reports).err;
         assert_eq!(remark(Ok(reports.to_vec())), "");
