@@ -30,6 +30,8 @@ const RUNS: &[(&str, &str)] = &[
     ("campaign-sled", "campaign --engine sled"),
     ("containers", "containers --from OLD"),
     ("deposed", "deposed --times 10"),
+    // Two slow cores need 50 s to write the keys, which is close to the default TTL.
+    ("expiry", "expiry --seconds 90"),
     ("failover", "failover --times 3"),
     ("flips", "flips --flips 400"),
     ("freshness", "freshness --reads 20000"),
