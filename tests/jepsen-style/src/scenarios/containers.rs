@@ -269,7 +269,8 @@ async fn drive(
     Ok(())
 }
 
-/// Waits for the balance that every release promises. One that splits groups need not meet the quotas of replicas.
+/// Waits until the cluster is balanced. A release that splits groups must meet the coarse limits, and an older release
+/// must meet the exact quotas of replicas.
 async fn wait_balanced(client: &Client, nodes: &[u16]) -> Result<()> {
     match client.admin().growth().await {
         Err(error) if error.kind == ErrorKind::Unimplemented => waits::even(client, nodes).await,

@@ -2,6 +2,7 @@
 //!
 //! Both commands also work while some or all nodes run a release that does not have them.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -271,10 +272,10 @@ fn text(view: &UpgradeView) -> String {
     let summary = if view.version.is_none() {
         "No node runs 0.1.3 or newer yet.".to_owned()
     } else if view.finished {
-        let releases: Vec<_> = view.nodes.iter().map(|it| it.release.as_deref()).collect();
+        let releases: BTreeSet<_> = view.nodes.iter().map(|node| &node.release).collect();
         let state = if releases.contains(&None) {
             "There is nothing to finish. Some nodes did not report their release."
-        } else if releases.iter().any(|it| *it != releases[0]) {
+        } else if releases.len() > 1 {
             "There is nothing to finish, but the nodes run different releases."
         } else {
             "The upgrade is finished."
