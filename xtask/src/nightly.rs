@@ -4,8 +4,8 @@
 //! forgotten. The checks run one at a time, because many measure latencies. A failure or a missing tool fails its
 //! check, and the rest still run. The run passes only if every check exits with 0.
 //!
-//! A scenario whose timing bound is noisy gets `--allow-slow` in [`RUNS`]. The harness then prints a miss and exits
-//! with 0, but only if all other checks of the scenario have passed. No other failure can be excused.
+//! A check whose timing bound is noisy gets `--allow-slow` in [`RUNS`] or [`OTHERS`]. It then prints a miss and exits
+//! with 0, but only if everything else has passed. No other failure can be excused.
 
 #![expect(clippy::disallowed_methods, reason = "xtask does not use runtime::Disk")]
 
@@ -19,7 +19,7 @@ use crate::{dist, fuzz, python, step};
 
 const LOGS: &str = "target/nightly";
 const LIMIT_S: u32 = 1_200;
-/// Starts the line in which the harness reports a miss that `--allow-slow` has excused.
+/// Starts the line in which a check reports a miss that `--allow-slow` has excused.
 const MISSED_BOUND: &str = "missed a timing bound";
 
 /// The harness commands that do not just run once with their defaults, each with the name of its check. The long
@@ -65,7 +65,8 @@ const RUNS: &[(&str, &str)] = &[
 /// the commit of the previous release. The seeds are split to keep each check well within the limit.
 const OTHERS: &[(&str, &str)] = &[
     ("advisories", "cargo deny --locked check advisories"),
-    ("bench-overload", "BENCH overload --seconds 40 --program NEW"),
+    // The goodput is compared with a separate run; see docs/performance.md#overload.
+    ("bench-overload", "BENCH overload --seconds 40 --program NEW --allow-slow"),
     ("fuzz", "cargo xtask fuzz --seconds 120"),
     ("install-git", "target/install-git/bin/annulus demo"),
     ("install-path", "target/install-path/bin/annulus demo"),

@@ -147,6 +147,9 @@ pub struct Overload {
     /// Duration of the overload, and of the closed loop that it is compared with, in seconds
     #[arg(long, value_name = "S", default_value = "60", value_parser = value_parser!(u64).range(1..=600))]
     pub seconds: u64,
+    /// Print a missed bound on the goodput, but do not fail for it
+    #[arg(long, hide = true)]
+    pub allow_slow: bool,
 }
 
 #[derive(Debug, Args)]

@@ -62,7 +62,19 @@ pub fn run(args: &Overload) -> Result<()> {
     let (cores, length) = ((node_core, own_core), Duration::from_secs(args.seconds));
     let sustained =
         on_new_cluster(&program, cores, async |nodes| closed_loop(nodes, length).await)?;
-    on_new_cluster(&program, cores, async |nodes| overload(nodes, length, sustained).await)
+    let goodput =
+        on_new_cluster(&program, cores, async |nodes| overload(nodes, length, sustained).await)?;
+    judge_goodput(&goodput, args.allow_slow)
+}
+
+/// The goodput is compared with a separate run, so a change in the machine's speed is enough to miss its bound.
+fn judge_goodput(goodput: &Verdict, allow_slow: bool) -> Result<()> {
+    if !goodput.holds {
+        let miss = format!("missed a timing bound: {}", goodput.text);
+        ensure!(allow_slow, miss);
+        println!("{miss}");
+    }
+    Ok(())
 }
 
 /// Starts three nodes on the first of `cores`, runs `work` on the second, and stops the nodes.
@@ -185,7 +197,8 @@ async fn closed_loop(nodes: &Nodes, length: Duration) -> Result<f64> {
     Ok(report.throughput)
 }
 
-async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<()> {
+/// Returns the verdict on the goodput, and fails if any other bound is violated.
+async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<Verdict> {
     let client = nodes.client().await?;
     let bench = Bench::connect(nodes, &client).await?;
     let idle = memory(nodes, "VmRSS")?;
@@ -214,7 +227,6 @@ async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<()>
     let (checked, wrong) = read_back(&client, &space).await?;
     let verdicts = [
         sent(&answered, &bench.routes.shares(), peak * length.as_secs_f64()),
-        goodput(sustained, per_second(count)),
         growth(&idle, &peak_memory),
         late_growth(&early_memory, &peak_memory),
         elections(&before, &after)?,
@@ -224,12 +236,13 @@ async fn overload(nodes: &Nodes, length: Duration, sustained: f64) -> Result<()>
     for example in wrong.iter().take(5) {
         println!("{example}");
     }
-    for verdict in &verdicts {
+    let goodput = goodput(sustained, per_second(count));
+    for verdict in verdicts.iter().chain([&goodput]) {
         println!("{}: {}", if verdict.holds { "ok" } else { "NOT MET" }, verdict.text);
     }
-    let failed = verdicts.iter().filter(|verdict| !verdict.holds).count();
-    ensure!(failed == 0, "{failed} of {} bounds were violated, see above", verdicts.len());
-    Ok(())
+    ensure!(verdicts.iter().all(|verdict| verdict.holds), "a bound was violated, see above");
+    ensure!(count > 0, "no write succeeded under overload");
+    Ok(goodput)
 }
 
 /// One pass criterion of the benchmark, and whether it was met.
@@ -335,6 +348,13 @@ mod tests {
         assert!(
             growth(&idle, &[50 * mib, 70 * mib]).text.contains("20 MiB above idle (all nodes: 30")
         );
+    }
+
+    #[test]
+    fn low_goodput_fails_unless_it_is_allowed() {
+        assert!(judge_goodput(&goodput(100.0, 90.0), false).is_ok());
+        assert!(judge_goodput(&goodput(100.0, 89.0), false).is_err());
+        assert!(judge_goodput(&goodput(100.0, 89.0), true).is_ok());
     }
 
     #[test]
