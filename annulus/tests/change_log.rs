@@ -6,9 +6,11 @@
 pub mod fixture;
 mod page;
 mod standby;
+mod undo;
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use annulus_client::{KeyRange, TxnError};
@@ -38,7 +40,6 @@ async fn restores_the_moment_before_a_mistake_until_it_is_pruned() {
     assert_eq!(spare.contents().await, intact);
     let refused = spare.kvctl("restore backups --at latest").await;
     refused.assert(2, "--force");
-    assert!(!refused.stderr.contains("--missing"), "{refused:?}");
     spare.kvctl("restore backups --missing --dry-run").await.assert(0, &time_text(last));
     spare.kvctl("restore backups --prefix new").await.assert(2, "--at latest");
     spare.restore_at("2027-01-31T14:04").await.assert(2, "has no time zone");
@@ -67,6 +68,39 @@ async fn restores_the_moment_before_a_mistake_until_it_is_pruned() {
     let nearest = suggested_times(&spare.restore_at(&time_text(before)).await).remove(0);
     assert_eq!(spare.restore_at(&nearest).await.json()["moment"], nearest);
     assert_eq!(spare.restore_at("latest").await.json()["moment_ms"], last);
+    assert_eq!(spare.contents().await, source.contents().await);
+}
+
+#[tokio::test]
+async fn rollback_is_detected_although_the_source_has_overtaken_the_log() {
+    let dir = &TempDir::new().unwrap();
+    let (mut source, spare) = sites(dir).await;
+    source.extend_log().await;
+    source.cluster.kill(1).unwrap();
+    let disk = source.cluster.data_dir(1);
+    let snapshot = disk.with_extension("snapshot");
+    assert!(Command::new("cp").arg("-a").args([&disk, &snapshot]).status().unwrap().success());
+    source.cluster.start_node(1).unwrap();
+    source.cluster.wait_ready().await.unwrap();
+    source.client.put("{t}lost", "x").await.unwrap();
+    source.extend_log().await;
+    source.kvctl("backup unlogged").await.json();
+    let before = source.contents().await;
+
+    source.cluster.kill(1).unwrap();
+    fs::remove_dir_all(&disk).unwrap();
+    fs::rename(&snapshot, &disk).unwrap();
+    source.cluster.start_node(1).unwrap();
+    source.cluster.wait_ready().await.unwrap();
+    source.fill("{t}new", 5).await;
+    for command in ["backup backups --follow", "backup backups --keep 1"] {
+        source.kvctl(command).await.assert(2, "was rolled back");
+    }
+    spare.restore_at("latest").await.assert(0, "was rolled back");
+    assert_eq!(spare.contents().await, before);
+
+    source.kvctl("backup unlogged --incremental --trust-base").await.assert(0, "was rolled back");
+    spare.kvctl("restore unlogged --at latest --force --yes").await.json();
     assert_eq!(spare.contents().await, source.contents().await);
 }
 

@@ -35,6 +35,7 @@ pub struct Backup {
     shards: Vec<BackupShard>,
     recovery_epochs: BTreeMap<ShardId, u64>,
     times_ms: BTreeMap<ShardId, u64>,
+    boots: Vec<v1::NodeBoots>,
 }
 
 /// A shard at the instant of a [`Backup`].
@@ -124,7 +125,16 @@ impl Client {
         let recovery_epochs = reply.shards.iter().filter_map(epoch).collect();
         let time = |shard: &v1::BackupShard| Some((ShardId(shard.id), shard.time_ms?));
         let times_ms = reply.shards.iter().filter_map(time).collect();
-        Ok(Backup { nodes, cluster, write_pause, attempts, shards, recovery_epochs, times_ms })
+        Ok(Backup {
+            nodes,
+            cluster,
+            write_pause,
+            attempts,
+            shards,
+            recovery_epochs,
+            times_ms,
+            boots: reply.nodes,
+        })
     }
 }
 
@@ -169,6 +179,13 @@ impl Backup {
     #[must_use]
     pub fn shard_time_ms(&self, shard: &BackupShard) -> Option<u64> {
         self.times_ms.get(&shard.id).copied()
+    }
+
+    /// The latest boots of the nodes, which reveal a rollback. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn boots(&self) -> &[v1::NodeBoots] {
+        &self.boots
     }
 
     /// Reads all keys of a shard. For an incremental backup, `omit_up_to` omits the values of keys with a version up to

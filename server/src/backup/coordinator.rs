@@ -1,7 +1,7 @@
 //! One attempt to take a cut, in four rounds (R6).
 //!
 //! 1. *Prepare* finds a leader with enough disk space for every group. Writes continue, so a dead or full node is found
-//!    before anything is paused. A node that leads nothing is not waited for.
+//!    before anything is paused. A node that leads nothing is waited for only briefly.
 //! 2. *Drain* pauses new transactions and waits for the current ones, because a partly applied one fails the cut. Other
 //!    writes continue. Only nodes that asked for it in the first round take part, so older releases never see it.
 //! 3. *Hold* pauses the writes of all groups.
@@ -30,13 +30,15 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{BackupService, DRAIN_HOLDS, micros};
 use crate::serving::Serving;
 
 /// How long a node may take to prepare or release, in addition to the time on the network.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the boots of nodes that lead nothing. They may be the only leaders of the next cut.
+const FOLLOWER_WAIT: Duration = Duration::from_millis(100);
 
 pub(super) struct Coordinator {
     service: BackupService,
@@ -46,6 +48,8 @@ pub(super) struct Coordinator {
     deadline: Instant,
     /// Each leader's reply to *Prepare*, with the groups that it must hold. Empty until every group has a leader.
     leaders: Mutex<BTreeMap<NodeId, v1::ControlBackupReply>>,
+    /// The boots that each node has reported last.
+    boots: Mutex<BTreeMap<NodeId, v1::NodeBoots>>,
 }
 
 impl Coordinator {
@@ -57,7 +61,15 @@ impl Coordinator {
     ) -> Self {
         let (service, serving, id) =
             (service.clone(), Arc::clone(serving), serving.env.random.u64());
-        Self { service, serving, id, hold, deadline, leaders: Mutex::default() }
+        Self {
+            service,
+            serving,
+            id,
+            hold,
+            deadline,
+            leaders: Mutex::default(),
+            boots: Mutex::default(),
+        }
     }
 
     pub(super) async fn take(&self) -> Result<v1::TakeBackupReply, Error> {
@@ -105,7 +117,8 @@ impl Coordinator {
             ));
         }
         let cluster_id = cluster_bytes(self.serving.host.options().own.cluster);
-        Ok(v1::TakeBackupReply { cluster_id, backup_id: self.id, write_pause_us, shards })
+        let nodes = self.boots.lock().values().cloned().collect();
+        Ok(v1::TakeBackupReply { cluster_id, backup_id: self.id, write_pause_us, shards, nodes })
     }
 
     /// Ends the drains and holds, and drops the copies of a failed attempt.
@@ -141,6 +154,7 @@ impl Coordinator {
                 Err(error) => drop(failures.insert(node, error)),
             }
             if missing.is_empty() {
+                let _ = timeout(FOLLOWER_WAIT, replies.count()).await;
                 return Ok(leaders);
             }
         }
@@ -188,8 +202,15 @@ impl Coordinator {
             groups,
             hold_ms: u32::try_from(self.hold.as_millis()).unwrap_or(u32::MAX),
             stored: false,
+            log_report: None,
         };
-        (node, self.service.serve_control(request, deadline).await)
+        let mut reply = self.service.serve_control(request, deadline).await;
+        if let Ok(reply) = &mut reply
+            && let Some(boots) = reply.boots.take()
+        {
+            self.boots.lock().insert(node, boots);
+        }
+        (node, reply)
     }
 }
 
@@ -200,7 +221,7 @@ fn mark_reply(
     hold: Duration,
 ) -> v1::MarkReply {
     let (pause, failure) = match cut {
-        Ok(v1::TakeBackupReply { cluster_id, shards, write_pause_us, .. }) => {
+        Ok(v1::TakeBackupReply { cluster_id, shards, write_pause_us, nodes, .. }) => {
             let pause_us = micros(pause).max(write_pause_us);
             return v1::MarkReply {
                 cluster_id,
@@ -208,6 +229,7 @@ fn mark_reply(
                 pause_us,
                 write_pause_us,
                 failure: String::new(),
+                nodes,
             };
         }
         Err(Error { kind: ErrorKind::NotReady { reason }, .. }) => (pause, reason),

@@ -41,6 +41,7 @@ pub struct Copies {
     drains: Mutex<BTreeMap<u64, Paused>>,
     holds: Mutex<BTreeMap<u64, Held>>,
     copies: Mutex<BTreeMap<u64, Arc<NodeCopy>>>,
+    boots: Option<v1::NodeBoots>,
 }
 
 enum Held {
@@ -74,6 +75,12 @@ fn prepared(serving: &Serving, led: &[GroupId]) -> v1::ControlBackupReply {
 }
 
 impl Copies {
+    /// `boots` ends with the current boot.
+    #[must_use]
+    pub fn new(boots: Option<v1::NodeBoots>) -> Self {
+        Self { boots, ..Self::default() }
+    }
+
     /// Takes over the copies that the node had before its restart. Each gets another minute to be claimed.
     pub async fn inherit(self: &Arc<Self>, tasks: &Tasks, host: &Arc<Host>) {
         for files in host.cuts().inherit().await {
@@ -98,8 +105,8 @@ impl Copies {
             }
             BackupAction::Drain => self.drain(serving, request).await?,
             BackupAction::Hold | BackupAction::HoldMark => self.hold(serving, request)?,
-            BackupAction::Cut => return self.cut(serving, id).await,
-            BackupAction::Mark => return self.mark(serving, id).await,
+            BackupAction::Cut => reply = self.cut(serving, id).await?,
+            BackupAction::Mark => reply = self.mark(serving, id).await?,
             BackupAction::Renew => drop(self.touch(id)?),
             BackupAction::Release => {
                 self.drains.lock().remove(&id);
@@ -108,11 +115,29 @@ impl Copies {
                     copy.released.notify_one();
                 }
             }
-            BackupAction::Unspecified => {
+            BackupAction::Unspecified | BackupAction::ReportLog => {
                 return Err(Error::bad_request("action", "must be RENEW or RELEASE"));
             }
         }
+        if matches!(
+            request.action(),
+            BackupAction::Prepare
+                | BackupAction::PrepareMark
+                | BackupAction::Cut
+                | BackupAction::Mark
+        ) {
+            reply.boots = self.boots(serving);
+        }
         Ok(reply)
+    }
+
+    fn boots(&self, serving: &Serving) -> Option<v1::NodeBoots> {
+        let mut node = self.boots.clone()?;
+        let durable = serving.host.wal().durable_position();
+        let current = node.boots.last_mut()?;
+        current.segment = durable.segment;
+        current.offset = durable.offset;
+        Some(node)
     }
 
     pub(super) fn has(&self, id: u64) -> bool {

@@ -12,6 +12,7 @@
 //! - A hole before a step that does not begin a run is damage. Any other hole is a gap.
 
 mod choice;
+mod lineage;
 mod listing;
 mod mark;
 mod names;
@@ -23,12 +24,13 @@ mod tests;
 mod timeline;
 
 pub use self::choice::{Path, When};
+pub(crate) use self::lineage::Lineage;
 pub use self::listing::{Ahead, newest_backup, steps_after};
-pub(crate) use self::listing::{folder_for, leads_to, newest_step};
+pub(crate) use self::listing::{folder_for, folders, leads_to, newest_step};
 pub use self::mark::{History, Mark, Moment, time_text};
 pub use self::names::StepId;
-pub(crate) use self::names::{Folder, data_name};
+pub(crate) use self::names::{Folder, data_name, rollback_name};
 pub(crate) use self::prune::Floors;
 pub use self::step::{Change, Step, StepFile};
-pub use self::survey::{Span, Survey};
+pub use self::survey::{Pause, Span, Survey};
 pub use self::timeline::Log;

@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use annulus_text::json::json_line;
 use serde::{Deserialize, Serialize};
 
+use super::boots::NodeBoots;
 use super::packing::Packing;
 use super::record::{Contents, Hash};
 
@@ -50,6 +51,11 @@ pub struct Manifest {
     #[serde(flatten)]
     pub contents: Contents,
     pub shards: Vec<Shard>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boots: Vec<NodeBoots>,
+    /// How often the cluster was rolled back between the destination's backups up to this one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub rollbacks: u16,
     /// The data files, in record order.
     pub files: Vec<DataFile>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -175,6 +181,10 @@ impl Summary {
             packing: manifest.packing.clone(),
         }
     }
+}
+
+fn is_zero(count: &u16) -> bool {
+    *count == 0
 }
 
 pub fn is_number(text: &str) -> bool {

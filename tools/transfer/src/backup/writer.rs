@@ -17,12 +17,13 @@ use super::catalog::{self, Chain, MAX_CHAIN};
 use super::configuration::capture;
 use super::copy::{Files, Part};
 use super::dest::{Dest, damage};
+use super::log::{Lineage, Mark};
 use super::manifest::{
     BackupId, CONFIGURATION, DataFile, MANIFEST, MARKER, Manifest, REVISION_JUMP, Shard, Summary,
 };
 use super::packing::Packing;
 use super::record::Contents;
-use super::{prune, reader};
+use super::{boots, prune, reader};
 use crate::connection::{Connection, take_cut};
 use crate::errors::{StorageFailure, internal};
 use crate::mirror::incomplete_note;
@@ -131,10 +132,20 @@ impl Writer<'_> {
         }
         let configuration = self.files.store(CONFIGURATION.to_owned(), configuration).await?;
         let (mut fruitless, mut furthest) = (0, 0);
+        let lineage = Box::pin(Lineage::load(self.dest, client.routes().await?.cluster)).await?;
+        self.notes.extend(lineage.warning.clone());
+        let mut earlier_boots = Vec::new();
         loop {
             let cut = self.cut.insert(take_cut(client, self.dest.observer()).await?);
             let keys: u64 = cut.shards().iter().map(|shard| shard.keys).sum();
-            let empty = describe(cut, self.id, &self.options.packing, &configuration);
+            let mut empty = describe(cut, self.id, &self.options.packing, &configuration);
+            let mut mark = Mark::of(&empty);
+            Box::pin(lineage.admit(self.dest, &mut mark, cut.boots())).await?;
+            empty.rollbacks = mark.history.rollbacks();
+            if boots::have_lost(cut.boots(), &earlier_boots) {
+                self.parts.clear();
+            }
+            earlier_boots = mark.boots;
             let error = match self.copy_and_check(empty).await {
                 Ok(manifest) => {
                     if let leased @ 1.. = keys.saturating_sub(manifest.contents.keys) {
@@ -236,6 +247,8 @@ fn describe(cut: &Backup, id: &BackupId, packing: &Packing, configuration: &Data
         created_ms: Clock::real().wall_ms(),
         contents: Contents::default(),
         shards: cut.shards().iter().map(shard).collect(),
+        boots: boots::latest(cut.boots()),
+        rollbacks: 0,
         files: Vec::new(),
         configuration: Some(configuration.clone()),
         packing: packing.clone(),
@@ -257,7 +270,7 @@ pub(super) fn check_base(base: &Manifest, next: &Manifest) -> Result<(), &'stati
     // A base without epochs is usable only if the shard has never been recovered.
     } else if any(|old, new| new.recovery_epoch != Some(old.recovery_epoch.unwrap_or(0))) {
         Err("shards may have been recovered after the previous backup")
-    } else if any(|old, new| new.revision < old.revision) {
+    } else if base.rollbacks != next.rollbacks || any(|old, new| new.revision < old.revision) {
         Err("the cluster was rolled back after the previous backup")
     } else if any(|old, new| new.revision - old.revision >= REVISION_JUMP) {
         Err("the cluster was restored after the previous backup")

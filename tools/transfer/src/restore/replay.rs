@@ -39,7 +39,7 @@ pub fn is_reserved(key: &[u8]) -> bool {
 }
 
 /// The TTL that remains of `deadline_ms` at `time_ms`. A key that a mark still has is alive at that mark.
-fn ttl_ms(deadline_ms: u64, time_ms: u64) -> u64 {
+pub fn ttl_ms(deadline_ms: u64, time_ms: u64) -> u64 {
     deadline_ms.saturating_sub(time_ms).clamp(1, MAX_TTL_MS)
 }
 
@@ -116,7 +116,8 @@ impl<'a> Replay<'a> {
     {
         let (sender, mut batches) = mpsc::channel(1);
         let reading = async move {
-            let (mut files, mut batch) = (self.files(), Batch::default());
+            let (mut files, mut batch) =
+                (files(self.dest, self.identities, self.steps), Batch::default());
             while let Some(changes) = files.try_next().await? {
                 batch.add(changes, &self.from);
                 if batch.bytes >= BATCH_BYTES {
@@ -137,21 +138,24 @@ impl<'a> Replay<'a> {
         };
         Ok(tokio::try_join!(Box::pin(reading), Box::pin(writing))?.1)
     }
+}
 
-    fn files(&self) -> BoxStream<'a, Result<Vec<Change>, Error>> {
-        let Self { dest, identities, .. } = *self;
-        let ids = self.steps.iter().filter(|id| id.files > 0).cloned().collect();
-        let each_file = |step: Step| {
-            stream::iter(0..step.files.len())
-                .map(move |index| Ok::<_, Error>((step.clone(), index)))
-        };
-        let read = move |file: Result<(Step, usize), Error>| async move {
-            let (step, index) = file?;
-            step.read(dest, index, identities).await
-        };
-        let files = load(dest, ids).map_ok(each_file).try_flatten();
-        files.map(read).buffered(CONCURRENT_FILES).boxed()
-    }
+/// The changes of verified `steps`, one file at a time and in order.
+pub fn files<'a>(
+    dest: &'a Dest,
+    identities: &'a Identities,
+    steps: &[StepId],
+) -> BoxStream<'a, Result<Vec<Change>, Error>> {
+    let ids = steps.iter().filter(|id| id.files > 0).cloned().collect();
+    let each_file = |step: Step| {
+        stream::iter(0..step.files.len()).map(move |index| Ok::<_, Error>((step.clone(), index)))
+    };
+    let read = move |file: Result<(Step, usize), Error>| async move {
+        let (step, index) = file?;
+        step.read(dest, index, identities).await
+    };
+    let files = load(dest, ids).map_ok(each_file).try_flatten();
+    files.map(read).buffered(CONCURRENT_FILES).boxed()
 }
 
 fn load(dest: &Dest, ids: Vec<StepId>) -> BoxStream<'_, Result<Step, Error>> {
@@ -202,7 +206,13 @@ mod tests {
 
     fn mark(revision: u64, shard_time_ms: u64) -> Mark {
         let history = History { cluster: ClusterId::default(), epochs: 0 };
-        Mark { history, time_ms: 0, revisions: vec![revision], shard_times_ms: vec![shard_time_ms] }
+        Mark {
+            history,
+            time_ms: 0,
+            revisions: vec![revision],
+            shard_times_ms: vec![shard_time_ms],
+            boots: Vec::new(),
+        }
     }
 
     fn change(

@@ -5,7 +5,7 @@
 use annulus_client::Error;
 use annulus_text::table::{Table, numbers, words};
 use annulus_text::units::human_bytes;
-use annulus_transfer::backup::log::{Log, Span, Survey};
+use annulus_transfer::backup::log::{Log, Pause, Span, Survey};
 use annulus_transfer::backup::{BackupId, Entry, Summary};
 use clap::Args;
 use serde::Serialize;
@@ -15,7 +15,8 @@ use crate::output::{Answer, Format};
 use crate::transfer::{Location, lines};
 
 pub const HELP: &str = "\
-If DEST has a log, notes on standard error show the times that it can restore, and its gaps.
+If DEST has a log, notes on standard error show the times that it can restore, and its gaps. In a `paused`
+period, the logger did not run or could take no mark, so a time in it restores the last earlier mark or backup.
 
 Examples:
   kvctl backup list backups
@@ -55,15 +56,30 @@ pub async fn list(context: &Context, args: &List) -> Result<Answer, Error> {
 }
 
 fn spans(format: Format, spans: &[Span]) -> Answer {
+    struct Row<'a> {
+        state: &'a str,
+        from: &'a str,
+        to: &'a str,
+        steps: usize,
+        cluster: &'a str,
+    }
     Answer::list(format, spans, |spans| {
+        let mut rows = Vec::new();
+        for Span { state, from, to, steps, cluster, pauses, .. } in spans {
+            let cluster = &cluster[..8];
+            rows.push(Row { state, from, to, steps: *steps, cluster });
+            for Pause { from, to, .. } in pauses {
+                rows.push(Row { state: "paused", from, to, steps: 0, cluster });
+            }
+        }
         let table = Table::of(
-            spans,
+            &rows,
             [
-                (words("STATE"), |span| span.state.to_owned()),
-                (words("FROM"), |span| span.from.clone()),
-                (words("TO"), |span| span.to.clone()),
-                (numbers("STEPS"), |span| span.steps.to_string()),
-                (words("CLUSTER"), |span| span.cluster[..8].to_owned()),
+                (words("STATE"), |row| row.state.to_owned()),
+                (words("FROM"), |row| row.from.to_owned()),
+                (words("TO"), |row| row.to.to_owned()),
+                (numbers("STEPS"), |row| row.steps.to_string()),
+                (words("CLUSTER"), |row| row.cluster.to_owned()),
             ],
         );
         table.to_string()
@@ -73,11 +89,21 @@ fn spans(format: Format, spans: &[Span]) -> Answer {
 /// A note for each range and each gap of the log.
 pub fn span_notes(survey: &Survey) -> String {
     let is_shared = survey.spans.windows(2).any(|pair| pair[0].cluster != pair[1].cluster);
-    let note = |Span { from, to, steps, cluster, .. }: &Span| {
+    let note = |Span { from, to, steps, cluster, pauses, .. }: &Span| {
         let owner =
             if is_shared { format!(" of cluster {}", &cluster[..8]) } else { String::new() };
         let verb = if *steps > 0 { "restores any time" } else { "has a gap" };
-        format!("the log{owner} {verb} from {from} to {to}")
+        let exception = match &pauses[..] {
+            [] => String::new(),
+            [Pause { from, to, .. }] => {
+                format!(", except while its logger paused from {from} to {to}")
+            }
+            _ => format!(
+                ", except in {} pauses of its logger, which `backup list --log` shows",
+                pauses.len()
+            ),
+        };
+        format!("the log{owner} {verb} from {from} to {to}{exception}")
     };
     lines("note", survey.spans.iter().map(note))
 }

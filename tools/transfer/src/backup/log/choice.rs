@@ -14,13 +14,13 @@ use annulus_types::ClusterId;
 use super::listing::{route, unfinished_warning};
 use super::mark::{Moment, time_text};
 use super::names::StepId;
-use super::timeline::{Base, Log, Point, Timeline};
+use super::timeline::{Base, Log, Point, Timeline, rollback_warning};
 use crate::backup::manifest::{BackupId, REVISION_JUMP};
 
 /// The times of two machines, or of two replies, may be out of order by this much.
 const CLOCK_TOLERANCE_MS: u64 = 1_000;
 /// Twice the longest wait between two marks with the default interval.
-const DISTANT_MS: u64 = 120_000;
+pub(super) const DISTANT_MS: u64 = 120_000;
 
 /// The moment that a restore should reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +102,61 @@ impl Log {
         bases
     }
 
-    /// Prefers files without known damage. The others may have been repaired, and otherwise fail when they are read.
+    /// Avoids applying steps to a backup that may follow a rollback. An earlier backup is right in either case.
     fn choose(
+        &self,
+        bases: &[Base],
+        cluster: Option<ClusterId>,
+        when: When,
+        may_use_damaged: bool,
+    ) -> Result<Path, Error> {
+        let mut path = self.choose_among(bases, cluster, when, may_use_damaged)?;
+        if let Some(id) = path.base.clone()
+            && !path.steps.is_empty()
+            && bases.iter().any(|base| base.id == path.base && self.is_doubtful(base))
+        {
+            let mut others = bases.to_vec();
+            others.retain(|base| !self.is_doubtful(base));
+            let doubt = format!(
+                "backup {id} lacks writes that the log has from an earlier time, so either a clock was wrong or the \
+                 source was rolled back"
+            );
+            match self.choose_among(&others, cluster, when, false) {
+                Ok(other) => {
+                    path = other;
+                    path.warnings.push(format!("{doubt}; it is not used"));
+                }
+                // The operator has named this backup.
+                Err(_) if cluster.is_some() && others.is_empty() => {
+                    path.warnings
+                        .push(format!("{doubt}; after a rollback, the result mixes two histories"));
+                }
+                Err(_) => {
+                    let advice = format!(
+                        "restore it without --at, or, if there was no rollback, with --at and --id {}",
+                        id.number
+                    );
+                    return Err(Error::bad_request("at", format!("{doubt}; {advice}")));
+                }
+            }
+        }
+        if when == When::Latest {
+            path.warnings.extend(self.rolled_back.get(&path.moment.history).map(rollback_warning));
+        }
+        Ok(path)
+    }
+
+    /// Whether an unchecked backup has a later time than the next step with more writes.
+    fn is_doubtful(&self, base: &Base) -> bool {
+        let next = self.steps.partition_point(|step| step.moment().state() <= base.moment.state());
+        let (Some(id), Some(next)) = (&base.id, self.steps.get(next)) else { return false };
+        self.unchecked.contains(id)
+            && next.folder.history == base.moment.history
+            && next.time_ms + CLOCK_TOLERANCE_MS < base.moment.time_ms
+    }
+
+    /// Prefers files without known damage. The others may have been repaired, and otherwise fail when they are read.
+    fn choose_among(
         &self,
         bases: &[Base],
         cluster: Option<ClusterId>,

@@ -8,15 +8,28 @@ use std::time::{Duration, UNIX_EPOCH};
 use annulus_types::{ClusterId, token_of};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::backup::boots::{self, NodeBoots};
 use crate::backup::manifest::{MAX_TIME_MS, Manifest, REVISION_JUMP};
 
-/// The life of a cluster between two recoveries. Only the revisions of one history are comparable.
+const ROLLBACK_SHIFT: u32 = 48;
+
+/// The life of a cluster between two recoveries or rollbacks. Only the revisions of one history are comparable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct History {
     #[serde(serialize_with = "write_cluster", deserialize_with = "read_cluster")]
     pub cluster: ClusterId,
-    /// The sum of the shards' recovery epochs.
+    /// The sum of the shards' recovery epochs, with the number of rollbacks in the upper 16 bits.
     pub epochs: u64,
+}
+
+impl History {
+    pub(crate) fn rollbacks(self) -> u16 {
+        (self.epochs >> ROLLBACK_SHIFT) as u16
+    }
+
+    pub(crate) fn after_rollbacks(self, count: u16) -> Self {
+        Self { epochs: self.epochs.saturating_add(u64::from(count) << ROLLBACK_SHIFT), ..self }
+    }
 }
 
 fn write_cluster<S: Serializer>(cluster: &ClusterId, output: S) -> Result<S::Ok, S::Error> {
@@ -53,6 +66,9 @@ pub struct Mark {
     pub revisions: Vec<u64>,
     /// The clock of each shard. Empty for a backup that lacks them.
     pub shard_times_ms: Vec<u64>,
+    /// Empty if the nodes or the writer ran release 0.1.5 or earlier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) boots: Vec<NodeBoots>,
 }
 
 impl Mark {
@@ -64,10 +80,12 @@ impl Mark {
                 // Decoding has validated it.
                 cluster: backup.cluster.parse().unwrap_or_default(),
                 epochs: epochs.fold(0, u64::saturating_add),
-            },
+            }
+            .after_rollbacks(backup.rollbacks),
             time_ms: backup.created_ms,
             revisions: backup.shards.iter().map(|shard| shard.revision).collect(),
             shard_times_ms: times.unwrap_or_default(),
+            boots: backup.boots.clone(),
         }
     }
 
@@ -99,10 +117,12 @@ impl Mark {
         let mut pairs = earlier.revisions.iter().zip(&self.revisions);
         if self.history.cluster != earlier.history.cluster {
             Err("the source is another cluster")
+        } else if self.history.rollbacks() != earlier.history.rollbacks()
+            || self.is_rolled_back_from(earlier)
+        {
+            Err("the source was rolled back")
         } else if self.history != earlier.history {
             Err("the source was recovered")
-        } else if !precedes(&earlier.revisions, &self.revisions) {
-            Err("the source was rolled back")
         } else if pairs.any(|(old, new)| new - old >= REVISION_JUMP) {
             Err("the source was restored")
         } else {
@@ -113,7 +133,9 @@ impl Mark {
     /// Whether the cluster has lost writes since `earlier`, without a recovery that would show it.
     pub(crate) fn is_rolled_back_from(&self, earlier: &Self) -> bool {
         self.history < earlier.history
-            || (self.history == earlier.history && !precedes(&earlier.revisions, &self.revisions))
+            || (self.history == earlier.history
+                && (!precedes(&earlier.revisions, &self.revisions)
+                    || boots::contradict(&earlier.boots, &self.boots)))
     }
 }
 

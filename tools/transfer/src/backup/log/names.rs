@@ -10,6 +10,7 @@ use crate::backup::dest::{Dest, Place};
 use crate::backup::manifest::{DATA_SUFFIX, MAX_TIME_MS, is_number};
 
 const DAMAGE_SUFFIX: &str = ".damaged";
+const RESUMED_SUFFIX: &str = ".resumed";
 
 /// A directory of steps that start at or after its place. The order of the fields is the order of the log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,12 +99,28 @@ impl StepId {
     pub(crate) fn damage_name(&self) -> String {
         stem(self.from, self.token) + DAMAGE_SUFFIX
     }
+
+    /// The empty file that a logger adds to its first step, if that continues a run.
+    pub(crate) fn resumed_name(&self) -> String {
+        stem(self.from, self.token) + RESUMED_SUFFIX
+    }
 }
 
 impl fmt::Display for StepId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "log/{}/{}", self.folder, self.name())
     }
+}
+
+/// The file beside the folders that records a rollback of `history`.
+pub fn rollback_name(history: History) -> String {
+    format!("{}-{}.rolled-back", history.cluster, history.epochs)
+}
+
+pub fn parse_rollback(name: &str) -> Option<History> {
+    let (cluster, epochs) = name.split_once('.')?.0.split_once('-')?;
+    let history = History { cluster: cluster.parse().ok()?, epochs: epochs.parse().ok()? };
+    (rollback_name(history) == name).then_some(history)
 }
 
 fn stem(from: u128, token: u32) -> String {
@@ -122,7 +139,8 @@ pub fn owner(name: &str) -> Option<(u128, u32)> {
     let mut fields = name.split(['-', '.']);
     let from = fields.next()?.parse().ok()?;
     let token = u32::from_str_radix(fields.next()?, 16).ok()?;
-    let is_ours =
-        [DATA_SUFFIX, DAMAGE_SUFFIX, ".step", ".first"].iter().any(|it| name.ends_with(it));
+    let is_ours = [DATA_SUFFIX, DAMAGE_SUFFIX, RESUMED_SUFFIX, ".step", ".first"]
+        .iter()
+        .any(|it| name.ends_with(it));
     (is_ours && name.starts_with(&stem(from, token))).then_some((from, token))
 }

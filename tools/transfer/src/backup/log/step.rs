@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::mark::{Mark, place_of, precedes};
 use super::names::{StepId, data_name};
+use crate::backup::boots;
 use crate::backup::dest::{Content, Dest, Place};
 use crate::backup::manifest::{MAX_FILE_BYTES, MAX_REVISION, checked_body};
 use crate::backup::packing::{Identities, Packing};
@@ -112,9 +113,13 @@ impl Step {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
-    /// Fails unless `state` lies between the two marks in every shard.
+    /// Fails unless `state` lies between the two marks in every shard, and belongs to their history.
     pub fn check_applies(&self, dest: &Dest, state: &Mark) -> Result<(), Error> {
+        // A state at the end of the step may be the later of the two cuts.
+        let is_foreign = boots::contradict(&state.boots, &self.to.boots)
+            && (state.place() < self.id.to || boots::contradict(&self.to.boots, &state.boots));
         if state.history == self.to.history
+            && !is_foreign
             && precedes(&self.from, &state.revisions)
             && precedes(&state.revisions, &self.to.revisions)
         {

@@ -6,13 +6,15 @@
 use std::collections::BTreeSet;
 
 use annulus_client::Error;
+use annulus_runtime::Clock;
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 
+use super::choice::DISTANT_MS;
 use super::mark::{Moment, time_text};
 use super::names::StepId;
 use super::step::Step;
-use super::timeline::{Log, Point, Timeline};
+use super::timeline::{Log, Point, Timeline, rollback_warning};
 use crate::backup::dest::{Content, Dest, damage};
 use crate::backup::manifest::MAX_FILE_BYTES;
 use crate::backup::verify::Check;
@@ -33,13 +35,30 @@ pub struct Span {
     /// The number of restorable steps.
     pub steps: usize,
     pub cluster: String,
+    pub pauses: Vec<Pause>,
+}
+
+/// A part of a restorable span in which the logger did not run, or could take no mark. A later step has its writes, but
+/// its moments cannot be restored one by one.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Pause {
+    pub from: String,
+    pub to: String,
 }
 
 impl Span {
     fn new(from: Moment, to: Moment, steps: usize) -> Self {
         let state = if steps > 0 { "restorable" } else { "gap" };
         let cluster = to.history.cluster.to_string();
-        Self { state, from: time_text(from.time_ms), to: time_text(to.time_ms), steps, cluster }
+        Self {
+            state,
+            from: time_text(from.time_ms),
+            to: time_text(to.time_ms),
+            steps,
+            cluster,
+            pauses: Vec::new(),
+        }
     }
 }
 
@@ -117,16 +136,20 @@ impl Log {
             format!("{file} belongs to an unfinished step: {cause}")
         };
         survey.notes.extend(self.unfinished.iter().take(MAX_LISTED_PROBLEMS).map(note));
-        Survey { spans: self.spans(), steps: self.steps.len(), ..survey }
+        survey.notes.extend(self.rolled_back.iter().map(rollback_warning));
+        let spans = self.spans(&mut survey.notes);
+        Survey { spans, steps: self.steps.len(), ..survey }
     }
 
-    fn spans(&self) -> Vec<Span> {
+    /// Adds a note for each cluster whose logger has stopped.
+    fn spans(&self, notes: &mut Vec<String>) -> Vec<Span> {
         let cluster = |step: &StepId| step.folder.history.cluster;
         let mut spans = Vec::new();
         for steps in self.steps.chunk_by(|a, b| cluster(a) == cluster(b)) {
             let is_own = |moment: Moment| moment.history.cluster == cluster(&steps[0]);
             let backups = self.backups.iter().filter(|it| !it.is_damaged && is_own(it.moment));
             let timeline = Timeline::new(backups, steps.iter().filter(|step| !step.is_damaged));
+            let max_wait_ms = max_wait_ms(steps);
             let mut end: Option<Moment> = None;
             for range in timeline.ranges() {
                 let count = range.iter().filter_map(Point::step).count();
@@ -134,7 +157,8 @@ impl Log {
                 // `backup list` shows the backups that no step connects to.
                 if let (1.., Some(first), Some(last)) = (count, moments().min(), moments().max()) {
                     spans.extend(end.map(|end| Span::new(end, first, 0)));
-                    spans.push(Span::new(first, last, count));
+                    let pauses = self.pauses(range, max_wait_ms);
+                    spans.push(Span { pauses, ..Span::new(first, last, count) });
                     end = Some(last);
                 }
             }
@@ -142,9 +166,41 @@ impl Log {
             if end.is_none_or(|end| end.state() < newest.state()) {
                 spans.push(Span::new(end.unwrap_or(steps[0].moment()), newest, 0));
             }
+            if Clock::real().wall_ms() > newest.time_ms + max_wait_ms {
+                let time = time_text(newest.time_ms);
+                let cluster = newest.history.cluster;
+                notes.push(format!(
+                    "the logger of cluster {cluster} has stored nothing since {time}"
+                ));
+            }
         }
         spans
     }
+
+    fn pauses(&self, range: &[Point<'_>], max_wait_ms: u64) -> Vec<Pause> {
+        let mut points = range.to_vec();
+        points.sort_by_key(Point::moment);
+        let mut pauses = Vec::new();
+        let mut last_ms = points[0].moment().time_ms;
+        for step in points.iter().filter_map(Point::step) {
+            let wait_ms = step.time_ms.saturating_sub(last_ms);
+            let is_start = step.is_first || self.resumed.contains(&(step.from, step.token));
+            if wait_ms > max_wait_ms || (is_start && wait_ms > 0) {
+                pauses.push(Pause { from: time_text(last_ms), to: time_text(step.time_ms) });
+            }
+            last_ms = step.time_ms;
+        }
+        pauses
+    }
+}
+
+/// The longest time between two marks of a working logger. The steps do not record its interval, so the median stands
+/// for it.
+fn max_wait_ms(steps: &[StepId]) -> u64 {
+    let wait_ms = |pair: &[StepId]| pair[1].time_ms.saturating_sub(pair[0].time_ms);
+    let mut waits_ms: Vec<u64> = steps.windows(2).map(wait_ms).chain([0]).collect();
+    waits_ms.sort_unstable();
+    DISTANT_MS.max(2 * waits_ms[(waits_ms.len() - 1) / 2])
 }
 
 /// Checks one step, and updates its damage mark. Returns its size, or its problem.

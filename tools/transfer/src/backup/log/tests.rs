@@ -11,6 +11,7 @@ use super::names::owner;
 use super::step::decode_changes;
 use super::timeline::Base;
 use super::*;
+use crate::backup::boots::{self, tests::node};
 use crate::backup::dest::ABANDONED_AFTER_MS;
 use crate::backup::manifest::{MANIFEST, Manifest, Shard};
 use crate::backup::{
@@ -29,6 +30,7 @@ fn mark(place: u64) -> Mark {
         time_ms: place * 1_000,
         revisions: vec![place],
         shard_times_ms: vec![5],
+        boots: Vec::new(),
     }
 }
 
@@ -100,6 +102,8 @@ async fn store(backups: &[u64], steps: &[(u64, u64)]) -> (tempfile::TempDir, Des
             contents: Contents::default(),
             shards: vec![shard],
             files: Vec::new(),
+            boots: Vec::new(),
+            rollbacks: 0,
             configuration: None,
             packing: Packing::default(),
         };
@@ -221,6 +225,68 @@ fn parsers_accept_only_what_was_written() {
     });
 }
 
+/// Offers a cut of nodes that report no boots, and returns its number of rollbacks.
+async fn admit(dest: &Dest, mut mark: Mark) -> Result<u16, annulus_client::Error> {
+    Lineage::load(dest, HISTORY.cluster).await?.admit(dest, &mut mark, &[]).await?;
+    Ok(mark.history.rollbacks())
+}
+
+#[tokio::test]
+async fn rollback_stays_detected_after_the_cluster_has_overtaken_the_log() {
+    let (_dir, dest, _) = store(&[10], &[(10, 10), (10, 20)]).await;
+    assert_eq!(admit(&dest, mark(20)).await, Ok(0));
+    for place in [15, 30] {
+        let error = admit(&dest, mark(place)).await.unwrap_err();
+        assert!(error.to_string().contains("was rolled back"), "{place}: {error}");
+    }
+    let outcome = outcome(&Log::load(&dest).await.unwrap(), When::Latest);
+    assert!(outcome.starts_with("10 [20]") && outcome.contains("was rolled back"), "{outcome}");
+    let recovered = Mark { history: History { epochs: 1, ..HISTORY }, ..mark(5) };
+    assert_eq!(admit(&dest, recovered).await, Ok(0));
+}
+
+#[tokio::test]
+async fn rollback_begins_a_new_history_in_a_destination_without_a_log() {
+    let (_dir, dest, _) = store(&[10], &[]).await;
+    assert_eq!(admit(&dest, mark(5)).await, Ok(1));
+}
+
+#[tokio::test]
+async fn step_does_not_apply_to_a_state_of_another_history() {
+    let (_dir, dest, _) = store(&[], &[]).await;
+    let boots = |number, id| boots::latest(&[node(1, &[(number, id, 0)])]);
+    let mut step = step(folder(10), 10, 20).0;
+    step.to.boots = boots(2, 20);
+    for (number, id, applies) in [(1, 10, true), (2, 20, true), (2, 21, false), (3, 30, false)] {
+        let state = Mark { boots: boots(number, id), ..mark(15) };
+        assert_eq!(step.check_applies(&dest, &state).is_ok(), applies, "boot {number}, id {id}");
+    }
+}
+
+#[test]
+fn backup_that_an_earlier_release_took_after_a_rollback_is_no_base() {
+    let mut log = log(&[10, 15], &[(10, 20)]);
+    log.backups[1].moment.time_ms = 30_000;
+    assert_eq!(outcome(&log, When::Latest), "15 [20]");
+    log.unchecked.extend(log.backups[1].id.clone());
+    let outcome = outcome(&log, When::Latest);
+    assert!(outcome.starts_with("10 [20]") && outcome.contains("rolled back"), "{outcome}");
+    log.backups.remove(0);
+    assert!(log.path(When::Latest, None).is_err() && log.path(When::Latest, Some("15")).is_ok());
+}
+
+#[tokio::test]
+async fn survey_shows_restarts_and_long_waits_of_the_logger() {
+    let steps = [(10, 10), (10, 20), (20, 30), (30, 40), (40, 400), (400, 410)];
+    let (_dir, dest, ids) = store(&[10], &steps).await;
+    ids[2].folder.dir(&dest).join(&ids[2].resumed_name()).write("".into()).await.unwrap();
+    let survey = verified(&dest).await;
+    let pauses: Vec<_> =
+        survey.spans[0].pauses.iter().map(|pause| [pause.from.clone(), pause.to.clone()]).collect();
+    assert_eq!(pauses, [[20_000, 30_000].map(time_text), [40_000, 400_000].map(time_text)]);
+    assert!(survey.notes[0].ends_with(&format!("nothing since {}", time_text(410_000))));
+}
+
 #[tokio::test]
 async fn steps_after_a_state_stop_at_a_hole() {
     let (_dir, dest, _) =
@@ -258,7 +324,7 @@ async fn prune_keeps_the_steps_after_the_oldest_kept_backup() {
     for unfinished in [&ids[1], &ids[5]] {
         unfinished.manifest(&dest).remove().await.unwrap();
     }
-    let retention = Retention { keep: Some(2), keep_within: None };
+    let retention = Retention { keep: Some(2), ..Retention::default() };
     let mut plan = PrunePlan::new(&dest, &retention).await.unwrap();
     assert_eq!((plan.deleted_steps, verified(&dest).await.steps), (2, 4));
     plan.run(&dest).await.unwrap();

@@ -3,12 +3,14 @@
 //! A state is restorable if it is a backup, or the end of a step that starts at or before a restorable state and does
 //! not end before it. One pass in the order of places finds them all. It needs about 100 bytes per step.
 
+use std::collections::BTreeSet;
+
 use annulus_client::Error;
 use futures_util::TryStreamExt;
 
 use super::listing::{folders, listings, sort};
 use super::mark::{History, Mark, Moment};
-use super::names::StepId;
+use super::names::{StepId, parse_rollback};
 use crate::backup::dest::Dest;
 use crate::backup::manifest::BackupId;
 use crate::backup::survey::{Entry, list};
@@ -33,6 +35,12 @@ pub struct Log {
     pub(super) steps: Vec<StepId>,
     /// The starts of the steps without a manifest that no other step replaces, each with the path of one file.
     pub(super) unfinished: Vec<((History, u128), String)>,
+    /// The first place and the token of each step with which a logger has resumed.
+    pub(super) resumed: BTreeSet<(u128, u32)>,
+    /// The histories that end with a rollback of their cluster.
+    pub(super) rolled_back: BTreeSet<History>,
+    /// The backups without boots, whose writer may not have checked that they continue the log.
+    pub(super) unchecked: BTreeSet<BackupId>,
 }
 
 impl Log {
@@ -66,12 +74,22 @@ impl Log {
 
     async fn load_steps(dest: &Dest) -> Result<Self, Error> {
         let (mut steps, mut unfinished) = (Vec::new(), Vec::new());
+        let mut resumed = BTreeSet::new();
+        let entries = dest.log().list().await?;
+        let rolled_back = entries.iter().filter_map(|entry| parse_rollback(&entry.name)).collect();
         let mut listings = listings(dest, folders(dest).await?);
         while let Some(listing) = listings.try_next().await? {
             let folder = &listing.folder;
             unfinished.extend(listing.unfinished().map(|(from, files)| {
                 ((folder.history, from), folder.dir(dest).join(&files[0].name).name)
             }));
+            for step in &listing.steps {
+                let owner = (step.from, step.token);
+                let name = step.resumed_name();
+                if listing.files[&owner].iter().any(|file| file.name == name) {
+                    resumed.insert(owner);
+                }
+            }
             steps.extend(listing.steps);
         }
         steps.shrink_to_fit();
@@ -81,12 +99,15 @@ impl Log {
             let later = steps.partition_point(|step| step.moment().state() <= (*history, *from));
             !steps.get(later).is_some_and(|step| step.folder.history == *history && !step.is_first)
         });
-        Ok(Self { steps, unfinished, ..Self::default() })
+        Ok(Self { steps, unfinished, resumed, rolled_back, ..Self::default() })
     }
 
     fn with_backups(mut self, entries: &[Entry]) -> Self {
         for entry in entries {
             let (id, is_damaged) = (entry.id.clone(), entry.problem.is_some());
+            if entry.manifest.as_ref().is_some_and(|manifest| manifest.boots.is_empty()) {
+                self.unchecked.insert(id.clone());
+            }
             match entry.manifest.as_ref().map(|manifest| Mark::of(manifest).moment()) {
                 Some(moment) => self.backups.push(Base { id: Some(id), moment, is_damaged }),
                 None if is_damaged => self.unreadable.push(id),
@@ -96,6 +117,13 @@ impl Log {
         self.backups.sort_by_key(|backup| backup.moment);
         self
     }
+}
+
+pub fn rollback_warning(history: &History) -> String {
+    format!(
+        "cluster {} was rolled back, and its writes since then are not in this log",
+        history.cluster
+    )
 }
 
 /// A restorable state.

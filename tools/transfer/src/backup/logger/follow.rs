@@ -5,6 +5,8 @@
 //!   before a mark therefore precedes it.
 //! - A step ends only once the watch has answered a request for progress that followed its mark.
 //! - No step ends while the cluster is being restored, because it then has only a part of its keys.
+//! - No step has changes from both sides of a restart of all nodes, unless they were read after it. The watch
+//!   reconnects by itself, and would not notice a rollback that the revisions have made up for.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,13 +17,14 @@ use annulus_client::{
 };
 use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use prost::Message;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::pace::Pace;
 use super::status::Activity;
 use super::upload::{Content, Job, Queue, persist};
 use super::{LOST_FILES, Logger, describe, not_ready};
-use crate::backup::log::{Change, History, Mark, Step, newest_backup, newest_step};
+use crate::backup::boots::{self, NodeBoots};
+use crate::backup::log::{Change, History, Lineage, Mark, Step, newest_backup, newest_step};
 use crate::connection::check_reports_leases;
 use crate::errors::internal;
 
@@ -54,6 +57,8 @@ pub struct Resumption {
     dead_end: Option<(History, u128)>,
     /// The history in which the cluster was behind a watch.
     lost: Option<History>,
+    /// The boots at the latest mark, which may not have been stored.
+    boots: Vec<NodeBoots>,
 }
 
 /// The changes since a mark that are not queued yet.
@@ -94,8 +99,7 @@ struct Recorder<'a> {
     pace: &'a mut Pace,
     resumption: &'a mut Resumption,
     marks: Marks,
-    /// The stored states that no mark may precede: the end of the log, and the newest backup.
-    stored: Vec<Mark>,
+    lineage: Lineage,
     has_log: bool,
     /// `None` until the first mark of a new run.
     draft: Option<Draft>,
@@ -144,11 +148,23 @@ pub async fn run(
         logger.warn_once(LOST_FILES);
     }
     let end = step.map(|step| step.to);
-    let stored = end.iter().cloned().chain(backup.map(|chain| Mark::of(&chain.backup))).collect();
+    let lineage = persist(logger, || Lineage::load(dest, cluster)).await?;
+    if let Some(warning) = &lineage.warning {
+        if end.is_some() {
+            // A run continues only from a step that the next mark is compared with.
+            return Err(not_ready(warning).into());
+        }
+        logger.warn_once(warning);
+    }
+    if let Some(end) = &end
+        && resumption.boots.is_empty()
+    {
+        resumption.boots.clone_from(&end.boots);
+    }
     let resumed = end.filter(|end| Some(end.moment().state()) > resumption.dead_end);
     let (marks, has_log) = (client.marks(), has_stored || newest.is_some());
     let mut recorder =
-        Recorder { logger, queue, pace, resumption, marks, stored, has_log, draft: None };
+        Recorder { logger, queue, pace, resumption, marks, lineage, has_log, draft: None };
     recorder.draft = resumed.map(|from| recorder.draft(Arc::new(from)));
     let ended = Box::pin(recorder.run()).await;
     if let Err(End::Failed(error)) = &ended {
@@ -185,6 +201,17 @@ impl Recorder<'_> {
                     return Err(
                         self.end_run("the watch has not delivered all changes up to a mark")
                     );
+                }
+                if self.logger.env.clock.boot().since(requested_at) >= QUIET_WAIT {
+                    // The cluster may have restarted since the mark, which only another mark shows.
+                    while self.take_mark(is_last).await?.is_none() {
+                        let due = if is_last {
+                            self.pace.due_when_stopping()
+                        } else {
+                            self.pace.due(true)
+                        };
+                        sleep_until(due).await;
+                    }
                 }
             }
             if let Some(mut done) = self.draft.replace(next) {
@@ -343,26 +370,30 @@ impl Recorder<'_> {
                 return Ok(None);
             }
         };
-        self.pace.succeeded(now, taken.pause, jitter);
         logger.status.send_modify(|status| status.write_pause += taken.write_pause);
         let epochs =
             taken.shards.iter().map(|shard| shard.recovery_epoch).fold(0, u64::saturating_add);
-        let mark = Mark {
+        let mut mark = Mark {
             history: History { cluster: taken.cluster, epochs },
             time_ms,
             revisions: taken.shards.iter().map(|shard| shard.revision.0).collect(),
             shard_times_ms: taken.shards.iter().map(|shard| shard.time_ms).collect(),
+            boots: boots::latest(taken.boots()),
         };
-        if self.resumption.lost == Some(mark.history)
-            || self.stored.iter().any(|it| mark.is_rolled_back_from(it))
-        {
-            let message = format!(
-                "the cluster was rolled back: it lacks writes that {} has, and reuses their revisions; keep that \
-                 destination for a restore, and follow into a new one",
-                logger.dest.name
-            );
-            return Err(End::Fatal(Box::new(Error::bad_request("dest", message))));
+        let admitted = Box::pin(self.lineage.admit(logger.dest, &mut mark, taken.boots())).await;
+        admitted.map_err(|error| End::Fatal(Box::new(error)))?;
+        if self.resumption.lost == Some(mark.history) {
+            let error = Box::pin(Lineage::close(logger.dest, mark.history)).await;
+            return Err(End::Fatal(Box::new(error)));
         }
+        self.lineage.extend(&mark);
+        let earlier = std::mem::replace(&mut self.resumption.boots, mark.boots.clone());
+        if boots::have_all_changed(&earlier, &mark.boots) {
+            let reason =
+                "all nodes have restarted, so the changes since the last step are read again";
+            return Err(not_ready(reason).into());
+        }
+        self.pace.succeeded(now, taken.pause, jitter);
         match self.draft.as_ref().map(|draft| mark.continues(&draft.from)) {
             Some(Err(reason)) => Err(self.end_run(reason)),
             _ => Ok(Some(mark)),

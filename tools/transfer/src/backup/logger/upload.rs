@@ -124,6 +124,11 @@ pub async fn run(logger: &Logger<'_>, mut jobs: Jobs) -> Result<(), Error> {
         let step = Step { id, from, to, changes, files, packing };
         let (file, data) = (step.id.manifest(dest), Bytes::from(step.encode()));
         persist(logger, || file.write(data.clone())).await?;
+        let is_resumed = !is_first && logger.status.borrow().steps == 0;
+        if is_resumed {
+            let file = dir.join(&step.id.resumed_name());
+            persist(logger, || file.write(Bytes::new())).await?;
+        }
         logger.status.send_modify(|status| {
             status.changes += changes;
             status.stored_bytes += step.stored_bytes() + data.len() as u64;
