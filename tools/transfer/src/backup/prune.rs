@@ -4,6 +4,8 @@
 //! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
 //! - A cluster keeps its newest complete backup, and the newest from before each sharp drop in keys. These are read
 //!   before anything is deleted. Once the cluster has grown again, only the latest such drop counts.
+//! - A cluster with a log also keeps its newest complete backup from before `keep_within`, because the first moments
+//!   of that period are restored from it. It too is read first.
 //! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
 //! - A backup is deleted only after all that depend on it, so an interrupted prune breaks no chain.
 //! - The steps of the log are deleted after the backups, and only if they end before the oldest remaining backup.
@@ -18,7 +20,7 @@ use futures_util::{StreamExt, stream};
 
 use super::catalog::{self, Chain};
 use super::dest::{Dest, damage, with_remark};
-use super::log::Floors;
+use super::log::{Floors, folders};
 use super::manifest::{BackupId, Manifest, NEWER_FORMAT};
 use super::reader;
 use super::survey::{CONCURRENT_LOOKUPS, Entry, list};
@@ -29,14 +31,16 @@ const MAX_LOOK_BACK: usize = 64;
 /// running at the time.
 const POSSIBLE_BASES: u32 = 2;
 
-/// The backups to keep. A backup stays if either field keeps it, and so does each cluster's newest one.
+/// The backups to keep. A backup stays if either limit keeps it, and so does each cluster's newest one.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Retention {
     /// Keeps this many of the newest complete backups.
     pub keep: Option<u32>,
-    /// Keeps the backups that are younger than this.
+    /// Keeps every moment of this period restorable.
     pub keep_within: Option<Duration>,
+    /// Does not protect the backups from before a sharp drop in keys.
+    pub accept_deletions: bool,
 }
 
 /// The backups that a prune deletes and keeps.
@@ -78,7 +82,20 @@ impl PrunePlan {
             }
         }
         let (retention, now_ms) = (*retention, Clock::real().wall_ms());
-        let inventory = Inventory { entries, running, retention, now_ms, spared: BTreeSet::new() };
+        let logged = match folders(dest).await {
+            Ok(folders) => {
+                folders.iter().map(|folder| folder.history.cluster.to_string()).collect()
+            }
+            // Any cluster may have steps in a log that cannot be listed.
+            Err(error) if dest.obstacle(&error).is_some() => entries
+                .iter()
+                .filter_map(Entry::complete)
+                .map(|backup| backup.cluster.clone())
+                .collect(),
+            Err(error) => return Err(error),
+        };
+        let inventory =
+            Inventory { entries, running, logged, retention, now_ms, spared: BTreeSet::new() };
         let mut plan = Self::of(dest, inventory);
         plan.prune_log(dest, true).await?;
         Ok(plan)
@@ -201,6 +218,8 @@ pub(super) struct Inventory {
     /// Oldest first.
     pub entries: Vec<Entry>,
     pub running: BTreeSet<BackupId>,
+    /// The clusters that have a log.
+    pub logged: BTreeSet<String>,
     pub retention: Retention,
     pub now_ms: u64,
     /// The backups that an earlier plan kept. The user may have confirmed that plan.
@@ -222,14 +241,21 @@ impl Inventory {
                     ..Newer::default()
                 });
                 let age = Duration::from_millis(self.now_ms.saturating_sub(manifest.created_ms));
+                let is_recent = self.retention.keep_within.is_some_and(|limit| age < limit);
+                let starts_period = self.retention.keep_within.is_some()
+                    && self.logged.contains(cluster)
+                    && !is_recent
+                    && !newer.covers_period;
                 // A damaged backup does not count, but stays as long as a complete one would. It may be repaired.
                 let is_retained = newer.count == 0
                     || self.retention.keep.is_some_and(|keep| newer.count < keep)
-                    || self.retention.keep_within.is_some_and(|limit| age < limit)
+                    || is_recent
+                    || starts_period
                     || possible_bases > 0
                     || needed.contains(id);
-                let precedes_drop = newer.dropped_from(keys);
-                let shows_drop = newer.hidden_drop == Some(id);
+                let is_protected = !self.retention.accept_deletions;
+                let precedes_drop = is_protected && newer.dropped_from(keys);
+                let shows_drop = is_protected && newer.hidden_drop == Some(id);
                 let is_kept =
                     is_retained || precedes_drop || shows_drop || self.spared.contains(id);
                 possible_bases = possible_bases.saturating_sub(1);
@@ -244,8 +270,10 @@ impl Inventory {
                 }
                 match &entry.problem {
                     None => {
-                        plan.replacements
-                            .extend((newer.count == 0 || precedes_drop).then(|| manifest.clone()));
+                        if newer.count == 0 || precedes_drop || starts_period {
+                            plan.replacements.push(manifest.clone());
+                        }
+                        newer.covers_period |= starts_period;
                         newer.add(keys);
                     }
                     Some(problem) if is_kept && entry.is_inaccessible => {
@@ -315,6 +343,8 @@ struct Newer<'a> {
     keys: u64,
     /// Whether the last one precedes a drop.
     is_in_drop: bool,
+    /// Whether one of them is older than `keep_within`.
+    covers_period: bool,
     /// See [`Inventory::hidden_drop`].
     hidden_drop: Option<&'a BackupId>,
 }
@@ -341,8 +371,8 @@ impl Newer<'_> {
 fn drop_warning(id: &BackupId, before: u64, after: u64) -> String {
     format!(
         "backup {id} stays, because it has {} and a later one has only {after}; it may be the only copy of the \
-         others, so remove its directory only if they were deleted on purpose; if there is a log, this backup also \
-         keeps all later steps",
+         others, and it keeps all later steps of a log; if they were deleted on purpose, prune once with \
+         --accept-deletions",
         counted(before, "key")
     )
 }

@@ -37,6 +37,8 @@ fn manifest(number: u64) -> Manifest {
             time_ms: None,
         }],
         files: vec![DataFile { name: "000000.data".into(), bytes: 1, xxh3: Hash::of(b"x") }],
+        boots: Vec::new(),
+        rollbacks: 0,
         configuration: None,
         packing: Packing::default(),
     }
@@ -170,7 +172,7 @@ async fn unreadable_backup_in_a_directory_stops_no_work_on_the_others() {
         assert_eq!(states, ["unreadable", "complete", "complete", "complete"]);
     }
     let mut plan =
-        PrunePlan::new(&dest, &Retention { keep: Some(1), keep_within: None }).await.unwrap();
+        PrunePlan::new(&dest, &Retention { keep: Some(1), ..Retention::default() }).await.unwrap();
     plan.run(&dest).await.unwrap();
     assert_eq!(dest.ids().await.unwrap(), [id(0), id(3)]);
     assert!(plan.warnings[0].contains(&id(0).to_string()), "{:?}", plan.warnings);
@@ -245,6 +247,11 @@ fn packed_file_unpacks_only_within_the_size_limit() {
 /// (incremental), `e` (empty) and `d` (damaged), and its keys if not 1. `r` is running, `x` abandoned, `u`
 /// inaccessible, `m` has a corrupt manifest, and `n` is from a newer release.
 fn plan(history: &str, keep: Option<u32>, days: Option<u64>) -> PrunePlan {
+    inventory(history, keep, days).choose()
+}
+
+/// Only the cluster `l` has a log.
+fn inventory(history: &str, keep: Option<u32>, days: Option<u64>) -> prune::Inventory {
     const DAY_MS: u64 = 86_400_000;
     let entry = |(number, word): (u64, &str)| {
         let keys = word.trim_start_matches(char::is_alphabetic).parse();
@@ -266,8 +273,9 @@ fn plan(history: &str, keep: Option<u32>, days: Option<u64>) -> PrunePlan {
     let running = running.map(|(entry, _)| entry.id.clone()).collect();
     let keep_within = days.map(|days| Duration::from_millis(days * DAY_MS));
     let now_ms = (entries.len() as u64 + 1) * DAY_MS - 1;
-    let retention = Retention { keep, keep_within };
-    prune::Inventory { entries, running, retention, now_ms, ..Default::default() }.choose()
+    let retention = Retention { keep, keep_within, accept_deletions: false };
+    let logged = ["l".to_owned()].into();
+    prune::Inventory { entries, running, logged, retention, now_ms, ..Default::default() }
 }
 
 /// Returns the numbers of the backups that [`plan`] keeps.
@@ -311,6 +319,26 @@ fn prune_keeps_the_newest_backup_from_before_a_drop_in_keys_and_says_so() {
 }
 
 #[test]
+fn operator_can_accept_a_drop_in_keys() {
+    let mut inventory = inventory("a100 a3 a100 a3", Some(1), None);
+    inventory.retention.accept_deletions = true;
+    let plan = inventory.choose();
+    assert_eq!((plan.kept, plan.warnings), (vec![id(4)], Vec::new()));
+}
+
+#[test]
+fn prune_keeps_the_backup_from_which_the_log_restores_the_start_of_the_period() {
+    for (history, expected) in [
+        ("l l l l l", &[3, 4, 5][..]),
+        ("l l li l l", &[2, 3, 4, 5]),
+        ("l l ld l l", &[2, 3, 4, 5]),
+        ("l l a l a", &[2, 4, 5]),
+    ] {
+        assert_eq!(kept(history, None, Some(2)), expected, "{history}");
+    }
+}
+
+#[test]
 fn prune_keeps_chains_and_the_last_data_of_every_cluster() {
     for (history, keep, days, expected) in [
         ("a a a a", Some(2), None, &[3, 4][..]),
@@ -347,6 +375,7 @@ fn base_is_usable_only_if_the_cluster_continues_its_history() {
     assert!(!is_usable(|m| m.shards[0].revision -= 1));
     assert!(!is_usable(|m| m.shards[0].recovery_epoch = Some(1)));
     assert!(!is_usable(|m| m.shards[0].recovery_epoch = None));
+    assert!(!is_usable(|m| m.rollbacks = 1));
     assert!(!is_usable(|m| m.packing.compressed = true));
     assert!(!is_usable(|m| m.shards[0].last_token = 7));
     assert!(!is_usable(|m| m.cluster = "aa".repeat(16)));

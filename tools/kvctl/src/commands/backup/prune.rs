@@ -15,6 +15,7 @@ pub const HELP: &str = "\
 A backup stays if either option keeps it, or if one that stays depends on it. Each cluster's backups are counted
 separately. Its newest one always stays, and so does the newest from before a drop to half the keys or fewer.
 These are checked before anything is deleted. The log loses the steps that end before the oldest backup that stays.
+With a log, --keep-within also keeps the last backup before that period, so that all of it stays restorable.
 Needs no cluster.
 
 Examples:
@@ -22,13 +23,17 @@ Examples:
   kvctl backup prune backups --keep 7 --keep-within 30d --yes";
 
 #[derive(Debug, Default, PartialEq, Eq, Args)]
+#[command(group = clap::ArgGroup::new("limits").multiple(true))]
 pub struct Retention {
     /// Delete old backups, but keep the newest N complete ones
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, group = "limits", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
-    /// Delete old backups, but keep those that are younger than this, such as 30d
-    #[arg(long, value_name = "AGE")]
+    /// Delete old backups, but keep every moment of this period restorable, such as 30d
+    #[arg(long, group = "limits", value_name = "AGE")]
     keep_within: Option<Duration>,
+    /// Also delete the old backups from before a drop to half the keys or fewer
+    #[arg(long, requires = "limits")]
+    accept_deletions: bool,
 }
 
 impl Retention {
@@ -36,6 +41,7 @@ impl Retention {
         let mut retention = backup::Retention::default();
         retention.keep = self.keep;
         retention.keep_within = self.keep_within.map(Duration::get);
+        retention.accept_deletions = self.accept_deletions;
         retention
     }
 }
