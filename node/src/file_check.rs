@@ -14,7 +14,7 @@ use prost::Message;
 
 use crate::control::fences::Fences;
 use crate::control::policy;
-use crate::data_dir::{corruption, last_backup, plans, records};
+use crate::data_dir::{boots, corruption, last_backup, log_report, plans, records};
 use crate::report::forecast;
 use crate::{DataDir, Options};
 
@@ -56,7 +56,9 @@ pub fn check_data_dir(disk: &dyn Disk, options: &Options) -> Vec<v1::FileProblem
     let records = [
         (plans::PLAN_FILE, defect::<v1::Plan> as fn(_, _, _) -> _, RESUME),
         (plans::ADOPTION_FILE, defect::<v1::Adoption>, RESUME),
+        (boots::FILE, defect::<v1::NodeBoots>, DELETE),
         (last_backup::FILE, defect::<u64>, DELETE),
+        (log_report::FILE, defect::<v1::BackupLogRecord>, DELETE),
         (corruption::FILE, defect::<v1::CorruptionHistory>, DELETE),
         (forecast::FILE, defect::<v1::SizeHistory>, DELETE),
     ];

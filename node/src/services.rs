@@ -29,6 +29,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use self::admin::AdminService;
 use self::http::HttpServer;
 use self::peer::PeerService;
+use crate::data_dir::log_report::LastLogReport;
 use crate::local::Local;
 use crate::process;
 use crate::report::history::Recorder;
@@ -43,6 +44,7 @@ pub(crate) struct Servers {
     pub(crate) authority: Arc<Authority>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) backups: Arc<Copies>,
+    pub(crate) log_report: Arc<LastLogReport>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) plain_text: Arc<PlainTextClients>,
     pub(crate) client_connections: Connections,
@@ -74,9 +76,14 @@ impl Servers {
             .accept_compressed(Gzip)
             .max_decoding_message_size(DECODE_BYTES);
         let (recorder, dial) = (self.recorder, dial(Arc::clone(&self.view)));
-        let backup = BackupService::new(Arc::clone(serving), self.backups, dial, move || {
-            recorder.record_backup();
-        });
+        let log_report = self.log_report;
+        let backup = BackupService::new(
+            Arc::clone(serving),
+            self.backups,
+            dial,
+            move || recorder.record_backup(),
+            move |report| log_report.record(report),
+        );
         let backup = BackupServer::new(backup).accept_compressed(Gzip);
         let peers = PeerServer::new(self.peer)
             .max_decoding_message_size(DECODE_BYTES)

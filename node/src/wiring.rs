@@ -22,8 +22,10 @@ use crate::control::command::Commands;
 use crate::control::fences::Fences;
 use crate::control::policy::PolicyUpdater;
 use crate::control::replicas::Replicas;
+use crate::data_dir::boots;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
+use crate::data_dir::log_report::LastLogReport;
 use crate::heartbeat::HeartbeatSender;
 use crate::join::HostStarter;
 use crate::local::Local;
@@ -81,10 +83,14 @@ pub(crate) fn wire(
     let observer =
         Arc::new(Observer::register(view.serving.clone(), local.options.observer, registry)?);
     let last_backup = LastBackup::open(&local.env, &local.options.data_dir);
+    let log_report = LastLogReport::open(&local.env, &local.options.data_dir);
     let corruption = Arc::new(CorruptionLog::open(&local.env, &local.options.data_dir)?);
     let plain_text = Arc::new(PlainTextClients::new(local.env.clock.clone()));
     let (client_connections, peer_connections) = (Connections::default(), Connections::default());
-    let backups = Arc::<Copies>::default();
+    let identity = local.data_dir.lock().identity();
+    let boots =
+        boots::record(&*local.env.disk, &local.options.data_dir, &identity, log.0.recovered_end());
+    let backups = Arc::new(Copies::new(boots));
 
     // Reports.
     let readiness =
@@ -110,7 +116,7 @@ pub(crate) fn wire(
         view.clone(),
         observer.clone(),
         setup.clone(),
-        (last_backup.clone(), corruption.clone()),
+        (last_backup.clone(), log_report.clone(), corruption.clone()),
         forecaster.clone(),
         client_connections.clone(),
     ));
@@ -219,6 +225,7 @@ pub(crate) fn wire(
         authority,
         observer,
         backups,
+        log_report,
         recorder: recorder.clone(),
         plain_text,
         client_connections,

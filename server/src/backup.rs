@@ -25,6 +25,7 @@ use annulus_types::limits::{
     DEFAULT_DEADLINE, DEFAULT_HOLD_MS, MAX_DEADLINE, MAX_HOLD_MS, VALUE_BYTES,
 };
 use annulus_types::{Error, ErrorKind, NodeId};
+use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
@@ -43,6 +44,9 @@ const PAGE_BYTES: usize = 2 * VALUE_BYTES;
 /// A drain may take this many times as long as a hold, because a transaction needs several Raft rounds.
 const DRAIN_HOLDS: u32 = 3;
 
+/// How long a report on the backup log waits for the other nodes.
+const REPORT_RELAY_TIME: Duration = Duration::from_secs(1);
+
 /// The implementation of the `Backup` gRPC service.
 #[derive(Clone)]
 pub struct BackupService {
@@ -50,19 +54,27 @@ pub struct BackupService {
     copies: Arc<Copies>,
     peers: Arc<Peers>,
     on_stored: Arc<dyn Fn() + Send + Sync>,
+    on_log_report: Arc<dyn Fn(v1::BackupLogReport) + Send + Sync>,
 }
 
 impl BackupService {
     /// A service that answers `NotReady` until the node belongs to a cluster. It calls `on_stored` when a caller has
-    /// stored a backup with data from this node.
+    /// stored a backup with data from this node, and `on_log_report` with each report on the backup log.
     #[must_use]
     pub fn new(
         serving: Arc<ServingCell>,
         copies: Arc<Copies>,
         dial: Dial,
         on_stored: impl Fn() + Send + Sync + 'static,
+        on_log_report: impl Fn(v1::BackupLogReport) + Send + Sync + 'static,
     ) -> Self {
-        Self { serving, copies, peers: Arc::new(Peers::new(dial)), on_stored: Arc::new(on_stored) }
+        Self {
+            serving,
+            copies,
+            peers: Arc::new(Peers::new(dial)),
+            on_stored: Arc::new(on_stored),
+            on_log_report: Arc::new(on_log_report),
+        }
     }
 
     fn serving(&self, header: Option<&v1::RequestHeader>) -> Result<&Arc<Serving>, Error> {
@@ -119,6 +131,10 @@ impl BackupService {
         deadline: Instant,
     ) -> Result<v1::ControlBackupReply, Error> {
         let serving = self.serving(request.header.as_ref())?;
+        if request.action() == BackupAction::ReportLog {
+            Box::pin(self.report_log(serving, &request, deadline)).await?;
+            return Ok(v1::ControlBackupReply::default());
+        }
         let node = NodeId(request.node);
         if is_for_another(serving, node, request.relayed)? {
             let request = v1::ControlBackupRequest { relayed: true, ..request };
@@ -134,6 +150,41 @@ impl BackupService {
         }
         let control = Box::pin(self.copies.control(serving, &request));
         timeout_at(deadline, control).await.unwrap_or_else(|_| Err(late(node)))
+    }
+
+    /// Records a report on the backup log, and passes it on, so that it outlives this node.
+    async fn report_log(
+        &self,
+        serving: &Serving,
+        request: &v1::ControlBackupRequest,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let Some(report) = request.log_report else {
+            return Err(Error::bad_request("log_report", "is required for REPORT_LOG"));
+        };
+        (self.on_log_report)(report);
+        if request.relayed {
+            return Ok(());
+        }
+        let Some(table) = serving.tables.current() else { return Ok(()) };
+        let deadline = deadline.min(Instant::now() + REPORT_RELAY_TIME);
+        let mut relays = Vec::new();
+        for node in table.nodes.iter().filter(|node| node.id != serving.node) {
+            let relayed = v1::ControlBackupRequest {
+                header: request.header.clone(),
+                node: node.id.0,
+                relayed: true,
+                action: request.action,
+                log_report: Some(report),
+                ..Default::default()
+            };
+            let send =
+                |mut peer: peers::Client, request| async move { peer.control(request).await };
+            relays.push(Box::pin(self.peers.call(node.id, relayed, deadline, send)));
+        }
+        // A node that is down or older may miss the report, because readers use the newest one of all nodes.
+        join_all(relays).await;
+        Ok(())
     }
 
     async fn serve_read(

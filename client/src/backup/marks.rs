@@ -16,6 +16,9 @@ use crate::channels::{ReplyFuture, timed};
 use crate::retry::Failure;
 use crate::{Client, Error};
 
+/// The limit on a report to one node, which waits up to a second for the others.
+const REPORT_TIME: Duration = Duration::from_secs(3);
+
 /// Takes marks, and prefers the nodes at which none has failed recently.
 #[derive(Debug)]
 pub struct Marks {
@@ -25,7 +28,7 @@ pub struct Marks {
 }
 
 /// The revisions of a consistent cut. The marks and backups of a cluster are totally ordered.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Mark {
     /// The cluster that the revisions belong to.
@@ -36,6 +39,18 @@ pub struct Mark {
     pub write_pause: Duration,
     /// The shards in token order. They cover every token exactly once.
     pub shards: Vec<MarkShard>,
+    boots: Vec<v1::NodeBoots>,
+}
+
+// prost does not derive `Eq` for a message that repeats another.
+impl Eq for Mark {}
+
+impl Mark {
+    /// The latest boots of the nodes, which reveal a rollback.
+    #[must_use]
+    pub fn boots(&self) -> &[v1::NodeBoots] {
+        &self.boots
+    }
 }
 
 /// A shard at the instant of a [`Mark`].
@@ -104,6 +119,32 @@ impl Marks {
         mark
     }
 
+    /// Tells the nodes the state of the log, on a best-effort basis. It needs the same right as a backup, and writes
+    /// no key. Cancel-safe.
+    pub async fn report_log(&self, report: v1::BackupLogReport) {
+        let clock = &self.client.env().clock;
+        let started = clock.boot();
+        let send = |channel, header, limits| -> ReplyFuture<_> {
+            let waited_ms = clock.boot().since(started).as_millis() as u64;
+            let age_ms = report.age_ms.map(|age_ms| age_ms.saturating_add(waited_ms));
+            let message = v1::ControlBackupRequest {
+                header: Some(header),
+                action: v1::BackupAction::ReportLog.into(),
+                log_report: Some(v1::BackupLogReport { age_ms, ..report }),
+                ..Default::default()
+            };
+            let request = timed(message, limits);
+            Box::pin(async move { BackupClient::new(channel).control(request).await })
+        };
+        for addr in self.client.addresses_for(None) {
+            let node = Addresses::of(vec![addr]);
+            match node.call(&self.client, REPORT_TIME, REPORT_TIME, send).await {
+                Ok(_) => return,
+                Err(failure) => tracing::debug!(?failure, "failed to report on the backup log"),
+            }
+        }
+    }
+
     async fn attempt(&self, coordinators: &Addresses) -> Result<Mark, MarkError> {
         let send = |channel, header, limits| -> ReplyFuture<_> {
             let request = timed(v1::MarkRequest { header: Some(header), hold_ms: 0 }, limits);
@@ -164,7 +205,13 @@ fn mark_of(reply: v1::MarkReply) -> Result<Mark, MarkError> {
     else {
         return Err(failed(invalid("incomplete reply to a mark".to_owned())));
     };
-    Ok(Mark { cluster, pause, write_pause: Duration::from_micros(reply.write_pause_us), shards })
+    Ok(Mark {
+        cluster,
+        pause,
+        write_pause: Duration::from_micros(reply.write_pause_us),
+        shards,
+        boots: reply.nodes,
+    })
 }
 
 #[cfg(test)]
@@ -183,6 +230,7 @@ mod tests {
             pause_us: 7_000,
             write_pause_us: 0,
             failure: failure.to_owned(),
+            nodes: Vec::new(),
         };
         assert_eq!(mark_of(reply(Some(9), "")).unwrap().shards[0].time_ms, 9);
         assert!(mark_of(reply(None, "")).is_err());

@@ -70,7 +70,7 @@ fn leaderless(sample: &Sample, cluster: &Cluster<'_>, status: &StatusView) -> Op
     let groups: Vec<u64> = ids.filter(|id| cluster.leader(*id).is_none()).collect();
     let (shards, total) = (status.shards.no_leader, status.shards.total);
     (!groups.is_empty()).then(|| {
-        // A corrupt leader renews its lease and commits writes, but it serves no reads.
+        // A corrupt leader renews its lease, but it serves neither reads nor writes.
         let is_corrupt = cluster
             .mostly_corrupt_groups()
             .into_iter()

@@ -5,7 +5,7 @@
 //! [`diagnose`] applies the rules: `groups` for availability and placement, `data` for copies and completeness, `nodes`
 //! for machines, `setup` for their configuration, `corruption` for their files, `capacity` for load, `transactions` for
 //! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full,
-//! `standby` how old a standby's data is, and `quotas` which prefixes are full.
+//! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -14,6 +14,7 @@
 //!
 //! A check whose data is missing, because the manager is down or a node runs an older release, is listed as skipped.
 
+mod backup_log;
 mod capacity;
 mod cluster;
 mod corruption;
@@ -37,6 +38,7 @@ mod tests;
 mod text;
 mod transactions;
 
+pub use crate::backup_log::BackupLog;
 pub use crate::capacity::{Advice, millicores};
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,

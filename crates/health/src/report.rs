@@ -3,6 +3,7 @@
 use annulus_types::Error;
 use serde::Serialize;
 
+use crate::backup_log::BackupLog;
 use crate::capacity::{self, Advice};
 use crate::cluster::{Cluster, StatusView};
 use crate::evidence::Evidence;
@@ -22,6 +23,7 @@ pub struct Report {
     pub findings: Vec<Finding>,
     pub advice: Vec<Advice>,
     pub capacity: Capacity,
+    pub backup_log: BackupLog,
     /// The checks that could not run, with the reasons.
     pub skipped: Vec<String>,
 }
@@ -37,6 +39,11 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     findings.extend(plan.and_then(groups::pending_rebalance));
     findings.extend(evidence.upgrade.as_ref().and_then(nodes::unfinished_upgrade));
     findings.extend(quotas::check(last));
+    let backup_log = BackupLog::of(&last.diagnostics);
+    // A former source that has become a standby cannot continue its log.
+    if !findings.iter().any(|finding| finding.check == "standby") {
+        findings.extend(backup_log.finding());
+    }
     let first = evidence.rate_start();
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
     findings.sort_by_key(|finding| finding.severity);
@@ -49,6 +56,7 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
         headline: headline(verdict, &findings, &cluster.status()),
         advice,
         capacity: forecast,
+        backup_log,
         skipped: recent.iter().map(unconfirmed).chain(skipped(evidence, last, &cluster)).collect(),
         findings,
     })

@@ -7,6 +7,7 @@ use annulus_proto::v1;
 use annulus_types::reserved::standby_as_of_ms;
 
 use crate::finding::{Finding, Severity};
+use crate::text::age_text;
 
 /// The log of an idle source has a step every minute.
 const MAX_AGE_MS: u64 = 5 * 60_000;
@@ -26,11 +27,7 @@ pub(crate) fn finding(status: v1::StandbyStatus) -> Finding {
         let action = "Wait for `kvctl restore DEST --follow`. If it has stopped, run it again.";
         return new(problem, action).degrades_if(true);
     }
-    let age = match status.age_ms.unsigned_abs() / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3_600),
-    };
+    let age = age_text(status.age_ms.unsigned_abs());
     if status.age_ms.unsigned_abs() <= MAX_AGE_MS {
         let age = if status.age_ms < 0 { "0 s" } else { &age };
         let problem = format!("This cluster is a standby, with the source's data of {age} ago.");

@@ -6,6 +6,15 @@ pub fn commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
+/// Formats an age as "12 s", "5 min" or "3 h".
+pub fn age_text(age_ms: u64) -> String {
+    match age_ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3_600),
+    }
+}
+
 /// Formats ids as "node 1" or "nodes 1, 2".
 pub fn name_nodes(ids: &[u32]) -> String {
     format!("{} {}", if ids.len() == 1 { "node" } else { "nodes" }, commas(ids))

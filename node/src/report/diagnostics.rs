@@ -20,6 +20,7 @@ use super::forecast::Forecaster;
 use super::setup::Setup;
 use crate::data_dir::corruption::CorruptionLog;
 use crate::data_dir::last_backup::LastBackup;
+use crate::data_dir::log_report::LastLogReport;
 use crate::forwarding::Collected;
 use crate::local::Local;
 use crate::view::ClusterView;
@@ -34,6 +35,7 @@ pub(crate) struct Diagnostics {
     pub(super) observer: Arc<Observer>,
     setup: Arc<Setup>,
     last_backup: Arc<LastBackup>,
+    log_report: Arc<LastLogReport>,
     corruption: Arc<CorruptionLog>,
     forecaster: Arc<Forecaster>,
     client_connections: Connections,
@@ -47,7 +49,11 @@ impl Diagnostics {
         view: Arc<ClusterView>,
         observer: Arc<Observer>,
         setup: Arc<Setup>,
-        (last_backup, corruption): (Arc<LastBackup>, Arc<CorruptionLog>),
+        (last_backup, log_report, corruption): (
+            Arc<LastBackup>,
+            Arc<LastLogReport>,
+            Arc<CorruptionLog>,
+        ),
         forecaster: Arc<Forecaster>,
         client_connections: Connections,
     ) -> Self {
@@ -57,6 +63,7 @@ impl Diagnostics {
             observer,
             setup,
             last_backup,
+            log_report,
             corruption,
             forecaster,
             client_connections,
@@ -153,6 +160,7 @@ impl Diagnostics {
                 .as_ref()
                 .map(|tls| tls.expires_at_ms()),
             last_backup_at_ms: self.last_backup.at_ms(),
+            backup_log: Some(self.log_report.get()),
             has_slow_disk: self.has_slow_disk.load(Ordering::Relaxed),
             setup: Some(self.setup.facts()),
             oldest_transaction: self.oldest_transaction(),

@@ -18,6 +18,7 @@ use crate::output::Answer;
 pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
 lag, slow disks and links, low limits, full disks, expiring certificates, mixed versions and poor placement.
+It shows the age of the backup log, and warns if the log has fallen behind.
 It also advises when to add or drain a node, and when the shard count limits the cluster. Once the nodes have
 three days of history, it shows the growth per day and the days until the first disk is full. Idle nodes
 measure their disks with a few small writes; nothing else is changed. --timeout applies to each request.
@@ -96,6 +97,9 @@ fn text(report: &Report) -> String {
     }
     for Advice { kind, reasons, action, .. } in &report.advice {
         let _ = write!(out, "\nadvice: {kind}\n  {}\n  Action: {action}\n", reasons.join("\n  "));
+    }
+    if report.backup_log.is_reported() {
+        let _ = write!(out, "\nBackup log: {}\n", report.backup_log.text());
     }
     if !report.capacity.summary.is_empty() {
         let _ = write!(out, "\nCapacity:\n  {}\n", report.capacity.summary.join("\n  "));

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use annulus_client::Error;
 use annulus_health::{
-    Cluster, Evidence, Finding, GroupView, LostMajority, MemberView, NodeView, Report, ShardView,
-    StatusView, Verdict, diagnose,
+    BackupLog, Cluster, Evidence, Finding, GroupView, LostMajority, MemberView, NodeView, Report,
+    ShardView, StatusView, Verdict, diagnose,
 };
 use annulus_proto::v1::{DiagnosticsReply, StatusReply};
 use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
@@ -53,6 +53,7 @@ struct Diagnosis {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     mirrors: Vec<MirrorView>,
     last_backup: LastBackup,
+    backup_log: BackupLog,
 }
 
 /// The latest backup that a node has recorded.
@@ -88,7 +89,7 @@ impl LastBackup {
 
 impl Diagnosis {
     fn of(evidence: &Evidence) -> Result<Self, Error> {
-        let Report { verdict, headline, findings, skipped, .. } = diagnose(evidence)?;
+        let Report { verdict, headline, findings, skipped, backup_log, .. } = diagnose(evidence)?;
         let cluster = evidence.cluster()?;
         let (status, lost_majority) = (cluster.status(), cluster.lost_majority());
         let advice = lost_majority.as_ref().filter(|lost| !lost.nodes.is_empty()).map(|lost| {
@@ -109,6 +110,7 @@ impl Diagnosis {
             advice,
             mirrors: Vec::new(),
             last_backup: last_backup.unwrap_or_default(),
+            backup_log,
         })
     }
 }
@@ -172,6 +174,7 @@ fn status_table(diagnosis: &Diagnosis) -> String {
             tally(shards.total, shards.no_leader, shards.healthy, shards.catching_up) + &moving,
         ),
         ("last backup", diagnosis.last_backup.text()),
+        ("backup log", diagnosis.backup_log.text()),
     ];
     head.extend(diagnosis.mirrors.iter().map(|it| ("mirror", it.text.clone())));
     let head = pairs(&head);
@@ -331,6 +334,7 @@ moves          unknown, the manager did not answer
 groups         2, 1 without leader; 2 lack a replica or the leader
 shards         2, 1 without leader; 2 lack a replica or the leader
 last backup    unknown, a node did not answer
+backup log     unknown, a node did not answer or runs an older release
 
 node  state  address  zone  shards  homes  leaders    bytes  disk free
    1  up     n1:7400  z1         2      1        1   1000 B    4.9 KiB

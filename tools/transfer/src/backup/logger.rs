@@ -11,6 +11,7 @@
 
 mod follow;
 mod pace;
+mod report;
 mod status;
 mod upload;
 
@@ -135,10 +136,13 @@ impl<'a> Logger<'a> {
             })
         };
         tokio::select! {
-            ended = Box::pin(work) => ended,
-            ended = stop => ended,
+            ended = Box::pin(work) => ended?,
+            ended = stop => return ended,
             never = Box::pin(self.keep_backed_up()) => match never {},
+            never = Box::pin(report::keep_reporting(self)) => match never {},
         }
+        Box::pin(report::report_stop(self)).await;
+        Ok(())
     }
 
     /// Returns once the last step is stored.
