@@ -144,7 +144,11 @@ async fn backup_of_a_replacement_cluster_is_not_taken_for_the_data() {
     new.kvctl("restore backups --id 1 --force --yes").await.json();
     assert_eq!(new.count().await, 20);
     new.kvctl("backup backups").await.json();
-    new.kvctl("restore backups --force --dry-run").await.assert(0, "from this cluster");
+    for flag in ["--force", "--missing"] {
+        let shown = new.kvctl(&format!("restore backups {flag} --dry-run")).await;
+        shown.assert(0, "from this cluster");
+        shown.assert(0, "several clusters");
+    }
     new.kvctl("delete --prefix k1 --yes").await.json();
     new.kvctl("backup backups").await.json();
     new.kvctl("restore backups --force --dry-run").await.assert(0, "has only 9 keys");

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::fixture::{Service, sites};
-use crate::restore::{Site, TIMEOUT};
+use crate::restore::TIMEOUT;
 use crate::support::{run, shell};
 
 const PAGE: &str = include_str!("../../../docs/operations/disasters.md");
@@ -48,12 +48,11 @@ impl Page<'_> {
 #[tokio::test]
 async fn commands_undo_a_mistake_fail_over_and_fail_back() {
     let dir = &TempDir::new().unwrap();
-    let ((mut east, west), spare) = tokio::join!(sites(dir), Site::start(dir));
+    let (mut east, west) = sites(dir).await;
     let blocks = PAGE.split("```sh\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
     let variables = vec![
         ("EAST", east.cluster.endpoint(1)),
         ("WEST", west.cluster.endpoint(1)),
-        ("SPARE", spare.cluster.endpoint(1)),
         ("EAST_DEST", "backups".to_owned()),
         ("WEST_DEST", "west".to_owned()),
     ];
@@ -73,7 +72,6 @@ async fn commands_undo_a_mistake_fail_over_and_fail_back() {
     east.extend_log().await;
     assert!(page.run("list").await.contains("restorable"));
     page.run("--at").await;
-    page.run("import").await;
     assert_eq!(east.contents().await, orders);
 
     east.extend_log().await;

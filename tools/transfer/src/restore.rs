@@ -2,7 +2,7 @@
 //!
 //! `choice` checks that the latest backup is the one that the user means. `full` replaces all keys, and `prefix` puts
 //! some back into a live cluster. `setup` restores the access policy and the settings. `point` continues a full restore
-//! with steps of the log, which `replay` reads.
+//! with steps of the log, which `replay` reads. `state` merges a backup and steps for `prefix`.
 //!
 //! A standby is a restore that has not finished. `follow` keeps one and `promote` ends it. Both write through
 //! `standby`, and have their own invariants.
@@ -29,6 +29,7 @@ mod quotas;
 mod replay;
 mod setup;
 mod standby;
+mod state;
 mod time;
 
 use annulus_client::{Error, KeyRange};
@@ -55,7 +56,7 @@ use crate::backup::reader;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::writing_to;
-use crate::quotas::write_warning;
+use crate::quotas::Limits;
 
 /// A mirror only reads its source, so the cluster cannot tell whether it has one.
 const MIRROR_WARNING: &str = "warning: if a mirror reads this cluster, it replaces its copy with the restored keys; \
@@ -84,7 +85,7 @@ pub struct Plan<'a> {
 
 enum Work {
     Full(Target, Setup),
-    Prefix(Comparison),
+    Prefix(Box<Comparison>, Limits),
     Setup(Setup),
 }
 
@@ -104,6 +105,8 @@ pub struct Report {
     pub left_out: u64,
     /// Present after [`Plan::at`].
     pub replayed: Option<Replayed>,
+    /// Names a cache that was set on the keys of a partial restore while it ran.
+    pub warning: Option<String>,
 }
 
 impl<'a> Plan<'a> {
@@ -114,23 +117,18 @@ impl<'a> Plan<'a> {
         chain: Chain,
         options: &'a Options,
     ) -> Result<Self, Error> {
-        let is_partial = matches!(options.keys, Keys::Missing | Keys::Prefix { .. });
-        if is_partial && (options.access || options.settings) {
-            let remedy = "restore the access policy and the settings with all keys or with none";
-            return Err(Error::bad_request("keys", remedy));
-        }
+        options.check()?;
         let mut notes = chain.warnings();
         let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
         let job = opened.map_err(nothing_applied)?;
         let mut has_later_log = false;
         if !job.chain.is_named && !matches!(options.keys, Keys::None) {
-            let how = if is_partial { " into a spare cluster" } else { "" };
             match timeout(connection.timeout, Box::pin(job.later_log_time())).await {
                 Ok(Ok(None)) => {}
                 Ok(Ok(Some(time))) => {
                     has_later_log = true;
                     notes.push(format!(
-                        "note: the log has later writes than this backup, up to {time}; restore{how} with \
+                        "note: the log has later writes than this backup, up to {time}; restore with \
                          --at latest, which gets them or names the nearest time that works"
                     ));
                 }
@@ -139,11 +137,8 @@ impl<'a> Plan<'a> {
         }
         match &options.keys {
             Keys::All => Box::pin(Self::full(job, notes)).await,
-            Keys::Missing => {
-                Box::pin(Self::prefix(job, notes, KeyRange::all(), "", has_later_log)).await
-            }
-            Keys::Prefix { range, text } => {
-                Box::pin(Self::prefix(job, notes, range.clone(), text, has_later_log)).await
+            Keys::Missing | Keys::Prefix { .. } => {
+                Box::pin(Self::prefix(job, notes, &[], has_later_log)).await
             }
             Keys::None => {
                 let setup = Setup::plan(&job, &mut notes).await?;
@@ -160,26 +155,36 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Like [`Self::new`], for the state at a moment. It needs [`Keys::All`].
+    /// Like [`Self::new`], for the state at a moment. It rejects [`Keys::None`].
     pub async fn at(
         connection: &'a Connection,
         dest: &'a Dest,
         point: RestorePoint,
         options: &'a Options,
     ) -> Result<Self, Error> {
-        if !matches!(options.keys, Keys::All) {
-            let remedy = "restores all keys; restore into a spare cluster, and export from it";
-            return Err(Error::bad_request("at", remedy));
+        options.check()?;
+        if matches!(options.keys, Keys::None) {
+            return Err(Error::bad_request(
+                "at",
+                "applies only to keys; choose a backup with --id",
+            ));
         }
-        let RestorePoint { chain, path } = point;
-        let mut notes = path.warnings.iter().map(|it| format!("warning: {it}")).collect();
+        let RestorePoint { chain, path, is_named } = point;
+        let mut notes: Vec<_> = path.warnings.iter().map(|it| format!("warning: {it}")).collect();
         let opened = Box::pin(Job::open(connection, dest, chain, options, &mut notes)).await;
         let mut job = opened.map_err(nothing_applied)?;
+        if !is_named {
+            notes.extend(Box::pin(job.check_cluster_at(path.moment.time_ms)).await?);
+        }
         let (time, steps) =
             (time_text(path.moment.time_ms), counted(path.steps.len() as u64, "step"));
         job.description = format!("the state of {time} from {} and {steps}", job.description);
         job.is_to_moment = true;
-        Ok(Self { path: Some(path), ..Box::pin(Self::full(job, notes)).await? })
+        let plan = match options.keys {
+            Keys::All => Box::pin(Self::full(job, notes)).await?,
+            _ => Box::pin(Self::prefix(job, notes, &path.steps, false)).await?,
+        };
+        Ok(Self { path: Some(path), ..plan })
     }
 
     /// Leaves the verification, which can take long, until after a refusal or a prompt.
@@ -209,19 +214,23 @@ impl<'a> Plan<'a> {
     async fn prefix(
         job: Job<'a>,
         mut notes: Vec<String>,
-        range: KeyRange,
-        text: &str,
+        steps: &[StepId],
         has_later_log: bool,
     ) -> Result<Self, Error> {
+        let (range, text) = match &job.options.keys {
+            Keys::Prefix { range, text } => (range.clone(), text.as_str()),
+            _ => (KeyRange::all(), ""),
+        };
         let prefix = range.key_prefix().clone();
-        let comparison = Comparison::read(&job, range, text, has_later_log).await?;
+        let comparison = Comparison::read(&job, range, text, steps, has_later_log).await?;
         let Counts { restored, overwritten, .. } = comparison.counts;
         if restored + overwritten > 0 && !writing_to(job.connection, &prefix).await.is_empty() {
             notes.push(TARGET_WARNING.to_owned());
         }
+        let mut limits = Limits::default();
         if restored + overwritten > 0 {
-            let warning = write_warning(job.connection, &prefix).await;
-            notes.extend(warning.map(|text| format!("warning: {text}")));
+            limits = Limits::of_prefix(job.connection, &prefix).await;
+            notes.extend(limits.warning().map(|text| format!("warning: {text}")));
         }
         if overwritten > 0 {
             notes.push(MIRROR_WARNING.to_owned());
@@ -232,25 +241,34 @@ impl<'a> Plan<'a> {
             job.description
         );
         let needs_consent = job.options.force;
-        Ok(Self { change, needs_consent, notes, job, work: Work::Prefix(comparison), path: None })
+        let work = Work::Prefix(Box::new(comparison), limits);
+        Ok(Self { change, needs_consent, notes, job, work, path: None })
     }
 
     /// Restores the backup. A dry run only completes its verification.
     pub async fn run(self) -> Result<Report, Error> {
-        let (job, mut replayed) = (self.job, None);
+        let job = self.job;
+        let mut replayed = self.path.as_ref().map(|path| Replayed {
+            moment_ms: path.moment.time_ms,
+            steps: path.steps.len() as u64,
+            changes: 0,
+        });
+        let mut warning = None;
         let (steps, counts, left_out) = match self.work {
             Work::Full(target, setup) => {
                 let steps = self.path.as_ref().map_or(&[][..], |path| &path.steps);
                 let (left_out, changes) =
                     Box::pin(replace_all(&job, target, &setup, steps)).await?;
-                let steps = steps.len() as u64;
-                replayed =
-                    self.path.map(|it| Replayed { moment_ms: it.moment.time_ms, steps, changes });
-                (setup.steps, None, left_out)
+                replayed = replayed.map(|replayed| Replayed { changes, ..replayed });
+                (setup.steps(), None, left_out)
             }
-            Work::Prefix(comparison) => {
+            Work::Prefix(comparison, limits) => {
                 let left_out = comparison.left_out;
-                (Vec::new(), Some(Box::pin(comparison.apply(&job)).await?), left_out)
+                let counts = Box::pin(comparison.apply(&job)).await?;
+                if !job.options.dry_run {
+                    warning = limits.late_warning(job.connection).await;
+                }
+                (Vec::new(), Some(counts), left_out)
             }
             Work::Setup(setup) => {
                 if !job.options.dry_run {
@@ -260,7 +278,7 @@ impl<'a> Plan<'a> {
                     };
                     job.change("run it again", Box::pin(work)).await?;
                 }
-                (setup.steps, None, 0)
+                (setup.steps(), None, 0)
             }
         };
         Ok(Report {
@@ -270,6 +288,7 @@ impl<'a> Plan<'a> {
             counts,
             left_out,
             replayed,
+            warning,
         })
     }
 }

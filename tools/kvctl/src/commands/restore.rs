@@ -29,12 +29,13 @@ and the TTLs that they had left at the time of the backup. If a restore is inter
 which deletes all keys first.
 
 With --prefix, clients can keep running. Only the missing keys with that prefix are created, and none is deleted.
---missing does the same for all keys.
+--missing does the same for all keys. Add --at to take the keys from the moment before a mistake. They are written
+one by one, each only with its value at that moment.
 
 --at, --follow and --promote use the log of `kvctl backup DEST --follow`. --at restores the last moment at or before
 a time, with whole transactions. --follow keeps an empty cluster as a standby until Ctrl-C, and retries through
 outages. Nothing else may write to a standby. --promote applies the rest of the log and makes it an ordinary cluster;
-if that is interrupted, run it again.
+if that is interrupted, run it again. A promoted cluster cannot be promoted to a later state.
 
 --timeout applies to each request. See `kvctl backup --help` for the S3 settings.
 
@@ -44,6 +45,7 @@ Examples:
   kvctl restore s3://my-bucket/annulus --force --yes
   kvctl restore backups --prefix user: --dry-run
   kvctl restore backups --at 2027-01-31T14:04:00+01:00
+  kvctl restore backups --at 2027-01-31T13:04:00Z --prefix orders/
   kvctl restore s3://my-bucket/annulus --follow --endpoints west:7400
   kvctl restore s3://my-bucket/annulus --promote --endpoints west:7400";
 
@@ -72,7 +74,7 @@ pub struct Restore {
     #[arg(long, requires = "setup", conflicts_with_all = ["force", "live"])]
     no_keys: bool,
     /// Restore the state at this time, such as 2027-01-31T14:04:00Z, or `latest`
-    #[arg(long, value_name = "TIME", conflicts_with_all = ["live", "no_keys"])]
+    #[arg(long, value_name = "TIME", conflicts_with = "no_keys")]
     at: Option<String>,
     /// Keep this cluster as a standby. If DEST has several clusters, --id names any backup of the one to follow
     #[arg(long, conflicts_with_all = ["live", "setup", "force", "no_keys", "at", "promote", "dry_run", "yes"])]
@@ -173,6 +175,7 @@ async fn run(context: &Context, args: &Restore, when: Option<When>) -> Result<An
         consent::declined()
     } else {
         let done = plan.run().await?;
+        notes.push_str(&consent::warn(done.warning.as_slice()));
         if done.left_out > 0 {
             let keys = keys_text(done.left_out);
             notes.extend([format!(
@@ -259,6 +262,8 @@ fn counts_answer(format: Format, args: &Restore, done: &Report, counts: Counts) 
         id: &'a BackupId,
         #[serde(flatten)]
         counts: Counts,
+        #[serde(flatten)]
+        moment: Option<serde_json::Value>,
         dry_run: bool,
     }
     let backup = &done.description;
@@ -267,7 +272,9 @@ fn counts_answer(format: Format, args: &Restore, done: &Report, counts: Counts) 
     if args.consent.dry_run && matches!(format, Format::Json | Format::Jsonl) {
         err.extend([format!("dry run: compared the cluster with {backup}\n")]);
     }
-    if restored + overwritten == 0 && args.selection.id.is_none() {
+    if restored + overwritten == 0 && done.replayed.is_some() {
+        err.push_str("note: this moment has nothing to restore; if the keys were already deleted, pass an earlier --at\n");
+    } else if restored + overwritten == 0 && args.selection.id.is_none() {
         err.push_str(
             "note: the latest backup has nothing to restore; if it was taken after the keys were deleted, \
              choose an earlier one with --id\n",
@@ -280,7 +287,10 @@ fn counts_answer(format: Format, args: &Restore, done: &Report, counts: Counts) 
         };
         err.extend([format!("note: kept keys that differ from the backup ({kept}); {why}\n")]);
     }
-    let view = View { id: &done.backup.id, counts, dry_run: args.consent.dry_run };
+    let moment = done.replayed.map(|Replayed { moment_ms, steps, .. }| {
+        json!({ "moment": time_text(moment_ms), "moment_ms": moment_ms, "cluster": done.backup.cluster, "steps": steps })
+    });
+    let view = View { id: &done.backup.id, counts, moment, dry_run: args.consent.dry_run };
     let answer = Answer::one(format, &view, |view| {
         let verb = if view.dry_run { "would restore" } else { "restored" };
         format!(

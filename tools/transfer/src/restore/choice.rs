@@ -1,10 +1,12 @@
-//! Decides whether the latest backup may be restored without `--id`.
+//! Decides whether the latest backup, or a moment of the log, may be restored without `--id`.
 //!
 //! A scheduled backup keeps running through a disaster, so the latest backup can show the damage instead of the data:
 //! an emptied cluster, a replacement before its restore, or a part of a restore. `backup` refuses a cluster that has
 //! the restore marker, but a restore by release 0.1.3 writes none.
 //!
-//! Invariant: a doubt is an error that lists the candidates. An earlier backup is never chosen silently.
+//! Invariants:
+//! - A doubt is an error that lists the candidates. An earlier backup is never chosen silently.
+//! - If the destination has several clusters, an error or a warning names them.
 
 use std::collections::BTreeSet;
 
@@ -41,6 +43,11 @@ impl Candidate {
         }
     }
 
+    /// The option that chooses this backup, with its facts.
+    fn option(&self, cluster: &str, now_ms: u64) -> String {
+        format!("--id {} ({})", self.id.number, self.facts(cluster, now_ms))
+    }
+
     /// For example `3 hours old, from this cluster 5c1e..., 100 keys`.
     pub fn facts(&self, cluster: &str, now_ms: u64) -> String {
         let age = age_text(now_ms.saturating_sub(self.created_ms));
@@ -62,16 +69,51 @@ pub fn keys_text(keys: u64) -> String {
     counted(keys, "key")
 }
 
-/// The backups before the latest one.
+/// Backups other than the chosen one.
 #[derive(Debug, Default)]
-pub struct Earlier {
+pub struct Others {
     /// Those with keys, newest first.
     backups: Vec<Candidate>,
+    /// Those without keys, newest first.
+    empty: Vec<Candidate>,
     unreadable: u64,
 }
 
-pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> {
-    let ids = dest.ids().await?.into_iter().rev().filter(|id| *id < latest.id);
+impl Others {
+    fn foreign<'a>(&'a self, chosen: &'a Candidate) -> impl Iterator<Item = &'a Candidate> {
+        self.backups.iter().chain(&self.empty).filter(|backup| backup.cluster != chosen.cluster)
+    }
+
+    /// Names the clusters that were passed over, if there are any. `cluster` is the one to restore into.
+    pub fn clusters_warning(
+        &self,
+        chosen: &Candidate,
+        cluster: &str,
+        now_ms: u64,
+    ) -> Option<String> {
+        let listed = one_per_cluster(self.foreign(chosen), cluster, now_ms)?;
+        Some(format!(
+            "warning: the destination has backups of several clusters, and this restore uses cluster {}; for \
+             another, pass {listed}; `kvctl backup list` shows all",
+            chosen.cluster
+        ))
+    }
+}
+
+/// Offers the first of each cluster's `backups`. Returns `None` if there are none.
+fn one_per_cluster<'a>(
+    backups: impl Iterator<Item = &'a Candidate>,
+    cluster: &str,
+    now_ms: u64,
+) -> Option<String> {
+    let mut clusters = BTreeSet::new();
+    let first = backups.filter(|backup| clusters.insert(&backup.cluster)).take(MAX_LISTED);
+    let listed: Vec<_> = first.map(|backup| backup.option(cluster, now_ms)).collect();
+    (!listed.is_empty()).then(|| listed.join(" or "))
+}
+
+pub async fn others(dest: &Dest, is_wanted: impl Fn(&BackupId) -> bool) -> Result<Others, Error> {
+    let ids: Vec<_> = dest.ids().await?.into_iter().rev().filter(is_wanted).collect();
     let load = |id| async move {
         match catalog::load(dest, &id).await {
             Ok(manifest) => Ok((manifest.as_ref().map(Candidate::of), false)),
@@ -82,25 +124,51 @@ pub async fn earlier(dest: &Dest, latest: &Candidate) -> Result<Earlier, Error> 
         }
     };
     let mut loaded = stream::iter(ids).map(load).buffered(CONCURRENT_READS);
-    let mut earlier = Earlier::default();
+    let mut others = Others::default();
     while let Some((backup, is_unreadable)) = loaded.try_next().await? {
-        earlier.backups.extend(backup.filter(|backup| backup.keys > 0));
-        earlier.unreadable += u64::from(is_unreadable);
+        match backup {
+            Some(backup) if backup.keys > 0 => others.backups.push(backup),
+            backup => others.empty.extend(backup),
+        }
+        others.unreadable += u64::from(is_unreadable);
     }
-    Ok(earlier)
+    Ok(others)
+}
+
+/// Like [`check`], for a moment that only the cluster of `base` can restore. The user may mean another cluster that
+/// existed by then, and whose log has ended or has a gap.
+pub fn check_moment(
+    base: &Candidate,
+    moment_ms: u64,
+    others: &Others,
+    cluster: &str,
+    now_ms: u64,
+) -> Result<Option<String>, Error> {
+    let rivals = others.foreign(base).filter(|backup| backup.created_ms <= moment_ms);
+    if base.cluster != cluster
+        && let Some(listed) = one_per_cluster(rivals, cluster, now_ms)
+    {
+        let message = format!(
+            "the destination has backups of several clusters, and only one can be restored to this time; confirm it \
+             with {}, or choose another time and {listed}; `kvctl backup list` shows all",
+            base.option(cluster, now_ms)
+        );
+        return Err(Error::bad_request("id", message));
+    }
+    Ok(others.clusters_warning(base, cluster, now_ms))
 }
 
 /// Fails if `latest` may not be the backup that the user means. Otherwise returns a warning, if there is one.
 /// `no_keys` says that only the policy or the settings are restored.
 pub fn check(
     latest: &Candidate,
-    earlier: &Earlier,
+    earlier: &Others,
     cluster: &str,
     no_keys: bool,
     now_ms: u64,
 ) -> Result<Option<String>, Error> {
     let backups = &earlier.backups;
-    let show = |it: &Candidate| format!("--id {} ({})", it.id.number, it.facts(cluster, now_ms));
+    let show = |backup: &Candidate| backup.option(cluster, now_ms);
     let is_own = |backup: &&Candidate| backup.cluster == latest.cluster;
     let predecessor = backups.iter().find(|backup| !is_own(backup));
     // A restore was complete if any later backup had the keys, even if they have been deleted since.
@@ -158,7 +226,8 @@ mod tests {
     use super::*;
 
     /// `history` lists backups as a cluster and a key count, oldest first. A `+` says that it had been restored into.
-    fn outcome(history: &str, cluster: &str, no_keys: bool) -> String {
+    /// Returns the last backup and the others.
+    fn parse(history: &str) -> (Candidate, Others) {
         let candidate = |(word, number): (&str, u64)| {
             let keys = word[1..].trim_start_matches('+').parse().unwrap();
             Candidate {
@@ -171,11 +240,33 @@ mod tests {
         };
         let mut backups: Vec<_> = history.split(' ').zip(1..).map(candidate).collect();
         let latest = backups.pop().unwrap();
-        let backups = backups.into_iter().rev().filter(|backup| backup.keys > 0).collect();
-        let earlier = Earlier { backups, unreadable: 0 };
+        let (backups, empty) = backups.into_iter().rev().partition(|backup| backup.keys > 0);
+        (latest, Others { backups, empty, unreadable: 0 })
+    }
+
+    fn outcome(history: &str, cluster: &str, no_keys: bool) -> String {
+        let (latest, earlier) = parse(history);
         match check(&latest, &earlier, cluster, no_keys, 36_000_000) {
             Ok(warning) => warning.unwrap_or_else(|| "fine".to_owned()),
             Err(error) => error.to_string(),
+        }
+    }
+
+    #[test]
+    fn moment_of_one_cluster_among_several_is_refused_or_announced() {
+        for (history, moment_ms, cluster, expected) in [
+            ("a9 a9", u64::MAX, "c", "fine"),
+            ("a9 b+9", u64::MAX, "a", "confirm it with --id 2"),
+            ("a0 b9", u64::MAX, "c", "another time and --id 1"),
+            ("a0 b9", u64::MAX, "b", "uses cluster b; for another, pass --id 1"),
+            ("a9 b9", 0, "c", "uses cluster b; for another, pass --id 1"),
+        ] {
+            let (base, others) = parse(history);
+            let outcome = match check_moment(&base, moment_ms, &others, cluster, 0) {
+                Ok(warning) => warning.unwrap_or_else(|| "fine".to_owned()),
+                Err(error) => error.to_string(),
+            };
+            assert!(outcome.contains(expected), "{history} into {cluster}: {outcome}");
         }
     }
 

@@ -44,6 +44,17 @@ pub enum Keys {
     None,
 }
 
+impl Options {
+    pub(super) fn check(&self) -> Result<(), Error> {
+        let is_partial = matches!(self.keys, Keys::Missing | Keys::Prefix { .. });
+        if is_partial && (self.access || self.settings) {
+            let remedy = "restore the access policy and the settings with all keys or with none";
+            return Err(Error::bad_request("keys", remedy));
+        }
+        Ok(())
+    }
+}
+
 impl Keys {
     /// Rejects an empty prefix, which is usually an unset shell variable. `text` stands for the prefix in messages.
     pub fn prefix(prefix: Bytes, text: &str) -> Result<Self, Error> {
@@ -68,8 +79,6 @@ pub struct Job<'a> {
     pub description: String,
     /// Whether the restore is to a moment of the log.
     pub is_to_moment: bool,
-    /// In a promotion, the number of steps that the standby still lacks.
-    pub steps_to_promote: Option<u64>,
 }
 
 impl<'a> Job<'a> {
@@ -83,21 +92,20 @@ impl<'a> Job<'a> {
         let cluster = connection.client.routes().await?.cluster.to_string();
         let (chosen, now_ms) = (Candidate::of(&chain.backup), Clock::real().wall_ms());
         if !chain.is_named {
-            let earlier = choice::earlier(dest, &chosen).await?;
+            let earlier = choice::others(dest, |id| *id < chosen.id).await?;
             let no_keys = matches!(options.keys, Keys::None);
             notes.extend(choice::check(&chosen, &earlier, &cluster, no_keys, now_ms)?);
+            notes.extend(earlier.clusters_warning(&chosen, &cluster, now_ms));
         }
         let description = format!("backup {} ({})", chosen.id, chosen.facts(&cluster, now_ms));
-        Ok(Self {
-            connection,
-            options,
-            cluster,
-            dest,
-            chain,
-            description,
-            is_to_moment: false,
-            steps_to_promote: None,
-        })
+        Ok(Self { connection, options, cluster, dest, chain, description, is_to_moment: false })
+    }
+
+    /// Fails or warns if the destination has other clusters than the one that can be restored to `moment_ms`.
+    pub async fn check_cluster_at(&self, moment_ms: u64) -> Result<Option<String>, Error> {
+        let chosen = Candidate::of(&self.chain.backup);
+        let others = choice::others(self.dest, |id| *id != chosen.id).await?;
+        choice::check_moment(&chosen, moment_ms, &others, &self.cluster, Clock::real().wall_ms())
     }
 
     /// The newest time of the log, if it has writes that the backup lacks.

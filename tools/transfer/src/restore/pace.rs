@@ -50,13 +50,12 @@ where
     }
 }
 
-/// Calls `work` for each record with `prefix`, at the pace of [`run`].
+/// Calls `work` for each record, at the pace of [`run`].
 ///
 /// It leaves out the cluster's own keys, and returns their contents. A restored marker would let a mirror overwrite a
 /// cluster that has taken over, and a restored step would make the autoscaler repeat it.
 pub async fn for_each<F>(
     reader: Reader<'_>,
-    prefix: &[u8],
     limit: Duration,
     work: impl Fn(Record) -> F,
 ) -> Result<Contents, Error>
@@ -67,9 +66,6 @@ where
     let records =
         stream::try_unfold((reader, &mut left_out), |(mut reader, left_out)| async move {
             while let Some(record) = reader.next().await? {
-                if !record.key.starts_with(prefix) {
-                    continue;
-                }
                 if is_local(&record.key) {
                     left_out.add(&record.key, record.value_crc32, record.ttl_ms > 0);
                 } else if record.key != RESTORE_MARKER {

@@ -14,7 +14,7 @@ use super::replay::{Replay, base_mark, record_ttl_ms};
 use crate::backup::Identities;
 use crate::backup::catalog::Chain;
 use crate::backup::dest::{Dest, damage, with_remark};
-use crate::backup::log::{Log, Path, StepId, When, time_text};
+use crate::backup::log::{Log, Mark, Path, StepId, When, time_text};
 use crate::backup::record::Record;
 use crate::errors::internal;
 use crate::fenced::Write;
@@ -26,6 +26,8 @@ use crate::observer::Stage;
 pub struct RestorePoint {
     pub(super) chain: Chain,
     pub(super) path: Path,
+    /// Whether the caller named the backup, and with it the cluster.
+    pub(super) is_named: bool,
 }
 
 impl RestorePoint {
@@ -42,7 +44,7 @@ impl RestorePoint {
         let path = Box::pin(Log::load(dest)).await?.path(when, id)?;
         let base = path.base.as_ref().ok_or_else(|| internal("the path has no backup"))?;
         let chain = Chain::find(dest, Some(&base.to_string())).await?.unlock(identities)?;
-        Ok(Self { chain, path })
+        Ok(Self { chain, path, is_named: id.is_some() })
     }
 }
 
@@ -53,7 +55,7 @@ pub struct Replayed {
     /// The Unix time of the restored state.
     pub moment_ms: u64,
     pub steps: u64,
-    /// Puts and deletes. A dry run does not count them.
+    /// Puts and deletes. A dry run and a partial restore do not count them.
     pub changes: u64,
 }
 
@@ -78,6 +80,11 @@ impl<'a> Tail<'a> {
             }
             (_, Err(error)) => Err(error),
         }
+    }
+
+    /// The marks of the backup and of the last step.
+    pub fn into_marks(self) -> (Mark, Mark) {
+        (self.0.from, self.0.to)
     }
 
     /// The TTL of a record of the backup after the last step, or 0 for none.

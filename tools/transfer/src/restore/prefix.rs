@@ -1,9 +1,11 @@
 //! Puts the missing keys of one prefix back into a live cluster.
 //!
-//! A first pass verifies the backup and compares it with the cluster, and a second one writes.
+//! They come from a backup, or from a moment of the log. A first pass verifies that state and compares it with the
+//! cluster, and a second one writes.
 //!
 //! Invariants:
 //! - Every write is conditional, and no key is deleted.
+//! - A key is written at most once, so the cluster never shows a value from before the chosen state.
 //! - `--force` overwrites a key only if it has no lease, and has not been written since the first pass began.
 //! - A key expires when it would have expired had it never been deleted.
 
@@ -15,19 +17,23 @@ use annulus_client::{Error, ErrorKind, KeyRange, Revision};
 use annulus_runtime::Clock;
 use annulus_types::ShardId;
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, mpsc};
 
 use super::job::Job;
 use super::pace::{self, retry};
-use crate::backup::reader::Reader;
-use crate::backup::record::Record;
+use super::replay::is_reserved;
+use super::state::{Item, PastState};
+use crate::backup::log::StepId;
 use crate::connection::may_write;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;
 use crate::quotas::{is_refusal, refused_midway};
 use crate::standby;
+
+/// The keys that are read ahead. Each may have a value of the largest size.
+const QUEUED_KEYS: usize = 16;
 
 /// The backup's keys with the prefix, by outcome. The fields are part of the JSON output of `kvctl`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -45,7 +51,7 @@ pub struct Counts {
 
 /// The result of the first pass.
 pub struct Comparison {
-    range: KeyRange,
+    state: PastState,
     replaceable: Replaceable,
     pub counts: Counts,
     /// The number of the cluster's own keys in the range.
@@ -53,11 +59,12 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Fails if the backup has no key in `range`, which `text` names.
+    /// Fails if the backup has no key after `steps` in `range`, which `text` names.
     pub async fn read(
         job: &Job<'_>,
         range: KeyRange,
         text: &str,
+        steps: &[StepId],
         has_later_log: bool,
     ) -> Result<Self, Error> {
         check_access(job, range.key_prefix()).await?;
@@ -67,8 +74,11 @@ impl Comparison {
             let read = |deadline| Replaceable::read(job, &range, deadline);
             replaceable = retry(job.connection.timeout, read).await.map_err(nothing_applied)?;
         }
+        let state = PastState::verify(job, range.key_prefix().clone(), steps)
+            .await
+            .map_err(nothing_applied)?;
         let (counts, left_out) =
-            pass(job, &range, &replaceable, false).await.map_err(nothing_applied)?;
+            Box::pin(pass(job, &state, &replaceable, false)).await.map_err(nothing_applied)?;
         if counts == Counts::default() && left_out > 0 {
             let message = format!(
                 "the keys with prefix {text:?} in {} belong to a mirror or the autoscaler, or record a \
@@ -79,29 +89,28 @@ impl Comparison {
         }
         if counts == Counts::default() {
             let pattern = if text.ends_with('*') { " (a prefix is not a pattern)" } else { "" };
-            let in_log = if has_later_log {
-                "if the keys are newer, the log may have them, so restore into a spare cluster with --at latest \
-                 or --at TIME, and export from it; "
+            let remedy = if job.is_to_moment {
+                "pass --at a time before the keys were deleted"
+            } else if has_later_log {
+                "if the keys are newer, the log may have them, so pass --at latest or --at TIME; if the backup was \
+                 taken after the keys were deleted, choose an earlier one with --id"
             } else {
-                ""
+                "if the backup was taken after the keys were deleted, choose an earlier one with --id"
             };
-            let message = format!(
-                "{} has no key with prefix {text:?}{pattern}; {in_log}if the backup was taken after the keys were \
-                 deleted, choose an earlier one with --id",
-                job.description
-            );
+            let message =
+                format!("{} has no key with prefix {text:?}{pattern}; {remedy}", job.description);
             return Err(Error::bad_request("prefix", message));
         }
-        Ok(Self { range, replaceable, counts, left_out })
+        Ok(Self { state, replaceable, counts, left_out })
     }
 
     /// Runs the second pass, if there is anything to write.
     pub async fn apply(self, job: &Job<'_>) -> Result<Counts, Error> {
-        let Self { range, replaceable, counts, .. } = self;
+        let Self { state, replaceable, counts, .. } = self;
         if job.options.dry_run || counts.restored + counts.overwritten == 0 {
             return Ok(counts);
         }
-        let write = pass(job, &range, &replaceable, true);
+        let write = pass(job, &state, &replaceable, true);
         job.change("run it again", Box::pin(write)).await.map(|(counts, _)| counts)
     }
 }
@@ -144,11 +153,11 @@ impl Replaceable {
     }
 }
 
-/// Reads the whole backup, and counts the outcome of each key in `range`. Changes the cluster only if `writes` is set.
+/// Counts the outcome of each key of `state`. Changes the cluster only if `writes` is set.
 /// Also returns the number of keys left out.
 async fn pass(
     job: &Job<'_>,
-    range: &KeyRange,
+    state: &PastState,
     replaceable: &Replaceable,
     writes: bool,
 ) -> Result<(Counts, u64), Error> {
@@ -156,15 +165,17 @@ async fn pass(
     let (counts, clock) = (<[AtomicU64; 5]>::default(), Clock::real());
     let [restored, overwritten, equal, kept, expired] = &counts;
     let stage = if writes { Stage::Restoring } else { Stage::Verifying };
-    let reader = Reader::open(job.dest, &job.chain, stage).await?;
+    let left_out = &AtomicU64::new(0);
     // Each write holds this lock for reading.
     let in_flight = &RwLock::new(());
-    let visit = |Record { key, value, ttl_ms, .. }| {
-        let value = value.unwrap_or_default();
-        let age_ms = clock.wall_ms().saturating_sub(job.chain.backup.created_ms);
+    let visit = |Item { key, value, ttl_ms }| {
+        let age_ms = clock.wall_ms().saturating_sub(state.time_ms());
         let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms.saturating_sub(age_ms)));
         async move {
             let count = loop {
+                if is_reserved(&key) {
+                    break left_out;
+                }
                 if ttl == Some(Duration::ZERO) {
                     break expired;
                 }
@@ -204,14 +215,20 @@ async fn pass(
             Ok(())
         }
     };
-    let left_out =
-        pace::for_each(reader, range.key_prefix(), limit, visit).await.map_err(|error| {
-            match (is_refusal(&error), restored.load(Relaxed) + overwritten.load(Relaxed)) {
-                (true, 0) => nothing_applied(error),
-                (true, _) => refused_midway(error),
-                (false, _) => partly_applied(error),
-            }
-        })?;
+    let (sender, mut receiver) = mpsc::channel(QUEUED_KEYS);
+    let items = stream::poll_fn(move |context| receiver.poll_recv(context)).map(|item: Item| {
+        let size_bytes = item.key.len() + item.value.len();
+        Ok((item, size_bytes))
+    });
+    let reading = Box::pin(state.send(job, stage, sender));
+    let visiting = Box::pin(pace::run(items.boxed(), limit, visit));
+    tokio::try_join!(reading, visiting).map_err(|error| {
+        match (is_refusal(&error), restored.load(Relaxed) + overwritten.load(Relaxed)) {
+            (true, 0) => nothing_applied(error),
+            (true, _) => refused_midway(error),
+            (false, _) => partly_applied(error),
+        }
+    })?;
     let [restored, overwritten, equal, kept, expired] = counts.map(AtomicU64::into_inner);
-    Ok((Counts { restored, overwritten, equal, kept, expired }, left_out.keys))
+    Ok((Counts { restored, overwritten, equal, kept, expired }, left_out.load(Relaxed)))
 }
