@@ -609,6 +609,20 @@ groups:
             {{- else }}has no restorable state{{ end }}.
           runbook: docs/operations/alerts.md#annulusbackuplogtooold
 
+      # Most gaps are found at a start, before the first scrape, where `increase` cannot see them. A count is therefore
+      # news unless the same process had it an hour ago.
+      - alert: AnnulusBackupLogGap
+        expr: |
+          last_over_time(annulus_log_gaps_total[15m]) > 0 unless (
+            last_over_time(annulus_log_gaps_total[15m]) == last_over_time(annulus_log_gaps_total[15m] offset 1h)
+            unless resets(annulus_log_steps_total[75m]) > 0
+          )
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backup log {{ $labels.instance }} has a new gap, whose moments cannot be restored."
+          runbook: docs/operations/alerts.md#annulusbackuploggap
+
       - alert: AnnulusStandbyDown
         expr: |
           up{job=~".*annulus.*-restore-follow"} == 0

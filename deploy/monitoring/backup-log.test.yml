@@ -238,3 +238,49 @@ tests:
             exp_annotations:
               summary: "`kvctl doctor` reports standby."
               runbook: docs/operations/alerts.md#annulushealthfinding
+
+  - name: a gap is reported for about an hour, also if it precedes the first scrape of a process
+    interval: 1m
+    input_series:
+      - series: annulus_log_gaps_total{job="log", instance="whole"}
+        values: 0x180
+      - series: annulus_log_gaps_total{job="log", instance="running"}
+        values: 0x89 1x90
+      - series: annulus_log_gaps_total{job="log", instance="new"}
+        values: _x90 1x90
+      - series: annulus_log_gaps_total{job="log", instance="restarted"}
+        values: 1x180
+      - series: annulus_log_steps_total{job="log", instance="restarted"}
+        values: 1+1x89 1+1x90
+    alert_rule_test:
+      - { alertname: AnnulusBackupLogGap, eval_time: 89m, exp_alerts: [] }
+      - alertname: AnnulusBackupLogGap
+        eval_time: 92m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: log, instance: running }
+            exp_annotations:
+              summary: The backup log running has a new gap, whose moments cannot be restored.
+              runbook: docs/operations/alerts.md#annulusbackuploggap
+          - exp_labels: { severity: warning, job: log, instance: new }
+            exp_annotations:
+              summary: The backup log new has a new gap, whose moments cannot be restored.
+              runbook: docs/operations/alerts.md#annulusbackuploggap
+          - exp_labels: { severity: warning, job: log, instance: restarted }
+            exp_annotations:
+              summary: The backup log restarted has a new gap, whose moments cannot be restored.
+              runbook: docs/operations/alerts.md#annulusbackuploggap
+      - { alertname: AnnulusBackupLogGap, eval_time: 170m, exp_alerts: [] }
+
+  - name: the nodes report a log that has ended, even if its process was never scraped
+    interval: 1m
+    input_series:
+      - series: annulus_health_findings{job="annulus", instance="a", check="backup-log", severity="warning"}
+        values: 1x40
+    alert_rule_test:
+      - alertname: AnnulusHealthFinding
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus, check: backup-log }
+            exp_annotations:
+              summary: "`kvctl doctor` reports backup-log."
+              runbook: docs/operations/alerts.md#annulushealthfinding

@@ -47,6 +47,7 @@ KVCTL_METRICS = {
     "annulus_mirror_lag_seconds",
     "annulus_mirror_copying",
     "annulus_log_age_seconds",
+    "annulus_log_gaps_total",
     "annulus_log_steps_total",
     "annulus_standby_age_seconds",
     "annulus_standby_changes_total",
