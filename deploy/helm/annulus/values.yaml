@@ -58,9 +58,12 @@ backup:
   compress: false
   # Public keys from age-keygen.
   encryptTo: []
-  # If either is set, the job deletes old backups. It keeps this many, and those younger than an age such as 30d.
+  # If either is set, the job deletes old backups. It keeps this many, and those younger than an age such as 30d. With
+  # log.enabled, every moment of that age stays restorable, so the last backup before it stays too.
   keep: 0
   keepWithin: ""
+  # Also deletes an old backup from before a mass deletion of keys, which is otherwise protected.
+  acceptDeletions: false
   # The destination is either an existing PersistentVolumeClaim or an S3 URL.
   claim: ""
   s3:

@@ -28,7 +28,8 @@ VALID = {
     "network policy": f"networkPolicy.enabled=true,{SOURCES},networkPolicy.clients[1].ipBlock.cidr=192.0.2.0/24,"
     "networkPolicy.monitoring[0].namespaceSelector.matchLabels.team=ops",
     "backup to a volume": "backup.enabled=true,backup.claim=backups,backup.incremental=true,"
-    "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d",
+    "backup.compress=true,backup.encryptTo={age1a,age1b},backup.keep=7,backup.keepWithin=30d,"
+    "backup.acceptDeletions=true",
     "backup to S3": "tls.enabled=true,backup.enabled=true,backup.s3.url=s3://b/p,backup.s3.secret=s,"
     "backup.s3.serviceAccount=a,backup.s3.caConfigMap=c",
     "log to a volume": f"{LOG},backup.claim=b,backup.log.claimIsShared=true,networkPolicy.enabled=true",
@@ -51,6 +52,7 @@ INVALID = {
     "memory=32MiB": "at least 64MiB",
     "settings.node-id=1": "the chart controls",
     "backup.keepWithin=30": "keepWithin",
+    "backup.enabled=true,backup.claim=b,backup.acceptDeletions=true": "needs backup.keep",
     "backup.enabled=true": "exactly one",
     "backup.enabled=true,backup.s3.url=s3://b/p": "credentials are missing",
     "backup.log.enabled=true": "needs backup.enabled",

@@ -5,6 +5,12 @@
 {{- $_ := set $pod "component" "backup" }}
 {{- $args := $pod.args }}
 {{- if $backup.incremental }}{{ $args = append $args "--incremental" }}{{ end }}
+{{- if $backup.acceptDeletions }}
+{{- if not (or $backup.keep $backup.keepWithin) }}
+{{- fail "backup.acceptDeletions: needs backup.keep or backup.keepWithin" }}
+{{- end }}
+{{- $args = append $args "--accept-deletions" }}
+{{- end }}
 {{- with $backup.keep }}{{ $args = append $args (printf "--keep=%d" (int .)) }}{{ end }}
 {{- with $backup.keepWithin }}{{ $args = append $args (printf "--keep-within=%s" .) }}{{ end -}}
 apiVersion: batch/v1
