@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use annulus_proto::v1::FileProblem;
 use annulus_runtime::Env;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use rustix::fs::{Access, access};
 
 use super::flags::Flags;
@@ -85,7 +85,7 @@ impl RestartCheck {
     /// Blocking.
     pub(crate) fn run(&mut self, env: &Env) -> Vec<FileProblem> {
         if let Some((path, valid)) = &mut self.file {
-            let contents = read_file(&*env.disk, path, MAX_FILE_BYTES).ok();
+            let contents = read_input(&*env.disk, path, MAX_FILE_BYTES).ok();
             // Loading resolves host names, so an unchanged file is not loaded again.
             if contents.is_none() || contents != *valid {
                 match Config::load_for_process(self.flags.clone()) {
@@ -100,6 +100,9 @@ impl RestartCheck {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
+
     use annulus_runtime::disk::replace_file;
     use annulus_runtime::{Disk, RealDisk};
 
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn jwks_file_and_audit_log_are_checked_without_blocking_or_creating_files() {
+    fn jwks_file_and_audit_log_are_checked_without_hanging_or_creating_files() {
         let (env, dir) = (Env::real().unwrap(), tempfile::tempdir().unwrap());
         let check = |jwks_file: &str, audit_log: &str| {
             let [data_dir, jwks_file, audit_log] =
@@ -181,6 +184,19 @@ mod tests {
         assert_eq!(after(""), []);
         RealDisk.remove_file(&dir.path().join("toml")).unwrap();
         assert_one(&check.run(&env), "cannot be read", true);
+    }
+
+    #[test]
+    fn configuration_from_a_pipe_is_loaded_and_passes_the_restart_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writeln!(writer, "node-id = 7\ndata-dir = {:?}", dir.path()).unwrap();
+        drop(writer);
+        let path = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+        let flags = Flags { config: Some(path), ..Flags::default() };
+        let config = Config::load_for_process(flags.clone()).unwrap();
+        assert_eq!(config.node_id, 7);
+        assert_eq!(RestartCheck::new(flags, config).run(&Env::real().unwrap()), []);
     }
 
     #[test]

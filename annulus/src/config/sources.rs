@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use annulus_runtime::RealDisk;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use annulus_text::decode::decode_text;
 use toml::{Table, Value};
 
@@ -128,7 +128,7 @@ fn leaves(above: &[String], table: &Table, origin: &str, given: &mut Vec<Sourced
 
 pub(super) fn from_file(path: &Path) -> Result<Vec<SourcedValue>, Problem> {
     let wrong = |reason: String| Problem { setting: path.display().to_string(), reason };
-    let bytes = read_file(&RealDisk, path, MAX_FILE_BYTES)
+    let bytes = read_input(&RealDisk, path, MAX_FILE_BYTES)
         .map_err(|error| wrong(format!("cannot be read: {error}")))?;
     let text =
         decode_text(&bytes).map_err(|error| wrong(format!("is not a text file: {error}")))?;

@@ -21,7 +21,7 @@ use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::Env;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use annulus_types::limits::DECODE_BYTES;
 use annulus_types::{Error, ErrorKind, MayHaveApplied};
 use clap::Args;
@@ -115,7 +115,7 @@ async fn adopt(
 }
 
 fn read_export(env: &Env, path: &Path) -> Result<Vec<u8>, Error> {
-    let read = read_file(env.disk.as_ref(), path, DECODE_BYTES as u64);
+    let read = read_input(env.disk.as_ref(), path, DECODE_BYTES as u64);
     let bytes =
         read.map_err(|error| Error::bad_request("from", format!("{}: {error}", path.display())))?;
     if bytes.is_empty() {

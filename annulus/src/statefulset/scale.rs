@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use annulus_runtime::RealDisk;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use reqwest::{Certificate, Client, RequestBuilder};
@@ -60,7 +60,7 @@ async fn run(args: ScaleArgs) -> anyhow::Result<()> {
     let ScaleArgs { name, namespace, replicas, drained, credentials, api_host, api_port } = args;
     let read = |file: &str| {
         let path = credentials.join(file);
-        read_file(&RealDisk, &path, MAX_FILE_BYTES)
+        read_input(&RealDisk, &path, MAX_FILE_BYTES)
             .with_context(|| format!("cannot read {}", path.display()))
     };
     let token = String::from_utf8_lossy(&read("token")?).trim().to_owned();

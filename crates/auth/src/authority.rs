@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use annulus_proto::v1;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use annulus_runtime::{Clock, Disk, Env, OnEnd};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use tokio::sync::{mpsc, watch};
@@ -222,5 +222,5 @@ fn unusable_audit_log(path: &Path, error: &std::io::Error) -> OpenError {
 type JwksFile = Result<Vec<u8>, String>;
 
 fn read_jwks(disk: &dyn Disk, options: &JwtOptions) -> JwksFile {
-    read_file(disk, &options.jwks_file, MAX_JWKS_BYTES).map_err(|error| error.to_string())
+    read_input(disk, &options.jwks_file, MAX_JWKS_BYTES).map_err(|error| error.to_string())
 }

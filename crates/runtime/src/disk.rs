@@ -8,6 +8,8 @@
 //!
 //! Every call may block, so callers must not run on the async runtime's threads.
 
+mod input;
+
 use std::fmt::Debug;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -45,6 +47,10 @@ pub trait DiskLock: Send + Sync + Debug {}
 /// A file system. Paths are used as given, and directories are never created implicitly.
 pub trait Disk: Send + Sync + Debug {
     fn open(&self, path: &Path, mode: Open) -> io::Result<Arc<dyn DiskFile>>;
+    /// Reads a pipe or other input of unknown length, for [`read_input`]. Returns `None` for an ordinary file.
+    fn read_stream(&self, _path: &Path, _limit_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+        Ok(None)
+    }
     /// Creates a directory and its missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Like [`Disk::create_dir_all`], but only the owner may enter `path`. An existing directory keeps its permissions,
@@ -83,7 +89,17 @@ pub struct Space {
     pub total: u64,
 }
 
-/// Reads a whole file. Fails with `InvalidData` if it is longer than `limit` bytes.
+/// Reads a whole file that the user has named, such as a configuration or a key. It may be a pipe or a device, which is
+/// read once: later calls return the same contents. Fails if it is longer than `limit_bytes`, or is an empty pipe.
+/// The error is `NotConnected` if no writer was seen for 5 s.
+pub fn read_input(disk: &dyn Disk, path: &Path, limit_bytes: u64) -> io::Result<Vec<u8>> {
+    match disk.read_stream(path, limit_bytes)? {
+        Some(bytes) => Ok(bytes),
+        None => read_file(disk, path, limit_bytes),
+    }
+}
+
+/// Reads a whole regular file. Fails with `InvalidData` if it is longer than `limit` bytes.
 pub fn read_file(disk: &dyn Disk, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     let file = disk.open(path, Open::Read)?;
     let len = file.len()?;
@@ -200,6 +216,10 @@ impl Disk for RealDisk {
             .custom_flags(rustix::fs::OFlags::NONBLOCK.bits().cast_signed())
             .open(path)?;
         Ok(Arc::new(RealFile(file)))
+    }
+
+    fn read_stream(&self, path: &Path, limit_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+        input::read_stream(path, limit_bytes)
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use annulus_runtime::Disk;
-use annulus_runtime::disk::read_file;
+use annulus_runtime::disk::read_input;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
@@ -53,7 +53,7 @@ impl Pem {
         if origin.contains("-----BEGIN") {
             return Err(TlsError("expected the path of a PEM file, got its contents".to_owned()));
         }
-        match read_file(disk, path, MAX_FILE_BYTES) {
+        match read_input(disk, path, MAX_FILE_BYTES) {
             Ok(bytes) => Ok(Self::new(origin, &bytes)),
             Err(error) => Err(TlsError(format!("cannot read {origin}: {error}"))),
         }

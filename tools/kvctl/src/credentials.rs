@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use annulus_client::{Builder, Error};
 use annulus_text::decode::decode_text;
 use annulus_tls::ClientTls;
-use annulus_transfer::files::read_file;
+use annulus_transfer::files::read_credential;
 use clap::Args;
 use serde_json::Value;
 
@@ -118,11 +118,12 @@ impl Credentials {
 }
 
 async fn with_token_file(builder: Builder, path: &Path) -> Result<Builder, Error> {
-    let bytes = read_file(TOKEN_OPTION, path, MAX_TOKEN_FILE_BYTES).await.map_err(|error| {
-        let text = error.to_string();
-        let why = text.rsplit(": ").next().unwrap_or_default();
-        Error::bad_request(TOKEN_OPTION, format!("cannot read the file: {why}"))
-    })?;
+    let bytes =
+        read_credential(TOKEN_OPTION, path, MAX_TOKEN_FILE_BYTES).await.map_err(|error| {
+            let text = error.to_string();
+            let why = text.rsplit(": ").next().unwrap_or_default();
+            Error::bad_request(TOKEN_OPTION, format!("cannot read the file: {why}"))
+        })?;
     let token = parse_token(TOKEN_OPTION, &bytes)?;
     // The client reads a plain file again, so that a long-running command survives the token's rotation.
     let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);

@@ -76,10 +76,10 @@ pub async fn read_line() -> Result<String, Error> {
     String::from_utf8(line.to_vec()).map_err(|_| failed("invalid UTF-8".to_owned()))
 }
 
-/// Like [`read_file`] for a regular file, but returns no bytes if the file does not exist.
+/// Like [`disk::read_input`], but returns no bytes if the file does not exist.
 pub async fn read_file_if_any(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
     let owned = path.to_owned();
-    let read = run_blocking(move || match disk::read_file(&RealDisk, &owned, max_bytes) {
+    let read = run_blocking(move || match disk::read_input(&RealDisk, &owned, max_bytes) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read,
     });

@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use annulus_client::Error;
-use annulus_runtime::disk::{Disk, RealDisk, create_dir_durably};
+use annulus_runtime::disk::{Disk, RealDisk, create_dir_durably, read_input};
 use annulus_runtime::{OnEnd, Tasks};
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -149,6 +149,27 @@ pub async fn read_file(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes
         Ok(bytes) => Ok(bytes),
         Err(why) => Err(failed(why)),
     }
+}
+
+/// Like [`read_file`], for a token, key or certificate, which a command may read several times even from a pipe.
+pub async fn read_credential(field: &str, path: &Path, max_bytes: u64) -> Result<Bytes, Error> {
+    let owned = path.to_owned();
+    let read = run_blocking(move || {
+        loop {
+            match read_input(&RealDisk, &owned, max_bytes) {
+                // The writer of a named pipe may ask for a passphrase before it opens the pipe.
+                Err(error) if error.kind() == ErrorKind::NotConnected && is_named_pipe(&owned) => {}
+                read => return read,
+            }
+        }
+    })
+    .await;
+    read.map_err(|why| Error::bad_request(field, format!("{}: {why}", path.display())))
+}
+
+/// Whether a pipe has a name in the file system, so that a writer can still open it.
+fn is_named_pipe(pipe: &Path) -> bool {
+    pipe.canonicalize().is_ok_and(|path| !path.starts_with("/dev/fd"))
 }
 
 /// Reads up to one byte more than `max_bytes`, so that the caller can detect oversized input.

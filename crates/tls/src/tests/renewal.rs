@@ -1,5 +1,8 @@
 //! Which certificate limits a chain, which files a reload accepts, and which CAs can issue certificates.
 
+use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
+
 use rcgen::{ExtendedKeyUsagePurpose as Purpose, GeneralSubtree, KeyUsagePurpose, NameConstraints};
 
 use super::*;
@@ -275,4 +278,28 @@ fn node_certificate_lasts_at_most_825_days() {
     assert_eq!(limit.for_server(), limit);
     let longest = Validity::days(824);
     assert_eq!(longest.for_server(), longest);
+}
+
+#[tokio::test]
+async fn files_from_pipes_stay_in_use_while_a_regular_file_is_reloaded() {
+    let fixture = Fixture::new();
+    let pipes = ["node.pem", "node.key", "ca.pem"].map(|name| {
+        let (reader, mut writer) = io::pipe().unwrap();
+        let pem = Pem::read(&RealDisk, &fixture.path(name)).unwrap();
+        writer.write_all(pem.text.as_bytes()).unwrap();
+        reader
+    });
+    let [cert, key, ca] =
+        pipes.each_ref().map(|pipe| PathBuf::from(format!("/dev/fd/{}", pipe.as_raw_fd())));
+    let node =
+        NodeTls::open(&fixture.env, NodeTlsOptions { cert, key, ..fixture.options() }).unwrap();
+    let fingerprint = node.trust_fingerprint();
+
+    let second = Authority::new("second", day()).unwrap();
+    fixture
+        .write("ca.pem", &format!("{}{}", fixture.ca.issued().cert_pem, second.issued().cert_pem));
+    node.reload().await;
+    assert_eq!(node.rejected_files(), None);
+    assert_ne!(node.trust_fingerprint(), fingerprint);
+    visit(&ClientTls::from_ca_file(ca).unwrap(), &node, Port::Client).await.unwrap();
 }
