@@ -19,6 +19,7 @@ mod checkpoint;
 mod columns;
 mod content;
 mod csv_file;
+mod dialect;
 pub(crate) mod directory;
 mod failure;
 mod json_file;
@@ -30,6 +31,7 @@ pub(crate) mod source;
 #[cfg(test)]
 mod tests;
 mod text;
+mod title;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -160,6 +162,9 @@ pub async fn run(
         return Err(CopyError::interrupted(Error { op: None, ..error }, vec![note]));
     }
     checkpoint.remove();
+    if let Some(warning) = Box::pin(limits.late_warning(connection)).await {
+        summary.notes.add(warning);
+    }
     if let Err(why) = saved {
         summary.notes.add(format!("could not save a checkpoint to resume from: {why}"));
     }

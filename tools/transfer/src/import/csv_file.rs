@@ -13,6 +13,7 @@ use csv::{ReaderBuilder, StringRecord};
 use super::columns::{CsvOptions, Delimiter, Mapping, column_name};
 use super::failure::Failure;
 use super::text::Text;
+use super::title::{LineKind, RowForm, is_filled};
 use crate::record::{Emit, FIELD_NAMES, Fields, Notes, TEXT_MARK, oversized, quoted};
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -20,6 +21,8 @@ const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 const MAX_TITLE_LINES: u64 = 100;
 /// Enough of a line above the header to see whether it has a key and a value.
 const MAX_TITLE_BYTES: usize = 64 * 1024;
+/// A possible title is compared with this many lines below the header.
+const SAMPLE_LINES: u64 = 100;
 const MAX_HEADER_BYTES: usize = 1024 * 1024;
 /// Enough for the largest value as base64.
 const MAX_CELL_BYTES: usize = 2 * 1024 * 1024;
@@ -107,7 +110,10 @@ fn find_header(
         for &delimiter in &delimiters {
             let layout = Layout::from_header(&line, delimiter, options, notes);
             if let Some(layout) = layout.map_err(|why| format!("line {number}: {why}"))? {
-                layout.skip_title(&above, number, notes)?;
+                if !above.is_empty() {
+                    let sample = sample_rows(text.reopen(), number, delimiter)?;
+                    layout.skip_title(&above, number, &sample, notes)?;
+                }
                 return Ok(layout);
             }
         }
@@ -117,6 +123,23 @@ fn find_header(
     }
     let first = above.first().map(|(number, line)| (*number, quoted(line)));
     Err(no_header(options, first.unwrap_or((1, "no text".to_owned()))))
+}
+
+/// Splits the first lines below the header, which is in line `header`.
+fn sample_rows(mut text: Text, header: u64, delimiter: u8) -> Result<Vec<StringRecord>, Failure> {
+    let mut rows = Vec::new();
+    while let Some(next) = text.peek()?
+        && text.line() <= header + SAMPLE_LINES
+    {
+        if text.line() <= header || matches!(next, b'\r' | b'\n') {
+            text.advance();
+            continue;
+        }
+        let mut line = read_line(&mut text)?;
+        line.truncate(MAX_TITLE_BYTES);
+        rows.extend(split(&line, delimiter));
+    }
+    Ok(rows)
 }
 
 fn no_header(options: &CsvOptions, (line, found): (u64, String)) -> Failure {
@@ -284,30 +307,28 @@ impl Layout {
         Ok(Some(Self { delimiter, mapping, columns, header: Some(names) }))
     }
 
-    /// Reports the numbered `lines` above the header in line `header`. Fails if one of them has a key and a value.
+    /// Reports the numbered `lines` above the header in line `header`. Fails if one of them may be a row.
     fn skip_title(
         &self,
         lines: &[(u64, String)],
         header: u64,
+        sample: &[StringRecord],
         notes: &mut Notes,
     ) -> Result<(), String> {
-        let mut may_be_prose = !self.delimiter.is_spaced;
+        let names = self.header.as_deref().unwrap_or_default();
+        let form =
+            RowForm { names, mapping: &self.mapping, is_spaced: self.delimiter.is_spaced, sample };
+        let mut odd_rows = 0;
         for (number, line) in lines {
             let cells = split(line.as_bytes(), self.delimiter.byte).unwrap_or_default();
-            let is_filled = |cell: &str| !cell.trim().is_empty();
             if !cells.iter().any(is_filled)
                 || line.as_bytes().strip_prefix(b"sep=") == Some(&[self.delimiter.byte])
             {
                 continue;
             }
-            let has = |field: &str| {
-                let mut columns = self.mapping.iter().filter(|it| it.0.starts_with(field));
-                columns.any(|it| cells.get(it.1).is_some_and(is_filled))
-            };
-            let is_row = has("key") && has("value") && !line.starts_with("# ");
-            // One line may read like "Prices, March". Several are more likely to be rows.
-            let is_prose = cells.iter().skip(1).all(|it| it.is_empty() || it.starts_with(' '));
-            if is_row && !(is_prose && std::mem::take(&mut may_be_prose)) {
+            let kind = form.classify(line, &cells);
+            odd_rows += usize::from(kind == LineKind::OddRow);
+            if kind == LineKind::Row || odd_rows > 1 {
                 return Err(format!(
                     "line {number}: {} looks like a row, but is above the header in line {header}; \
                      move the header to the top, or pass --skip-lines {} if it is a title",

@@ -3,12 +3,10 @@
 //! A dump is one document of any size, and the fields that identify its dialect can come in any order. This module
 //! therefore walks the outer arrays and objects itself, and gives each field's text to serde_json. A key or value that
 //! is not a JSON string is stored as written, so `1.10` stays `1.10`.
-//!
-//! Many texts are valid base64 by chance, so decoding proves nothing. Without `--format`, a record is decoded only if
-//! it has exactly the fields and types of a dump, and so do the records around it. A partial match is an error.
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use super::dialect::{Detector, Dialect, Object, Place};
 use super::failure::Failure;
 use super::text::Text;
 use crate::record::{Emit, Fields, Notes, oversized, quoted};
@@ -23,81 +21,6 @@ const UNKNOWN_LEASES: &str = "the output of get and watch does not show leases, 
 const CONSUL_FIELDS: [&str; 6] =
     ["namespace", "partition", "createindex", "modifyindex", "lockindex", "session"];
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dialect {
-    Plain,
-    /// The key and the value are base64, and an empty value is omitted.
-    Etcd,
-    /// The value is base64.
-    Consul,
-}
-
-impl Dialect {
-    /// How the user can settle whether the records are in this dialect.
-    fn remedy(self) -> String {
-        let name = if self == Self::Etcd { "etcd" } else { "consul" };
-        format!("pass --format {name} if the values are base64, or else --format jsonl")
-    }
-}
-
-/// Where an object appears in the file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    TopLevel,
-    Array,
-    /// In the `kvs` array of an etcd dump.
-    Kvs,
-}
-
-/// The fields of one object.
-#[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each one records an independent field")]
-struct Object {
-    fields: Fields,
-    /// The fields of the outer object of an etcd dump. An empty dump has no `kvs`.
-    has_kvs: bool,
-    has_header: bool,
-    has_mod_revision: bool,
-    has_lease: bool,
-    /// The field `lease` is `true`, as `kvctl scan` prints it.
-    is_leased: bool,
-    /// The field `expires_in_ms`, as a TTL.
-    expires_in: Option<String>,
-    /// Consul's `flags` field, if present as a number, and whether it is not zero.
-    flags: Option<bool>,
-    /// That number is written as Consul never does, such as `"0"` or `0.0`.
-    has_odd_flags: bool,
-    /// The key or the value is neither a string nor null, so it cannot be base64.
-    has_literal_key: bool,
-    has_literal_value: bool,
-    /// The first field that no dump has.
-    foreign_field: Option<String>,
-}
-
-impl Object {
-    /// The dialect that the fields indicate.
-    fn dialect(&self, place: Place) -> Result<Dialect, String> {
-        let Fields { value, value_base64, .. } = &self.fields;
-        let (dialect, sign) = match self.flags {
-            _ if self.has_literal_key || self.has_literal_value => return Ok(Dialect::Plain),
-            _ if self.has_mod_revision => (Dialect::Etcd, "\"mod_revision\" suggests an etcd dump"),
-            // The field's name states the encoding.
-            Some(_) if value.is_none() && value_base64.is_some() => return Ok(Dialect::Plain),
-            Some(_) => (Dialect::Consul, "\"flags\" suggests a Consul dump"),
-            None => return Ok(Dialect::Plain),
-        };
-        let doubt = match &self.foreign_field {
-            Some(name) => format!("{} does not", quoted(name)),
-            None if dialect == Dialect::Consul && place != Place::Array => {
-                "the record is not in an array".to_owned()
-            }
-            None if self.has_odd_flags => "it is not an unsigned integer".to_owned(),
-            None => return Ok(dialect),
-        };
-        Err(format!("{sign}, but {doubt}; {}", dialect.remedy()))
-    }
-}
-
 /// Without `dialect`, each record's fields and place determine it.
 pub fn read(
     text: Text,
@@ -105,19 +28,25 @@ pub fn read(
     notes: &mut Notes,
     emit: Emit<'_>,
 ) -> Result<(), Failure> {
-    let mut parser =
-        Parser { text, dialect, detected: None, notes, emit, records: 0, token: Vec::new() };
+    let mut parser = Parser {
+        text,
+        dialect,
+        detector: Detector::default(),
+        notes,
+        emit,
+        records: 0,
+        token: Vec::new(),
+    };
     while let Some(next) = parser.text.skip_whitespace()? {
         if next == b'[' { parser.array(Place::Array)? } else { parser.object(Place::TopLevel)? }
     }
-    Ok(())
+    Ok(parser.detector.finish()?)
 }
 
 struct Parser<'a, 'e> {
     text: Text,
     dialect: Option<Dialect>,
-    /// The dialect of the earlier records in this array, or in this run of records outside arrays.
-    detected: Option<Dialect>,
+    detector: Detector,
     notes: &'a mut Notes,
     emit: Emit<'e>,
     records: u64,
@@ -162,12 +91,12 @@ impl Parser<'_, '_> {
         if self.accept(b']')? {
             return Ok(());
         }
-        self.detected = None;
+        self.detector.finish()?;
         self.object(place)?;
         while self.accept(b',')? {
             self.object(place)?;
         }
-        self.detected = None;
+        self.detector.finish()?;
         self.expect(b']', "`,` or `]`")
     }
 
@@ -184,9 +113,13 @@ impl Parser<'_, '_> {
             }
         }
         let Fields { key, key_base64, value, value_base64, .. } = &object.fields;
-        // A header with unknown fields may introduce records. If none follow, those fields probably hold the data.
+        // A header with unknown fields may introduce records, sum them up, or be an empty dump. Otherwise those fields
+        // probably hold the data.
+        let is_summary = !object.has_foreign_data && (self.records > 0 || object.has_etcd_header);
         let is_header = object.has_header
-            && (object.foreign_field.is_none() || self.text.skip_whitespace()?.is_some());
+            && (object.foreign_field.is_none()
+                || is_summary
+                || self.text.skip_whitespace()?.is_some());
         let is_empty = [key, key_base64, value, value_base64].iter().all(|it| it.is_none());
         if is_empty && (object.has_kvs || is_header) {
             if !object.has_kvs && object.foreign_field.is_some() {
@@ -195,7 +128,7 @@ impl Parser<'_, '_> {
             return Ok(());
         }
         self.records += 1;
-        self.record(object, place).map_err(|why| {
+        self.record(object, place, line).map_err(|why| {
             Failure::Invalid(match place {
                 Place::TopLevel => format!("line {line}: {why}"),
                 // A whole dump can be on one line.
@@ -266,50 +199,47 @@ impl Parser<'_, '_> {
             "receipt" if self.token.starts_with(b"{") => self.notes.add(UNKNOWN_LEASES),
             "type" if self.token == b"\"put\"" => self.notes.add(UNKNOWN_LEASES),
             _ if self.dialect == Some(Dialect::Plain) => self.notes.ignore_field(name),
-            "header" if may_be_dump && self.token.starts_with(b"{") => {}
+            "header" if may_be_dump && self.token.starts_with(b"{") => {
+                object.has_etcd_header = text.is_some_and(|header| header.contains("\"revision\""));
+            }
             "more" if may_be_dump && is_set => {
                 self.notes.add("the etcd dump is incomplete because it was taken with --limit");
             }
             "count" | "more" if may_be_dump => {}
             "mod_revision" => object.has_mod_revision = true,
-            "create_revision" | "version" => {}
+            "modrevision" => object.has_camel_case_revision = true,
+            "create_revision" | "createrevision" => object.has_second_sign = true,
+            "version" => {}
             "lease" => object.has_lease = is_set,
             "flags" if text.is_some_and(|it| it.parse::<f64>().is_ok_and(f64::is_finite)) => {
                 object.flags = Some(is_set);
                 object.has_odd_flags = !self.token.iter().all(u8::is_ascii_digit);
             }
-            _ if CONSUL_FIELDS.contains(&name) => self.notes.ignore_field(name),
+            _ if CONSUL_FIELDS.contains(&name) => {
+                self.notes.ignore_field(name);
+                object.has_second_sign |= name == "modifyindex";
+            }
             _ => {
+                object.has_foreign_data |= matches!(self.token.first(), Some(b'[' | b'{'));
                 self.notes.ignore_field(name);
                 object.foreign_field.get_or_insert_with(|| name.to_owned());
             }
         }
     }
 
-    fn dialect_of(&mut self, object: &Object, place: Place) -> Result<Dialect, String> {
-        if let (Place::Kvs, None, Some(name)) = (place, self.dialect, &object.foreign_field) {
-            return Err(format!(
-                "\"kvs\" suggests an etcd dump, but {} does not; pass --format etcd if the values are base64, or \
-                    else import only the array \"kvs\"",
-                quoted(name)
-            ));
-        }
-        let chosen = if place == Place::Kvs { Some(Dialect::Etcd) } else { self.dialect };
-        if let Some(dialect) = chosen {
-            return Ok(dialect);
-        }
-        let dialect = object.dialect(place)?;
-        match self.detected.replace(dialect) {
-            Some(earlier) if earlier != dialect => {
-                let dump = if earlier == Dialect::Plain { dialect } else { earlier };
-                Err(format!("only some records have the fields of a dump; {}", dump.remedy()))
+    fn record(&mut self, object: Object, place: Place, line: u64) -> Result<(), String> {
+        let dialect = match self.dialect {
+            Some(_) if place == Place::Kvs => Dialect::Etcd,
+            Some(chosen) => chosen,
+            None => self.detector.detect(&object, place, line)?,
+        };
+        if object.has_camel_case_revision && dialect != Dialect::Etcd {
+            self.notes.ignore_field("modrevision");
+            if object.fits(Dialect::Etcd) {
+                self.notes
+                    .count("records that may be base64, imported as written (see --format etcd)");
             }
-            _ => Ok(dialect),
         }
-    }
-
-    fn record(&mut self, object: Object, place: Place) -> Result<(), String> {
-        let dialect = self.dialect_of(&object, place)?;
         let mut fields = object.fields;
         fields.note_base64(self.notes);
         if let Some(ttl) = object.expires_in {

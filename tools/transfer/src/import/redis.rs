@@ -95,7 +95,12 @@ pub async fn run(
     let (read, put) = tokio::join!(reading, loader.put_all(batches, &progress));
     let done = *watched.borrow();
     match put.and(read) {
-        Ok(tally) => Ok(tally.into_report(options, done, store.expired.into_inner())),
+        Ok(mut tally) => {
+            if let Some(warning) = Box::pin(limits.late_warning(connection)).await {
+                tally.summary.notes.add(warning);
+            }
+            Ok(tally.into_report(options, done, store.expired.into_inner()))
+        }
         Err(error) => {
             // The loader has already said how much a full prefix left applied.
             let error = if done.created > 0 && !error.kind.is_prefix_full() {

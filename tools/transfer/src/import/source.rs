@@ -10,8 +10,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::columns::CsvOptions;
 use super::content::{Content, Spool, is_stdin};
+use super::dialect::Dialect;
 use super::failure::Failure;
-use super::json_file::Dialect;
 use super::text::Text;
 use super::{csv_file, directory, json_file};
 use crate::mirror::is_local;

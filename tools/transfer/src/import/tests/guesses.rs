@@ -3,6 +3,8 @@
 use super::inputs::parse_csv;
 use super::*;
 
+const CONSUL_RECORD: &str = r#"{"key": "a", "value": "eA==", "flags": 0}"#;
+
 #[test]
 fn only_records_shaped_like_a_dump_are_decoded() {
     for (json, value, ignored) in [
@@ -19,9 +21,12 @@ fn only_records_shaped_like_a_dump_are_decoded() {
     for (json, remedy) in [
         (format!("[{dump}, {plain}]"), "pass --format consul"),
         (format!("[{plain}, {dump}]"), "pass --format consul"),
+        (format!(r#"[{dump}, {{"key": "b", "value": "a b"}}]"#), "only some records"),
+        (format!(r#"[{CONSUL_RECORD}, {{"key": "b", "value": "eQ=="}}]"#), "only some records"),
         (r#"[{"key": "a", "value": "test", "flags": 0, "by": 1}]"#.into(), "pass --format consul"),
         (r#"{"key": "name", "value": "test", "mod_revision": 4, "by": 1}"#.into(), "--format etcd"),
         (r#"[{"key": "a", "value": "test", "flags": "0"}]"#.into(), "pass --format consul"),
+        (r#"{"kvs": [{"key": "name", "modRevision": 2, "by": 1}]}"#.into(), "--format etcd"),
         (r#"[{"key": "a", "value": "a b", "flags": 0}]"#.into(), "pass --format jsonl"),
         (r#"{"kvs": [{"key": "name", "value": 8080}]}"#.into(), "import only the array"),
         (r#"{"kvs": [{"key": "name", "value": "John", "by": 1}]}"#.into(), "but \"by\" does not"),
@@ -63,6 +68,7 @@ fn every_decoding_and_every_guess_has_a_note() {
         (r#"[{"key": "a", "flags": 0, "value": "test"}]"#, "decoded from base64, as in a Consul"),
         (r#"{"header": {}, "name": "k"} {"key": "a", "value": 1}"#, "headers without a key: 1"),
         ("a;1\nkey,value\nb,2\n", "skipped lines above the header: 1"),
+        (r#"{"key": "YQ==", "value": "eA==", "modRevision": "2"}"#, "see --format etcd"),
         (api, "imported as empty: 1"),
         (r#"{"key": "a", "value_base64": "test"}"#, "values decoded from value_base64: 1"),
         ("key_base64,value\ntest,1\n", "keys decoded from key_base64: 1"),
@@ -85,7 +91,19 @@ fn every_decoding_and_every_guess_has_a_note() {
 
 #[test]
 fn lines_above_the_header_are_refused_or_reported() {
-    for above in ["a,1\n", "Title\r\na,\"1\r\n2\"\r\n", "a, 1\nb, 2\n", "#fff,white\r"] {
+    for above in [
+        "a,1\n",
+        "Title\r\na,\"1\r\n2\"\r\n",
+        "a, 1\nb, 2\n",
+        "#fff,white\r",
+        "#1 seller,Bob\n",
+        "%d files,%d Dateien\n",
+        "#dev:example.org,1\n",
+        "--verbose,true\n",
+        "//host/a,1\n",
+        "a,1,1h\nb,2,1h\n",
+        "New York, 8\nSan Jose, 1\n",
+    ] {
         let content = format!("{above}key,value\nz,9\n");
         let error = parse_csv("", &content).unwrap_err();
         let (_, remedy) = error.split_once("or pass ").unwrap();
@@ -101,6 +119,62 @@ fn lines_above_the_header_are_refused_or_reported() {
     assert!(notes.contains("skipped \"May 5, 2024\""), "{notes}");
     let rows = parse_csv("--no-header --skip-lines 1", "Prices,May\r\nsep=;\r\nz;9,5\r\n");
     assert_eq!(rows.unwrap().0, [record("z", "9,5")]);
+}
+
+#[test]
+fn comments_and_titles_with_delimiters_are_skipped_with_a_note() {
+    for start in [
+        "## nightly, by cron\n##db1,kv\nkey,value",
+        "#nightly, by cron\n#source: db1, table kv\nkey,value",
+        "#exported by cron,db1\n#tables=a,b\nkey, value",
+        "  # a,b\n\"# a\",b\nkey,value",
+        "// a,b\n-- a,b\nkey,value",
+        "/* a,b\n * a,b */\nkey,value",
+        "#key,value\n---,---\nkey,value",
+        "Prices, May\nExported on May 5, 2024\nkey,value",
+        "Exported:,2024-05-05\nPrices,May,2024\nkey,value",
+        "; a,b\nPrices,May,final\nkey,value,ttl",
+        "Account,17\nPeriod,May\nkey,value,owner,date",
+    ] {
+        let (records, notes) = parse_csv("", format!("{start}\n#z,9,,\n")).expect(start);
+        assert_eq!(records, [record("#z", "9")], "{start}");
+        assert!(notes.contains("skipped lines above the header: 2"), "{start}: {notes}");
+    }
+}
+
+#[test]
+fn lines_that_resemble_the_rows_below_the_header_are_not_titles() {
+    for content in [
+        "Ada Lovelace, first programmer\nAlan Turing, a logician\nkey,value\nz, 9\n",
+        "#000, black\n#fff, white\nkey,value\n",
+        "Name:,Nom\nkey,value\nsize:,taille\n",
+        "a,1\nkey,value,owner,date\nz,9\n",
+    ] {
+        assert!(parse_csv("", content).expect_err(content).contains("--skip-lines"), "{content}");
+    }
+}
+
+#[test]
+fn confirmed_dump_may_have_other_fields_and_plain_neighbours() {
+    for json in [
+        r#"{"kvs": [{"key": "YWJj", "createRevision": "2", "modRevision": "2", "value": "MTIz"}]}"#,
+        r#"{"kvs": [{"key": "YWJj", "ModRevision": 2, "value": "MTIz", "by": 1}]}"#,
+        r#"{"key": "YWJj", "create_revision": 2, "mod_revision": 2, "value": "MTIz", "by": 1}"#,
+        r#"[{"Key": "abc", "Flags": 0, "Value": "MTIz", "ModifyIndex": 2, "Datacenter": "a"}]"#,
+        r#"{"key": "abc", "value": "123"} {"header": "end", "rows": 1}"#,
+    ] {
+        assert_eq!(parse("in.json", json).expect(json).0, [record("abc", "123")], "{json}");
+    }
+    for first in [
+        r#"{"key": "b", "value": "MTIz", "flags": 0, "by": 1}"#,
+        r#"{"key": "b", "value": "MTIz", "flags": "0"}"#,
+        r#"{"key": "b", "value": "123"}"#,
+        r#"{"key": "b", "value_base64": "MTIz", "flags": 0}"#,
+    ] {
+        let (records, _) = parse("in.json", format!("[{first}, {CONSUL_RECORD}]")).expect(first);
+        assert_eq!(records, [record("b", "123"), record("a", "x")], "{first}");
+    }
+    assert_eq!(parse("in.json", r#"{"header": {"revision": 3}, "date": "May"}"#).unwrap().0, []);
 }
 
 #[test]
