@@ -214,6 +214,8 @@ async fn group_whose_only_intact_replica_is_stale_is_unavailable() {
     scene.cluster.start_node(1).unwrap();
     let advice = [("no-leader", None, "annulus debug salvage"), ("replica-lag", Some(1), "")];
     Box::pin(scene.supervise("unavailable", &advice)).await;
+    let put = kvctl(&scene.cluster, &format!("put {} new --timeout 1s", scene.key(0, 0))).await;
+    assert_ne!(put.code, 0, "a recovery from node 1 would lose this write");
     kvctl(&scene.cluster, "recover --yes").await.assert(3, "may still repair themselves");
 }
 

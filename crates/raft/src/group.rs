@@ -97,7 +97,7 @@ impl Group {
     /// does not cancel the operation.
     ///
     /// # Errors
-    /// After `NotLeader`, `NoQuorum` or `Overloaded` the operation was not and will not be applied. After
+    /// After `NotLeader`, `NotReady`, `NoQuorum` or `Overloaded` the operation was not and will not be applied. After
     /// `OutcomeUnknown` it may have been.
     pub async fn propose(
         &self,
@@ -175,9 +175,10 @@ impl Group {
     }
 
     /// Marks this replica as possibly corrupt after a failed integrity check. The replica stops serving reads and
-    /// transfers leadership as soon as another voter can take it.
+    /// writes, and transfers leadership as soon as another voter can take it.
     pub fn distrust(&self, reason: &str) {
         self.replica.health.distrust(reason);
+        self.batcher.wake();
     }
 
     /// Why the replica is suspected of corruption, if it is.

@@ -55,6 +55,8 @@ pub(crate) enum Weaken {
     KeepOldRows,
     /// E5: compute a digest from a later state than that of its entry.
     LateDigest,
+    /// E7: let a distrusted leader acknowledge writes.
+    DistrustedWrites,
     /// E1: take checkpoints without syncing the engine.
     PurgeWithoutCheckpoint,
     /// R6: keep proposing during a hold.

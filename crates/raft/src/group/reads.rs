@@ -39,6 +39,10 @@ impl Group {
     /// # Errors
     /// `NotLeader` on a follower if the read is not strict or no leader responds; `NoQuorum` on timeout.
     pub async fn read_grant(&self, strict: bool, limit: Duration) -> Result<ReadGrant, Error> {
+        // Only a redirect makes clients leave a distrusted replica that has handed over its leadership.
+        if self.distrusted().is_some() && !self.is_leader() {
+            return Err(self.not_leader());
+        }
         self.check_trusted()?;
         let Ok(granted) = tokio::time::timeout(limit, self.grant_unless_destroyed(strict)).await
         else {

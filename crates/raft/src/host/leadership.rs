@@ -67,15 +67,24 @@ impl Leadership {
         }
         let can_lead = |node| {
             let is_other = node != self.links.options().info.id;
-            is_other && self.links.is_up(node) && !self.links.is_short_of_disk(node)
+            is_other && self.links.is_up(node)
         };
+        let has_space = |node| !self.links.is_short_of_disk(node);
         let members = group.status().members.into_iter();
         let voters = members.filter(|member| member.voter && can_lead(member.node));
         // Proposals are paused until the target has caught up.
         let target = match group.distrusted() {
-            None => voters.max_by_key(|member| member.matched),
+            None => {
+                voters.filter(|member| has_space(member.node)).max_by_key(|member| member.matched)
+            }
             // The target may be distrusted too, and a fixed choice could pass leadership back and forth for ever.
-            Some(_) => voters.max_by_key(|_| group.env.random.u64()),
+            // Some attempts include the voters that are short of disk, because they may be the only intact ones.
+            Some(_) => {
+                let needs_space = group.env.random.below(3) > 0;
+                voters.max_by_key(|member| {
+                    (needs_space && has_space(member.node), group.env.random.u64())
+                })
+            }
         };
         let Some(target) = target else { return };
         let target = target.node;

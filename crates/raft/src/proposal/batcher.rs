@@ -13,10 +13,11 @@
 //! - Leader without a valid lease: it waits for the lease, a new leader, or its deadline (`NoQuorum`, not applied).
 //! - Leader that is held for a backup (`hold`): it waits until the hold ends.
 //! - Not the leader: it fails immediately with `NotLeader` and a leader hint (not applied).
+//! - Distrusted leader: it fails with `NotReady`, or with `NotLeader` if it is already queued (not applied).
 //! - Rejected because openraft's own lease has expired: it returns to the front of the queue.
 //! - Blocked by a lock when it is applied: it is parked, and returns to the front of the queue once the lock is gone.
 //!   Without room or time it fails with `Overloaded` (not applied).
-//! - In flight when the deadline passes or the term ends: it fails with `OutcomeUnknown`.
+//! - In flight when the deadline passes, the term ends or the leader is distrusted: it fails with `OutcomeUnknown`.
 //!
 //! # Parts
 //!
@@ -46,7 +47,7 @@ use crate::proposal::batcher::clock::GroupClock;
 use crate::proposal::batcher::queue::{Queue, QueueBudget, QueuedOperation};
 use crate::proposal::{Answer, Proposal, Proposed, refuse};
 use crate::replica::ReplicaState;
-use crate::weaken::Weakened;
+use crate::weaken::{Weaken, Weakened};
 
 /// Pauses new proposals until dropped.
 pub(crate) struct PauseGuard<'a>(&'a Batcher);
@@ -106,6 +107,17 @@ impl Batcher {
         self.pauses.load(Ordering::SeqCst) > 0
     }
 
+    /// Why this replica must not acknowledge writes, if it is distrusted (E7).
+    ///
+    /// Distrusted replicas can form a majority, and a recovery discards them all. Requiring an intact leader puts every
+    /// acknowledged write on at least one replica that a recovery can use.
+    fn distrusted(&self) -> Option<String> {
+        if self.weaken.is(Weaken::DistrustedWrites) {
+            return None;
+        }
+        self.replica.health.distrusted()
+    }
+
     /// Waits until no entry is in flight. Cancel-safe.
     pub(crate) async fn idle(&self) {
         let mut in_flight = self.in_flight.subscribe();
@@ -130,6 +142,10 @@ impl Batcher {
         let proposals = proposals.into_iter();
         if self.replica.lease.view().leading.is_none() {
             return refuse(proposals.map(|next| next.answer), &self.replica.not_leader());
+        }
+        // This check comes second, so that a distrusted follower still redirects its callers to the leader.
+        if let Some(reason) = self.distrusted() {
+            return refuse(proposals.map(|next| next.answer), &Error::not_ready(reason));
         }
         let now_us = self.replica.clock.monotonic_us();
         let mut refused = Vec::new();

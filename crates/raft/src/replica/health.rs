@@ -26,8 +26,8 @@ impl Health {
         }
     }
 
-    /// Stops serving reads after a failed check of the state (E6). The replica keeps voting and appending, because its
-    /// log is not in doubt.
+    /// Stops serving reads and writes after a failed check of the state (E6, E7). The replica keeps voting and
+    /// appending, because its log is not in doubt.
     pub(crate) fn distrust(&self, reason: &str) {
         let mut distrusted = self.distrusted.lock();
         if distrusted.is_none() {

@@ -1,6 +1,7 @@
 //! Cluster tests of crash recovery, log purging, snapshots and full disks.
 
 mod bootstrap;
+mod distrust;
 mod engine_ahead;
 mod full_disks;
 mod lost_tail;

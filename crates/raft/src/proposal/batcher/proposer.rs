@@ -100,6 +100,7 @@ impl Proposer<'_> {
             let mut pause = None;
             match view.leading {
                 None => batcher.reject_all(),
+                Some(_) if batcher.distrusted().is_some() => batcher.reject_all(),
                 Some(vote) if !batcher.is_paused() && self.may_propose() => {
                     batcher
                         .queue
@@ -254,6 +255,10 @@ impl Proposer<'_> {
         let write = pin!(raft.client_write(Command(body.clone())));
         let outcome = self.attend(write, &mut in_flight).await;
         match outcome {
+            // The entry is committed, but possibly only on replicas that a recovery would discard.
+            Some(Ok(_)) if batcher.distrusted().is_some() => {
+                in_flight.fail(&Error::unknown(ErrorKind::OutcomeUnknown));
+            }
             Some(Ok(response)) => {
                 let blocked = in_flight.take_blocked(&body, &response.data, machine);
                 let rejected = batcher.queue.lock().park(blocked);
