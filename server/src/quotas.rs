@@ -3,7 +3,8 @@
 //! 1. A leader's `driver` proposes `Meter` until its shards count the prefixes of the policy ([`crate::usage`]).
 //! 2. Heartbeats carry those counters to the manager, whose replies carry the cluster's totals.
 //! 3. Each node compares the totals with its policy (`verdict`), and refuses the writes under a full prefix (W14).
-//! 4. The `driver` also deletes a cache's excess (W15), which `eviction` chooses by the node's `read_times`.
+//! 4. The `driver` also deletes a cache's excess (W15), which `eviction` chooses by the node's `read_times` and
+//!    `write_times`.
 //!
 //! # Invariants
 //!
@@ -14,6 +15,7 @@ mod driver;
 mod eviction;
 mod read_times;
 mod verdict;
+mod write_times;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +25,7 @@ use annulus_proto::v1::{self, TxnKind};
 use annulus_raft::Group;
 use annulus_runtime::Clock;
 use annulus_types::limits::APPEND_DIGITS;
-use annulus_types::{Error, GroupId};
+use annulus_types::{Error, GroupId, Revision, ShardId};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
@@ -33,6 +35,7 @@ use self::eviction::Progress;
 use self::read_times::ReadTimes;
 use self::verdict::Verdicts;
 pub use self::verdict::{PrefixUse, Total};
+use self::write_times::Timeline;
 use crate::operation::{Item, Op};
 use crate::shards::{Shard, Shards};
 use crate::usage::ShardUsage;
@@ -44,6 +47,8 @@ pub struct Quotas {
     has_limit: AtomicBool,
     /// The driver allocates the table once the policy has a cache.
     read_times: OnceLock<ReadTimes>,
+    /// A shard that leaves the node keeps its timeline, as it keeps its read times, because it may return.
+    write_times: Mutex<BTreeMap<ShardId, Timeline>>,
     /// The caches that exceed the allowance of a group that this node leads.
     progress: Mutex<BTreeMap<(GroupId, Bytes), Progress>>,
     wake_driver: Notify,
@@ -58,6 +63,7 @@ impl Quotas {
             verdicts: RwLock::default(),
             has_limit: AtomicBool::new(false),
             read_times: OnceLock::new(),
+            write_times: Mutex::default(),
             progress: Mutex::default(),
             wake_driver: Notify::new(),
         }
@@ -71,6 +77,26 @@ impl Quotas {
     #[must_use]
     pub fn usage(&self) -> Vec<PrefixUse> {
         self.verdicts.read().usage(self.now_ms())
+    }
+
+    /// The quotas on keys that `caller` may use, sorted by prefix.
+    #[must_use]
+    pub fn of_caller(&self, caller: &v1::WhoAmIReply) -> Vec<v1::CallerQuota> {
+        let is_visible = |prefix: &[u8]| {
+            let overlaps =
+                |granted: &[u8]| granted.starts_with(prefix) || prefix.starts_with(granted);
+            !caller.enabled || caller.grants.iter().any(|grant| overlaps(&grant.prefix))
+        };
+        let now_ms = self.now_ms();
+        let verdicts = self.verdicts.read();
+        let visible =
+            verdicts.usage(now_ms).into_iter().filter(|usage| is_visible(&usage.quota.prefix));
+        let described = visible.map(|usage| v1::CallerQuota {
+            bytes: usage.total.map(|total| total.bytes),
+            refusal: verdicts.refusal(&usage.quota.prefix, now_ms),
+            quota: Some(usage.quota),
+        });
+        described.collect()
     }
 
     /// Replaces the policy, unless it has the same era and version.
@@ -137,10 +163,45 @@ impl Quotas {
         cached.for_each(|key| read_times.touch(key, now_ms));
     }
 
-    /// Returns the error that refuses `op`, if it writes under a full prefix. The keys that it writes count as used.
+    /// Notes the revisions of all local shards while there is a cache, whichever node leads them.
+    fn observe_revisions(&self, shards: &Shards) {
+        if !self.verdicts.read().has_cache() {
+            return;
+        }
+        let now_ms = self.now_ms();
+        let mut timelines = self.write_times.lock();
+        for shard in shards.all() {
+            let timeline = timelines.entry(shard.id).or_insert_with(|| Timeline::new(now_ms));
+            // The revision is current only once the shard counts a prefix.
+            if let Some(usage) = shards.usage(&shard).filter(|usage| !usage.prefixes.is_empty()) {
+                timeline.observe(usage.revision, now_ms);
+            }
+        }
+    }
+
+    /// The time since a key of a cache was last used on this node, or written through any leader.
+    fn age_ms(&self, shard: ShardId, key: &[u8], version: Revision, now_ms: u64) -> u64 {
+        let used_ms = self.read_times.get().map_or(0, |times| times.age_ms(key, now_ms));
+        match self.write_times.lock().get(&shard) {
+            Some(timeline) => used_ms.min(timeline.age_ms(version, now_ms)),
+            None => used_ms,
+        }
+    }
+
+    /// Returns the error that refuses `op`, if it writes under a full prefix. The keys that it writes, renews or guards
+    /// count as used.
     pub(crate) fn admit(&self, op: &Op) -> Option<Box<Error>> {
         if !self.has_limit.load(Ordering::Relaxed) {
             return None;
+        }
+        match op.unfenced() {
+            Op::Expire(expire) => self.touch([&expire.key]),
+            Op::Batch(batch) => self.touch(batch.guards.iter().map(|guard| &guard.key)),
+            other => {
+                if let Some(part) = other.part() {
+                    self.touch(part.guards.iter().map(|guard| &guard.key));
+                }
+            }
         }
         let (verdicts, now_ms, mut refusal) = (self.verdicts.read(), self.now_ms(), None);
         // The coordinator has admitted a transaction as a whole.
@@ -190,3 +251,6 @@ fn for_each_written_key(op: &Op, visit: &mut impl FnMut(&[u8])) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -407,7 +407,11 @@ impl Admin for AdminService {
         if let Some(declaration) = message.declaration {
             permit.caller.declare(declaration).map_err(to_status)?;
         }
-        let reply = permit.caller.who_am_i().map_err(to_status)?;
+        let mut reply = permit.caller.who_am_i().map_err(to_status)?;
+        if let Some(serving) = self.view.serving.peek() {
+            reply.quotas = serving.quotas.of_caller(&reply);
+            reply.knows_quotas = true;
+        }
         Ok(Response::new(v1::WhoAmIReply { declared, ..reply }))
     }
 

@@ -87,6 +87,7 @@ impl Driver {
                 _ = ticks.tick(), if is_active => {}
             }
             self.allocate_read_times().await;
+            self.quotas.observe_revisions(&self.shards);
             let (_, prefixes) = self.quotas.verdicts.read().prefixes();
             sweeps.retain(|(group, prefix), _| {
                 prefix.as_ref().is_some_and(|it| prefixes.contains(it))
@@ -199,7 +200,6 @@ impl Driver {
         sweep: &mut Sweep,
         samplers: &Semaphore,
     ) -> Option<()> {
-        let read_times = self.quotas.read_times.get()?;
         // The counters of a new leader may not include its predecessor's evictions yet.
         Box::pin(group.read_grant(false, TIMEOUT)).await.ok()?;
         let permit = samplers.acquire().await.ok()?;
@@ -212,7 +212,7 @@ impl Driver {
             sampled += keys.len();
             let free = keys.into_iter().filter(|it| !it.has_lease && !it.is_locked);
             candidates.extend(free.map(|it| Candidate {
-                age_ms: read_times.age_ms(&it.key, now_ms),
+                age_ms: self.quotas.age_ms(shard, &it.key, it.version, now_ms),
                 age_revisions: revision.0.saturating_sub(it.version.0),
                 bytes: it.bytes,
                 key: (shard, revision, it.key),

@@ -104,7 +104,7 @@ impl Need {
 pub(super) struct Candidate<K> {
     pub(super) key: K,
     pub(super) bytes: u64,
-    /// The time since this node last used the key.
+    /// The time since the key was last used, as far as this node knows.
     pub(super) age_ms: u64,
     /// The revisions since the key was written, which order keys of the same age.
     pub(super) age_revisions: u64,

@@ -165,9 +165,16 @@ impl Verdicts {
 
     /// Returns the reason why `key` must not be written, and counts the refusal.
     pub(super) fn refuse(&self, key: &[u8], now_ms: u64) -> Option<String> {
+        let message = self.refusal(key, now_ms)?;
+        let (_, state) = self.find(key)?;
+        state.refused_writes.fetch_add(1, Ordering::Relaxed);
+        Some(message)
+    }
+
+    /// Returns the reason why `key` must not be written.
+    pub(super) fn refusal(&self, key: &[u8], now_ms: u64) -> Option<String> {
         let (quota, state) = self.find(key)?;
         let total = state.full_total(quota, now_ms)?;
-        state.refused_writes.fetch_add(1, Ordering::Relaxed);
         let (used, limit, unit) = match quota.max_keys {
             Some(limit) if is_full(quota, &v1::QuotaTotal { bytes: 0, ..total.clone() }) => {
                 (total.keys, limit, "keys")
