@@ -1,12 +1,13 @@
 //! `kvctl restore --at` into a live cluster, and the age of the log in `kvctl status`.
 
+use annulus_client::WatchEvent;
 use annulus_harness::cluster::Layout;
 use annulus_harness::process::wait_until;
 use annulus_transfer::backup::log::time_text;
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::fixture::{HOUR, Service, sites, steps};
 use crate::restore::{Site, TIMEOUT};
@@ -31,8 +32,7 @@ async fn keys_of_a_moment_return_to_the_live_cluster_with_one_write_each() {
     site.kvctl("restore backups --at latest --prefix {p}").await.assert(2, "a time before");
 
     client.put("{p}2", "newer than the mistake").await.unwrap();
-    let revision = async || client.get("{p}").await.unwrap().receipt.revision.0;
-    let before = revision().await;
+    let mut watcher = client.watch_prefix("{p}").await.unwrap();
     let restore =
         async |flags: &str| site.kvctl(&format!("restore backups --at {time} {flags}")).await;
     let file = steps(dir).into_iter().find_map(|step| step.first_file).unwrap();
@@ -48,7 +48,17 @@ async fn keys_of_a_moment_return_to_the_live_cluster_with_one_write_each() {
     };
     assert_eq!(counts("--missing --dry-run").await, json!([4, 0, 0, 1]));
     assert_eq!(counts("--prefix {p}").await, json!([3, 0, 0, 1]));
-    assert_eq!(revision().await, before + 3, "the restore made other writes");
+    client.put("{p}2", "end").await.unwrap();
+    let mut written = Vec::new();
+    loop {
+        match timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap() {
+            WatchEvent::Change(change) if change.value == "end" => break,
+            WatchEvent::Change(change) => written.push(change.value),
+            _ => {}
+        }
+    }
+    written.sort();
+    assert_eq!(written, ["final", "old", "only in the log"]);
     assert_eq!(counts("--missing --force --yes").await, json!([1, 1, 3, 0]));
     assert_eq!(site.contents().await, intact);
 }
