@@ -4,6 +4,7 @@
 //! - Each cluster's backups are counted separately, so those of a replacement never push out the original's.
 //! - A cluster keeps its newest complete backup, and the newest from before each sharp drop in keys. These are read
 //!   before anything is deleted. Once the cluster has grown again, only the latest such drop counts.
+//! - It keeps its last complete backup before each rollback, which has writes that the cluster has lost.
 //! - A cluster with a log also keeps its newest complete backup from before `keep_within`, because the first moments
 //!   of that period are restored from it. It too is read first.
 //! - A backup that cannot be read does not count. If its bases are unknown, all that it may depend on stay.
@@ -39,7 +40,7 @@ pub struct Retention {
     pub keep: Option<u32>,
     /// Keeps every moment of this period restorable.
     pub keep_within: Option<Duration>,
-    /// Does not protect the backups from before a sharp drop in keys.
+    /// Does not protect the backups from before a sharp drop in keys or a rollback.
     pub accept_deletions: bool,
 }
 
@@ -256,11 +257,20 @@ impl Inventory {
                 let is_protected = !self.retention.accept_deletions;
                 let precedes_drop = is_protected && newer.dropped_from(keys);
                 let shows_drop = is_protected && newer.hidden_drop == Some(id);
-                let is_kept =
-                    is_retained || precedes_drop || shows_drop || self.spared.contains(id);
+                let precedes_rollback = is_protected && manifest.rollbacks < newer.rollbacks;
+                let is_kept = is_retained
+                    || precedes_rollback
+                    || precedes_drop
+                    || shows_drop
+                    || self.spared.contains(id);
                 possible_bases = possible_bases.saturating_sub(1);
                 if precedes_drop && !is_retained {
                     plan.warnings.push(drop_warning(id, keys, newer.keys));
+                } else if precedes_rollback && !is_retained {
+                    plan.warnings.push(format!(
+                        "backup {id} stays, because the cluster was rolled back after it; if you do not need the lost \
+                         writes, prune once with --accept-deletions"
+                    ));
                 } else if shows_drop && !is_retained {
                     plan.warnings.push(format!(
                         "backup {id} stays with its bases, because it shows a drop to {}; without it, a prune \
@@ -270,10 +280,11 @@ impl Inventory {
                 }
                 match &entry.problem {
                     None => {
-                        if newer.count == 0 || precedes_drop || starts_period {
+                        if newer.count == 0 || precedes_drop || precedes_rollback || starts_period {
                             plan.replacements.push(manifest.clone());
                         }
                         newer.covers_period |= starts_period;
+                        newer.rollbacks = manifest.rollbacks;
                         newer.add(keys);
                     }
                     Some(problem) if is_kept && entry.is_inaccessible => {
@@ -345,6 +356,8 @@ struct Newer<'a> {
     is_in_drop: bool,
     /// Whether one of them is older than `keep_within`.
     covers_period: bool,
+    /// The rollbacks before the last one.
+    rollbacks: u16,
     /// See [`Inventory::hidden_drop`].
     hidden_drop: Option<&'a BackupId>,
 }

@@ -319,6 +319,17 @@ fn prune_keeps_the_newest_backup_from_before_a_drop_in_keys_and_says_so() {
 }
 
 #[test]
+fn prune_keeps_the_last_backup_before_a_rollback() {
+    let mut inventory = inventory("a a a a", Some(1), None);
+    for entry in &mut inventory.entries[2..] {
+        entry.manifest.as_mut().unwrap().rollbacks = 1;
+    }
+    assert_eq!(inventory.choose().kept, [id(4), id(2)]);
+    inventory.retention.accept_deletions = true;
+    assert_eq!(inventory.choose().kept, [id(4)]);
+}
+
+#[test]
 fn operator_can_accept_a_drop_in_keys() {
     let mut inventory = inventory("a100 a3 a100 a3", Some(1), None);
     inventory.retention.accept_deletions = true;

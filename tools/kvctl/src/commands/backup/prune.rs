@@ -31,7 +31,7 @@ pub struct Retention {
     /// Delete old backups, but keep every moment of this period restorable, such as 30d
     #[arg(long, group = "limits", value_name = "AGE")]
     keep_within: Option<Duration>,
-    /// Also delete the old backups from before a drop to half the keys or fewer
+    /// Also delete the old backups from before a mass deletion or a rollback
     #[arg(long, requires = "limits")]
     accept_deletions: bool,
 }
