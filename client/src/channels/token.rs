@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_runtime::disk::read_input;
-use annulus_runtime::{Clock, RealDisk};
+use annulus_runtime::Clock;
 use annulus_types::Error;
 use parking_lot::Mutex;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
@@ -17,7 +16,6 @@ use tonic::{Request, Status};
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Nodes have the same limit.
 const MAX_TOKEN_BYTES: usize = 32 * 1024;
-const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Where a client gets its token.
 #[derive(Clone)]
@@ -85,10 +83,10 @@ impl Interceptor for Bearer {
 }
 
 fn read(path: &Path) -> Result<AsciiMetadataValue, Error> {
-    let bytes = read_input(&RealDisk, path, MAX_FILE_BYTES).map_err(|error| {
+    let text = std::fs::read_to_string(path).map_err(|error| {
         Error::bad_request("token", format!("cannot read {}: {error}", path.display()))
     })?;
-    header_value(&String::from_utf8_lossy(&bytes))
+    header_value(&text)
 }
 
 fn header_value(text: &str) -> Result<AsciiMetadataValue, Error> {
