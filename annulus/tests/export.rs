@@ -168,6 +168,11 @@ async fn leased_keys_are_counted_or_marked(fixture: &Fixture) {
     let copy = "kvctl scan --prefix annulus/ -o jsonl | kvctl import -";
     assert_eq!(fixture.shell(copy).await.json()["skipped"], 1);
     fixture.client.delete("annulus/restore-in-progress").await.unwrap();
+
+    fixture.client.put("annulus/{standby}/promoted", "x").await.unwrap();
+    let view = fixture.shell("kvctl export own.jsonl --prefix annulus/").await.json();
+    assert!(view["exported"] == 0 && view["notes"].to_string().contains("promotion: 1"), "{view}");
+    fixture.client.delete("annulus/{standby}/promoted").await.unwrap();
 }
 
 async fn append_works_in_a_copy_of_a_queue(fixture: &Fixture) {

@@ -7,6 +7,7 @@
 //!
 //! Invariants:
 //! - Every key without a lease that exists throughout the export, including any interruption, is written exactly once.
+//!   The exceptions are the keys in which restores, mirrors and the autoscaler keep their state.
 //! - All keys of a snapshot come from one cut.
 //! - An incomplete export cannot be mistaken for a complete one: a file gets its name last, a directory holds a
 //!   checkpoint that `import` refuses, and a stream ends with invalid text.
@@ -51,7 +52,7 @@ use crate::errors::{CopyError, file_error, nothing_applied};
 use crate::files::io_error;
 use crate::import::CHECKPOINT_INTERVAL;
 use crate::import::directory::{CHECKPOINT_FILE, WORK_DIR};
-use crate::mirror::incomplete_note;
+use crate::mirror::{incomplete_note, is_local};
 use crate::observer::{Meter, Observer, Silent, Stage};
 use crate::record::{FIELD_NAMES, Record, quoted};
 use crate::standby::is_standby;
@@ -160,6 +161,12 @@ pub async fn run(
             "keys left out because they have a lease, such as locks: {}{}",
             if is_bound { "at most " } else { "" },
             progress.leased
+        ));
+    }
+    if progress.local > 0 {
+        notes.push(format!(
+            "keys left out because they belong to a mirror, the autoscaler or a promotion: {}",
+            progress.local
         ));
     }
     if is_standby {
@@ -357,6 +364,10 @@ fn write_pages(
             meter.advance(1);
             if record.key == RESTORE_MARKER {
                 progress.saw_restore = true;
+                continue;
+            }
+            if is_local(&record.key) {
+                progress.local += 1;
                 continue;
             }
             let key = record.key.slice(removed_bytes..);

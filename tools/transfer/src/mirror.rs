@@ -27,7 +27,7 @@ use annulus_types::reserved::LOCAL_PREFIXES;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-pub use self::inbound::{Inbound, inbound};
+pub use self::inbound::{Inbound, inbound, limit_warning};
 pub(crate) use self::inbound::{incomplete_note, writing_to};
 pub(crate) use self::marker::is_local;
 use self::marker::{Marker, refusal};
@@ -85,6 +85,8 @@ pub struct Status {
     pub resyncs: u64,
     /// The failure that is being retried.
     pub problem: Option<String>,
+    /// Says that the target has limits on the mirrored keys, or could not be checked for them.
+    pub warning: Option<String>,
 }
 
 impl Status {
@@ -137,11 +139,6 @@ impl Mirror {
         self.status.subscribe()
     }
 
-    /// Says whether the target is full, or may evict mirrored keys without the mirror noticing. It takes at most 2 s.
-    pub async fn quota_warning(&self) -> Option<String> {
-        quotas::write_warning(&self.target_connection(), &self.prefix).await
-    }
-
     /// Makes the checks of [`Self::reset`], and counts the keys. It changes nothing.
     pub async fn preview_reset(&self) -> Result<KeyCounts, Failure> {
         self.inspect().await?;
@@ -161,6 +158,16 @@ impl Mirror {
 
     /// Runs until a failure that no retry can mend. It may be dropped at any time.
     pub async fn run(&self) -> Failure {
+        let target = self.target_connection();
+        let warn = |warning| self.status.send_modify(|status| status.warning = warning);
+        warn(quotas::Limits::of_prefix(&target, &self.prefix).await.copy_warning());
+        tokio::select! {
+            failure = self.keep_mirroring() => failure,
+            never = quotas::watch(&target, &self.prefix, warn) => match never {},
+        }
+    }
+
+    async fn keep_mirroring(&self) -> Failure {
         let mut has_claimed = false;
         loop {
             let Err(failure) = Box::pin(self.attempt(&mut has_claimed)).await;

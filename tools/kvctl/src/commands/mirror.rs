@@ -11,7 +11,7 @@ use annulus_transfer::mirror::{Failure, KeyCounts, Mirror, RESET_ADVICE, Side, S
 use annulus_types::reserved::RESTORE_MARKER;
 use rustix::process::Signal;
 use serde_json::json;
-use tokio::sync::watch::Receiver;
+use tokio::sync::watch::{Receiver, Sender};
 use tokio::time::timeout;
 
 use crate::consent::{self, Consent};
@@ -86,8 +86,6 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let ended = if args.reset {
         Box::pin(reset(context, args, &mirror)).await
     } else {
-        let quota = Box::pin(mirror.quota_warning()).await;
-        let warning = warning.into_iter().chain(quota).reduce(|all, next| format!("{all}; {next}"));
         let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
         let status = mirror.status();
         tokio::select! {
@@ -194,12 +192,18 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
 
 /// Prints the status. The mirror goes on if nobody reads it.
 async fn report(status: Receiver<Status>, format: Format, clock: &Clock, warning: Option<String>) {
-    // With JSON, standard error has only the error's document.
-    if let (Format::Table, Some(warning)) = (format, &warning) {
-        notice(&format!("warning: {warning}"));
-    }
-    let summary = |it: &Status| (it.is_copying, it.as_of.is_some(), it.resyncs, it.problem.clone());
+    let shown = Sender::new(None);
+    let summary = |it: &Status| {
+        (it.is_copying, it.as_of.is_some(), it.resyncs, it.problem.clone(), it.warning.clone())
+    };
     let line = |now: &Status| {
+        let warnings = warning.iter().chain(&now.warning).cloned();
+        let warning = warnings.reduce(|all, next| format!("{all}; {next}"));
+        let is_new = shown.send_replace(warning.clone()) != warning;
+        // With JSON, standard error has only the error's document.
+        if is_new && let (Format::Table, Some(warning)) = (format, &warning) {
+            notice(&format!("warning: {warning}"));
+        }
         let (lag, Status { changes, resyncs, problem, .. }) = (now.lag(clock), now);
         let state = match now.is_copying {
             None => "starting",

@@ -5,12 +5,14 @@
 
 mod preview;
 
-use annulus_client::{Client, Error};
+use annulus_client::Error;
 use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::human_bytes;
+use annulus_transfer::Connection;
+use annulus_transfer::mirror::limit_warning;
 use annulus_transfer::usage::{Amount, find, measure};
 use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use clap::{ArgGroup, Args, Subcommand};
@@ -24,7 +26,7 @@ use crate::errors::nothing_applied;
 use crate::exit;
 use crate::options::parse_size;
 use crate::output::{Answer, Format};
-use crate::transfer::lines;
+use crate::transfer::{connect, lines};
 use crate::values::Encoding;
 
 pub const HELP: &str = "\
@@ -191,14 +193,15 @@ pub async fn quota(context: &Context, args: &Quota) -> Result<Answer, Error> {
 
 async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result<Answer, Error> {
     let (Change::Set(v1::Quota { prefix, .. }) | Change::Remove(prefix)) = change;
-    let client = context.connect_for_bulk().await?;
+    let connection = connect(context).await?;
+    let client = &connection.client;
     let (admin, encoding) = (client.admin(), context.encoding);
     let mut status = admin.change_quota(change.clone(), true).await.map_err(nothing_applied)?;
     let current = admin.quotas().await.map_err(nothing_applied)?;
     let before = find(&current.quotas, prefix);
     let old = before.and_then(|it| it.quota.as_ref());
     let preview = match (change, old) {
-        (Change::Set(quota), _) => Box::pin(examine(context, &client, quota, before)).await?,
+        (Change::Set(quota), _) => Box::pin(examine(context, &connection, quota, before)).await?,
         (Change::Remove(_), Some(old)) => Preview::of_removal(encoding, old),
         (Change::Remove(_), None) => {
             let prefix = prefix_text(encoding, prefix);
@@ -211,6 +214,12 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
         return Ok(consent::declined());
     }
     if !consent.dry_run {
+        // A restore or a standby may have begun during the measurement or the prompt.
+        if matches!(change, Change::Set(quota) if quota.has_limit())
+            && let Ok(found) = client.get(RESTORE_MARKER).await
+        {
+            refuse_restore(found.value.as_deref())?;
+        }
         status = admin.change_quota(change.clone(), false).await?;
         err += &pending_note(&status);
     }
@@ -232,11 +241,12 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
 /// limit can be raised during an outage.
 async fn examine(
     context: &Context,
-    client: &Client,
+    connection: &Connection,
     quota: &v1::Quota,
     before: Option<&v1::QuotaUsage>,
 ) -> Result<Preview, Error> {
-    let mut warnings = Vec::new();
+    let client = &connection.client;
+    let mut warnings = Vec::from_iter(Box::pin(limit_warning(connection, quota)).await);
     let mut used = before.map_or(Amount::UNKNOWN, Amount::from);
     if quota.has_limit() {
         match client.get(RESTORE_MARKER).await {

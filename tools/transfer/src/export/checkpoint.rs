@@ -29,6 +29,8 @@ pub struct Progress {
     pub leased: u64,
     /// Whether the scan found the marker of an unfinished restore.
     pub saw_restore: bool,
+    /// The number of keys that were left out because they belong to a mirror, the autoscaler or a promotion.
+    pub local: u64,
     pub value_bytes: u64,
     /// The length of the output, if it is a file.
     pub file_bytes: u64,

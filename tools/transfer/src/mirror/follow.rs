@@ -71,6 +71,11 @@ pub async fn run<'a>(mirror: &'a Mirror, mut writer: Writer<'a>) -> Result<Infal
     Err(failure)
 }
 
+/// A copied restore marker would make the target pass for a standby or an unfinished restore.
+fn is_mirrored(key: &[u8]) -> bool {
+    !is_local(key) && key != RESTORE_MARKER
+}
+
 /// Fails with `HistoryLost` if the source has been recovered.
 async fn check_source(mirror: &Mirror, marker: &Marker) -> Result<(), Failure> {
     let now = recoveries::of_source(&mirror.source, &mirror.prefix).await.map_err(at_source)?;
@@ -200,7 +205,7 @@ impl Follower<'_, '_> {
         let mut unit = self.partial.remove(&shard).unwrap_or_default();
         // A key that gets a lease may have been mirrored without one.
         let is_put = change.kind == ChangeKind::Put && !change.has_lease();
-        if !is_local(&change.key) {
+        if is_mirrored(&change.key) {
             let expiry = change.expires_in.map(|ttl| self.mirror.clock.boot().plus(ttl));
             unit.push(Write { key: change.key, value: is_put.then_some(change.value), expiry });
         }
@@ -231,7 +236,7 @@ impl Follower<'_, '_> {
         for entry in entries {
             let shard = routes.shard_of(token_of(&entry.key));
             let limit = shard.and_then(|it| self.writer.marker.stale_up_to.get(&it.id.0));
-            if limit.is_some_and(|limit| entry.version.0 <= *limit) && !is_local(&entry.key) {
+            if limit.is_some_and(|limit| entry.version.0 <= *limit) && is_mirrored(&entry.key) {
                 self.writer.add(vec![Write::delete(entry.key)], &position).await?;
             }
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use annulus_client::{Error, ErrorKind};
+use annulus_proto::v1::Quota;
 use annulus_runtime::Clock;
 use annulus_types::reserved::MIRROR_MARKERS;
 use bytes::Bytes;
@@ -60,10 +61,39 @@ pub async fn inbound(connection: &Connection) -> Result<Vec<Inbound>, Error> {
 
 /// The mirrors that write to keys with `prefix`, as far as the caller can find out quickly. It is only for notes.
 pub(crate) async fn writing_to(connection: &Connection, prefix: &[u8]) -> Vec<Inbound> {
+    try_writing_to(connection, prefix).await.unwrap_or_default()
+}
+
+/// Like [`writing_to`], but returns `None` if the mirrors are unknown.
+async fn try_writing_to(connection: &Connection, prefix: &[u8]) -> Option<Vec<Inbound>> {
     let listed = Box::pin(inbound(connection));
     let listed = tokio::time::timeout(connection.timeout.min(NOTE_TIMEOUT), listed).await;
-    let all = listed.into_iter().flatten().flatten();
-    all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix)).collect()
+    let mut all = listed.ok()?.ok()?;
+    all.retain(|mirror| mirror.prefix.starts_with(prefix) || prefix.starts_with(&mirror.prefix));
+    Some(all)
+}
+
+/// The warning for setting `quota`, if it limits keys that a mirror writes to this cluster.
+pub async fn limit_warning(connection: &Connection, quota: &Quota) -> Option<String> {
+    if !quota.has_limit() {
+        return None;
+    }
+    let Some(mirrors) = try_writing_to(connection, &quota.prefix).await else {
+        return Some(
+            "a limit would harm the copy of a mirror, and the check for mirrors failed".to_owned(),
+        );
+    };
+    let source = &mirrors.first()?.source;
+    let effect = if quota.evict {
+        "evicted keys are not copied again, so a failover would lack them"
+    } else {
+        "the whole mirror stops while the prefix is full"
+    };
+    Some(format!(
+        "a mirror copies keys under \"{}\" from cluster {source}, and {effect}; set the limit in the source, or after \
+         the failover",
+        quota.label()
+    ))
 }
 
 /// The note for an export or backup of the keys with `prefix`, if a mirror has not copied all of them.
