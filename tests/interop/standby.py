@@ -218,7 +218,10 @@ def kill_promotion(standby: Cluster, logger: Service, follower: Service, transfe
     )
     promotion.kill()
     assert promotion.wait() in [0, -signal.SIGKILL], promotion.returncode
-    promoted = kvctl(standby, "restore dest --promote --yes")
+    # If the promotion has finished, the log has later transfers, so only the promoted moment can be repeated.
+    refused = attempt(standby, "restore dest --promote --dry-run --at 2020-01-01T00:00:00Z")
+    finished = re.search(r"was promoted at the state of (\d\S+?Z)", refused.stderr)
+    promoted = kvctl(standby, f"restore dest --promote --yes --at {finished[1] if finished else 'latest'}")
     assert transfers.audit(standby, promoted) >= acknowledged and standby.client.count("kvctl-bench:") == keys + 20_000
     what = "ended before it could be killed" if promoted["already_promoted"] else "was killed and repeated"
     print(f"{'skipped' if promoted['already_promoted'] else 'ok'}: the promotion {what}")

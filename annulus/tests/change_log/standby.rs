@@ -78,16 +78,27 @@ async fn paused_followers_and_restarts_change_nothing_after_a_promotion() {
     assert!(promoted["moment_ms"] == last && promoted["already_promoted"] == false, "{promoted}");
     assert_eq!(standby.contents().await, source.contents().await);
 
+    // A step without writes does not make the promoted state stale, but a wrong destination proves nothing.
+    source.extend_log().await;
+    assert_eq!(standby.promote().await.json()["moment_ms"], last);
+    fs::create_dir(dir.path().join("empty")).unwrap();
+    standby.kvctl("restore empty --promote").await.assert(2, "may lack later writes");
+
     standby.kvctl("delete --prefix k --yes").await.json();
     standby.client.put("k0", "after the failover").await.unwrap();
     source.client.put("k0", "in the old source").await.unwrap();
-    source.extend_log().await;
+    let later = time_text(source.extend_log().await);
     let entries = standby.entries().await;
     for paused in [copying, following] {
         assert_eq!(paused.stop(Signal::CONT).await.code, 2);
     }
     standby.kvctl("restore backups --follow").await.assert(2, "promoted");
-    let repeated = standby.kvctl("restore backups --promote").await.json();
+    for flags in ["--yes", "--dry-run", &format!("--at {later}")] {
+        let refused = standby.kvctl(&format!("restore backups --promote {flags}")).await;
+        refused.assert(2, &format!("later writes up to {later}"));
+    }
+    let repeat = format!("restore backups --promote --at {}", time_text(last));
+    let repeated = standby.kvctl(&repeat).await.json();
     assert!(repeated["moment_ms"] == last && repeated["already_promoted"] == true, "{repeated}");
     assert_eq!(standby.entries().await, entries);
 }
@@ -119,7 +130,7 @@ async fn only_an_empty_cluster_that_was_never_promoted_becomes_a_standby() {
     standby.cluster.start_node(1).unwrap();
     standby.cluster.wait_ready().await.unwrap();
     standby.kvctl("restore backups --follow").await.assert(2, "promoted");
-    assert_eq!(standby.promote().await.json()["moment_ms"], first);
+    assert_eq!(suggested_times(&standby.promote().await), [time_text(first)]);
     assert!(standby.contents().await.is_empty());
 }
 

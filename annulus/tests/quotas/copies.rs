@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use annulus_client::{ChangeKind, KeyRange, WatchEvent, Watcher};
 use annulus_harness::process::wait_until;
 use annulus_proto::v1;
+use annulus_proto::v1::quota_change::Change;
 use bytes::Bytes;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{HOUR, wait_for_full};
-use crate::change_log::fixture::{Service, sites};
+use crate::change_log::fixture::{MARKER, Service, sites};
 use crate::restore::{Site, TIMEOUT};
 use crate::support::run;
 
@@ -158,9 +159,59 @@ async fn a_backup_over_its_quota_restores_and_promotes_but_not_into_limits() {
 
     target.kvctl("quota remove c/ --yes").await.json();
     target.fill("c/", 200).await;
-    let preview = target.kvctl("restore backups --settings --no-keys --dry-run").await;
-    preview.assert(0, "to 1KiB with eviction, which deletes about");
-    preview.assert(0, "of 201 keys");
+    let restored = target.kvctl("restore backups --settings --no-keys --yes").await.json();
+    assert!(restored["changes"].to_string().contains("the prefix holds 201 keys"), "{restored}");
+    assert_eq!(quotas(&target).await.len(), 1);
+}
+
+#[tokio::test]
+async fn restored_quotas_spare_newer_keys_and_a_promotion_sets_them_once() {
+    let dir = &TempDir::new().unwrap();
+    let (source, standby) = sites(dir).await;
+    source.kvctl("quota set c/ --keys 10 --evict --yes").await.json();
+    source.kvctl("quota set kept/ --keys 10 --evict --yes").await.json();
+    standby.follow(source.extend_log().await).await.stop(Signal::KILL).await;
+    source.kvctl("quota remove kept/ --yes").await.json();
+    source.fill("kept/", 30).await;
+    source.fill("c/", 5).await;
+    source.extend_log().await;
+
+    // Unlike `kvctl`, the API sets a cache on a standby.
+    let cache = quotas(&source).await.remove(0).unwrap();
+    standby.client.admin().change_quota(Change::Set(cache), false).await.unwrap();
+    standby.promote().await.assert(2, "may have evicted");
+    standby.kvctl("quota remove c/ --yes").await.json();
+
+    for flags in ["--promote", "--at latest --force"] {
+        let restore = format!("restore backups {flags} --settings --yes");
+        standby.kvctl(&restore).await.assert(0, "did not set the quota of prefix \"kept/\"");
+        assert_eq!(quotas(&standby).await, quotas(&source).await, "{flags}");
+        assert_eq!(standby.contents().await, source.contents().await, "{flags}");
+        if flags == "--promote" {
+            standby.kvctl("quota remove c/ --yes").await.json();
+            standby.kvctl(&restore).await.assert(0, "as they are");
+            assert_eq!(quotas(&standby).await, []);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_running_mirror_warns_of_a_new_cache_and_copies_no_restore_marker() {
+    let dir = &TempDir::new().unwrap();
+    let (source, target) = sites(dir).await;
+    let mut mirror = mirror(&source, &target, "");
+    mirror.wait_for(|line| line["state"] == "following" && line["warning"].is_null()).await;
+    source.client.put(MARKER, "standby 0").await.unwrap();
+    // This key is in the marker's shard, so it arrives after it.
+    source.client.put(format!("{{{MARKER}}}"), "").await.unwrap();
+    wait_for_keys(&target, "{", &keys(&source, "{").await).await;
+    assert_eq!(target.client.get(MARKER).await.unwrap().value, None);
+
+    target.kvctl("quota set c/ --keys 10 --dry-run").await.assert(0, "the whole mirror stops");
+    target.kvctl("quota set c/ --keys 10 --evict --yes").await.assert(0, "not copied again");
+    mirror
+        .wait_for(|line| line["warning"].as_str().is_some_and(|text| text.contains("cache")))
+        .await;
 }
 
 #[tokio::test]

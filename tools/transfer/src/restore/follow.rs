@@ -8,6 +8,8 @@
 //!
 //! After a failure, the follower rewrites the marker and resumes from it, so an unknown outcome needs no inquiry.
 
+mod polling;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,11 +19,12 @@ use annulus_types::ClusterId;
 use annulus_types::reserved::{AUTOSCALER_KEYS, RESTORE_MARKER};
 use futures_util::TryStreamExt;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::polling::{MIN_WAIT, Polling};
 use super::full::revision_above;
 use super::marker::{Role, StandbyMarker, refusal};
-use super::standby::{Standby, take_mark};
+use super::standby::{Standby, is_rolled_back, take_mark};
 use crate::backup::catalog::Chain;
 use crate::backup::dest::{Dest, damage, is_archived};
 use crate::backup::log::{self, Ahead, Mark, time_text};
@@ -32,10 +35,9 @@ use crate::errors::StorageFailure;
 use crate::mirror::recoveries;
 use crate::quotas;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// A log without a step for this long has stopped, so newer backups are applied instead.
-const QUIET_LOG: Duration = Duration::from_secs(150);
+pub const QUIET_LOG: Duration = Duration::from_secs(150);
 /// Finding damage can mean reading a whole backup, so the next attempt waits twice as long as that took, up to this.
 const MAX_DAMAGE_DELAY: Duration = Duration::from_secs(600);
 
@@ -75,7 +77,7 @@ pub struct FollowerStatus {
     pub copies: u64,
     /// The failure that is being retried.
     pub problem: Option<String>,
-    /// Says that the cluster could not be checked for limits before it became a standby.
+    /// Says that the standby has got limits, or could not be checked for them.
     pub warning: Option<String>,
 }
 
@@ -95,6 +97,7 @@ pub struct Follower<'a> {
     verified: Option<BackupId>,
     /// When the current round began.
     polled_at: Instant,
+    polling: Polling,
 }
 
 impl<'a> Follower<'a> {
@@ -118,6 +121,7 @@ impl<'a> Follower<'a> {
             has_seen_source: false,
             verified: None,
             polled_at,
+            polling: Polling::new(polled_at, dest.name.starts_with("s3://")),
         }
     }
 
@@ -127,6 +131,20 @@ impl<'a> Follower<'a> {
 
     /// Runs until a permanent failure. It may be dropped at any time.
     pub async fn run(mut self) -> Error {
+        let connection = self.connection;
+        let status = self.status.clone();
+        let warn = |warning: Option<String>| {
+            status.send_modify(|status| {
+                status.warning = warning.map(|text| format!("warning: {text}"))
+            });
+        };
+        tokio::select! {
+            error = self.keep_following() => error,
+            never = quotas::watch(connection, b"", warn) => match never {},
+        }
+    }
+
+    async fn keep_following(&mut self) -> Error {
         loop {
             let Err(error) = Box::pin(self.attempt()).await;
             if is_final(&error) {
@@ -139,7 +157,8 @@ impl<'a> Follower<'a> {
                     kind => format!("the cluster failed: {kind}"),
                 }));
                 let spent = damage(&error).map(|_| self.polled_at.elapsed()).unwrap_or_default();
-                sleep((spent * 2).clamp(POLL_INTERVAL, MAX_DAMAGE_DELAY)).await;
+                let wait = self.polling.wait(Instant::now());
+                sleep((spent * 2).clamp(wait, MAX_DAMAGE_DELAY)).await;
             }
         }
     }
@@ -169,12 +188,24 @@ impl<'a> Follower<'a> {
         }
         self.publish(&standby.marker);
         let (mut moved_at, mut checked_at) = (Instant::now(), Instant::now());
+        let mut next_poll_at = Instant::now();
         loop {
-            self.polled_at = Instant::now();
-            let is_quiet = moved_at.elapsed() >= QUIET_LOG;
-            let has_moved = Box::pin(self.advance(&mut standby, is_quiet)).await?;
-            if has_moved || is_quiet {
-                moved_at = Instant::now();
+            if Instant::now() >= next_poll_at {
+                self.polled_at = Instant::now();
+                let is_quiet = moved_at.elapsed() >= QUIET_LOG;
+                let place = standby.marker.state.as_ref().map(Mark::place);
+                let copies = self.status.borrow().copies;
+                let has_moved = Box::pin(self.advance(&mut standby, is_quiet)).await?;
+                if has_moved || is_quiet {
+                    moved_at = Instant::now();
+                }
+                if standby.marker.state.as_ref().map(Mark::place) != place {
+                    self.polling.found_changes(self.polled_at);
+                }
+                // The steps after a backup are applied at once.
+                if self.status.borrow().copies == copies {
+                    next_poll_at = self.polled_at + self.polling.wait(self.polled_at);
+                }
             }
             let has_recovered = checked_at.elapsed() >= CHECK_INTERVAL && {
                 checked_at = Instant::now();
@@ -187,9 +218,8 @@ impl<'a> Follower<'a> {
                     current: Some(current),
                 }));
             }
-            if !has_moved {
-                sleep(POLL_INTERVAL).await;
-            }
+            // The marker is checked between polls too, so that the follower exits soon after a promotion.
+            sleep_until(next_poll_at.min(Instant::now() + MIN_WAIT)).await;
         }
     }
 
@@ -371,7 +401,10 @@ impl<'a> Follower<'a> {
         }
         obstacle.map_or(Ok(()), Err)?;
         self.has_seen_source = true;
-        self.report(None);
+        let has_ended = is_rolled_back(self.dest, state.history).await?;
+        let problem = "the source was rolled back, so this log has ended; promote the standby if it is the better \
+                       copy, and otherwise delete all its keys and follow the source's new destination";
+        self.report(has_ended.then(|| problem.to_owned()));
         Ok(false)
     }
 

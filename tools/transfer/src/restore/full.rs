@@ -19,6 +19,7 @@ use futures_util::TryStreamExt;
 use super::job::Job;
 use super::pace::{self, retry};
 use super::point::Tail;
+use super::quotas::refuse_caches;
 use super::standby::take_mark;
 use crate::backup::manifest::{Manifest, REVISION_JUMP, time_text};
 use crate::backup::reader::Reader;
@@ -26,6 +27,7 @@ use crate::backup::record::Contents;
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::observer::Stage;
+use crate::quotas::Limits;
 use crate::standby;
 
 /// How many recoveries and restores another cluster may have gone through since its backup, plus one.
@@ -67,11 +69,6 @@ impl Target {
                         to delete all keys and start again"
                     .to_owned()
             }
-            None if job.is_to_moment => format!(
-                "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
-                 or restore into a spare cluster and export from it",
-                counted.count
-            ),
             None => format!(
                 "the cluster is not empty (key count: {}); pass --force to delete all its keys first, \
                  or --missing to restore only the keys that it lacks",
@@ -161,6 +158,7 @@ impl Target {
             replaced = Box::pin(replace) => replaced?,
             () = Box::pin(taken_over) => return Err(conflict()),
         };
+        refuse_caches(&Limits::of_prefix(job.connection, b"").await)?;
         let remove = |_| client.delete(RESTORE_MARKER).if_version(marker);
         retry(limit, remove).await.map(|_| counts).map_err(explain_conflict)
     }
@@ -222,7 +220,7 @@ pub async fn advance(connection: &Connection, min: Revision) -> Result<(), Error
 async fn load(job: &Job<'_>, tail: &Tail<'_>) -> Result<Contents, Error> {
     let (reader, limit) =
         (Reader::open(job.dest, &job.chain, Stage::Restoring).await?, job.connection.timeout);
-    pace::for_each(reader, b"", limit, |record| async move {
+    pace::for_each(reader, limit, |record| async move {
         let ttl_ms = tail.ttl_ms(&record);
         let put = job.connection.client.put(record.key, record.value.unwrap_or_default());
         let put = match ttl_ms {

@@ -9,6 +9,7 @@ use annulus_types::reserved::{PROMOTED_KEY, RESTORE_MARKER, STANDBY_PREFIX, stan
 use serde::{Deserialize, Serialize};
 
 use super::pace::retry;
+use super::setup::Parts;
 use crate::backup::log::{History, Mark, time_text};
 use crate::connection::Connection;
 use crate::errors::nothing_applied;
@@ -79,6 +80,11 @@ pub struct Promoted {
     pub moment_ms: u64,
     /// The source.
     pub cluster: String,
+    /// The history and place of the promoted state. An older promotion does not store them.
+    pub state: Option<(History, u128)>,
+    /// The parts that a repeated promotion may still apply.
+    #[serde(default)]
+    pub unapplied: Parts,
 }
 
 impl Promoted {
@@ -139,7 +145,13 @@ mod tests {
 
     fn mark(revision: u64) -> Mark {
         let history = History { cluster: ClusterId::default(), epochs: 0 };
-        Mark { history, time_ms: 77, revisions: vec![revision], shard_times_ms: vec![3] }
+        Mark {
+            history,
+            time_ms: 77,
+            revisions: vec![revision],
+            shard_times_ms: vec![3],
+            boots: Vec::new(),
+        }
     }
 
     fn stored() -> StandbyMarker {
@@ -160,6 +172,12 @@ mod tests {
         for length in 0..text.trim_end().len() {
             assert_eq!(StandbyMarker::decode(&text.as_bytes()[..length]), None);
         }
+    }
+
+    #[test]
+    fn older_promotion_counts_as_finished() {
+        let promoted: Promoted = serde_json::from_str(r#"{"moment_ms":7,"cluster":"a"}"#).unwrap();
+        assert!(promoted.state.is_none() && promoted.unapplied.is_empty(), "{promoted:?}");
     }
 
     #[test]

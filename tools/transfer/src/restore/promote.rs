@@ -5,6 +5,8 @@
 //! - Only the last transaction ends the standby, so a promotion that stops anywhere can be run again.
 //! - A promotion that is refused leaves the standby as it was, and needs nothing from the source.
 
+mod repeat;
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
@@ -12,12 +14,14 @@ use annulus_runtime::Clock;
 use annulus_types::reserved::RESTORE_MARKER;
 
 use super::choice::age_text;
+use super::follow::QUIET_LOG;
 use super::job::{Job, Keys, Options, change};
 use super::marker::{Promoted, Role, StandbyMarker, refusal};
 use super::pace::retry;
+use super::quotas::refuse_caches;
 use super::replay::Replay;
-use super::setup::Setup;
-use super::standby::Standby;
+use super::setup::{Parts, Setup};
+use super::standby::{Standby, is_rolled_back};
 use crate::backup::catalog::{self, Chain};
 use crate::backup::dest::{Dest, damage, with_remark};
 use crate::backup::log::{self, Log, Mark, Moment, StepId, When, time_text};
@@ -26,6 +30,7 @@ use crate::backup::{Identities, reader};
 use crate::connection::Connection;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::mirror::recoveries;
+use crate::quotas::Limits;
 
 /// A running follower may change the marker between its reading and the claim.
 const MAX_CLAIMS: u32 = 100;
@@ -48,6 +53,8 @@ pub struct Promotion<'a> {
     verified: Option<BackupId>,
     /// The steps that the verification has found damaged.
     damaged: Vec<StepId>,
+    /// The parts that `setup` applies.
+    parts: Parts,
     setup: Option<(Job<'a>, Setup)>,
 }
 
@@ -104,8 +111,12 @@ impl<'a> Promotion<'a> {
         let mut damaged = Vec::new();
         let role = Role::read(request.connection).await?;
         let has_leftover_marker = matches!(role, Role::Promoted(_, true));
+        let mut parts = Parts::of(request.options);
         let (expected, change) = match role {
             Role::Standby(marker, _) => {
+                let limits = Limits::of_prefix(request.connection, b"").await;
+                refuse_caches(&limits)?;
+                notes.extend(limits.copy_warning().map(|warning| format!("warning: {warning}")));
                 let route = Box::pin(request.verified_route(&marker, &mut damaged)).await?;
                 notes.extend(route.warnings.iter().map(|warning| format!("warning: {warning}")));
                 verified = route.base.map(|chain| chain.backup.id);
@@ -117,10 +128,9 @@ impl<'a> Promotion<'a> {
                 limit = Some(route.moment);
                 let (moment_ms, cluster) =
                     (route.moment.time_ms, marker.source.cluster.to_string());
-                let (time, age) = (
-                    time_text(moment_ms),
-                    age_text(Clock::real().wall_ms().saturating_sub(moment_ms)),
-                );
+                let age_ms = Clock::real().wall_ms().saturating_sub(moment_ms);
+                let time = time_text(moment_ms);
+                let age = age_text(age_ms);
                 let change = format!(
                     "promote this standby of cluster {cluster} at the state of {time} ({age} old)"
                 );
@@ -134,19 +144,27 @@ impl<'a> Promotion<'a> {
                     change,
                 )
             }
-            role => (request.repeated(role)?, "keep the keys of this promoted cluster".to_owned()),
+            role => {
+                let report;
+                (report, parts) = request.repeated(role, &mut notes).await?;
+                (report, "keep the keys of this promoted cluster".to_owned())
+            }
         };
+        if request.when == When::Latest {
+            notes.extend(age_warning(expected.moment_ms));
+            notes.extend(Box::pin(request.other_cluster_warning(&expected)).await);
+        }
         if has_leftover_marker {
             notes.push(format!(
                 "warning: the standby's marker is back, as after a recovery; run `kvctl delete --prefix {} --yes`",
                 RESTORE_MARKER.escape_ascii()
             ));
         }
-        let wants_setup = request.options.access || request.options.settings;
+        let wants_setup = !parts.is_empty();
         let needs_consent = wants_setup || !expected.was_promoted;
         let mut setup = None;
         if needs_consent {
-            match Box::pin(request.setup(&expected, limit, &mut notes)).await {
+            match Box::pin(request.setup(&expected, limit, parts, &mut notes)).await {
                 Ok(planned) => setup = Some(planned),
                 Err(error) if wants_setup => return Err(error),
                 // Without the flags, the backup only serves for notes.
@@ -157,19 +175,28 @@ impl<'a> Promotion<'a> {
             }
         }
         let change = change + &setup.as_ref().map(|(_, setup)| setup.text()).unwrap_or_default();
-        Ok(Self { change, needs_consent, notes, request, expected, verified, damaged, setup })
+        Ok(Self {
+            change,
+            needs_consent,
+            notes,
+            request,
+            expected,
+            verified,
+            damaged,
+            parts,
+            setup,
+        })
     }
 
     /// Promotes the standby, also at steps that have arrived since the plan. `owner` must be random.
     pub async fn run(self, owner: u64) -> Result<PromotionReport, Error> {
         let Request { connection, dest, options, .. } = self.request;
-        let setup = self.setup.as_ref().map(|(_, setup)| setup.steps.clone()).unwrap_or_default();
         if options.dry_run || !self.needs_consent {
-            return Ok(PromotionReport { setup, ..self.expected });
+            return Ok(PromotionReport { setup: self.setup_steps(), ..self.expected });
         }
         let detail = format!(
             "promote=true access={} settings={} {}",
-            options.access, options.settings, self.change
+            self.parts.access, self.parts.settings, self.change
         );
         let done = change(
             connection,
@@ -177,8 +204,13 @@ impl<'a> Promotion<'a> {
             &detail,
             "run the same command again",
             Box::pin(self.promote(owner)),
-        );
-        Ok(PromotionReport { setup, ..done.await? })
+        )
+        .await?;
+        Ok(PromotionReport { setup: self.setup_steps(), ..done })
+    }
+
+    fn setup_steps(&self) -> Vec<String> {
+        self.setup.as_ref().map(|(_, setup)| setup.steps()).unwrap_or_default()
     }
 
     async fn promote(&self, owner: u64) -> Result<PromotionReport, Error> {
@@ -190,8 +222,8 @@ impl<'a> Promotion<'a> {
             let (marker, version) = match Box::pin(Role::read(connection)).await? {
                 Role::Standby(marker, version) => (*marker, version),
                 role => {
-                    let report = self.request.repeated(role)?;
-                    if self.expected.was_promoted {
+                    let (report, parts) = self.request.repeated(role, &mut Vec::new()).await?;
+                    if self.expected.was_promoted && parts == self.parts {
                         self.apply_setup().await?;
                         self.apply_quotas().await?;
                     } else if self.setup.as_ref().is_some_and(|(_, setup)| !setup.is_empty()) {
@@ -259,13 +291,25 @@ impl<'a> Promotion<'a> {
         self.apply_setup().await?;
         Box::pin(self.request.whole_state(&standby.marker)).await?;
         let cluster = standby.marker.source.cluster.to_string();
-        standby.end(Some(&Promoted { moment_ms: route.moment.time_ms, cluster })).await?;
+        // The quotas follow the end of the standby, so a repetition may have to set them.
+        let has_quotas = self.setup.as_ref().is_some_and(|(_, setup)| setup.has_quotas());
+        let unapplied =
+            Parts { access: !self.parts.access, settings: !self.parts.settings || has_quotas };
+        let state = Some(route.moment.state());
+        standby
+            .end(Some(&Promoted { moment_ms: route.moment.time_ms, cluster, state, unapplied }))
+            .await?;
         self.apply_quotas().await
     }
 
+    /// Sets the quotas, and records that the setup is complete.
     async fn apply_quotas(&self) -> Result<(), Error> {
         let Some((job, setup)) = &self.setup else { return Ok(()) };
-        setup.apply_quotas(job).await
+        if self.parts.is_empty() {
+            return Ok(());
+        }
+        setup.apply_quotas(job).await?;
+        Box::pin(self.request.record_applied(self.parts)).await
     }
 
     async fn apply_setup(&self) -> Result<(), Error> {
@@ -275,21 +319,23 @@ impl<'a> Promotion<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// The result for a cluster that is no standby.
-    fn repeated(&self, role: Role) -> Result<PromotionReport, Error> {
-        let Role::Promoted(promoted, _) = role else {
-            return Err(refusal(
-                "it is no standby; check --endpoints, or use `kvctl restore DEST --at latest`",
-            ));
-        };
-        if matches!(self.when, When::At(time_ms) if time_ms < promoted.moment_ms) {
-            return Err(Error::bad_request(
-                "at",
-                format!("the cluster is beyond that time: {}", promoted.describe()),
-            ));
+    /// Warns if a third cluster has made the newest backup, because it may have replaced the source.
+    async fn other_cluster_warning(&self, promoted: &PromotionReport) -> Option<String> {
+        let own = self.connection.client.routes().await.ok()?.cluster.to_string();
+        for id in self.dest.ids().await.ok()?.iter().rev() {
+            let Ok(Some(backup)) = catalog::load(self.dest, id).await else { continue };
+            if backup.cluster == promoted.cluster {
+                break;
+            }
+            if backup.cluster != own {
+                return Some(format!(
+                    "warning: this is a copy of cluster {}, but the newer backup {id} is of cluster {}; if that has \
+                     replaced the source, its writes are missing here",
+                    promoted.cluster, backup.cluster
+                ));
+            }
         }
-        let Promoted { moment_ms, cluster } = promoted;
-        Ok(PromotionReport { moment_ms, cluster, was_promoted: true, ..Default::default() })
+        None
     }
 
     /// The standby's last complete state, unless it has none or has lost writes since.
@@ -388,6 +434,10 @@ impl<'a> Request<'a> {
         {
             return Ok(None);
         }
+        // The other route warns of a rollback of the source.
+        if is_rolled_back(self.dest, here.history).await? {
+            return Ok(None);
+        }
         let Ok(backup) = Box::pin(log::newest_backup(self.dest, here.history.cluster)).await else {
             return Ok(None);
         };
@@ -402,14 +452,18 @@ impl<'a> Request<'a> {
         Ok(Some(Route { base: None, steps: ahead.steps, moment, warnings }))
     }
 
-    /// A wrong destination has no later steps either.
-    async fn check_is_source(&self, state: &Moment) -> Result<(), Error> {
+    /// Whether the destination has `state` or a later one. A wrong destination has no later steps either.
+    async fn has_source(&self, state: &Moment) -> Result<bool, Error> {
         let newest = log::newest_step(self.dest, state.history.cluster).await?;
         if newest.is_some_and(|step| step.moment().state() >= state.state()) {
-            return Ok(());
+            return Ok(true);
         }
         let backup = log::newest_backup(self.dest, state.history.cluster).await?;
-        if backup.is_some_and(|chain| Mark::of(&chain.backup).moment().state() >= state.state()) {
+        Ok(backup.is_some_and(|chain| Mark::of(&chain.backup).moment().state() >= state.state()))
+    }
+
+    async fn check_is_source(&self, state: &Moment) -> Result<(), Error> {
+        if self.has_source(state).await? {
             return Ok(());
         }
         let problem = "does not have the log that this standby has followed; check DEST";
@@ -448,6 +502,7 @@ impl<'a> Request<'a> {
         &self,
         promoted: &PromotionReport,
         limit: Option<Moment>,
+        parts: Parts,
         notes: &mut Vec<String>,
     ) -> Result<(Job<'a>, Setup), Error> {
         for id in self.dest.ids().await?.into_iter().rev() {
@@ -462,14 +517,26 @@ impl<'a> Request<'a> {
                 };
                 let mut job =
                     Job::open(self.connection, self.dest, chain, self.options, notes).await?;
-                job.steps_to_promote = Some(promoted.steps);
-                let setup = Setup::plan(&job, notes).await?;
+                job.is_to_moment = true;
+                let setup = Setup::plan_parts(&job, parts, notes).await?;
                 return Ok((job, setup));
             }
         }
         let problem = "has no backup of the source from before the promoted moment";
         Err(Error::bad_request("dest", format!("{} {problem}", self.dest.name)))
     }
+}
+
+/// A running logger stores a step every minute, so an older state suggests that it stopped before the source did.
+fn age_warning(moment_ms: u64) -> Option<String> {
+    let age_ms = Clock::real().wall_ms().saturating_sub(moment_ms);
+    (u128::from(age_ms) > QUIET_LOG.as_millis()).then(|| {
+        format!(
+            "warning: the promoted state is {} old, and lacks any writes of the source after {}",
+            age_text(age_ms),
+            time_text(moment_ms)
+        )
+    })
 }
 
 /// Says how to get a whole cluster, if intact files lead the standby no further than `end`.

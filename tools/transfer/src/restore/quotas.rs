@@ -3,6 +3,8 @@
 //! Invariants:
 //! - Quotas are applied after the last key and the removal of the marker, so none refuses or evicts a key before the
 //!   restore is whole.
+//! - If keys may be newer than the backup, a cache is restored only if its prefix is measured to be within the limits.
+//!   The source may have raised or removed them since, and the log does not record that.
 //! - Quotas that only the cluster has are kept.
 
 use annulus_auth::{ADMIN, quota};
@@ -11,16 +13,18 @@ use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::units::counted;
 use annulus_types::reserved::RESTORE_MARKER;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use tokio::time::timeout;
 
 use super::job::{Job, Keys};
 use super::pace::retry;
 use crate::backup::configuration::Quota;
+use crate::backup::log::time_text;
 use crate::backup::reader::Reader;
 use crate::errors::nothing_applied;
+use crate::mirror::{limit_warning, writing_to};
 use crate::observer::Stage;
-use crate::quotas;
+use crate::quotas::{self, Limits};
 use crate::usage::{Amount, find, limits_text, loss_text, measure};
 
 /// Fails if the cluster has limits. Returns a warning if they are unknown, because a restore needs no manager.
@@ -31,6 +35,18 @@ pub async fn check_target(job: &Job<'_>) -> Result<Option<String>, Error> {
         Err(error) => error.kind.to_string(),
     };
     Ok(Some(quotas::unknown_warning(&why)))
+}
+
+/// Fails if the cluster has got a cache since [`check_target`], because it may have evicted restored keys. Other limits
+/// make the writes fail.
+pub fn refuse_caches(limits: &Limits) -> Result<(), Error> {
+    let Some(prefixes) = limits.caches() else { return Ok(()) };
+    let message = format!(
+        "it has a cache on {prefixes}, which may have evicted restored keys; lift it with \
+         `kvctl quota remove PREFIX`, and then restore all keys again, as with \
+         `kvctl restore DEST --at latest --force`"
+    );
+    Err(Error::bad_request("cluster", message))
 }
 
 /// The quotas of `saved` that the cluster lacks or has with other limits.
@@ -84,17 +100,28 @@ pub async fn describe(
     let amounts = Box::pin(measure_caches(job, &caches)).await?;
     let (mut all_lost, mut all_used) = (Amount::default(), Amount::default());
     for quota in planned {
-        let step =
-            format!("set the quota of prefix \"{}\" to {}", quota.label(), limits_text(quota));
+        let mut step = step_text(quota);
         let used =
             quota::position(&caches, &quota.prefix).map(|index| amounts[index]).unwrap_or_default();
         let loss = used.excess(quota);
-        if loss == Amount::default() {
+        if quota.evict && may_have_newer_keys(job) {
+            step.push_str(" only if that deletes no keys");
+            notes.push(format!(
+                "warning: --settings will {step}; this limit dates from {}, so if it was raised or removed later, do \
+                 that again before clients write",
+                time_text(job.chain.backup.created_ms)
+            ));
+        } else if loss == Amount::default() {
             notes.push(format!("note: --settings will {step}"));
         } else {
             notes.push(format!("warning: --settings will {step}{}", loss_text(loss, used)));
             all_lost.include(loss);
             all_used.include(used);
+        }
+        // Any other restore leaves no marker of a mirror.
+        if matches!(job.options.keys, Keys::None) && !quota.evict {
+            let warning = Box::pin(limit_warning(job.connection, quota)).await;
+            notes.extend(warning.map(|text| format!("warning: {text}")));
         }
         steps.push(step);
     }
@@ -103,24 +130,20 @@ pub async fn describe(
     Ok((!planned.is_empty()).then(|| format!("set {count}{}", loss.unwrap_or_default())))
 }
 
-/// Finds out within about `--timeout` what each of the sorted `caches` will hold when its quota is set.
+fn step_text(quota: &v1::Quota) -> String {
+    format!("set the quota of prefix \"{}\" to {}", quota.label(), limits_text(quota))
+}
+
+/// Whether the cluster may hold keys that were written after the backup stored its quotas.
+fn may_have_newer_keys(job: &Job<'_>) -> bool {
+    job.is_to_moment || matches!(job.options.keys, Keys::None)
+}
+
+/// Finds out within about `--timeout` what the backup has in each of the sorted `caches`, if they may evict it.
 async fn measure_caches(job: &Job<'_>, caches: &[v1::Quota]) -> Result<Vec<Amount>, Error> {
-    let (client, limit) = (&job.connection.client, job.connection.timeout);
+    let limit = job.connection.timeout;
     let mut amounts = vec![Amount::UNKNOWN; caches.len()];
-    if caches.is_empty() || job.is_to_moment {
-        return Ok(amounts);
-    }
-    if matches!(job.options.keys, Keys::None) || job.steps_to_promote.is_some() {
-        let current = quotas::usage(&client.admin()).await?;
-        let mut measurements = Vec::new();
-        for cache in caches {
-            measurements.push(measure(client, limit, cache, find(&current, &cache.prefix)));
-        }
-        amounts = join_all(measurements).await.into_iter().map(|(used, _)| used).collect();
-        for used in &mut amounts {
-            // The remaining steps may add keys.
-            used.is_lower_bound |= job.steps_to_promote.is_some_and(|steps| steps > 0);
-        }
+    if caches.is_empty() || may_have_newer_keys(job) {
         return Ok(amounts);
     }
     let reading = async {
@@ -140,17 +163,51 @@ async fn measure_caches(job: &Job<'_>, caches: &[v1::Quota]) -> Result<Vec<Amoun
     Ok(amounts)
 }
 
-/// Sets the `planned` quotas. Each change waits for a round of heartbeats, so they run together.
-pub async fn apply(job: &Job<'_>, planned: &[v1::Quota]) -> Result<(), Error> {
-    let (admin, limit) = (&job.connection.client.admin(), job.connection.timeout);
+/// Says why the cache `quota` must not be set on the keys that the cluster has now.
+async fn obstacle(job: &Job<'_>, quota: &v1::Quota) -> Result<Option<String>, Error> {
+    if !Box::pin(writing_to(job.connection, &quota.prefix)).await.is_empty() {
+        return Ok(Some("a mirror writes to the prefix".to_owned()));
+    }
+    let (client, limit) = (&job.connection.client, job.connection.timeout);
+    let admin = &client.admin();
+    let current = retry(limit, |_| quotas::usage(admin)).await?;
+    let (used, _) = Box::pin(measure(client, limit, quota, find(&current, &quota.prefix))).await;
+    if used.is_lower_bound {
+        return Ok(Some("the prefix could not be measured within --timeout".to_owned()));
+    }
+    let is_over = used.excess(quota) != Amount::default();
+    Ok(is_over.then(|| format!("the prefix holds {used}")))
+}
+
+/// Sets `quota` unless it could evict newer keys, and describes the outcome.
+async fn apply_one(job: &Job<'_>, quota: &v1::Quota) -> Result<String, Error> {
+    if quota.evict
+        && may_have_newer_keys(job)
+        && let Some(why) = Box::pin(obstacle(job, quota)).await?
+    {
+        return Ok(format!(
+            "did not {}, because {why}, and keys that are newer than this limit could be evicted; if it is still a \
+             cache, use `kvctl quota set`",
+            step_text(quota)
+        ));
+    }
+    let admin = &job.connection.client.admin();
+    // The change is idempotent, so an unknown outcome is retried too.
+    let change = |_| async {
+        admin.change_quota(Change::Set(quota.clone()), false).await.map_err(nothing_applied)
+    };
+    retry(job.connection.timeout, change).await?;
+    Ok(step_text(quota))
+}
+
+/// Sets the `planned` quotas, and describes the outcome of each. Each change waits for a round of heartbeats, so they
+/// run together.
+pub async fn apply(job: &Job<'_>, planned: &[v1::Quota]) -> Result<Vec<String>, Error> {
     let mut changes = Vec::new();
     for quota in planned {
-        // The change is idempotent, so an unknown outcome is retried too.
-        changes.push(retry(limit, move |_| async move {
-            admin.change_quota(Change::Set(quota.clone()), false).await.map_err(nothing_applied)
-        }));
+        changes.push(apply_one(job, quota));
     }
-    try_join_all(changes).await.map(drop).map_err(|error| {
+    try_join_all(changes).await.map_err(|error| {
         let reason = format!(
             "everything but the quotas is restored: {}; to finish, run \
              `kvctl restore DEST --id {} --settings --no-keys`",

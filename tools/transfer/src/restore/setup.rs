@@ -3,6 +3,7 @@
 //! Invariant: [`Setup::plan`] changes nothing, and fails if the cluster would refuse any change. Every change is
 //! idempotent.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use annulus_auth::ADMIN;
@@ -13,9 +14,10 @@ use annulus_runtime::Clock;
 use annulus_text::table::commas;
 use annulus_text::units::{ByteSize, counted};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
 
 use super::access::{self, Stages};
-use super::job::Job;
+use super::job::{Job, Options};
 use super::pace::retry;
 use super::quotas;
 use crate::backup::configuration::{Configuration, Policy, Quota, Settings, read_policy};
@@ -28,6 +30,27 @@ const CONCURRENT_CHANGES: usize = 32;
 const MAX_LISTED: usize = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A choice of `--access` and `--settings`. The promoted key stores one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parts {
+    pub access: bool,
+    pub settings: bool,
+}
+
+impl Parts {
+    pub fn of(options: &Options) -> Self {
+        Self { access: options.access, settings: options.settings }
+    }
+
+    pub fn without(self, other: Self) -> Self {
+        Self { access: self.access && !other.access, settings: self.settings && !other.settings }
+    }
+
+    pub fn is_empty(self) -> bool {
+        !self.access && !self.settings
+    }
+}
+
 /// The changes to the policy, the settings and the quotas.
 #[derive(Default)]
 pub struct Setup {
@@ -37,7 +60,9 @@ pub struct Setup {
     /// Stands for all quotas in a prompt.
     quota_summary: Option<String>,
     /// Describes the changes, and ends with one step per quota.
-    pub steps: Vec<String>,
+    steps: Vec<String>,
+    /// Replaces the steps of the quotas once they are applied, because a cache may have been left out.
+    quota_outcomes: OnceLock<Vec<String>>,
     notes: Vec<String>,
 }
 
@@ -59,14 +84,23 @@ fn is_admin(caller: &v1::WhoAmIReply) -> bool {
 impl Setup {
     /// Plans what the options ask for, and adds `notes` about the rest.
     pub async fn plan(job: &Job<'_>, notes: &mut Vec<String>) -> Result<Self, Error> {
+        Self::plan_parts(job, Parts::of(job.options), notes).await
+    }
+
+    /// Like [`Self::plan`], with `parts` in place of the options.
+    pub async fn plan_parts(
+        job: &Job<'_>,
+        parts: Parts,
+        notes: &mut Vec<String>,
+    ) -> Result<Self, Error> {
         let mut setup = Self::default();
-        Box::pin(setup.fill(job)).await.map_err(nothing_applied)?;
+        Box::pin(setup.fill(job, parts)).await.map_err(nothing_applied)?;
         notes.extend(setup.notes.iter().map(|note| note.replace(char::is_control, " ")));
         Ok(setup)
     }
 
-    async fn fill(&mut self, job: &Job<'_>) -> Result<(), Error> {
-        let (options, id) = (job.options, &job.chain.backup.id);
+    async fn fill(&mut self, job: &Job<'_>, parts: Parts) -> Result<(), Error> {
+        let id = &job.chain.backup.id;
         let absent = |why| Configuration { omitted: vec![why], ..Configuration::default() };
         let saved = match reader::configuration(job.dest, &job.chain).await? {
             Some(bytes) => Configuration::decode(&bytes)
@@ -80,15 +114,15 @@ impl Setup {
         };
         let caller = caller(job).await?;
         match &saved.policy {
-            Some(policy) if options.access => {
+            Some(policy) if parts.access => {
                 self.plan_access(job, policy, saved.access_control == Some(true), &caller).await?;
             }
-            None if options.access => return Err(lacks("access", "access policy")),
+            None if parts.access => return Err(lacks("access", "access policy")),
             _ => self.note_access(job, &saved, &caller).await,
         }
         match saved.settings {
-            Some(settings) if options.settings => self.plan_settings(job, settings).await?,
-            None if options.settings => return Err(lacks("settings", "settings")),
+            Some(settings) if parts.settings => self.plan_settings(job, settings).await?,
+            None if parts.settings => return Err(lacks("settings", "settings")),
             // A refusal would be audited, and a failure is no reason to stop the restore.
             Some(settings) if !caller.enabled || is_admin(&caller) => {
                 let current = Settings::read(&job.connection.client.admin()).await;
@@ -100,16 +134,18 @@ impl Setup {
             }
             _ => {}
         }
-        Box::pin(self.plan_quotas(job, &saved.quotas, !caller.enabled || is_admin(&caller))).await
+        Box::pin(self.plan_quotas(job, parts, &saved.quotas, !caller.enabled || is_admin(&caller)))
+            .await
     }
 
     async fn plan_quotas(
         &mut self,
         job: &Job<'_>,
+        parts: Parts,
         saved: &[Quota],
         is_admin: bool,
     ) -> Result<(), Error> {
-        if job.options.settings {
+        if parts.settings {
             self.quotas = quotas::plan(job, saved, is_admin).await?;
             self.quota_summary =
                 quotas::describe(job, &self.quotas, &mut self.steps, &mut self.notes).await?;
@@ -279,6 +315,16 @@ impl Setup {
         self.settings.is_empty() && self.quotas.is_empty() && self.stages.iter().all(Vec::is_empty)
     }
 
+    pub fn has_quotas(&self) -> bool {
+        !self.quotas.is_empty()
+    }
+
+    /// Describes the planned changes, or the actual ones after [`Self::apply_quotas`].
+    pub fn steps(&self) -> Vec<String> {
+        let (others, planned) = self.steps.split_at(self.steps.len() - self.quotas.len());
+        [others, self.quota_outcomes.get().map_or(planned, Vec::as_slice)].concat()
+    }
+
     /// Continues a prompt.
     pub fn text(&self) -> String {
         let others = self.steps.iter().take(self.steps.len() - self.quotas.len());
@@ -287,7 +333,9 @@ impl Setup {
 
     /// Sets the quotas, which must wait until the cluster has all keys and no marker.
     pub async fn apply_quotas(&self, job: &Job<'_>) -> Result<(), Error> {
-        Box::pin(quotas::apply(job, &self.quotas)).await
+        let outcomes = Box::pin(quotas::apply(job, &self.quotas)).await?;
+        self.quota_outcomes.get_or_init(|| outcomes);
+        Ok(())
     }
 
     /// Applies everything but the quotas.

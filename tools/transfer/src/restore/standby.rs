@@ -32,7 +32,7 @@ use super::replay::{Replay, base_mark, is_reserved, last_mark, record_ttl_ms};
 use crate::backup::Identities;
 use crate::backup::catalog::Chain;
 use crate::backup::dest::Dest;
-use crate::backup::log::{Mark, StepId};
+use crate::backup::log::{History, Mark, StepId, rollback_name};
 use crate::backup::reader::Reader;
 use crate::backup::record::Record;
 use crate::connection::Connection;
@@ -210,6 +210,12 @@ pub async fn take_mark(connection: &Connection) -> Result<(), Error> {
         }
         sleep(MARK_RETRY_DELAY).await;
     }
+}
+
+/// Whether the log of `history` has ended, because its cluster was found to be rolled back.
+pub async fn is_rolled_back(dest: &Dest, history: History) -> Result<bool, Error> {
+    let name = rollback_name(history);
+    Ok(dest.log().list().await?.iter().any(|entry| entry.name == name))
 }
 
 /// The steps before the first one that is known to be damaged, where the standby may have to stop.

@@ -56,10 +56,14 @@ pub async fn run(
     Ok(Answer { err, code: errors::exit_code(&error), ..Answer::default() })
 }
 
-/// Prints the follower's warning once, if there ever is one.
+/// Prints the follower's warning whenever it changes.
 async fn warn(mut status: watch::Receiver<FollowerStatus>) -> Infallible {
-    if let Ok(status) = status.wait_for(|it| it.warning.is_some()).await {
-        notice(status.warning.as_deref().unwrap_or_default());
+    let mut shown = None;
+    while status.wait_for(|status| status.warning != shown).await.is_ok() {
+        shown.clone_from(&status.borrow().warning);
+        if let Some(warning) = &shown {
+            notice(warning);
+        }
     }
     std::future::pending().await
 }
