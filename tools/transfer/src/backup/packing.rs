@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::manifest::MAX_FILE_BYTES;
 use super::record::Hash;
 use crate::errors::internal;
-use crate::files::read_file;
+use crate::files::read_credential;
 
 const MAX_RECIPIENTS: usize = 16;
 const MAX_IDENTITY_BYTES: u64 = 1 << 20;
@@ -139,7 +139,7 @@ impl Identities {
             if path.to_string_lossy().contains("AGE-SECRET-KEY-") {
                 return Err(Error::bad_request("identity", "expected a file name, not the key"));
             }
-            let bytes = read_file("identity", path, MAX_IDENTITY_BYTES).await?;
+            let bytes = read_credential("identity", path, MAX_IDENTITY_BYTES).await?;
             // Editors and shells on Windows add a byte order mark, or save UTF-16.
             let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
             let lines = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");

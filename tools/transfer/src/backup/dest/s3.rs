@@ -13,7 +13,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{Certificate, ClientOptions, RetryConfig};
 
 use crate::connection::install_tls_provider;
-use crate::files::read_file;
+use crate::files::read_credential;
 
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
 const CREDENTIALS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
@@ -38,7 +38,7 @@ pub async fn settings(
         .with_timeout_disabled()
         .with_allow_http(endpoint.as_ref().is_some_and(|url| url.starts_with("http://")));
     if let Some(path) = variables.get("AWS_CA_BUNDLE") {
-        let pem = read_file("AWS_CA_BUNDLE", path.as_ref(), MAX_CA_BUNDLE_BYTES).await?;
+        let pem = read_credential("AWS_CA_BUNDLE", path.as_ref(), MAX_CA_BUNDLE_BYTES).await?;
         let certificates = Certificate::from_pem_bundle(&pem)
             .map_err(|error| invalid(format!("AWS_CA_BUNDLE is not a PEM file: {error}")))?;
         options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
