@@ -1,0 +1,1 @@
+"""The model and the steps of `operators.py`."""
