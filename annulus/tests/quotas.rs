@@ -68,12 +68,20 @@ async fn a_full_tenant_is_refused_through_every_client_and_its_neighbour_is_not(
     let gateway = Gateway::start(&cluster, "gateway", "").await;
     let mut connection = gateway.connect();
     gateway_answers_oom(&mut connection);
+    connection.expect("info memory", "maxmemory_policy:noeviction\r\nannulus_max_keys:10");
+    Box::pin(refused_blocks_do_not_split_batches(&cluster, &mut connection)).await;
     gateway_changes_ttls_and_deletes(&mut connection);
 
     client.delete_range(KeyRange::prefix("shop/")).await.unwrap();
     Box::pin(wait_for_full(&cluster, &client, 0)).await;
     client.put("shop/new", "1").await.unwrap();
     connection.expect("set new 1", "OK");
+
+    kvctl(&cluster, "quota set redis/1/ --bytes 1MiB --evict --yes").await.json();
+    let cache = "maxmemory:1048576\r\nmaxmemory_policy:allkeys-lru";
+    let is_cache = || std::future::ready(connection.run("info").contains(cache));
+    wait_until("INFO shows the cache", READY, is_cache).await.unwrap();
+    connection.expect("select 10; info", "maxmemory:0\r\nmaxmemory_policy:noeviction");
 }
 
 async fn dry_runs_change_nothing(cluster: &Cluster, client: &Client) {
@@ -156,6 +164,28 @@ fn gateway_answers_oom(connection: &mut Connection) {
     let databases = ["mset a 1 b 1; select 10; mset a 1 b 1; select 1"; 20].join("; ");
     let replies = connection.run(&databases);
     assert_eq!((replies.matches(OOM).count(), replies.matches("OK").count()), (20, 60));
+}
+
+/// Halving the batches until each refused block is alone would cost more than one refusal by a node per block.
+async fn refused_blocks_do_not_split_batches(cluster: &Cluster, connection: &mut Connection) {
+    let refusals = || async {
+        let mut sum = 0;
+        for node in cluster.nodes() {
+            sum += cluster.metric(node, "annulus_quota_refused_writes_total").await.unwrap();
+        }
+        sum
+    };
+    let before = refusals().await;
+    let pair = |n| format!("multi; incr 0; set new{n} 1; exec; multi; get 0; del none{n}; exec");
+    let replies = connection.run(&Vec::from_iter((0..100).map(pair)).join("; "));
+    assert_eq!(replies.matches(OOM).count(), 100, "{replies}");
+    assert_eq!(replies.matches("QUEUED; 1 0").count(), 100, "{replies}");
+    let refused = refusals().await - before;
+    assert!(refused < 50, "the nodes refused {refused} commits");
+
+    let renewals = ["mset 0 2 a 2; multi; expire 0 100; exec; multi; persist 0; exec"; 3];
+    let replies = connection.run(&renewals.join("; "));
+    assert_eq!(replies.matches("QUEUED; 1").count(), 6, "{replies}");
 }
 
 fn gateway_changes_ttls_and_deletes(connection: &mut Connection) {

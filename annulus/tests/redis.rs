@@ -142,8 +142,14 @@ async fn gateways_keep_their_guarantees_and_limits() {
     assert!(first.process.stop(READY).await.unwrap().success());
     assert_eq!(idle.reply(), "closed");
 
+    let mut selecting = second.connect();
+    selecting.expect("info memory; multi; select 1; get a", "noeviction");
     cluster.kill_all().unwrap();
+    selecting.0.get_mut().write_all(b"exec\ndel a\n").unwrap();
     admitted.0.get_mut().write_all(b"get a\nget b\n").unwrap();
+    second.connect().expect("info memory", "noeviction");
+    assert!(selecting.reply().starts_with("ERR not applied"));
+    assert_eq!(selecting.reply(), "closed", "the delete must not run in database 0");
     assert!(admitted.reply().starts_with("ERR not applied"));
     assert!(admitted.reply().starts_with("TRYAGAIN"));
     small.wait_for("/readyz", "503").await;
@@ -160,8 +166,30 @@ async fn gateway_confines_requests_scripts_and_stalled_clients() {
     large_commands_are_divided(&gateway);
     a_large_mget_stays_atomic(&gateway);
     scripts_are_confined(&gateway);
+    blocks_take_connection_commands(&gateway);
     a_client_that_does_not_read_delays_nobody(&gateway).await;
     assert!(gateway.process.stop(READY).await.unwrap().success());
+}
+
+fn blocks_take_connection_commands(gateway: &Gateway) {
+    let mut connection = gateway.connect();
+    // StackExchange.Redis selects its database again after each script.
+    let script = "eval return(redis.call('incr',KEYS[1])) 1 k";
+    connection.expect(&format!("select 4; multi; {script}; select 4; get k; exec"), "; 1 OK 1");
+    connection.expect("multi; incr k; select 5; set k five; exec; get k", "; 2 OK OK; five");
+    connection.expect("multi; select 99; get k; exec", "out of range five");
+    connection
+        .expect("multi; client setname a; client getname; info cluster; exec", "OK a # Cluster");
+    for (start, end) in [
+        ("multi", "discard"),
+        ("watch w; incr w; multi", "exec"),
+        ("multi; setex k 4000000000 v", "exec"),
+    ] {
+        let failed_block = format!("{start}; select 4; client setname b; {end}");
+        connection.expect(&format!("{failed_block}; get k; client getname"), "; five; a");
+    }
+    connection.expect(&format!("multi{}; exec", "; info".repeat(17)), "at most 16 times");
+    connection.expect("multi; flushdb; exec", "not allowed inside a transaction");
 }
 
 fn pipelines_keep_the_order_of_each_key(gateway: &Gateway) {

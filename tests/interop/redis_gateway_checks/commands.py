@@ -46,7 +46,8 @@ DATA = [
 QUEUEABLE = [*DATA, *["TTL key", "PTTL key", "EVAL script", "EVALSHA sha_script", "EVAL wrapped"] * 3]
 QUEUEABLE += ["EXPIRETIME key", "PEXPIRETIME key", "EVAL_RO script", "EVALSHA_RO sha_script", "EVAL_RO wrapped"] * 2
 QUEUEABLE += ["PING", "ECHO value", "TIME", "UNWATCH", "NOSUCH key"]
-# "MULTI and scripts allow no commands of the groups databases and connection, and no SCRIPT."
+QUEUEABLE += ["SELECT database"]
+# Blocks refuse most of these. Unlike Valkey, they check the arguments of CLIENT and COMMAND only at EXEC.
 UNQUEUEABLE = [
     *["KEYS pattern", "SELECT database", "SCRIPT LOAD source", "SCRIPT EXISTS sha sha"] * 4,
     *["DBSIZE", "HELLO protocol", "HELLO protocol SETNAME name", "AUTH", "INFO", "EXEC", "DISCARD"],

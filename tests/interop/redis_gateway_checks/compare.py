@@ -1,6 +1,7 @@
 """Sends the same random commands to Valkey and to the gateway, and compares the bytes of their replies.
 
-The commands come in independent rounds, each with its own seed. Quotations are from docs/redis.md.
+The commands come in independent rounds, each with its own seed. Quotations are from docs/redis.md and
+docs/reference/redis.md.
 """
 
 import itertools

@@ -85,9 +85,12 @@ def check(annulus: str, cleanup: ExitStack) -> None:
     servers.dev(annulus, base, ["--tls"], lambda: True, cleanup)
     cluster = f"--endpoints 127.0.0.1:{base} --ca {CERTS}/ca.pem"
 
-    def auth(line: str) -> str:
+    def kvctl(line: str) -> str:
         admin = f"--cert {CERTS}/admin.pem --key {CERTS}/admin.key"
-        return servers.run(annulus, *f"kvctl {cluster} {admin} auth {line} --yes".split())
+        return servers.run(annulus, *f"kvctl {cluster} {admin} {line} --yes".split())
+
+    def auth(line: str) -> str:
+        return kvctl(f"auth {line}")
 
     tokens = {}
     for user, access, prefix in [("app", "readwrite", "app:"), ("reader", "read", ""), ("owner", "readwrite", "")]:
@@ -115,6 +118,12 @@ def check(annulus: str, cleanup: ExitStack) -> None:
         expect(f"AUTH as {user}", b"+OK", connection.call("AUTH", tokens[user]["token"]))
     check_roles(app, reader, owner)
     check_partial_delete(app, owner)
+
+    kvctl("quota set redis/0/pages: --keys 100 --evict")
+    for connection, policy in [(owner, b"allkeys-lru"), (app, b"noeviction")]:
+        info = wire(connection.call("INFO", "memory"))
+        assert b"maxmemory_policy:" + policy in info, info
+    print("ok: INFO shows a cache to the users of its keys, who need no other role")
 
     # kvctl returns once every node enforces the change.
     auth(f"token revoke {tokens['app']['id']}")

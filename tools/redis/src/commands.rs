@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::args::{integer, unsupported, wrong_arity};
+use crate::args::{database, integer, unsupported, wrong_arity};
 use crate::reply::{Outcome, Reply};
 use crate::strings::{self, Expiry};
 use crate::view::View;
@@ -13,7 +13,7 @@ pub struct Spec {
     /// The number of arguments including the name, or the negated minimum.
     arity: isize,
     pub kind: Kind,
-    /// True for a data command or script that cannot change a key.
+    /// True for a command of a job that cannot change a key.
     pub is_read_only: bool,
 }
 
@@ -23,7 +23,9 @@ pub enum Kind {
     Data(Keys, Run),
     /// Runs a script against a view, also within `MULTI`.
     Script,
-    /// Acts on the connection, the gateway or a whole database.
+    /// Uses no keys, and changes at most the connection. Within `MULTI`, it runs once the block has committed.
+    Connection,
+    /// Acts on the connection, the gateway or a whole database, and is not allowed within `MULTI`.
     Other,
 }
 
@@ -49,6 +51,10 @@ const fn write(name: &'static str, arity: isize, keys: Keys, run: Run) -> Spec {
 
 const fn script(name: &'static str, is_read_only: bool) -> Spec {
     Spec { name, arity: -3, kind: Kind::Script, is_read_only }
+}
+
+const fn connection(name: &'static str, arity: isize) -> Spec {
+    Spec { name, arity, kind: Kind::Connection, is_read_only: true }
 }
 
 const fn other(name: &'static str, arity: isize) -> Spec {
@@ -114,11 +120,11 @@ pub static COMMANDS: &[Spec] = &[
     other("flushall", -1),
     other("hello", -1),
     other("auth", -2),
-    other("select", 2),
+    connection("select", 2),
     other("quit", -1),
-    other("info", -1),
-    other("client", -2),
-    other("command", -1),
+    connection("info", -1),
+    connection("client", -2),
+    connection("command", -1),
 ];
 
 impl Spec {
@@ -149,7 +155,7 @@ impl Command {
 
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let (keys, step) = match self.spec.kind {
-            Kind::Data(Keys::None, _) | Kind::Other => (&[][..], 1),
+            Kind::Data(Keys::None, _) | Kind::Connection | Kind::Other => (&[][..], 1),
             Kind::Data(Keys::First, _) => (&self.args[1..2], 1),
             Kind::Data(Keys::FirstTwo, _) => (&self.args[1..3], 1),
             Kind::Data(Keys::All, _) => (&self.args[1..], 1),
@@ -157,6 +163,11 @@ impl Command {
             Kind::Script => (self.script_args().map_or(&[][..], |(keys, _)| keys), 1),
         };
         keys.iter().step_by(step)
+    }
+
+    /// The database that a valid `SELECT` chooses.
+    pub fn selected_db(&self) -> Option<u8> {
+        if self.spec.name == "select" { database(&self.args[1]).ok() } else { None }
     }
 
     /// `KEYS` and `ARGV` of `EVAL` or `EVALSHA`.

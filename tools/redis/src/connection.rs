@@ -1,7 +1,8 @@
 //! One client connection: reads requests, runs them concurrently, and replies in order.
 //!
 //! A job follows the earlier jobs that share a key with it, as `order` arranges. A command without keys is a *barrier*:
-//! it waits for all earlier commands, and later ones wait for it.
+//! it waits for all earlier commands, and later ones wait for it. The connection commands of a block form a barrier
+//! behind its job.
 //!
 //! Requests that have arrived are executed even if the client has gone, because some clients never read replies.
 //!
@@ -22,6 +23,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::buffers::{Buffer, KEPT_BYTES, Output};
+use crate::commands::Command;
 use crate::job::Job;
 use crate::limits::{
     REQUEST_BYTES, RUNNING_REPLY_BYTES, SMALL_HOLDING_BYTES, TURN_TIME, UNSENT_BYTES,
@@ -76,6 +78,8 @@ pub struct Connection {
     reserved_reply_bytes: usize,
     order: Order,
     barrier: Option<(Step, Charge)>,
+    /// Whether the last running job is a block that becomes the barrier when it finishes.
+    awaits_completion: bool,
     /// Whether no more requests are taken.
     is_closing: bool,
 }
@@ -99,6 +103,7 @@ impl Connection {
             reserved_reply_bytes: 0,
             order,
             barrier: None,
+            awaits_completion: false,
             is_closing: false,
         }
     }
@@ -228,6 +233,7 @@ impl Connection {
             if is_busy
                 || self.is_closing
                 || self.barrier.is_some()
+                || self.awaits_completion
                 || self.session.gateway.env.tasks.is_stopping()
             {
                 break;
@@ -296,6 +302,7 @@ impl Connection {
         let (job_bytes, may_be_large) = (job.size(), self.small_replies < SMALL_REPLY_STREAK);
         let mut charge =
             self.account.charge(job_bytes, if may_be_large { job.max_reply_bytes() } else { 0 });
+        self.awaits_completion = job.needs_completion();
         self.running_bytes += job_bytes;
         self.reserved_reply_bytes += job.max_reply_bytes();
         let seconds = self.session.gateway.metrics.command_seconds.with_label_values(&[job.name()]);
@@ -310,12 +317,18 @@ impl Connection {
     }
 
     fn finish(&mut self, Finished { reply, job }: Finished) {
-        if let Some((job, _charge)) = job {
+        if let Some((job, charge)) = job {
             self.small_replies =
                 if reply.size() > SMALL_HOLDING_BYTES { 0 } else { self.small_replies + 1 };
             self.running_bytes -= job.size();
             self.reserved_reply_bytes -= job.max_reply_bytes();
             self.order.finish();
+            if job.needs_completion() {
+                debug_assert!(self.running.is_empty() && self.barrier.is_none());
+                self.awaits_completion = false;
+                self.barrier = Some((Step::Completion(job, reply), charge));
+                return;
+            }
         }
         self.write(reply);
     }
@@ -325,7 +338,13 @@ impl Connection {
         let (name, reply) = match step {
             Step::Reply(reply) => return self.write(reply),
             Step::Job(executor, job) => {
-                (job.name(), executor.execute(&Arc::new(job), self.session.id).await)
+                let job = Arc::new(job);
+                let reply = executor.execute(&job, self.session.id).await;
+                (job.name(), self.complete(&job, reply).await)
+            }
+            Step::Completion(job, reply) => {
+                let reply = self.complete(&job, reply).await;
+                return self.write(reply);
             }
             Step::Local(command) => {
                 (command.spec.name, local::execute(&mut self.session, &command).await.into())
@@ -339,6 +358,18 @@ impl Connection {
             .observe(started.elapsed().as_secs_f64());
         self.is_closing |= name == "quit";
         self.write(reply);
+    }
+
+    /// Completes a block. Clients expect no transient failure of `EXEC`, so their next commands may rely on its `SELECT`.
+    /// The connection then closes, instead of running them in the wrong database.
+    async fn complete(&mut self, job: &Job, reply: Reply) -> Reply {
+        if let Reply::Error(text) = &reply
+            && (text.starts_with("TRYAGAIN ") || text.starts_with(UNKNOWN_OUTCOME))
+        {
+            let selected = job.commands.iter().rev().find_map(Command::selected_db);
+            self.is_closing |= selected.is_some_and(|db| db != job.db);
+        }
+        local::complete_block(&mut self.session, job, reply).await
     }
 
     fn write(&mut self, mut reply: Reply) {

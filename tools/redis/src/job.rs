@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 
 use crate::commands::{Command, Kind};
 use crate::limits::{KEY_BYTES, LARGE_REPLY_BYTES, REPLY_BYTES};
+use crate::quota::{self, Quota};
 use crate::reply::{Outcome, Reply};
 use crate::script::{Budget, Scripts};
 use crate::view::{View, stored_key};
@@ -19,6 +20,7 @@ pub type Watched = BTreeMap<Bytes, Revision>;
 
 #[derive(Debug)]
 pub struct Job {
+    /// The database of the first command. A block can select others.
     pub db: u8,
     pub commands: Vec<Command>,
     /// `Some` for a `MULTI` block.
@@ -30,12 +32,12 @@ pub struct Job {
 }
 
 /// Returns the stored names of `keys` and of the watched keys, sorted and distinct, if one transaction can hold them.
+/// Each key comes with its database.
 pub fn stored_keys<'a>(
-    db: u8,
-    keys: impl Iterator<Item = &'a Bytes>,
+    keys: impl Iterator<Item = (u8, &'a Bytes)>,
     watched: Option<&Watched>,
 ) -> Outcome<Vec<Bytes>> {
-    let stored = all_stored_keys(db, keys, watched)?;
+    let stored = all_stored_keys(keys, watched)?;
     if stored.len() > TXN_KEYS {
         return Err(format!(
             "ERR a command or transaction may use at most {TXN_KEYS} keys, got {}; split it, or pipeline without MULTI",
@@ -46,12 +48,11 @@ pub fn stored_keys<'a>(
 }
 
 fn all_stored_keys<'a>(
-    db: u8,
-    keys: impl Iterator<Item = &'a Bytes>,
+    keys: impl Iterator<Item = (u8, &'a Bytes)>,
     watched: Option<&Watched>,
 ) -> Outcome<Vec<Bytes>> {
     let mut stored: Vec<Bytes> = watched.into_iter().flat_map(Watched::keys).cloned().collect();
-    for key in keys {
+    for (db, key) in keys {
         if key.len() > KEY_BYTES {
             return Err(format!(
                 "ERR a key may have at most {KEY_BYTES} bytes, got {}; shorten or hash it",
@@ -75,11 +76,15 @@ impl Job {
         let is_divisible = |command: &Command| {
             matches!(command.spec.name, "mget" | "exists" | "touch" | "del" | "unlink")
         };
-        let names = commands.iter().flat_map(Command::keys);
+        let mut selected = db;
+        let names = commands.iter().flat_map(|command| {
+            selected = command.selected_db().unwrap_or(selected);
+            std::iter::repeat(selected).zip(command.keys())
+        });
         let keys = if watched.is_none() && commands.first().is_some_and(is_divisible) {
-            all_stored_keys(db, names, None)?
+            all_stored_keys(names, None)?
         } else {
-            stored_keys(db, names, watched.as_ref())?
+            stored_keys(names, watched.as_ref())?
         };
         let has_script = commands.iter().any(|command| matches!(command.spec.kind, Kind::Script));
         Ok(Self {
@@ -96,6 +101,14 @@ impl Job {
             .first()
             .filter(|_| self.watched.is_none())
             .map_or("exec", |command| command.spec.name)
+    }
+
+    /// Whether this is a block with commands for `local::complete_block`. A `SELECT` of the current database needs
+    /// nothing, which matters because StackExchange.Redis queues one after every script.
+    pub fn needs_completion(&self) -> bool {
+        self.commands.iter().any(|command| {
+            matches!(command.spec.kind, Kind::Connection) && command.selected_db() != Some(self.db)
+        })
     }
 
     /// Whether the job has more keys than a transaction. Only `divided::large` can execute it.
@@ -130,8 +143,9 @@ impl Job {
         self.keys.iter().filter(move |key| self.script_threads.is_some() || is_watched(*key))
     }
 
-    /// Applies the job to `view`. One that reaches a limit leaves no writes. Blocks if it has a script.
-    pub fn run(&self, view: &mut View, scripts: &Scripts) -> Reply {
+    /// Applies the job to `view`. It leaves no writes if it reaches a limit, or if one of `quotas` refuses it. Blocks if
+    /// it has a script.
+    pub fn run(&self, view: &mut View, scripts: &Scripts, quotas: &[Quota]) -> Reply {
         view.was_undone = false;
         view.own_writes.clear();
         if !self.watched.iter().flatten().all(|(key, version)| view.is_unchanged(key, *version)) {
@@ -144,6 +158,10 @@ impl Job {
         for command in &self.commands {
             let mut reply = Reply::from(match command.spec.kind {
                 Kind::Data(_, run) => run(view, &command.args),
+                Kind::Connection => {
+                    view.db = command.selected_db().unwrap_or(view.db);
+                    Ok(Reply::OK)
+                }
                 Kind::Script | Kind::Other => scripts.run(command, view, &budget),
             });
             bytes += reply.size();
@@ -153,15 +171,16 @@ impl Job {
                     .into();
             }
             if let Some(problem) = view.exceeded.take() {
-                let wanted = std::mem::replace(view, before).wanted;
-                (view.wanted, view.was_undone) = (wanted, true);
+                view.roll_back(before);
+                view.was_undone = true;
                 return Reply::Error(problem);
-            }
-            if self.watched.is_none() {
-                return reply;
             }
             replies.push(reply);
         }
-        Reply::Array(replies)
+        if let Some(refusal) = quota::screen(quotas, view, self.keys.len()) {
+            view.roll_back(before);
+            return Reply::Error(refusal);
+        }
+        if self.watched.is_some() { Reply::Array(replies) } else { replies.swap_remove(0) }
     }
 }

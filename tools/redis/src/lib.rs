@@ -22,6 +22,7 @@ mod fuzz;
 mod gateway;
 mod glob;
 mod http;
+mod info;
 mod job;
 mod keyspace;
 mod late;

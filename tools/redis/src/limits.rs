@@ -1,4 +1,4 @@
-//! The gateway's own limits, as listed in `docs/redis.md`.
+//! The gateway's own limits, as listed in `docs/operations/limits.md`.
 
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ pub const LARGE_COMMAND_TIME: Duration = Duration::from_secs(30);
 pub const LISTING_BYTES: usize = 8 * MIB;
 pub const KEPT_LISTING_BYTES: usize = 32 * MIB;
 pub const QUEUED_COMMANDS: usize = 10_000;
+/// Of `CLIENT`, `COMMAND` and `INFO` in one block, whose replies arise too late to count towards its limit.
+pub const QUEUED_CONNECTION_COMMANDS: usize = 16;
 /// The room that a connection has for the replies of its running commands.
 pub const RUNNING_REPLY_BYTES: usize = 128 * MIB;
 /// A connection stops taking requests while it has this much to send.

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::args::{SYNTAX, database, integer, keyword, shown, unsupported, wrong_arity};
-use crate::commands::{COMMANDS, Command};
+use crate::commands::{COMMANDS, Command, Kind};
+use crate::info::{REDIS_VERSION, info};
+use crate::job::Job;
 use crate::keyspace;
 use crate::limits::CLIENT_NAME_BYTES;
 use crate::reply::{Outcome, Reply, failure};
 use crate::session::Session;
 use crate::view::ALL_DATABASES;
-
-/// Libraries choose commands by this version. It is the first that has all supported ones.
-const REDIS_VERSION: &str = "7.0.0";
 
 pub async fn execute(session: &mut Session, command: &Command) -> Outcome {
     let (db, args) = (session.db, &command.args[1..]);
@@ -27,7 +26,7 @@ pub async fn execute(session: &mut Session, command: &Command) -> Outcome {
         },
         "select" => select(session, &args[0]),
         "quit" => Ok(Reply::OK),
-        "info" => Ok(info(session, args)),
+        "info" => info(session, args).await,
         "client" => client(session, args),
         "command" => commands(args),
         "watch" => session.watch(args).await,
@@ -39,6 +38,18 @@ pub async fn execute(session: &mut Session, command: &Command) -> Outcome {
         "flushall" => keyspace::flush(&executor?.client, None, args).await,
         name => Err(unsupported("command", name.as_bytes())),
     }
+}
+
+/// Executes the connection commands of a block that has committed, and puts their replies in its `reply`.
+pub async fn complete_block(session: &mut Session, job: &Job, mut reply: Reply) -> Reply {
+    if let Reply::Array(replies) = &mut reply {
+        for (command, slot) in job.commands.iter().zip(replies) {
+            if matches!(command.spec.kind, Kind::Connection) {
+                *slot = execute(session, command).await.into();
+            }
+        }
+    }
+    reply
 }
 
 async fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> Outcome {
@@ -93,34 +104,6 @@ async fn hello(session: &mut Session, args: &[Bytes]) -> Outcome {
 fn select(session: &mut Session, index: &[u8]) -> Outcome {
     session.db = database(index)?;
     Ok(Reply::OK)
-}
-
-fn info(session: &Session, wanted: &[Bytes]) -> Reply {
-    let (version, connections) =
-        (env!("CARGO_PKG_VERSION"), session.gateway.metrics.connections.get());
-    let memory_bytes = session.gateway.metrics.memory_bytes.get();
-    let sections = [
-        (
-            "Server",
-            format!(
-                "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\nannulus_version:{version}"
-            ),
-        ),
-        ("Clients", format!("connected_clients:{connections}")),
-        ("Memory", format!("used_memory:{memory_bytes}\r\nmaxmemory_policy:noeviction")),
-        ("Persistence", "loading:0".to_owned()),
-        ("Replication", "role:master\r\nconnected_slaves:0".to_owned()),
-        ("Cluster", "cluster_enabled:0".to_owned()),
-    ];
-    let names = |title: &str| wanted.iter().any(|arg| arg.eq_ignore_ascii_case(title.as_bytes()));
-    let wants_all = wanted.is_empty() || ["all", "default", "everything"].into_iter().any(names);
-    let chosen = sections.iter().filter(|(title, _)| wants_all || names(title));
-    Reply::Text(
-        chosen
-            .map(|(title, fields)| format!("# {title}\r\n{fields}\r\n"))
-            .collect::<Vec<_>>()
-            .join("\r\n"),
-    )
 }
 
 /// Checks a name that a client gives itself. An empty one means none.

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::job::Job;
 use crate::limits::RETRY_TIME;
 use crate::queue::{JobId, Queue};
+use crate::quota::{KnownQuotas, Quota};
 use crate::reply::{Reply, UNKNOWN_OUTCOME, failure};
 use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
@@ -46,6 +47,7 @@ const TOO_BUSY: &str =
 #[derive(Debug)]
 pub struct Executor {
     pub client: Client,
+    pub quotas: KnownQuotas,
     env: Env,
     scripts: Arc<Scripts>,
     conflicts: IntCounter,
@@ -77,7 +79,14 @@ pub async fn receive(reply: oneshot::Receiver<Reply>) -> Reply {
 
 impl Executor {
     pub fn new(client: Client, env: Env, scripts: Arc<Scripts>, conflicts: IntCounter) -> Self {
-        Self { client, env, scripts, conflicts, queue: Mutex::new(Queue::new()) }
+        Self {
+            client,
+            quotas: KnownQuotas::new(),
+            env,
+            scripts,
+            conflicts,
+            queue: Mutex::new(Queue::new()),
+        }
     }
 
     /// Executes a job by itself. It enters the queue only after a conflict.
@@ -110,7 +119,7 @@ impl Executor {
     async fn run(self: &Arc<Self>, job: &Arc<Job>, connection: i64) -> Reply {
         let deadline = Instant::now() + RETRY_TIME;
         let batch = vec![Timed { job: Arc::clone(job), deadline, has_predecessor: false }];
-        let error = match self.attempt(batch, None).await {
+        let error = match self.attempt(batch, None, Arc::default()).await {
             Ok(mut replies) => return replies.swap_remove(0),
             Err((TxnError::Guard { .. }, _)) => {
                 self.conflicts.inc();
@@ -147,8 +156,10 @@ impl Executor {
             let batch = self.gather(&mut ids, conflicts < MAX_CONFLICTS_AT_FULL_SIZE);
             let is_mixed = batch.iter().any(|it| it.job.keys != batch[0].job.keys);
             let jobs = Vec::from_iter(batch.iter().map(|it| Arc::clone(&it.job)));
+            let quotas = self.quotas.for_batch(&self.client, &jobs).await;
             let slow_at = Instant::now() + SLOW_TIME;
-            let mut attempt = pin!(self.attempt(batch, is_mixed.then_some(slow_at + PROBE_TIME)));
+            let mixed_until = is_mixed.then_some(slow_at + PROBE_TIME);
+            let mut attempt = pin!(self.attempt(batch, mixed_until, Arc::clone(&quotas)));
             let (result, has_stuck_key) = match timeout_at(slow_at, attempt.as_mut()).await {
                 Ok(result) => (result, None),
                 Err(_) => {
@@ -162,6 +173,9 @@ impl Executor {
             };
             let is_unapplied = error.may_have_applied() == MayHaveApplied::No;
             match error {
+                TxnError::Call(error) if quota::refusal(&error).is_some() && ids.len() > 1 => {
+                    return self.retry_refused(&ids, &jobs, &quotas).await;
+                }
                 // Only some of the jobs may be at fault.
                 TxnError::Call(Error {
                     kind: ErrorKind::Forbidden | ErrorKind::BadRequest { .. },
@@ -210,6 +224,18 @@ impl Executor {
         });
     }
 
+    /// Puts back a batch that a full prefix has refused although it was checked against `quotas`. It keeps its size if
+    /// the next run can tell which jobs are at fault.
+    async fn retry_refused(self: &Arc<Self>, ids: &[JobId], jobs: &[Arc<Job>], quotas: &[Quota]) {
+        self.quotas.learn(&self.client).await;
+        let current = self.quotas.for_batch(&self.client, jobs).await;
+        if quota::has_filled(quotas, &current) {
+            self.change(|queue| queue.put_back(ids));
+        } else {
+            self.change(|queue| queue.split(ids));
+        }
+    }
+
     /// Makes the keys of `jobs` suspect that cannot be read in time. Returns whether there are any.
     async fn probe(self: &Arc<Self>, ids: &[JobId], jobs: &[Arc<Job>]) -> bool {
         let keys: BTreeSet<Bytes> = jobs.iter().flat_map(|job| job.keys.iter().cloned()).collect();
@@ -246,6 +272,7 @@ impl Executor {
         &self,
         batch: Vec<Timed>,
         mixed_until: Option<Instant>,
+        quotas: Arc<[Quota]>,
     ) -> Result<Vec<Reply>, (TxnError, usize)> {
         let live = || batch.iter().filter(|it| Instant::now() < it.deadline).map(|it| &it.job);
         let mut wanted: BTreeSet<Bytes> =
@@ -262,6 +289,7 @@ impl Executor {
             let reads = reads.map_err(for_all)?;
             let (jobs, scripts) = (batch.clone(), Arc::clone(&self.scripts));
             let (clock, mut view) = (self.env.clock.clone(), View::new(Arc::clone(&reads)));
+            let quotas = Arc::clone(&quotas);
             let run = move || {
                 let (mut replies, began) = (Vec::new(), Instant::now());
                 for Timed { job, deadline, has_predecessor } in &jobs {
@@ -276,7 +304,7 @@ impl Executor {
                         continue;
                     }
                     view.wall_ms = clock.wall_ms().cast_signed();
-                    let reply = job.run(&mut view, &scripts);
+                    let reply = job.run(&mut view, &scripts, &quotas);
                     // The writes of the other jobs may have taken this one over a limit, so it leads the next batch.
                     if view.was_undone && !view.writes.is_empty() {
                         break;

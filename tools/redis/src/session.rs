@@ -10,7 +10,8 @@ use crate::commands::{Command, Kind};
 use crate::gateway::Gateway;
 use crate::job::{Job, Watched, stored_keys};
 use crate::limits::{
-    QUEUED_COMMANDS, REQUEST_BYTES, SCRIPT_THREADS_PER_CONNECTION, SMALL_REQUEST_BYTES,
+    QUEUED_COMMANDS, QUEUED_CONNECTION_COMMANDS, REQUEST_BYTES, SCRIPT_THREADS_PER_CONNECTION,
+    SMALL_REQUEST_BYTES,
 };
 use crate::optimistic::Executor;
 use crate::reply::{Outcome, Reply, failure};
@@ -38,6 +39,8 @@ pub struct Session {
 struct Block {
     commands: Vec<Command>,
     bytes: usize,
+    /// The connection commands other than `SELECT`.
+    connection_commands: usize,
     has_failed: bool,
 }
 
@@ -46,6 +49,8 @@ pub enum Step {
     Job(Arc<Executor>, Job),
     /// A command for `local`.
     Local(Command),
+    /// A block that has run, except for its connection commands, and its reply so far.
+    Completion(Arc<Job>, Reply),
 }
 
 impl Step {
@@ -54,6 +59,7 @@ impl Step {
             Self::Reply(reply) => reply.size(),
             Self::Job(_, job) => job.size(),
             Self::Local(command) => command.size(),
+            Self::Completion(job, reply) => job.size() + reply.size(),
         }
     }
 }
@@ -144,7 +150,9 @@ impl Session {
                 Ok(Step::Reply(Reply::OK))
             }
             (_, Some(block)) => Ok(Step::Reply(block.push(command)?)),
-            (_, None) if matches!(command.spec.kind, Kind::Other) => Ok(Step::Local(command)),
+            (_, None) if matches!(command.spec.kind, Kind::Connection | Kind::Other) => {
+                Ok(Step::Local(command))
+            }
             (_, None) => self.job(executor, vec![command], None),
         };
         Ok(outcome.unwrap_or_else(|problem| Step::Reply(Reply::Error(problem))))
@@ -196,8 +204,8 @@ impl Session {
 
     /// Skips the keys that are already watched.
     async fn read_versions(&self, keys: &[Bytes]) -> Outcome<Watched> {
-        let (client, mut keys) =
-            (&self.executor()?.client, stored_keys(self.db, keys.iter(), Some(&self.watched))?);
+        let client = &self.executor()?.client;
+        let mut keys = stored_keys(keys.iter().map(|key| (self.db, key)), Some(&self.watched))?;
         keys.retain(|key| !self.watched.contains_key(key));
         let read = |key: Bytes| async move {
             client.get(key.clone()).await.map(|found| (key, found.version))
@@ -217,6 +225,15 @@ impl Block {
             return Err(format!(
                 "ERR Command '{}' not allowed inside a transaction",
                 command.spec.name
+            ));
+        }
+        if matches!(command.spec.kind, Kind::Connection) && command.spec.name != "select" {
+            self.connection_commands += 1;
+        }
+        if self.connection_commands > QUEUED_CONNECTION_COMMANDS {
+            return Err(format!(
+                "ERR a transaction may queue CLIENT, COMMAND and INFO at most {QUEUED_CONNECTION_COMMANDS} times; \
+                 send them outside it"
             ));
         }
         if !self.has_failed {

@@ -37,7 +37,7 @@ pub type Reads = Arc<BTreeMap<Bytes, Found>>;
 pub struct View {
     pub db: u8,
     pub wall_ms: i64,
-    reads: Reads,
+    pub reads: Reads,
     pub writes: BTreeMap<Bytes, Entry>,
     /// The keys that the running job has written.
     pub own_writes: BTreeSet<Bytes>,
@@ -100,6 +100,11 @@ impl View {
 
     pub fn delete(&mut self, key: &[u8]) -> Outcome<()> {
         self.write(key, Entry::default())
+    }
+
+    /// Returns to the state `before` a job. Its keys stay wanted, because it may end differently once they are fetched.
+    pub fn roll_back(&mut self, before: Self) {
+        self.wanted = std::mem::replace(self, before).wanted;
     }
 
     /// Fails the job.

@@ -11,7 +11,7 @@ fn run(view: &mut View, line: &str) -> String {
     let args = line.split(' ').map(|arg| Bytes::from(arg.replace("''", ""))).collect();
     let outcome = Command::parse(args).and_then(|command| match command.spec.kind {
         Kind::Data(_, execute) => execute(view, &command.args),
-        Kind::Script | Kind::Other => panic!("{line} is not a data command"),
+        Kind::Script | Kind::Connection | Kind::Other => panic!("{line} is not a data command"),
     });
     let mut wire = BytesMut::new();
     Reply::from(outcome).encode(false, &mut wire);
