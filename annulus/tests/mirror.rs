@@ -432,3 +432,30 @@ async fn stops_after_a_recovery_of_either_cluster() {
     }
     assert_eq!(c.versions("p/").await, copy);
 }
+
+#[tokio::test]
+async fn stops_at_a_rolled_back_source_that_has_overtaken_it() {
+    let (mut source, target) = tokio::join!(Site::start(4), Site::start(4));
+    source.cluster.kill(1).unwrap();
+    let disk = source.cluster.data_dir(1);
+    let snapshot = disk.with_extension("snapshot");
+    assert!(
+        Command::new("cp").arg("-a").args([&disk, &snapshot]).status().await.unwrap().success()
+    );
+    source.cluster.start_node(1).unwrap();
+    source.cluster.wait_ready().await.unwrap();
+    source.fill("{t}lost", 1).await;
+    Mirror::start(&source, &target, "{t}").await.stop(Signal::KILL).await;
+    let before = target.versions("{t}").await;
+
+    source.cluster.kill(1).unwrap();
+    std::fs::remove_dir_all(&disk).unwrap();
+    std::fs::rename(&snapshot, &disk).unwrap();
+    source.cluster.start_node(1).unwrap();
+    source.cluster.wait_ready().await.unwrap();
+    source.fill("{t}new", 20).await;
+    source.run_mirror(&target, "--prefix {t}").await.assert(3, "has lost writes");
+    assert_eq!(target.versions("{t}").await, before);
+    let shown = target.inbound().await;
+    assert!(shown["needs_reset"] == true && shown["is_whole"] == true, "{shown}");
+}

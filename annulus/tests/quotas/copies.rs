@@ -212,6 +212,10 @@ async fn a_running_mirror_warns_of_a_new_cache_and_copies_no_restore_marker() {
     mirror
         .wait_for(|line| line["warning"].as_str().is_some_and(|text| text.contains("cache")))
         .await;
+    target.kvctl("quota remove c/ --yes").await.json();
+    let is_marked =
+        || async { target.kvctl("status").await.json()["mirrors"][0]["is_whole"] == false };
+    wait_until("the copy does not count as whole", TIMEOUT, is_marked).await.unwrap();
 }
 
 #[tokio::test]

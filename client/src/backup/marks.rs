@@ -2,12 +2,14 @@
 //!
 //! Invariant: one call makes one attempt, because each may pause the cluster. The caller paces them by that pause.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_proto::convert::cluster_of;
 use annulus_proto::v1;
 use annulus_proto::v1::backup_client::BackupClient;
-use annulus_types::{ClusterId, ErrorKind, Revision, ShardId, Token};
+use annulus_types::{ClusterId, ErrorKind, NodeId, Revision, ShardId, Token};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use super::invalid;
@@ -18,6 +20,8 @@ use crate::{Client, Error};
 
 /// The limit on a report to one node, which waits up to a second for the others.
 const REPORT_TIME: Duration = Duration::from_secs(3);
+/// The limit on asking one node for its boots.
+const BOOTS_TIME: Duration = Duration::from_secs(3);
 
 /// Takes marks, and prefers the nodes at which none has failed recently.
 #[derive(Debug)]
@@ -142,6 +146,51 @@ impl Marks {
                 Ok(_) => return,
                 Err(failure) => tracing::debug!(?failure, "failed to report on the backup log"),
             }
+        }
+    }
+
+    /// Like [`Mark::boots`], but pauses nothing. The result is empty unless most nodes with replicas report their
+    /// boots, which needs the same right as a backup and a release that has them. Cancel-safe.
+    ///
+    /// # Errors
+    /// `NotReady` unless most of those nodes answer.
+    pub async fn boots(&self) -> Result<Vec<v1::NodeBoots>, Error> {
+        let routes = self.client.routes().await?;
+        let mut nodes = BTreeSet::new();
+        for group in &routes.groups {
+            nodes.extend(group.members.iter().map(|member| member.node));
+        }
+        let majority = nodes.len() / 2 + 1;
+        let replies = join_all(nodes.into_iter().map(|node| self.boots_of(node))).await;
+        let answers: Vec<_> = replies.into_iter().flatten().collect();
+        if answers.len() < majority {
+            return Err(not_ready("too few nodes answer to rule out a rollback".to_owned()));
+        }
+        let boots: Vec<_> = answers.into_iter().flatten().collect();
+        Ok(if boots.len() < majority { Vec::new() } else { boots })
+    }
+
+    async fn boots_of(&self, node: NodeId) -> Result<Option<v1::NodeBoots>, Error> {
+        let send = |channel, header, limits| -> ReplyFuture<_> {
+            let message = v1::ControlBackupRequest {
+                header: Some(header),
+                node: node.0,
+                action: v1::BackupAction::PrepareMark.into(),
+                ..Default::default()
+            };
+            let request = timed(message, limits);
+            Box::pin(async move { BackupClient::new(channel).control(request).await })
+        };
+        let addresses = Addresses::of(self.client.addresses_for(Some(node)));
+        let reply = addresses.call(&self.client, BOOTS_TIME, BOOTS_TIME, send).await;
+        match reply.map_err(Failure::into_error) {
+            Ok(reply) => Ok(reply.boots),
+            Err(error)
+                if matches!(error.kind, ErrorKind::BadRequest { .. } | ErrorKind::Forbidden) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
         }
     }
 

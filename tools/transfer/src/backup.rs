@@ -4,7 +4,7 @@
 //! a `manifest`. `writer` creates a backup, `catalog` finds one, and `reader` reads it for a verification or a restore.
 //! A [`Logger`] adds a [`log`] of the changes between the backups. `docs/backup-format.md` specifies the files.
 
-mod boots;
+pub(crate) mod boots;
 pub(crate) mod catalog;
 pub(crate) mod configuration;
 mod copy;

@@ -7,10 +7,11 @@
 //! - Every write is guarded by the marker's version. A delayed request or a paused mirror therefore changes nothing.
 //! - [`Status::as_of`] is a time before which every write that the source acknowledged has reached the target.
 //!   It is known only while the target is whole.
-//! - After a recovery of either cluster, the mirror copies nothing until it is reset.
+//! - After a recovery of either cluster or a rollback of the source, the mirror copies nothing until it is reset.
 //!
 //! After a failure, the mirror rewrites the marker and resumes from it, so an unknown outcome needs no inquiry.
 
+mod findings;
 mod follow;
 mod inbound;
 mod marker;
@@ -27,6 +28,8 @@ use annulus_types::reserved::LOCAL_PREFIXES;
 use bytes::Bytes;
 use tokio::sync::watch;
 
+use self::findings::Findings;
+pub use self::findings::record_cache;
 pub use self::inbound::{Inbound, inbound, limit_warning};
 pub(crate) use self::inbound::{incomplete_note, writing_to};
 pub(crate) use self::marker::is_local;
@@ -124,6 +127,7 @@ pub struct Mirror {
     clock: Clock,
     status: watch::Sender<Status>,
     upstream: watch::Sender<Upstream>,
+    findings: watch::Sender<Findings>,
 }
 
 impl Mirror {
@@ -131,7 +135,16 @@ impl Mirror {
     pub fn new(source: Client, target: Client, prefix: Bytes, id: u64) -> Result<Self, Error> {
         marker::check_prefix(&prefix)?;
         let (status, upstream) = (watch::Sender::default(), watch::Sender::default());
-        Ok(Self { source, target, prefix, id, clock: Clock::real(), status, upstream })
+        Ok(Self {
+            source,
+            target,
+            prefix,
+            id,
+            clock: Clock::real(),
+            status,
+            upstream,
+            findings: watch::Sender::default(),
+        })
     }
 
     #[must_use]
@@ -159,8 +172,8 @@ impl Mirror {
     /// Runs until a failure that no retry can mend. It may be dropped at any time.
     pub async fn run(&self) -> Failure {
         let target = self.target_connection();
-        let warn = |warning| self.status.send_modify(|status| status.warning = warning);
-        warn(quotas::Limits::of_prefix(&target, &self.prefix).await.copy_warning());
+        let warn = |limits: &quotas::Limits| self.note_limits(limits);
+        warn(&quotas::Limits::of_prefix(&target, &self.prefix).await);
         tokio::select! {
             failure = self.keep_mirroring() => failure,
             never = quotas::watch(&target, &self.prefix, warn) => match never {},
@@ -194,6 +207,14 @@ impl Mirror {
             self.check_source_version().await?;
         }
         let (fresh, stored) = self.inspect().await?;
+        if let Some((stored, _)) = &stored {
+            self.findings.send_modify(|findings| {
+                findings.may_differ |= stored.may_differ;
+                if !*has_claimed {
+                    findings.source_boots.clone_from(&stored.source_boots);
+                }
+            });
+        }
         let key = marker::name(&self.prefix);
         let (marker, version) = match stored {
             None if *has_claimed => return Err(refusal(format!("its key {key} was deleted"))),
@@ -219,11 +240,18 @@ impl Mirror {
             },
         };
         let claimed = marker.clone();
-        let writer = Writer::claim(self, marker, version).await?;
+        let mut writer = Writer::claim(self, marker, version).await?;
         *has_claimed = true;
+        // This follows the claim, so that no other mirror can have stored later boots.
+        if self.is_source_rolled_back().await? {
+            writer.marker.is_source_behind = true;
+            writer.commit(None).await?;
+            return Err(at_source(Error::refused(ErrorKind::HistoryLost)));
+        }
         tokio::select! {
             ended = follow::run(self, writer) => ended,
             ended = self.keep_checking(&claimed) => ended,
+            failure = self.wait_for_rollback() => Err(failure),
         }
     }
 

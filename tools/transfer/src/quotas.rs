@@ -207,17 +207,13 @@ impl Limits {
     }
 }
 
-/// Keeps passing [`Limits::copy_warning`] to `report`, whenever the quotas can be read.
-pub async fn watch(
-    connection: &Connection,
-    prefix: &[u8],
-    report: impl Fn(Option<String>),
-) -> Infallible {
+/// Keeps passing the limits on `prefix` to `report`, whenever they can be read.
+pub async fn watch(connection: &Connection, prefix: &[u8], report: impl Fn(&Limits)) -> Infallible {
     loop {
         sleep(WATCH_INTERVAL).await;
         let limits = Limits::of_prefix(connection, prefix).await;
         if !limits.is_unknown && !limits.is_hidden {
-            report(limits.copy_warning());
+            report(&limits);
         }
     }
 }

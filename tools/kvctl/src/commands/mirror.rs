@@ -174,7 +174,9 @@ fn failed(context: &Context, args: &Args, side: Side, cause: Error) -> Answer {
     };
     let message = match &cause.kind {
         ErrorKind::HistoryLost => {
-            format!("the cluster has lost writes, as in a recovery ({place}). {RESET_ADVICE}")
+            format!(
+                "the cluster has lost writes, as in a recovery or a rollback ({place}). {RESET_ADVICE}"
+            )
         }
         kind @ ErrorKind::WrongCluster { .. } => {
             format!("{kind} ({place}; the cluster was replaced). {RESET_ADVICE}")

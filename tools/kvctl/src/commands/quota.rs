@@ -12,7 +12,7 @@ use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
 use annulus_text::units::human_bytes;
 use annulus_transfer::Connection;
-use annulus_transfer::mirror::limit_warning;
+use annulus_transfer::mirror::{limit_warning, record_cache};
 use annulus_transfer::usage::{Amount, find, measure};
 use annulus_types::reserved::{RESTORE_MARKER, standby_as_of_ms};
 use clap::{ArgGroup, Args, Subcommand};
@@ -222,6 +222,15 @@ async fn submit(context: &Context, change: &Change, consent: &Consent) -> Result
         }
         status = admin.change_quota(change.clone(), false).await?;
         err += &pending_note(&status);
+        if let Change::Set(quota) = change
+            && quota.evict
+            && let Err(error) = Box::pin(record_cache(&connection, quota)).await
+        {
+            err += &lines(
+                "warning",
+                [format!("a stopped mirror may still count its copy as whole: {}", error.kind)],
+            );
+        }
     }
     let view = ChangeView {
         change: preview.change,

@@ -32,6 +32,11 @@ pub fn latest(nodes: &[v1::NodeBoots]) -> Vec<NodeBoots> {
     convert(nodes, STORED_BOOTS)
 }
 
+/// The current boot of each node, which is all that [`have_lost`] needs.
+pub fn current(nodes: &[v1::NodeBoots]) -> Vec<NodeBoots> {
+    convert(nodes, 1)
+}
+
 fn convert(nodes: &[v1::NodeBoots], limit: usize) -> Vec<NodeBoots> {
     let boot = |boot: &v1::Boot| Boot {
         number: boot.number,

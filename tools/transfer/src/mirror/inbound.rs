@@ -46,7 +46,7 @@ pub async fn inbound(connection: &Connection) -> Result<Vec<Inbound>, Error> {
         }
         let now = recoveries::of_target(client, &prefix).await?;
         let was_recovered = recoveries::has_risen(marker.target_recoveries, Some(now));
-        let is_whole = marker.is_whole() && !was_recovered;
+        let is_whole = marker.is_whole() && !was_recovered && !marker.may_differ;
         let as_of_ms = marker.as_of_ms.filter(|_| is_whole);
         all.push(Inbound {
             prefix,

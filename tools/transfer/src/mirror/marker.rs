@@ -10,10 +10,12 @@ use futures_util::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, at_target};
+use crate::backup::boots::NodeBoots;
 
 const MAX_PREFIX_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent fields of a stored format")]
 pub struct Marker {
     /// The ids of the two clusters. A restored backup has a marker with another `target`.
     pub source: String,
@@ -39,6 +41,12 @@ pub struct Marker {
     pub target_recoveries: Option<u64>,
     /// The Unix time, by the mirror's clock, before which all writes of the source have arrived. Only for display.
     pub as_of_ms: Option<u64>,
+    /// The boots of the source's nodes at the last check, which reveal a rollback.
+    #[serde(default)]
+    pub source_boots: Vec<NodeBoots>,
+    /// Whether a cache may have evicted keys, or writes from after a rollback may have arrived. A reset clears it.
+    #[serde(default)]
+    pub may_differ: bool,
 }
 
 impl Marker {

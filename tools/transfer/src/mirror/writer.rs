@@ -65,13 +65,15 @@ impl<'a> Writer<'a> {
 
     /// Commits the writes, which must be all those before `position`.
     pub async fn commit(&mut self, position: Option<&Position>) -> Result<(), Failure> {
-        let Mirror { status, upstream, .. } = self.mirror;
+        let Mirror { status, upstream, findings, .. } = self.mirror;
         if let Some(position) = position {
             let text = position.clone().before_partial_revisions().to_string();
             self.marker.position = Some(text).filter(|text| text.len() <= MAX_POSITION_BYTES);
         }
         self.marker.upstream = upstream.borrow().clusters.clone();
         self.marker.is_source_copying |= upstream.borrow().is_copying;
+        self.marker.source_boots.clone_from(&findings.borrow().source_boots);
+        self.marker.may_differ |= findings.borrow().may_differ;
         let is_whole = self.marker.is_whole();
         self.marker.as_of_ms = self.marker.as_of_ms.filter(|_| is_whole);
         let writes: Vec<Write> = std::mem::take(&mut self.writes).into_values().collect();

@@ -133,7 +133,8 @@ impl<'a> Follower<'a> {
     pub async fn run(mut self) -> Error {
         let connection = self.connection;
         let status = self.status.clone();
-        let warn = |warning: Option<String>| {
+        let warn = |limits: &quotas::Limits| {
+            let warning = limits.copy_warning();
             status.send_modify(|status| {
                 status.warning = warning.map(|text| format!("warning: {text}"))
             });

@@ -83,9 +83,12 @@ impl Request<'_> {
             return Err(stale(&format!("it lacks the source's later writes up to {time}")));
         }
         if self.when == When::Latest && is_rolled_back(self.dest, here.history).await? {
-            return Err(stale(
-                "the source was rolled back, so its later writes are not in the log",
-            ));
+            return Err(refusal(format!(
+                "{}, where this log ends, because the source was rolled back; it lacks the source's writes since \
+                 then; to keep its keys as they are, pass --at {}",
+                promoted.describe(),
+                time_text(promoted.moment_ms)
+            )));
         }
         if !Box::pin(self.has_source(&here)).await? {
             return Err(unproven());
