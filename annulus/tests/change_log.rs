@@ -96,6 +96,8 @@ async fn rollback_is_detected_although_the_source_has_overtaken_the_log() {
     for command in ["backup backups --follow", "backup backups --keep 1"] {
         source.kvctl(command).await.assert(2, "was rolled back");
     }
+    let listed = source.kvctl("backup list backups").await.json();
+    assert_eq!(listed.as_array().unwrap().len(), 1, "the refused backup remains: {listed}");
     spare.restore_at("latest").await.assert(0, "was rolled back");
     assert_eq!(spare.contents().await, before);
 

@@ -215,6 +215,8 @@ impl Dest {
     /// harmless, and a bucket may forbid deletes.
     pub(crate) async fn remove_unused(&self, id: &BackupId, is_unused: impl Fn(&str) -> bool) {
         let _ = self.remove_files(id, is_unused).await;
+        // An empty directory would count as a running backup.
+        let _ = self.dir(id).remove_if_empty().await;
     }
 
     /// Deletes the manifest first and the marker last, so that an interruption leaves no backup that looks complete.
