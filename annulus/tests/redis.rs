@@ -402,3 +402,11 @@ fn scripts_are_confined(gateway: &Gateway) {
     connection.expect(&format!("evalsha_ro {sha} 1 scripted"), "read-only scripts");
     other.expect("exists scripted", "0");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_starts_while_its_first_endpoint_hangs() {
+    let mut cluster = start_with_shards("redis-paused", &Layout::default(), 8).await;
+    cluster.pause(1).unwrap();
+    let gateway = Gateway::start(&cluster, "gateway", "").await;
+    assert_eq!(gateway.connect().run("ping"), "PONG");
+}

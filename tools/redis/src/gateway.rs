@@ -79,6 +79,8 @@ impl Gateway {
                 Err(Error { kind: ErrorKind::Unauthenticated, .. }) => {}
                 Err(error) => return Err(error),
             }
+            // This finds a node that responds, whereas `who_am_i` would keep waiting for one that hangs.
+            let _ = Box::pin(self.anonymous.client.routes()).await;
         }
         let identity = self.anonymous.client.who_am_i().await;
         let result = identity.map(|identity| *self.requires_auth.lock() = Some(identity.enabled));
