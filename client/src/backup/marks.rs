@@ -149,25 +149,34 @@ impl Marks {
         }
     }
 
-    /// Like [`Mark::boots`], but pauses nothing. The result is empty unless most nodes with replicas report their
-    /// boots, which needs the same right as a backup and a release that has them. Cancel-safe.
+    /// Like [`Mark::boots`], but pauses nothing. A node reports its boots only if the caller may take a backup, and
+    /// if its release has them. Cancel-safe.
     ///
     /// # Errors
-    /// `NotReady` unless most of those nodes answer.
+    /// `NotReady` unless a majority of some group answers. The caller's keys may all be in that group.
     pub async fn boots(&self) -> Result<Vec<v1::NodeBoots>, Error> {
         let routes = self.client.routes().await?;
         let mut nodes = BTreeSet::new();
         for group in &routes.groups {
             nodes.extend(group.members.iter().map(|member| member.node));
         }
-        let majority = nodes.len() / 2 + 1;
-        let replies = join_all(nodes.into_iter().map(|node| self.boots_of(node))).await;
-        let answers: Vec<_> = replies.into_iter().flatten().collect();
-        if answers.len() < majority {
-            return Err(not_ready("too few nodes answer to rule out a rollback".to_owned()));
+        let replies = join_all(nodes.iter().map(|node| self.boots_of(*node))).await;
+        let mut answered = BTreeSet::new();
+        let mut boots = Vec::new();
+        for (node, reply) in nodes.into_iter().zip(replies) {
+            if let Ok(reply) = reply {
+                answered.insert(node);
+                boots.extend(reply);
+            }
         }
-        let boots: Vec<_> = answers.into_iter().flatten().collect();
-        Ok(if boots.len() < majority { Vec::new() } else { boots })
+        for group in &routes.groups {
+            let count =
+                group.members.iter().filter(|member| answered.contains(&member.node)).count();
+            if 2 * count > group.members.len() {
+                return Ok(boots);
+            }
+        }
+        Err(not_ready("too few nodes answer to rule out a rollback".to_owned()))
     }
 
     async fn boots_of(&self, node: NodeId) -> Result<Option<v1::NodeBoots>, Error> {

@@ -346,7 +346,7 @@ impl Mirror {
                 );
                 return Err(at_source(Error::bad_request("source", why)));
             }
-            is_copying |= !marker.is_whole();
+            is_copying |= !marker.is_whole() || marker.may_differ;
             all.extend(marker.upstream);
         }
         all.sort_unstable();

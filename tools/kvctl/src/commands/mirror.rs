@@ -100,14 +100,19 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     Ok(ended.unwrap_or_else(|Failure { side, cause, .. }| failed(context, args, side, *cause)))
 }
 
-/// The warning for a mirror that cannot see whether its source is being restored.
+/// The warning for a mirror that cannot see whether its source is being restored, or was rolled back.
 async fn missing_grant(source: &Client) -> Option<String> {
     let caller = source.who_am_i().await.ok().filter(|caller| caller.enabled)?;
-    let may_read = caller.grants.iter().any(|it| it.read && RESTORE_MARKER.starts_with(&it.prefix));
-    let key = RESTORE_MARKER.escape_ascii();
-    (!may_read).then(|| {
-        format!("grant read access to {key} in the source, or an interrupted restore there deletes keys of the copy")
-    })
+    let may_read =
+        |key: &[u8]| caller.grants.iter().any(|grant| grant.read && key.starts_with(&grant.prefix));
+    if !may_read(RESTORE_MARKER) {
+        let key = RESTORE_MARKER.escape_ascii();
+        return Some(format!(
+            "grant read access to {key} in the source, or an interrupted restore there deletes keys of the copy"
+        ));
+    }
+    let warning = "without read access to all keys of the source, the mirror can miss a rollback of its disks";
+    (!may_read(b"")).then(|| warning.to_owned())
 }
 
 async fn reset(context: &Context, args: &Args, mirror: &Mirror) -> Result<Answer, Failure> {

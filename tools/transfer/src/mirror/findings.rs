@@ -1,7 +1,7 @@
 //! Notices two events that a watch does not report: a rollback of the source's disks after which the revisions have
 //! overtaken the mirror's position, and a cache in the target.
 //!
-//! Invariant: the known boots are replaced only by those of a majority that has passed the check.
+//! Invariant: the known boots are replaced only by ones that have passed the check.
 
 use annulus_client::{Error, ErrorKind};
 use annulus_proto::v1::Quota;
