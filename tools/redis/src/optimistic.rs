@@ -26,7 +26,7 @@ use crate::job::Job;
 use crate::limits::RETRY_TIME;
 use crate::queue::{JobId, Queue};
 use crate::quota::{KnownQuotas, Quota};
-use crate::reply::{Reply, UNKNOWN_OUTCOME, failure};
+use crate::reply::{Reply, UNKNOWN_OUTCOME, failure, quota_refusal};
 use crate::script::Scripts;
 use crate::view::{Entry, Reads, View};
 use crate::{divided, native, quota};
@@ -173,7 +173,7 @@ impl Executor {
             };
             let is_unapplied = error.may_have_applied() == MayHaveApplied::No;
             match error {
-                TxnError::Call(error) if quota::refusal(&error).is_some() && ids.len() > 1 => {
+                TxnError::Call(error) if quota_refusal(&error).is_some() && ids.len() > 1 => {
                     return self.retry_refused(&ids, &jobs, &quotas).await;
                 }
                 // Only some of the jobs may be at fault.

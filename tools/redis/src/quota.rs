@@ -12,19 +12,14 @@ mod known;
 
 use std::time::Duration;
 
-use annulus_client::{Client, Error, ErrorKind, MayHaveApplied, TxnError};
+use annulus_client::{Client, Error, ErrorKind, TxnError};
 use bytes::Bytes;
 
 pub use self::known::{KnownQuotas, Quota};
+use crate::reply::quota_refusal;
 use crate::view::{Entry, Reads, View};
 
 const TTL_ADVICE: &str = "; to change a TTL meanwhile, use no other key in its block or script";
-
-/// The node's message, if `error` is the refusal of a full prefix.
-pub fn refusal(error: &Error) -> Option<&str> {
-    let ErrorKind::BadRequest { message, .. } = &error.kind else { return None };
-    (error.kind.is_prefix_full() && error.may_have_applied == MayHaveApplied::No).then_some(message)
-}
 
 /// Returns the error reply for the job that has just run against `view`, if a node would refuse its writes.
 pub fn screen(quotas: &[Quota], view: &View, job_keys: usize) -> Option<String> {
@@ -61,7 +56,7 @@ pub async fn commit_ttl(
     let adds_data = |(key, entry): &(Bytes, Entry)| {
         entry.value.is_some() && !changes_only_ttl(reads, key, entry)
     };
-    let Some(message) = refusal(&error).filter(|_| !writes.iter().any(adds_data)) else {
+    let Some(message) = quota_refusal(&error).filter(|_| !writes.iter().any(adds_data)) else {
         return Err(error.into());
     };
     let (key, entry, version) = match (writes, reads.values().next()) {

@@ -5,8 +5,6 @@ use std::fmt::Write as _;
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::quota;
-
 pub const UNKNOWN_OUTCOME: &str = "ERR outcome unknown";
 
 /// An error is the text of an error reply, which starts with its code.
@@ -102,10 +100,16 @@ fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
+/// The node's message, if `error` is the refusal of a full prefix.
+pub fn quota_refusal(error: &Error) -> Option<&str> {
+    let ErrorKind::BadRequest { message, .. } = &error.kind else { return None };
+    (error.kind.is_prefix_full() && error.may_have_applied == MayHaveApplied::No).then_some(message)
+}
+
 /// Translates the error of a call. Clients repeat a command after `TRYAGAIN`, so it must not have been applied.
 pub fn failure(error: impl Into<Error>) -> String {
     let error = error.into();
-    if let Some(message) = quota::refusal(&error) {
+    if let Some(message) = quota_refusal(&error) {
         return format!("OOM {message}");
     }
     match error.kind {
