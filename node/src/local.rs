@@ -2,6 +2,7 @@
 //!
 //! Every component holds them, so the data directory stays locked until the last component is dropped.
 
+use annulus_proto::v1;
 use annulus_runtime::Env;
 use annulus_types::NodeInfo;
 use parking_lot::Mutex;
@@ -17,6 +18,8 @@ pub(crate) struct Local {
     pub(crate) commit: &'static str,
     /// When the node started, on the monotonic clock.
     pub(crate) started_us: u64,
+    /// The latest measurement of the disk, so that a heartbeat never waits for one.
+    pub(crate) space: Mutex<Option<v1::NodeSpace>>,
 }
 
 impl Local {

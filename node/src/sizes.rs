@@ -21,13 +21,25 @@ pub(crate) struct Sizes(Mutex<Measurement>);
 struct Measurement {
     at_us: u64,
     groups: BTreeSet<GroupId>,
-    by_shard: BTreeMap<u64, u64>,
+    by_shard: BTreeMap<u64, Size>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) live_bytes: u64,
+    /// A lower bound on the size in a snapshot.
+    pub(crate) snapshot_bytes: u64,
 }
 
 impl Sizes {
-    pub(crate) fn of(&self, shards: &[v1::ShardEpoch]) -> u64 {
+    pub(crate) fn of(&self, shards: &[v1::ShardEpoch]) -> Size {
         let read = self.0.lock();
-        shards.iter().filter_map(|hosted| read.by_shard.get(&hosted.shard)).sum()
+        let mut total = Size::default();
+        for size in shards.iter().filter_map(|hosted| read.by_shard.get(&hosted.shard)) {
+            total.live_bytes += size.live_bytes;
+            total.snapshot_bytes += size.snapshot_bytes;
+        }
+        total
     }
 
     /// Refreshes the sizes if they have expired or a group is missing.
@@ -45,7 +57,13 @@ impl Sizes {
         let shards = Arc::clone(shards);
         let read = env.blocking.run(move || {
             // Skip unreadable shards. The serving path reports their errors.
-            let size = |shard: &Arc<Shard>| Some((shard.id.0, shards.head(shard).ok()??.bytes));
+            let size = |shard: &Arc<Shard>| {
+                let head = shards.head(shard).ok()??;
+                Some((
+                    shard.id.0,
+                    Size { live_bytes: head.bytes, snapshot_bytes: head.min_snapshot_bytes() },
+                ))
+            };
             shards.all().iter().filter_map(size).collect()
         });
         if let Ok(by_shard) = read.await {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_engine::FjallOptions;
-use annulus_raft::{DiskSpace, Host};
+use annulus_proto::v1;
+use annulus_raft::{COMPACTION_BYTES, DiskSpace, Host};
 use annulus_runtime::Env;
 
 use crate::Options;
@@ -17,8 +18,6 @@ use crate::store::Store;
 
 /// The interval between free space checks, short enough for a disk that fills at a few hundred megabytes per second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
-const COMPACTION_BYTES: u64 = 768 << 20;
 /// Space is reclaimed again once the live data has shrunk by this fraction (1/16).
 const RECLAIM_SHRINK_DIVISOR: u64 = 16;
 /// Reclaiming is also retried after this time, because a reader may have pinned the deleted data, or the deletion may
@@ -33,6 +32,17 @@ pub(crate) fn reserve(options: &Options, total: u64) -> u64 {
         + 4 * FjallOptions::within(memory.engine).memtable_bytes
         + COMPACTION_BYTES;
     needed.min(total / 4)
+}
+
+/// Measures the disk of a node that is starting. Blocks on the disk.
+pub(crate) fn measure(env: &Env, options: &Options) -> Option<v1::NodeSpace> {
+    let space = env.disk.space(&options.data_dir).ok()?;
+    let reserve_bytes = reserve(options, space.total);
+    Some(v1::NodeSpace {
+        free_bytes: space.free,
+        reserve_bytes,
+        is_full: space.free < reserve_bytes,
+    })
 }
 
 /// Classifies the free space. Leaving a low-space state requires about an eighth more than its threshold, so that the
@@ -69,6 +79,7 @@ impl ReclaimSchedule {
 /// Monitors the disk until the node stops.
 pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
     let (mut level, mut schedule) = (DiskSpace::Ample, ReclaimSchedule::default());
+    host.set_disk_reserve(local.space.lock().map_or(0, |space| space.reserve_bytes));
     // The replicas are still opening, so the size of the live data is not known yet.
     tokio::time::sleep(CHECK_INTERVAL).await;
     let mut ticker = local.env.clock.interval(CHECK_INTERVAL);
@@ -78,13 +89,18 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
         let Ok(Ok(space)) = local.env.blocking.run(move || disk.space(&dir)).await else {
             continue;
         };
-        let now = classify(level, space.free, reserve(&local.options, space.total));
+        let reserve_bytes = reserve(&local.options, space.total);
+        let now = classify(level, space.free, reserve_bytes);
+        let is_full = now <= DiskSpace::Reserve;
+        *local.space.lock() =
+            Some(v1::NodeSpace { free_bytes: space.free, reserve_bytes, is_full });
+        host.set_disk_reserve(reserve_bytes);
         host.set_disk_space(now);
         if now != level && now.min(level) <= DiskSpace::Reserve {
             log_level_change(now, space.free);
         }
         level = now;
-        if level > DiskSpace::Reserve {
+        if !is_full {
             schedule = ReclaimSchedule::default();
             continue;
         }

@@ -105,7 +105,8 @@ impl Node {
         let (health, health_service) = tonic_health::server::health_reporter();
         let registry = prometheus::Registry::new();
         let data_dir = Mutex::new(data_dir);
-        let local = Arc::new(Local { env, options, info, data_dir, commit, started_us });
+        let space = Mutex::new(crate::space::measure(&env, &options));
+        let local = Arc::new(Local { env, options, info, data_dir, commit, started_us, space });
         let opened =
             Opened { store: Store { engine, shards }, log, tables, book, fences, authority };
         let Components { node, servers, monitor, heartbeat, recorder, forecaster, containment } =

@@ -304,7 +304,7 @@ impl Cut {
             // Readers usually continue with the next higher id.
             let file = files.next_wanted().unwrap_or(ahead);
             if let Some(view) = pending.remove(&file) {
-                files.set_ready(view.export_file(&files.dir, file, period, &mut pace).await?);
+                files.set_ready(view.export_file(&files.dir, file, &mut pace).await?);
                 last = file;
             }
         }

@@ -355,6 +355,11 @@ impl Host {
         self.disk_limits.set_disk_space(space);
     }
 
+    /// Sets the free space that the copies of moves must leave (N4).
+    pub fn set_disk_reserve(&self, bytes: u64) {
+        self.stores.snapshots.set_reserve_bytes(bytes);
+    }
+
     /// Whether this node has only its reserve left, or less.
     #[must_use]
     pub fn is_short_of_disk(&self) -> bool {

@@ -8,7 +8,7 @@
 //!    copied (applied entry, membership, group time). This is cheap, which matters because openraft also asks for a
 //!    snapshot just for its metadata at every start.
 //! 2. *Export* ([`files`]): the views are copied into checksummed files and released (E2). Anything that waits for
-//!    another node reads the files.
+//!    another node reads the files, unless the disk has no room for them ([`export`]).
 //! 3. *Transfer* (`transport::snapshot_sender`, `transport::snapshot_receiver`): a separate call beside the peer link.
 //!    The receiver validates the header (N2) and every file before openraft sees the snapshot.
 //! 4. *Installation* ([`install`]): the rows are staged under new prefixes, the files are retained ([`retained`]), and
@@ -33,6 +33,7 @@
 //! log.
 
 pub(crate) mod activity;
+pub(crate) mod export;
 pub(crate) mod files;
 pub(crate) mod install;
 pub(crate) mod rebuild;
@@ -103,8 +104,10 @@ impl fmt::Debug for SnapshotContent {
 
 #[derive(Clone, Copy)]
 enum Purpose {
-    /// For sending to another replica or to a backup: throttled, and not made durable.
+    /// For sending to another replica: throttled, and not made durable.
     Transfer(ThrottlePeriod),
+    /// Like `Transfer`, but for a backup, which cannot do without its files.
+    Backup,
     /// For purging the log: unthrottled, as the log grows meanwhile.
     Checkpoint,
 }
@@ -203,14 +206,6 @@ impl SnapshotView {
         self.min_bytes
     }
 
-    /// Checks that this node has space for files of `bytes`, unless they already exist.
-    pub(crate) async fn check_space(&self, bytes: u64) -> io::Result<()> {
-        if self.stored.initialized() {
-            return Ok(());
-        }
-        self.store.check_export_space(bytes).await.map(drop)
-    }
-
     /// The snapshot files for a transfer, written on first use. Cancel-safe.
     pub(crate) async fn files(&self) -> io::Result<Arc<StoredSnapshot>> {
         let export = || self.copy(Purpose::Transfer(self.store.throttle.begin()));
@@ -227,12 +222,11 @@ impl SnapshotView {
         &self,
         dir: &SnapshotDir,
         id: u64,
-        period: ThrottlePeriod,
         pace: &mut ExportPace,
     ) -> io::Result<FileEntry> {
         let views = self.views.lock().clone().ok_or(io::ErrorKind::NotFound)?;
         let part = views.parts.iter().find(|part| part.id == id).ok_or(io::ErrorKind::NotFound)?;
-        self.copy_part(dir, part, Purpose::Transfer(period), pace).await
+        self.copy_part(dir, part, Purpose::Backup, pace).await
     }
 
     /// The first row of each file, by id, or nothing after the export. Blocks on the engine.
@@ -251,7 +245,7 @@ impl SnapshotView {
 
     /// Writes snapshot files that may replace log entries: they are synced and read back from the disk.
     pub(crate) async fn export_durably(&self) -> io::Result<Arc<StoredSnapshot>> {
-        self.check_space(self.min_bytes).await?;
+        self.store.check_export_space(self.min_bytes).await?;
         let stored = self.copy(Purpose::Checkpoint).await?;
         retained::sync(&stored).await?;
         retained::read_back(&self.store, stored.snapshot_dir().path()).await?;
@@ -269,7 +263,7 @@ impl SnapshotView {
         let mut files = Vec::with_capacity(views.parts.len());
         let period = match purpose {
             Purpose::Transfer(period) => period,
-            Purpose::Checkpoint => ThrottlePeriod::NONE,
+            Purpose::Backup | Purpose::Checkpoint => ThrottlePeriod::NONE,
         };
         let mut pace = ExportPace::new(period, self.min_bytes);
         for part in &views.parts {
@@ -300,7 +294,12 @@ impl SnapshotView {
             let mut rest = Some(range.clone());
             while let Some(range) = rest.take() {
                 // Check the free space again: the size estimate may be low, and other tasks also write to the disk.
-                let usable_bytes = self.store.check_export_space(0).await?;
+                let usable_bytes = match purpose {
+                    Purpose::Transfer(_) => self.store.check_transfer_space(0).await?,
+                    Purpose::Backup | Purpose::Checkpoint => {
+                        self.store.check_export_space(0).await?
+                    }
+                };
                 let (machine, view) = (Arc::clone(&self.machine), Arc::clone(view));
                 let before = writer.bytes();
                 let syncs = matches!(purpose, Purpose::Checkpoint) || pace.period().is_active();
@@ -314,7 +313,7 @@ impl SnapshotView {
                 };
                 (writer, rest) = self.store.run(copy).await?;
                 let bytes = writer.bytes() - before;
-                if matches!(purpose, Purpose::Transfer(_)) {
+                if !matches!(purpose, Purpose::Checkpoint) {
                     self.store.activity.copied(self.group, bytes);
                 }
                 self.store.throttle.pass(bytes, pace.next(usable_bytes, bytes)).await;

@@ -168,7 +168,8 @@ impl Commands {
             }
             Command::Seed(wanted) => {
                 let to = member_of(wanted.to, "to")?;
-                outcome.bytes = Box::pin(group()?.seed(to, limit.min(COPY_STALL_TIMEOUT))).await?;
+                let limit = limit.min(COPY_STALL_TIMEOUT);
+                outcome.bytes = Box::pin(group()?.seed(to, limit, wanted.keep_reserve)).await?;
             }
             Command::Change(wanted) => {
                 let index = wanted.membership_index;

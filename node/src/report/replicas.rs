@@ -62,6 +62,7 @@ impl ReplicaReporter {
         // Only a recovery needs the time, so the log is read only while the group is out of touch with a leader.
         let is_cut_off = group.staleness_bound_us().is_none_or(|age_us| age_us > 1_000_000);
         let shards = self.store.shard_epochs(status.group);
+        let size = self.sizes.of(&shards);
         v1::GroupReport {
             last_write_ms: is_cut_off.then(|| group.last_entry_wall_ms()).flatten().unwrap_or(0),
             group: status.group.0,
@@ -75,7 +76,8 @@ impl ReplicaReporter {
             last_index: status.last_index,
             applied_index: status.applied_index,
             gate_open: status.lease_valid,
-            bytes: self.sizes.of(&shards),
+            bytes: size.live_bytes,
+            snapshot_bytes: group.expected_snapshot_bytes(size.snapshot_bytes),
             shards,
             halted: status.halted.unwrap_or_default(),
             membership_committed: membership.committed,
@@ -118,6 +120,7 @@ impl ReplicaReporter {
             sync_us: None,
             has_slow_disk: false,
             highest_revision: self.store.shards.highest_revision(),
+            space: *self.local.space.lock(),
         }
     }
 

@@ -52,9 +52,17 @@ pub(super) fn first_rows(shards: &BTreeMap<ShardId, ShardState>) -> Vec<(u64, Ro
 
 /// A lower bound on the snapshot's size. It counts the data rows, but not the metadata or the reserved rows.
 pub(super) fn min_bytes(shards: &BTreeMap<ShardId, ShardState>) -> u64 {
-    /// The two length fields, the fixed part of the key, and the header of a stored value.
-    const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
-    shards.values().map(|state| state.head.bytes + state.head.keys * ROW_OVERHEAD_BYTES).sum()
+    shards.values().map(|state| state.head.min_snapshot_bytes()).sum()
+}
+
+impl ShardHead {
+    /// A lower bound on the size of the shard's snapshot file.
+    #[must_use]
+    pub fn min_snapshot_bytes(&self) -> u64 {
+        /// The two length fields, the fixed part of the key, and the header of a stored value.
+        const ROW_OVERHEAD_BYTES: u64 = 6 + 7 + 21;
+        self.bytes + self.keys * ROW_OVERHEAD_BYTES
+    }
 }
 
 /// Converts an engine row to a snapshot row.

@@ -35,6 +35,7 @@ use crate::group::Group;
 use crate::host::disk_limits::DiskLimits;
 use crate::host::retention::{RETENTION_FACTOR, Retention};
 use crate::registry::Registry;
+use crate::snapshot::retained;
 use crate::storage::children::BASE;
 use crate::storage::ownership;
 use crate::storage::stores::Stores;
@@ -47,6 +48,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// writes, one is taken every `CHECKS_PER_CHECKPOINT` checks.
 const CHECKPOINTS_PER_BUDGET: u64 = 16;
 const CHECKS_PER_CHECKPOINT: u32 = 20;
+const CHECKS_PER_RELEASE: u64 = 5;
 
 /// The index up to which openraft was asked to purge each replica's log.
 type RequestedPurges = BTreeMap<StreamId, u64>;
@@ -57,6 +59,7 @@ struct PurgeState {
     /// The total bytes written to the log at the time of the last checkpoint.
     taken_at: u64,
     checks_since: u32,
+    checks: u64,
     requested: RequestedPurges,
 }
 
@@ -113,6 +116,10 @@ impl LogPurger {
         if trusts_engine {
             self.checkpoint_if_due(state, purge_below.is_some()).await?;
             self.remove_outdated_snapshots(&mut state.requested).await;
+            state.checks += 1;
+            if state.checks.is_multiple_of(CHECKS_PER_RELEASE) {
+                self.release_snapshots(&groups).await;
+            }
         }
         let mut is_urgent = false;
         if let Some(segment) = purge_below {
@@ -258,6 +265,16 @@ impl LogPurger {
             }
         }
         Ok(())
+    }
+
+    /// On a tight disk, removes a retained snapshot as soon as the log could be purged past it. An idle node never
+    /// purges, so its first copies would otherwise keep the later ones waiting for good.
+    async fn release_snapshots(&self, groups: &[Arc<Group>]) {
+        let covered = groups
+            .iter()
+            .map(|group| (group.stream(), group.replica.checkpoints.max_purge_index()));
+        // The directory may not exist yet, and any other failure only wastes space.
+        let _ = retained::release_if_tight(&self.stores.snapshots, covered.collect()).await;
     }
 
     /// Removes a replica's retained snapshot once its log is purged, because that leaves a gap after the snapshot.

@@ -66,7 +66,13 @@ impl Host {
         options.own.timing.validate()?;
         let disk = Arc::clone(&env.disk);
         let dir = options.own.dir.join("snapshots");
-        let snapshots = SnapshotStore::open(disk, dir, env.blocking, options.snapshot_rate);
+        let snapshots = SnapshotStore::open(
+            disk,
+            dir,
+            env.blocking,
+            options.snapshot_rate,
+            engine.is_crash_safe(),
+        );
         // Log corruption may hide a replica's creation record, so the snapshots of corrupt replicas are kept too.
         let created = wal.streams();
         snapshots

@@ -11,6 +11,8 @@ const MIN_DELAY: Duration = Duration::from_millis(250);
 /// The longest backoff after a failed check. Checks are cheap, and a receiver that freed space should not wait long.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(8);
 const MAX_EXPORT_DELAY: Duration = Duration::from_secs(60);
+/// How long an export corrects later estimates. The rows that an estimate misses, such as history, may have expired.
+const CORRECTION_TTL: Duration = Duration::from_secs(600);
 
 /// The stage at which a snapshot transfer failed.
 #[derive(Clone, Copy, Debug)]
@@ -26,12 +28,20 @@ pub(crate) enum FailedAt {
 
 /// The backoff state of one replica's snapshot transfers, per receiving node. A success resets it.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotRetries(Mutex<BTreeMap<(NodeId, Option<ReplicaId>), Retry>>);
+pub(crate) struct SnapshotRetries {
+    retries: Mutex<BTreeMap<(NodeId, Option<ReplicaId>), Retry>>,
+    last_export: Mutex<Option<LastExport>>,
+}
 
 #[derive(Debug, Default)]
 struct Retry {
     delay: Duration,
     not_before: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LastExport {
+    at: Instant,
     /// The estimated size of the last snapshot, and the amount by which its files exceeded the estimate.
     estimated_bytes: u64,
     excess_bytes: u64,
@@ -40,7 +50,7 @@ struct Retry {
 impl SnapshotRetries {
     /// The time of the next attempt, while it is in the future.
     pub(crate) fn delayed_until(&self, node: NodeId, target: ReplicaId) -> Option<Instant> {
-        let retries = self.0.lock();
+        let retries = self.retries.lock();
         let times = [None, Some(target)].map(|replica| retries.get(&(node, replica))?.not_before);
         times.into_iter().flatten().max().filter(|at| *at > Instant::now())
     }
@@ -51,30 +61,28 @@ impl SnapshotRetries {
             FailedAt::Absent(replica) => (Some(replica), MAX_CHECK_DELAY),
             FailedAt::Export => (None, MAX_EXPORT_DELAY),
         };
-        let mut retries = self.0.lock();
+        let mut retries = self.retries.lock();
         let retry = retries.entry((node, replica)).or_default();
         retry.delay = (retry.delay * 2).clamp(MIN_DELAY, max_delay);
         retry.not_before = Some(Instant::now() + retry.delay);
     }
 
     pub(crate) fn succeeded(&self, node: NodeId) {
-        self.0.lock().retain(|(to, _), _| *to != node);
+        self.retries.lock().retain(|(to, _), _| *to != node);
     }
 
     /// Records a snapshot's real size, so that a low estimate does not pass the free space checks twice.
-    pub(crate) fn exported(&self, node: NodeId, estimated_bytes: u64, actual_bytes: u64) {
-        let mut retries = self.0.lock();
-        let retry = retries.entry((node, None)).or_default();
-        retry.estimated_bytes = estimated_bytes;
-        retry.excess_bytes = actual_bytes.saturating_sub(estimated_bytes);
+    pub(crate) fn exported(&self, estimated_bytes: u64, actual_bytes: u64) {
+        let excess_bytes = actual_bytes.saturating_sub(estimated_bytes);
+        *self.last_export.lock() =
+            Some(LastExport { at: Instant::now(), estimated_bytes, excess_bytes });
     }
 
     /// Adds the last snapshot's excess to a size estimate, unless the state has since shrunk by an eighth.
-    pub(crate) fn expected_bytes(&self, node: NodeId, estimated_bytes: u64) -> u64 {
-        let retries = self.0.lock();
-        let last = retries
-            .get(&(node, None))
-            .filter(|last| estimated_bytes >= last.estimated_bytes / 8 * 7);
+    pub(crate) fn expected_bytes(&self, estimated_bytes: u64) -> u64 {
+        let last = self.last_export.lock().filter(|last| {
+            last.at.elapsed() < CORRECTION_TTL && estimated_bytes >= last.estimated_bytes / 8 * 7
+        });
         estimated_bytes + last.map_or(0, |last| last.excess_bytes)
     }
 }

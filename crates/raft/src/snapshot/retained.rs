@@ -7,7 +7,7 @@
 //! kept-<group>-<replica>-<n>/      a normal snapshot; the highest n of a replica is the current one
 //! ```
 //!
-//! `install`, `rebuild` and `host::checkpointer` use this module.
+//! `install`, `rebuild`, `host::checkpointer` and `host::log_purge` use this module.
 //!
 //! # Invariants
 //!
@@ -23,6 +23,7 @@
 //! removal leaves both directories. The newer one is used, and the older one is removed with the next retained
 //! snapshot.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,8 @@ use super::files::{MANIFEST, Manifest, StoredSnapshot, file_name, invalid, verif
 use super::store::{CUT_PREFIX, SnapshotStore};
 
 const RETAINED_PREFIX: &str = "kept-";
+/// Retained snapshots are in the way once less than this multiple of their size is free, beyond twice the reserve.
+const SPARE_FACTOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RetainedName {
@@ -85,6 +88,35 @@ pub(crate) async fn retain(snapshot: &StoredSnapshot, stream: StreamId) -> io::R
     let (disk, root) = (store.disk(), store.dir().to_owned());
     let dir = snapshot.snapshot_dir().path().to_owned();
     store.run(move || retain_dir(disk.as_ref(), &root, &dir, stream)).await
+}
+
+/// Removes the retained snapshots that end at or before their replica's index in `covered`, if the disk is tight.
+pub(crate) async fn release_if_tight(
+    store: &SnapshotStore,
+    covered: BTreeMap<StreamId, u64>,
+) -> io::Result<()> {
+    let disk = store.disk();
+    let root = store.dir().to_owned();
+    let reserve = store.reserve_bytes();
+    let release = move || {
+        let mut needless = Vec::new();
+        let mut bytes = 0;
+        for name in disk.list(&root)? {
+            if let Some(retained) = RetainedName::parse(&name)
+                && let Some(index) = covered.get(&retained.stream)
+                && let Ok(manifest) = Manifest::load(disk.as_ref(), &root.join(name))
+                && manifest.last().is_ok_and(|last| last.index <= *index)
+            {
+                needless.push(retained);
+                bytes += manifest.bytes();
+            }
+        }
+        if bytes > 0 && disk.space(&root)?.free < 2 * reserve + SPARE_FACTOR * bytes {
+            clear(disk.as_ref(), &root, |name| name.is_none_or(|name| !needless.contains(&name)));
+        }
+        Ok(())
+    };
+    store.run(release).await
 }
 
 fn sync_files(disk: &dyn Disk, dir: &Path, manifest: &Manifest) -> io::Result<()> {

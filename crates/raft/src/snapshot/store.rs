@@ -38,8 +38,24 @@ const MAX_DIGESTS: usize = 2;
 const MAX_CUTS: usize = 2;
 /// Writing a snapshot leaves this much free, or an eighth of a small disk: about half of the node's reserve (N4).
 const EXPORT_HEADROOM_BYTES: u64 = 512 << 20;
+/// The space for a level 0 compaction and a concurrent deeper one. Compactions free their input only when they finish.
+pub const COMPACTION_BYTES: u64 = 768 << 20;
 /// Starts the name of a directory with the files of a backup.
 pub(super) const CUT_PREFIX: &str = "backup-";
+
+/// The free space that a node needs in order to receive and install snapshots of `snapshot_bytes` in all.
+///
+/// The files stay beside the installed rows. fjall, the engine that `is_crash_safe`, also holds some rows in its
+/// journal, and some twice while it compacts. Rows in sled take up to four times their size.
+#[must_use]
+pub fn space_for_copies(snapshot_bytes: u64, is_crash_safe: bool) -> u64 {
+    const JOURNAL_BYTES: u64 = 64 << 20;
+    if !is_crash_safe {
+        return snapshot_bytes.saturating_mul(5);
+    }
+    let temporary_bytes = snapshot_bytes.min(JOURNAL_BYTES) + snapshot_bytes.min(COMPACTION_BYTES);
+    snapshot_bytes.saturating_mul(2).saturating_add(temporary_bytes)
+}
 
 /// Manages the snapshots of all groups on a node.
 pub(crate) struct SnapshotStore {
@@ -54,6 +70,11 @@ pub(crate) struct SnapshotStore {
     turns: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) throttle: Throttle,
     pub(crate) activity: Activity,
+    pub(crate) is_engine_crash_safe: bool,
+    /// The node's disk reserve (N4).
+    reserve_bytes: AtomicU64,
+    /// The total size of the snapshots that are being received or installed.
+    incoming_bytes: AtomicU64,
     /// Distinguishes directories of the same group and entry.
     next: AtomicU64,
     /// For tests: whether to flip a bit in the next snapshot chunk sent.
@@ -68,6 +89,7 @@ impl SnapshotStore {
         dir: PathBuf,
         blocking: Blocking,
         rate: u64,
+        is_engine_crash_safe: bool,
     ) -> Arc<Self> {
         retained::clear(disk.as_ref(), &dir, |retained| retained.is_some());
         Arc::new(Self {
@@ -81,6 +103,9 @@ impl SnapshotStore {
             turns: Mutex::default(),
             throttle: Throttle::new(rate),
             activity: Activity::default(),
+            is_engine_crash_safe,
+            reserve_bytes: AtomicU64::new(0),
+            incoming_bytes: AtomicU64::new(0),
             next: AtomicU64::new(0),
             #[cfg(test)]
             corrupt_next: AtomicBool::new(false),
@@ -121,6 +146,24 @@ impl SnapshotStore {
         self.run(move || disk.create_dir_all(&dir).and_then(|()| disk.space(&dir))).await
     }
 
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_reserve_bytes(&self, bytes: u64) {
+        self.reserve_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The free space that all incoming snapshots need, including what they have already written.
+    pub(crate) fn space_for_incoming(&self) -> u64 {
+        space_for_copies(self.incoming_bytes.load(Ordering::Relaxed), self.is_engine_crash_safe)
+    }
+
+    /// Like [`Self::check_export_space`], but also leaves the reserve and the space of the incoming snapshots.
+    pub(crate) async fn check_transfer_space(&self, bytes: u64) -> io::Result<u64> {
+        self.check_export_space(bytes + self.reserve_bytes() + self.space_for_incoming()).await
+    }
+
     /// Fails with `StorageFull` if `bytes` more of snapshot files would take space that the log and the engine need.
     /// Otherwise returns how many further bytes would fit.
     pub(crate) async fn check_export_space(&self, bytes: u64) -> io::Result<u64> {
@@ -158,9 +201,11 @@ impl SnapshotStore {
         Arc::clone(&self.views).try_acquire_owned().ok()
     }
 
-    /// A permit to receive a snapshot; `None` if all are taken.
-    pub(crate) fn try_receive_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.receptions).try_acquire_owned().ok()
+    /// A permit to receive a snapshot of this size; `None` if all are taken.
+    pub(crate) fn try_receive_permit(self: &Arc<Self>, bytes: u64) -> Option<ReceivePermit> {
+        let permit = Arc::clone(&self.receptions).try_acquire_owned().ok()?;
+        self.incoming_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Some(ReceivePermit { store: Arc::clone(self), bytes, _permit: permit })
     }
 
     /// A permit to send a snapshot to `node`; `None` while another group is sending one.
@@ -231,6 +276,19 @@ impl SnapshotStore {
     #[cfg(test)]
     pub(crate) fn is_corruption_pending(&self) -> bool {
         self.corrupt_next.load(Ordering::SeqCst)
+    }
+}
+
+/// Counts a snapshot as incoming until it is dropped.
+pub(crate) struct ReceivePermit {
+    store: Arc<SnapshotStore>,
+    bytes: u64,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for ReceivePermit {
+    fn drop(&mut self) {
+        self.store.incoming_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 

@@ -150,7 +150,7 @@ async fn seeded(machine_version: u16) -> Result<u64, Error> {
     until("the link is up again", || cluster.host(1).capabilities(NodeId(4)).is_some()).await;
     let new_replica = ReplicaId(99);
     cluster.open_replica(4, new_replica).await.expect("a new replica opens");
-    let sent = cluster.group(1).seed((new_replica, NodeId(4)), TIMEOUT).await;
+    let sent = cluster.group(1).seed((new_replica, NodeId(4)), TIMEOUT, true).await;
     if sent.is_ok() {
         assert_eq!(cluster.group(4).machine_version(), 2);
         assert_eq!(log_formats(&cluster, 4).last(), Some(&2), "older releases cannot open the log");

@@ -491,7 +491,14 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let SnapshotContent::View(view) = snapshot.snapshot else { return Err(later()) };
         // A returning node needs many snapshots. Writing all at once would double the data on this disk.
         let _turn = self.factory.snapshots.try_send_permit(self.node).ok_or_else(later)?;
-        let sending = SnapshotSender { links, replica, node: self.node, target: self.target, vote };
+        let sending = SnapshotSender {
+            links,
+            replica,
+            node: self.node,
+            target: self.target,
+            vote,
+            keep_reserve: false,
+        };
         let sent = tokio::select! {
             biased;
             closed = cancel => return Err(StreamingError::Closed(closed)),

@@ -61,18 +61,24 @@ pub(crate) fn trim_seeded(request: &mut AppendRequest, upto: LogId) -> bool {
 impl Group {
     /// Sends a snapshot to a new replica that is not a member yet. Returns the snapshot's size in bytes, or 0 if the
     /// replica is not empty, is already a member, or is cheaper to fill from the log. The copy may take any time, but
-    /// must make progress within every `limit`. Dropping the future aborts the transfer.
+    /// must make progress within every `limit`. With `keep_reserve`, the receiver refuses a snapshot that would use its
+    /// disk reserve. Dropping the future aborts the transfer.
     ///
     /// # Errors
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `NotReady` if the receiver is
     /// unreachable or rejects the snapshot. `DeadlineExceeded` if the copy stalls; the snapshot may have arrived.
-    pub async fn seed(&self, to: (ReplicaId, NodeId), limit: Duration) -> Result<u64, Error> {
+    pub async fn seed(
+        &self,
+        to: (ReplicaId, NodeId),
+        limit: Duration,
+        keep_reserve: bool,
+    ) -> Result<u64, Error> {
         let (target, node) = to;
         if let Some(retry_at) = self.replica.snapshot_retries.delayed_until(node, target) {
             tokio::time::sleep_until(retry_at).await;
         }
         let watch = CopyWatch::new(&self.links, &self.replica, &self.snapshots, to);
-        match watch.run(limit, Box::pin(self.send_state(to, &watch))).await {
+        match watch.run(limit, Box::pin(self.send_state(to, keep_reserve, &watch))).await {
             Ok(sent) => sent,
             Err(CopyAborted::Stalled) => {
                 let stage = "sending the group's state".to_owned();
@@ -89,6 +95,12 @@ impl Group {
     #[must_use]
     pub fn copies(&self) -> Vec<v1::CopyProgress> {
         self.snapshots.activity.copies(self.id())
+    }
+
+    /// Corrects the state machine's estimate of a snapshot's size by the result of a recent export.
+    #[must_use]
+    pub fn expected_snapshot_bytes(&self, estimated_bytes: u64) -> u64 {
+        self.replica.snapshot_retries.expected_bytes(estimated_bytes)
     }
 
     /// The counters from which the leader tells whether a copy to this replica makes progress.
@@ -119,6 +131,7 @@ impl Group {
     async fn send_state(
         &self,
         (target, node): (ReplicaId, NodeId),
+        keep_reserve: bool,
         watch: &CopyWatch,
     ) -> Result<u64, Error> {
         self.check_trusted()?;
@@ -142,6 +155,7 @@ impl Group {
             node,
             target,
             vote: vote(leading),
+            keep_reserve,
         };
         let exported = sending.export(&view, watch).await;
         let stored = exported.map_err(|error| Error::not_ready(error.to_string()))?;

@@ -10,6 +10,8 @@
 //!   checksum.
 //! - A transfer buffers about 1 MiB in memory and writes no more than the announced size. Twice that size must be free,
 //!   because the rows are then copied into the engine.
+//! - With `keep_reserve`, the snapshot must fit above the disk reserve. It waits for the other incoming snapshot if only
+//!   one fits, and the space is measured again after every write.
 //! - A snapshot is acknowledged only once its entries are durable here, even if it did not have to be installed (L9).
 //! - A probe goes through the same checks as a header and stores nothing.
 //!
@@ -36,13 +38,14 @@ use crate::group::Group;
 use crate::registry::Registry;
 use crate::snapshot::SnapshotContent;
 use crate::snapshot::files::{CHUNK_BYTES, FileWriter, MIN_SYNCED_BYTES, Manifest, StoredSnapshot};
-use crate::snapshot::store::{SnapshotDir, SnapshotStore};
+use crate::snapshot::store::{SnapshotDir, SnapshotStore, space_for_copies};
 use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::{TypeConfig, Vote, entry_id, vote_from_wire, vote_to_wire, wal_vote};
 use crate::weaken::{Weaken, Weakened};
 
 /// The transfer is aborted if no part arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const BLOCK_BYTES: u64 = 4_096;
 
 #[derive(Debug, thiserror::Error)]
 enum ReceiveError {
@@ -113,22 +116,31 @@ impl SnapshotReceiver {
         frames::check_sender(&header.cluster_id, header.protocol, self.links.options().cluster)?;
         self.check_sender_boot(&header).await?;
         let is_probe = header.probe;
+        let keeps_reserve = header.keep_reserve;
         let (group, vote, manifest) = self.addressee(header)?;
         if group.replica.disk_limits.rejects_entries() {
             return Err(ReceiveError::NotNow("the disk is full"));
         }
-        let needed = manifest.bytes().saturating_mul(2);
-        let free = self.snapshots.space().await?.free;
-        if free < needed {
-            return Err(ReceiveError::NoSpace { needed, free });
-        }
+        let reserve = self.snapshots.reserve_bytes();
+        let needed = if keeps_reserve {
+            space_for_copies(manifest.bytes(), self.snapshots.is_engine_crash_safe)
+                .saturating_add(reserve)
+        } else {
+            manifest.bytes().saturating_mul(2)
+        };
+        let free = check_free(&self.snapshots, needed).await?;
         if is_probe {
             return Ok(v1::SnapshotReply { vote: None });
         }
-        let Some(_permit) = self.snapshots.try_receive_permit() else {
+        let Some(_permit) = self.snapshots.try_receive_permit(manifest.bytes()) else {
             return Err(ReceiveError::Busy);
         };
-        let mut incoming = IncomingSnapshot::begin(&self.snapshots, manifest).await?;
+        if keeps_reserve && free < reserve + self.snapshots.space_for_incoming() {
+            return Err(ReceiveError::Busy);
+        }
+        let min_free_bytes = keeps_reserve.then_some(needed);
+        let mut incoming =
+            IncomingSnapshot::begin(&self.snapshots, manifest, min_free_bytes).await?;
         while let Some(part) = next_part(&mut parts).await? {
             match part {
                 Part::Data(data) => incoming.take(data).await?,
@@ -189,6 +201,15 @@ impl SnapshotReceiver {
     }
 }
 
+/// Returns the free space, if it is at least `needed`.
+async fn check_free(store: &SnapshotStore, needed: u64) -> Result<u64, ReceiveError> {
+    let free = store.space().await?.free;
+    if free < needed {
+        return Err(ReceiveError::NoSpace { needed, free });
+    }
+    Ok(free)
+}
+
 async fn next_part(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, ReceiveError> {
     match tokio::time::timeout(IDLE_TIMEOUT, parts.message()).await {
         Ok(Ok(None)) => Ok(None),
@@ -236,14 +257,28 @@ struct IncomingSnapshot {
     /// Data received but not written yet.
     buffer: BytesMut,
     period: ThrottlePeriod,
+    /// The free space that the rest of the transfer and the installation need, if they must keep the reserve.
+    min_free_bytes: Option<u64>,
 }
 
 impl IncomingSnapshot {
-    async fn begin(store: &Arc<SnapshotStore>, manifest: Manifest) -> Result<Self, ReceiveError> {
+    async fn begin(
+        store: &Arc<SnapshotStore>,
+        manifest: Manifest,
+        min_free_bytes: Option<u64>,
+    ) -> Result<Self, ReceiveError> {
         let snapshot_dir = store.reserve_dir(manifest.group, manifest.last()?.index);
         snapshot_dir.create().await?;
         let period = store.throttle.begin();
-        Ok(Self { snapshot_dir, manifest, at: 0, writer: None, buffer: BytesMut::new(), period })
+        Ok(Self {
+            snapshot_dir,
+            manifest,
+            at: 0,
+            writer: None,
+            buffer: BytesMut::new(),
+            period,
+            min_free_bytes,
+        })
     }
 
     async fn take(&mut self, data: v1::SnapshotData) -> Result<(), ReceiveError> {
@@ -266,10 +301,13 @@ impl IncomingSnapshot {
         Ok(())
     }
 
-    async fn flush(&mut self, id: u64) -> io::Result<()> {
+    async fn flush(&mut self, id: u64) -> Result<(), ReceiveError> {
         let (store, data) = (Arc::clone(self.snapshot_dir.store()), self.buffer.split());
         let (disk, dir) = (store.disk(), self.snapshot_dir.path().to_owned());
         let writer = self.writer.take();
+        // The file system rounds a file up to whole blocks.
+        let used_bytes = data.len() as u64 + BLOCK_BYTES;
+        self.min_free_bytes = self.min_free_bytes.map(|bytes| bytes.saturating_sub(used_bytes));
         let syncs = data.len() >= MIN_SYNCED_BYTES && self.period.is_active();
         let write = move || -> io::Result<FileWriter> {
             let mut writer = match writer {
@@ -283,6 +321,9 @@ impl IncomingSnapshot {
             Ok(writer)
         };
         self.writer = Some(store.run(write).await?);
+        if let Some(needed) = self.min_free_bytes {
+            check_free(&store, needed).await?;
+        }
         Ok(())
     }
 
@@ -311,6 +352,9 @@ impl IncomingSnapshot {
         }
         let stored = StoredSnapshot::seal(self.snapshot_dir, self.manifest).await?;
         stored.verify().await?;
+        if let Some(needed) = self.min_free_bytes {
+            check_free(stored.snapshot_dir().store(), needed.saturating_sub(BLOCK_BYTES)).await?;
+        }
         Ok(stored)
     }
 }

@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! - Nothing is exported until this node has space for the files and the receiver has accepted a probe: a header with
-//!   the estimated size and no data. Failures are retried with exponential backoff.
+//! - Nothing is exported until the receiver has accepted a probe: a header with the estimated size and no data.
+//!   Failures are retried with exponential backoff.
 //! - A leader that must pause sending (R1 a) ends the call early, and the receiver discards the incomplete snapshot.
 //! - Nothing is exported for a node that does not support the group's state machine version (W8).
 //! - The call is aborted when the peer's link goes down, so an unresponsive peer cannot block it.
@@ -29,7 +29,8 @@ use tonic::{Code, Status};
 use crate::copy_watch::{COPY_STALL_TIMEOUT, CopyAborted, CopyWatch};
 use crate::replica::{FailedAt, ReplicaState};
 use crate::snapshot::SnapshotView;
-use crate::snapshot::files::{FileEntry, FileReader, Manifest, StoredSnapshot};
+use crate::snapshot::export::{Export, ExportReader};
+use crate::snapshot::files::{FileEntry, Manifest};
 use crate::snapshot::throttle::ThrottlePeriod;
 use crate::types::{Vote, vote_from_wire, vote_to_wire, wal_vote};
 
@@ -94,12 +95,14 @@ pub(crate) struct SnapshotSender {
     pub(crate) node: NodeId,
     pub(crate) target: ReplicaId,
     pub(crate) vote: Vote,
+    /// Whether the receiver must keep its disk reserve.
+    pub(crate) keep_reserve: bool,
 }
 
 impl SnapshotSender {
     /// Writes the snapshot files, sends them and waits until they are installed. Returns the receiver's term and
     /// leader. Dropping the future aborts the transfer.
-    pub(crate) async fn run(&self, view: &SnapshotView) -> Result<Vote, SendError> {
+    pub(crate) async fn run(&self, view: &Arc<SnapshotView>) -> Result<Vote, SendError> {
         let target = (self.target, self.node);
         let watch = CopyWatch::new(&self.links, &self.replica, view.store(), target);
         let copy = Box::pin(async { self.send(&self.export(view, &watch).await?, &watch).await });
@@ -110,17 +113,18 @@ impl SnapshotSender {
         sent?
     }
 
-    /// Writes the snapshot files if both nodes are ready for them.
+    /// Prepares the snapshot if the receiver is ready for it.
     pub(crate) async fn export(
         &self,
-        view: &SnapshotView,
+        view: &Arc<SnapshotView>,
         watch: &CopyWatch,
-    ) -> Result<Arc<StoredSnapshot>, SendError> {
+    ) -> Result<Arc<Export>, SendError> {
         if !self.links.is_up(self.node) {
             return Err(SendError::Down);
         }
         let retries = &self.replica.snapshot_retries;
-        let checked = Box::pin(self.check(view)).await;
+        let bytes = retries.expected_bytes(view.min_bytes());
+        let checked = Box::pin(self.check(view, bytes)).await;
         let stage = |error: &SendError| match error {
             SendError::Refused(reason) if reason == NO_SUCH_REPLICA => {
                 FailedAt::Absent(self.target)
@@ -129,29 +133,36 @@ impl SnapshotSender {
         };
         checked.inspect_err(|error| retries.failed(self.node, stage(error)))?;
         watch.set_total_bytes(view.min_bytes());
-        let export = Box::pin(view.files());
-        let exported = self.replica.retain_log_for(self.target, view.last_index(), export).await;
-        let stored = exported.inspect_err(|_| retries.failed(self.node, FailedAt::Export))?;
-        retries.exported(self.node, view.min_bytes(), stored.manifest().bytes());
-        watch.set_total_bytes(stored.manifest().bytes());
-        Ok(stored)
+        let exporting = Box::pin(Export::of(view, bytes));
+        let exported = self.replica.retain_log_for(self.target, view.last_index(), exporting).await;
+        let export = exported.inspect_err(|_| retries.failed(self.node, FailedAt::Export))?;
+        retries.exported(view.min_bytes(), export.manifest().bytes());
+        watch.set_total_bytes(export.manifest().bytes());
+        Ok(Arc::new(export))
     }
 
     /// Sends the snapshot files and waits until they are installed. Returns the receiver's term and leader.
     pub(crate) async fn send(
         &self,
-        stored: &Arc<StoredSnapshot>,
+        export: &Arc<Export>,
         watch: &CopyWatch,
     ) -> Result<Vote, SendError> {
-        let transfer = Box::pin(async {
+        let offers = Box::pin(async {
             loop {
-                match self.offer(stored).await {
+                match self.offer(export).await {
                     Err(SendError::Busy) => watch.wait_in_queue().await,
                     sent => return sent,
                 }
             }
         });
-        let last = stored.manifest().last()?;
+        let transfer = Box::pin(async {
+            tokio::select! {
+                biased;
+                sent = offers => sent,
+                error = export.out_of_space() => Err(error.into()),
+            }
+        });
+        let last = export.manifest().last()?;
         let sent = self.replica.retain_log_for(self.target, last.index, transfer).await;
         match &sent {
             Ok(_) => self.replica.snapshot_retries.succeeded(self.node),
@@ -160,10 +171,8 @@ impl SnapshotSender {
         sent
     }
 
-    async fn check(&self, view: &SnapshotView) -> Result<(), SendError> {
+    async fn check(&self, view: &SnapshotView, bytes: u64) -> Result<(), SendError> {
         check_receiver(&self.links, &self.replica, self.node)?;
-        let bytes = self.replica.snapshot_retries.expected_bytes(self.node, view.min_bytes());
-        view.check_space(bytes).await?;
         // The file must not be empty, or a release without probe support would try to install it.
         let files = vec![FileEntry { id: 0, bytes: bytes.max(1), crc: 0 }];
         let manifest = Manifest { group: self.replica.group, state: view.state().clone(), files };
@@ -194,15 +203,15 @@ impl SnapshotSender {
         }
     }
 
-    async fn offer(&self, stored: &Arc<StoredSnapshot>) -> Result<Vote, SendError> {
+    async fn offer(&self, export: &Arc<Export>) -> Result<Vote, SendError> {
         let parts = Parts {
             replica: Arc::clone(&self.replica),
-            header: Some(self.header(stored.manifest())),
-            stored: Arc::clone(stored),
+            header: Some(self.header(export.manifest())),
+            export: Arc::clone(export),
             file: 0,
             reader: None,
             piece: Bytes::new(),
-            period: stored.snapshot_dir().store().throttle.begin(),
+            period: export.begin_throttle(),
         };
         let reply = self.call(Box::pin(stream::unfold(parts, Parts::next))).await?;
         let vote = vote_from_wire(reply.vote)?;
@@ -228,6 +237,7 @@ impl SnapshotSender {
             manifest: manifest.encode(),
             about: Some(self.links.ping()),
             probe: false,
+            keep_reserve: self.keep_reserve,
         }
     }
 
@@ -243,10 +253,10 @@ struct Parts {
     replica: Arc<ReplicaState>,
     /// The first message of the transfer; `None` once sent.
     header: Option<v1::SnapshotHeader>,
-    stored: Arc<StoredSnapshot>,
+    export: Arc<Export>,
     /// The index of the current file in the manifest.
     file: usize,
-    reader: Option<FileReader>,
+    reader: Option<ExportReader>,
     /// Data read but not sent yet.
     piece: Bytes,
     period: ThrottlePeriod,
@@ -265,17 +275,17 @@ impl Parts {
             return Some(Part::Header(header));
         }
         while self.piece.is_empty() {
-            let entry = *self.stored.manifest().files.get(self.file)?;
-            let (stored, reader) = (Arc::clone(&self.stored), self.reader.take());
-            let read = move || -> io::Result<(FileReader, Bytes)> {
+            let entry = *self.export.manifest().files.get(self.file)?;
+            let (export, reader) = (Arc::clone(&self.export), self.reader.take());
+            let read = move || -> io::Result<(ExportReader, Bytes)> {
                 let mut reader = match reader {
                     Some(reader) => reader,
-                    None => stored.read(entry)?,
+                    None => export.read(entry)?,
                 };
                 let piece = reader.chunk()?;
                 Ok((reader, piece))
             };
-            match self.stored.snapshot_dir().store().run(read).await {
+            match self.export.store().run(read).await {
                 Ok((_, piece)) if piece.is_empty() => self.file += 1,
                 Ok((reader, piece)) => {
                     self.reader = Some(reader);
@@ -288,7 +298,7 @@ impl Parts {
             }
         }
         let data = self.piece.split_to(self.piece.len().min(PEER_PIECE_BYTES));
-        let store = self.stored.snapshot_dir().store();
+        let store = self.export.store();
         store.throttle.pass(data.len() as u64, self.period).await;
         store.activity.copied(self.replica.group, data.len() as u64);
         self.replica.meter.state_sent(data.len());
@@ -298,7 +308,7 @@ impl Parts {
 
     /// Returns `piece` unchanged, unless a test has requested a bit flip.
     fn maybe_corrupt(&self, piece: Bytes) -> Bytes {
-        if !self.stored.snapshot_dir().store().take_corruption_request() {
+        if !self.export.store().take_corruption_request() {
             return piece;
         }
         let mut wrong = BytesMut::from(&piece[..]);

@@ -47,7 +47,7 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
 fn store() -> (SimDisk, Arc<SnapshotStore>) {
     let disk = SimDisk::new(Random::seeded(3));
     let store =
-        SnapshotStore::open(Arc::new(disk.clone()), "/snapshots".into(), Blocking::Inline, 0);
+        SnapshotStore::open(Arc::new(disk.clone()), "/snapshots".into(), Blocking::Inline, 0, true);
     (disk, store)
 }
 
@@ -135,7 +135,7 @@ async fn corrupt_file_fails_verification() {
 async fn leftover_snapshots_are_deleted_at_startup() {
     let (disk, store) = store();
     let left = stored(&store).await;
-    drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline, 0));
+    drop(SnapshotStore::open(store.disk(), "/snapshots".into(), Blocking::Inline, 0, true));
     assert!(!disk.exists(left.snapshot_dir().path()).unwrap());
     // Dropping a snapshot whose directory is gone is harmless.
     drop(left);

@@ -18,7 +18,7 @@ const MINE: StreamId = StreamId { group: GroupId(5), replica: ReplicaId(13) };
 const OTHERS: StreamId = StreamId { group: GroupId(6), replica: ReplicaId(13) };
 
 fn store(disk: &SimDisk) -> Arc<SnapshotStore> {
-    SnapshotStore::open(Arc::new(disk.clone()), ROOT.into(), Blocking::Inline, 0)
+    SnapshotStore::open(Arc::new(disk.clone()), ROOT.into(), Blocking::Inline, 0, true)
 }
 
 /// Writes and retains a snapshot up to entry `index`.
@@ -182,4 +182,22 @@ async fn flipped_byte_in_a_retained_snapshot_is_detected() {
         }
     }
     assert_eq!(retained(&disk, MINE).unwrap(), Some(5));
+}
+
+#[tokio::test]
+async fn snapshot_is_released_only_on_a_tight_disk_and_after_a_checkpoint() {
+    let disk = disk(1).await;
+    let store = store(&disk);
+    store.set_reserve_bytes(1 << 20);
+    for (free, checkpoint, expected) in
+        [(1 << 30, 5, Some(5)), (1 << 20, 4, Some(5)), (1 << 20, 5, None)]
+    {
+        disk.set_space(free, 1 << 30);
+        release_if_tight(&store, [(MINE, checkpoint), (OTHERS, 9)].into()).await.unwrap();
+        assert_eq!(
+            retained(&disk, MINE).unwrap(),
+            expected,
+            "{free} bytes, checkpoint {checkpoint}"
+        );
+    }
 }

@@ -44,7 +44,7 @@ async fn slow_snapshot_outlasts_the_limit_and_reports_its_progress() {
         pass(LIMIT).await;
         (early, group.copies()[0])
     };
-    let (sent, (early, late)) = tokio::join!(group.seed(member_of(4), LIMIT), watching);
+    let (sent, (early, late)) = tokio::join!(group.seed(member_of(4), LIMIT, true), watching);
     let sent = sent.expect("the copy makes progress");
     assert!(started.elapsed() > LIMIT);
     assert_eq!(cluster.registers(4), cluster.registers(1));
@@ -58,7 +58,7 @@ async fn snapshot_times_out_if_its_installation_stalls() {
     let cluster = Box::pin(node_4_is_new(132, Weakened::default())).await;
     let _held = cluster.hold_apply(4).await;
     let started = Instant::now();
-    let stalled = cluster.group(1).seed(member_of(4), LIMIT).await.unwrap_err();
+    let stalled = cluster.group(1).seed(member_of(4), LIMIT, true).await.unwrap_err();
     assert!(matches!(stalled.kind, ErrorKind::DeadlineExceeded { .. }), "{stalled:?}");
     assert!((LIMIT..2 * LIMIT).contains(&started.elapsed()));
 }
@@ -72,7 +72,7 @@ async fn export_ends_early_if_its_receiver_is_gone() {
         until("the export is running", || !group.copies().is_empty()).await;
         cluster.stop(4, Crash::Kill).await;
     };
-    let (sent, ()) = tokio::join!(group.seed(member_of(4), 100 * TIMEOUT), Box::pin(killing));
+    let (sent, ()) = tokio::join!(group.seed(member_of(4), 100 * TIMEOUT, true), Box::pin(killing));
     assert!(sent.unwrap_err().to_string().contains("does not answer"));
     assert!(started.elapsed() < 2 * TIMEOUT);
 }
@@ -87,7 +87,7 @@ async fn snapshot_waits_for_a_permit_while_other_groups_make_progress() {
         drop(taken);
     };
     let group = cluster.group(1);
-    let (sent, ()) = tokio::join!(group.seed(member_of(4), LIMIT), others);
+    let (sent, ()) = tokio::join!(group.seed(member_of(4), LIMIT, true), others);
     assert!(sent.expect("the queue moves") > 0);
 }
 
@@ -118,4 +118,27 @@ async fn comparison_waits_for_a_permit_while_other_groups_make_progress() {
     let group = cluster.group(1);
     let (equal, ()) = tokio::join!(group.verify(member_of(3), LIMIT), others);
     assert_eq!(equal, Ok(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn streamed_snapshot_ends_if_either_disk_fills_up_and_succeeds_later() {
+    for (node, reason) in [(1, "the disk is filling up"), (4, "free bytes on the receiver")] {
+        let cluster = with_slow_snapshots(139).await;
+        cluster.host(4).set_disk_reserve(1 << 20);
+        cluster.disk(1).set_space(1 << 20, 1 << 30);
+        let filling = async {
+            until("the transfer has begun", || cluster.host(4).stores.snapshots.started() > 0)
+                .await;
+            cluster.disk(node).set_space(1 << 18, 1 << 30);
+        };
+        let group = cluster.group(1);
+        let (sent, ()) = tokio::join!(group.seed(member_of(4), LIMIT, true), filling);
+        let error = sent.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+
+        cluster.disk(4).set_space(1 << 30, 1 << 30);
+        group.seed(member_of(4), LIMIT, true).await.expect("the receiver has space");
+        assert_eq!(cluster.registers(4), cluster.registers(1));
+        assert_eq!(cluster.host(1).stores.snapshots.started(), 0, "the sender writes no files");
+    }
 }

@@ -68,7 +68,7 @@ async fn attempt(cluster: &TestCluster, step: Step) -> Result<(), String> {
         Step::Create => cluster.open_again(4).await.map_err(|error| error.to_string()),
         Step::Seed => {
             let group = cluster.group(leader(cluster).await);
-            group.seed(member_of(4), ATTEMPT_TIMEOUT).await.map(drop).map_err(describe)
+            group.seed(member_of(4), ATTEMPT_TIMEOUT, true).await.map(drop).map_err(describe)
         }
         Step::Learn => {
             let learn = Change { add_learner: Some(member_of(4)), ..Change::default() };

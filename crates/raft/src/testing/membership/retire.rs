@@ -121,7 +121,7 @@ async fn a_replica_is_cancelled() {
         cluster.propose(1, "x", value, TIMEOUT).await.expect("the cluster works");
     }
     cluster.open_again(4).await.expect("a new replica opens");
-    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT).await;
+    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT, true).await;
     assert!(seeded.is_ok_and(|bytes| bytes > 0));
     assert_eq!(cluster.register(4, "x"), Some(19));
     // The replica knows a membership but is not part of it.

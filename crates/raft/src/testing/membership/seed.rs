@@ -40,7 +40,7 @@ async fn node_4_joins(cluster: &TestCluster) {
 async fn a_replica_is_seeded(weaken: Weakened) -> (u64, Vec<u64>) {
     let cluster = node_4_is_new(96, weaken).await;
     let group = cluster.group(1);
-    let bytes = group.seed(member_of(4), TIMEOUT).await.expect("node 4 is empty");
+    let bytes = group.seed(member_of(4), TIMEOUT, true).await.expect("node 4 is empty");
     assert!(bytes > 0);
     assert_eq!(cluster.register(4, "x"), Some(WRITES));
     let upto = cluster.log_state(4).last.expect("the log starts after the snapshot").index;
@@ -68,7 +68,7 @@ async fn learner_receives_only_log_entries_newer_than_its_initial_snapshot() {
 #[tokio::test(start_paused = true)]
 async fn bytes_received_by_a_new_replica_are_counted_when_it_becomes_a_voter() {
     let cluster = Box::pin(node_4_is_new(95, Weakened::default())).await;
-    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT).await.expect("node 4 is empty");
+    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.expect("node 4 is empty");
     node_4_joins(&cluster).await;
     let sent = cluster.host(1).move_traffic();
     assert_eq!(sent.state_sent, seeded);
@@ -87,7 +87,7 @@ async fn bytes_received_by_a_new_replica_are_counted_when_it_becomes_a_voter() {
 
 async fn a_seeded_replica_starts_again(rows: Rows) {
     let mut cluster = node_4_is_new(97, Weakened::default()).await;
-    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT).await;
+    let seeded = cluster.group(1).seed(member_of(4), TIMEOUT, true).await;
     assert!(seeded.is_ok_and(|bytes| bytes > 0));
     pass(ms(20)).await;
     cluster.stop(4, Crash::PowerCut).await;
@@ -95,13 +95,13 @@ async fn a_seeded_replica_starts_again(rows: Rows) {
     assert_eq!(cluster.register(4, "x"), Some(WRITES), "{rows:?}");
     let begins = cluster.log_state(4).purged;
     // The first attempts may fail on the old connection.
-    let mut again = cluster.group(1).seed(member_of(4), TIMEOUT).await;
+    let mut again = cluster.group(1).seed(member_of(4), TIMEOUT, true).await;
     for _ in 0..100 {
         if !again.as_ref().is_err_and(|error| matches!(error.kind, ErrorKind::NotReady { .. })) {
             break;
         }
         pass(ms(20)).await;
-        again = cluster.group(1).seed(member_of(4), TIMEOUT).await;
+        again = cluster.group(1).seed(member_of(4), TIMEOUT, true).await;
     }
     assert_eq!(again, Ok(0), "the replica already has its initial snapshot");
     node_4_joins(&cluster).await;
@@ -122,7 +122,7 @@ async fn initial_snapshot_is_skipped_if_the_log_is_smaller_than_the_state() {
         registers::corrupt(cluster.host(1).engine().as_ref(), &format!("much {number}"), 1);
     }
     let group = cluster.group(1);
-    assert_eq!(group.seed(member_of(4), TIMEOUT).await, Ok(0));
+    assert_eq!(group.seed(member_of(4), TIMEOUT, true).await, Ok(0));
     assert_eq!(cluster.log_state(4).last, None);
     node_4_joins(&cluster).await;
     assert_eq!(cluster.register(4, "x"), Some(WRITES));
@@ -134,23 +134,30 @@ async fn initial_snapshot_is_skipped_if_the_log_is_smaller_than_the_state() {
 #[tokio::test(start_paused = true)]
 async fn only_the_leader_sends_an_initial_snapshot_and_only_to_a_reachable_replica() {
     let mut cluster = Box::pin(node_4_is_new(99, Weakened::default())).await;
-    let refused =
-        cluster.group(2).seed(member_of(4), TIMEOUT).await.expect_err("node 2 is not the leader");
+    let refused = cluster
+        .group(2)
+        .seed(member_of(4), TIMEOUT, true)
+        .await
+        .expect_err("node 2 is not the leader");
     assert_eq!(refused.kind, ErrorKind::NotLeader { leader: Some(NodeId(1)) });
     let group = cluster.group(1);
-    assert_eq!(group.seed(member_of(3), TIMEOUT).await, Ok(0), "members get no initial snapshot");
+    assert_eq!(
+        group.seed(member_of(3), TIMEOUT, true).await,
+        Ok(0),
+        "members get no initial snapshot"
+    );
     let nobody = group
-        .seed((replica_of(9), NodeId(4)), TIMEOUT)
+        .seed((replica_of(9), NodeId(4)), TIMEOUT, true)
         .await
         .expect_err("the replica does not exist");
     assert!(matches!(nobody.kind, ErrorKind::NotReady { .. }), "{nobody:?}");
 
     cluster.stop(4, Crash::Kill).await;
-    let late = group.seed(member_of(4), ms(500)).await.expect_err("node 4 is down");
+    let late = group.seed(member_of(4), ms(500), true).await.expect_err("node 4 is down");
     let stages = ["DeadlineExceeded", "NotReady"];
     assert!(stages.contains(&late.kind.name()), "{late:?}");
     cluster.restart(4, Rows::Kept).await.expect("the log is intact");
-    assert!(group.seed(member_of(4), TIMEOUT).await.is_ok_and(|bytes| bytes > 0));
+    assert!(group.seed(member_of(4), TIMEOUT, true).await.is_ok_and(|bytes| bytes > 0));
     assert_eq!(cluster.register(4, "x"), Some(WRITES));
 }
 
@@ -159,9 +166,34 @@ async fn no_snapshot_is_written_for_a_new_replica_that_lacks_disk_space() {
     let cluster = Box::pin(node_4_is_new(126, Weakened::default())).await;
     until("all links are up", || cluster.is_meshed()).await;
     cluster.disk(4).set_space(1, 1 << 30);
-    let refused = cluster.group(1).seed(member_of(4), TIMEOUT).await.unwrap_err();
+    let refused = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap_err();
     assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
     assert_eq!(cluster.host(1).stores.snapshots.started(), 0);
     cluster.disk(4).set_space(1 << 30, 1 << 30);
-    assert!(cluster.group(1).seed(member_of(4), TIMEOUT).await.unwrap() > 0);
+    assert!(cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn receiver_spends_its_reserve_only_if_the_sender_allows_it() {
+    let cluster = Box::pin(node_4_is_new(127, Weakened::default())).await;
+    cluster.host(4).set_disk_reserve(1 << 20);
+    cluster.disk(4).set_space(1 << 20, 1 << 30);
+    let refused = cluster.group(1).seed(member_of(4), TIMEOUT, true).await.unwrap_err();
+    assert!(refused.to_string().contains("free bytes on the receiver"), "{refused}");
+    assert!(cluster.group(1).seed(member_of(4), TIMEOUT, false).await.unwrap() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_waits_while_another_one_has_claimed_the_space() {
+    let cluster = Box::pin(node_4_is_new(128, Weakened::default())).await;
+    cluster.disk(4).set_space(1 << 20, 1 << 30);
+    let other = cluster.host(4).stores.snapshots.try_receive_permit(1 << 20);
+    let finishing = async {
+        pass(ms(1_000)).await;
+        assert_eq!(cluster.register(4, "x"), None);
+        drop(other);
+    };
+    let group = cluster.group(1);
+    let (sent, ()) = tokio::join!(group.seed(member_of(4), 10 * TIMEOUT, true), finishing);
+    assert!(sent.unwrap() > 0);
 }

@@ -44,7 +44,7 @@ impl Stores {
         let disk: Arc<dyn Disk> = Arc::new(sim_disk.clone());
         let disk_of_snapshots = Arc::clone(&disk);
         let snapshots =
-            SnapshotStore::open(disk_of_snapshots, "/snapshots".into(), Blocking::Inline, 0);
+            SnapshotStore::open(disk_of_snapshots, "/snapshots".into(), Blocking::Inline, 0, true);
         let options = annulus_wal::Options { segment_bytes: 256 << 10, ..Default::default() };
         let (wal, writer) =
             Wal::open(disk, std::path::Path::new("/log"), options, move || random.u64())

@@ -119,7 +119,7 @@ async fn snapshot_is_written_once_a_permit_is_free_and_reused_while_the_receiver
         cluster.host(leader).stores.snapshots.try_send_permit(NodeId(3)).expect("node 3 is down");
     cluster.restart(3, Rows::Kept).await.expect("the log is intact");
     let busy: Vec<_> =
-        std::iter::from_fn(|| cluster.host(3).stores.snapshots.try_receive_permit()).collect();
+        std::iter::from_fn(|| cluster.host(3).stores.snapshots.try_receive_permit(0)).collect();
     pass(ms(3_000)).await;
     assert!(snapshot_dirs(&cluster, leader).is_empty(), "the send permit is taken");
 
@@ -150,6 +150,7 @@ fn header(cluster: &TestCluster) -> v1::SnapshotHeader {
         manifest: Manifest { group: GROUP, state, files: Vec::new() }.encode(),
         about: Some(sender.links.ping()),
         probe: false,
+        keep_reserve: false,
     }
 }
 

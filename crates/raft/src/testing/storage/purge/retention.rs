@@ -72,7 +72,7 @@ async fn new_replica_needs_one_snapshot_although_writes_fill_the_budget_eleven_t
         write(&cluster, 1, 11).await;
         drop(held);
     };
-    let (seeded, ()) = tokio::join!(group.seed(new, TIMEOUT), Box::pin(writing));
+    let (seeded, ()) = tokio::join!(group.seed(new, TIMEOUT, true), Box::pin(writing));
     seeded.expect("the snapshot is installed");
     let join = Change { add_learner: Some(new), ..Change::default() };
     group.change_membership(group.membership().index, join, TIMEOUT).await.expect("node 1 leads");

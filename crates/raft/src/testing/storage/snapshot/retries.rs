@@ -51,22 +51,21 @@ async fn snapshot_with_an_underestimated_size_is_written_only_once_in_vain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sender_without_disk_space_writes_no_snapshot() {
+async fn sender_without_disk_space_streams_the_snapshot() {
     let (cluster, leader) = Box::pin(node_3_returns(122)).await;
     cluster.disk(leader).set_space(DISK_BYTES / 8 + 1, DISK_BYTES);
     assert_eq!(exports(&cluster, leader).await, 0);
-    cluster.disk(leader).set_space(DISK_BYTES, DISK_BYTES);
     until_node_3_catches_up(&cluster, leader).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn sender_that_runs_out_of_space_while_writing_a_snapshot_stops_and_backs_off() {
+async fn sender_that_runs_out_of_space_while_writing_a_snapshot_streams_it_instead() {
     let (cluster, leader) = Box::pin(node_3_returns(123)).await;
     inflate(&cluster, leader);
     cluster.disk(leader).set_space(DISK_BYTES / 8 + 30_000, DISK_BYTES);
-    let exports = exports(&cluster, leader).await;
-    assert!((2..=6).contains(&exports), "{exports} exports");
+    assert_eq!(exports(&cluster, leader).await, 1);
     assert!(snapshot_dirs(&cluster, leader).is_empty());
+    assert_eq!(snapshot_dirs(&cluster, 3).len(), 1, "node 3 retains the snapshot");
 }
 
 #[tokio::test(start_paused = true)]
