@@ -5,6 +5,7 @@
 //! - [`observed`] and `usage` hold the nodes' reports, and [`node_command`] defines the commands to nodes.
 //! - [`schedule`] decides when to plan, and `backoff` delays failed moves. [`planner`] computes the steps, which
 //!   [`planner_adapter`] turns into moves. [`voters`] plans for the manager's own group.
+//! - `space` tells the planner and the executor how much the disks can take.
 //! - [`executor`] advances the running moves, and `leader_zones` gives it the preferred leaders.
 //! - [`growth`] splits groups, and `merging` merges them.
 //! - `recovery` replaces groups that have lost their majority, [`adopt`] rebuilds a lost manager, and `rebuild` counts
@@ -25,6 +26,7 @@ pub mod planner_adapter;
 pub(crate) mod rebuild;
 pub(crate) mod recovery;
 pub mod schedule;
+pub(crate) mod space;
 pub(crate) mod usage;
 pub mod voters;
 pub mod what_if;

@@ -171,6 +171,7 @@ impl StatusReporter {
             is_disk_full: host.as_deref().map(Host::is_short_of_disk),
             wanted_voters: self.view.manager().and_then(|manager| manager.wanted_voters()),
             placement: self.view.manager().and_then(|manager| manager.stored_placement()),
+            shortages: self.view.manager().map(|manager| manager.shortages()).unwrap_or_default(),
             peers: host.as_deref().map(Host::peer_links).unwrap_or_default(),
             wal_bytes: host.map_or(0, |host| host.wal().stats().bytes_on_disk),
         }

@@ -31,6 +31,7 @@ use crate::policy::growth::{self, Splitter};
 use crate::policy::merging::{self, Merger};
 use crate::policy::observed::merge_reports::is_party;
 use crate::policy::observed::{HEARTBEAT_TIMEOUT_MS, ObservedState};
+use crate::policy::space;
 use crate::stored::command::splits::{child_of, stored};
 use crate::stored::machine::ManagerMachine;
 use crate::stored::state::{StateExt, id_of, is_up};
@@ -195,10 +196,15 @@ impl Driver {
         }
         let mut proposals = silent(state, observed, now.mono_ms);
         proposals.extend(record);
-        // Postpone planning until these changes are applied.
-        let quiet =
-            proposals.is_empty() && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
+        // Postpone planning until these changes are applied, and every node has reported its disk or is marked down.
+        let is_known = |node: &v1::NodeRecord| {
+            !is_up(node) || observed.heartbeat_age_ms(node, now.mono_ms).is_some()
+        };
+        let quiet = state.nodes.iter().all(is_known)
+            && proposals.is_empty()
+            && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
         let turn = quiet.then(|| {
+            splitter.schedule.space = space::observe(state, observed);
             let turn = splitter.turn(state, observed, now);
             (merger.turn(turn, state, observed, now), observed.corrupt(state))
         });
@@ -211,7 +217,9 @@ impl Driver {
             }
         }
         let is_idle = quiet && proposals.is_empty();
-        self.manager.leader_state(term)?.0.idle_in = is_idle.then(|| Arc::clone(state));
+        let (mut leader_state, _) = self.manager.leader_state(term)?;
+        leader_state.shortages.clone_from(&splitter.schedule.shortages);
+        leader_state.idle_in = is_idle.then(|| Arc::clone(state));
         Ok(RoundWork { proposals, actions, reported, now })
     }
 

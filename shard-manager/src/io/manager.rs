@@ -54,6 +54,8 @@ pub(crate) struct LeaderState {
     pub usage: Usage,
     /// The stored state of the driver's last round, if that round had nothing to propose.
     pub idle_in: Option<Arc<v1::ManagerState>>,
+    /// The moves that the last automatic plan left out for lack of disk space.
+    pub shortages: Vec<v1::SpaceShortage>,
     /// The last reading of the monotonic clock and the group's replicated clock.
     last: Now,
 }

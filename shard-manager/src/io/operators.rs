@@ -30,8 +30,9 @@ use crate::policy::growth;
 use crate::policy::merging;
 use crate::policy::planner::{Priority, Step};
 use crate::policy::planner_adapter::{WeightSource, is_coarse, plan_where};
+use crate::policy::space;
 use crate::policy::voters;
-use crate::policy::what_if::converge;
+use crate::policy::what_if::{converge, missing_headroom};
 use crate::stored::command::apply;
 use crate::stored::command::splits::counts_shards;
 use crate::stored::state::{StateExt, id_of, is_up, members_on};
@@ -121,6 +122,12 @@ impl Manager {
         })
     }
 
+    /// The moves that wait for disk space. Empty unless this replica is the leader.
+    pub fn shortages(&self) -> Vec<v1::SpaceShortage> {
+        let leader_state = self.leading().and_then(|term| self.leader_state(term));
+        leader_state.map(|(leader_state, _)| leader_state.shortages.clone()).unwrap_or_default()
+    }
+
     /// Drains, undrains or removes a node, or changes its weight or zone.
     pub async fn change_node(
         &self,
@@ -174,16 +181,16 @@ impl Manager {
     /// The growth settings, the finished, running and planned splits and merges, and whether the cluster is at rest.
     pub async fn growth(&self) -> Result<v1::GrowthStatus, Error> {
         let (term, state) = self.read().await?;
-        let (observed, now, is_idle) = {
+        let (observed, now, is_idle, shortages) = {
             let (leader_state, now) = self.leader_state(term)?;
             let is_idle = leader_state.idle_in.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state));
-            (leader_state.observations.clone(), now, is_idle)
+            (leader_state.observations.clone(), now, is_idle, leader_state.shortages.clone())
         };
         let version = self.group.machine_version();
         Ok(in_place(|| {
             let mut status = growth::status(&state, &observed, now, version, is_idle);
             merging::add_status(&mut status, &state, &observed, now, version);
-            status
+            v1::GrowthStatus { shortages, ..status }
         }))
     }
 
@@ -248,11 +255,17 @@ impl Manager {
             (leader_state.observations.clone(), now)
         };
         let corrupt = observed.corrupt(&state);
+        let space = space::observe(&state, &observed);
         let version = self.group.machine_version();
         let splits = in_place(|| growth::leading_splits(&state, &observed, now, version));
         let keep = |step: &Step| splits == 0 || step.priority != Priority::Rebalance;
-        let mut planned =
-            in_place(|| plan_where(&state, &corrupt, now.group_ms, WeightSource::Wanted, keep));
+        let mut planned = in_place(|| {
+            plan_where(&state, &corrupt, &space, now.group_ms, WeightSource::Wanted, keep)
+        });
+        // A repair that already waits would show up in every prediction.
+        if planned.shortages.iter().all(|shortage| shortage.priority > 0) {
+            planned.missing_headroom = in_place(|| missing_headroom(&state, &space, now.group_ms));
+        }
         if splits > 0 {
             // `kvctl` recognizes this line by the text before the colon.
             planned.unmet.push(format!(

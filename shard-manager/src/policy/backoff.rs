@@ -7,6 +7,9 @@
 //! The delay is derived from the stored moves, so it survives a change of the manager's leader. Moves that were pruned
 //! from the state do not count, and neither do moves that an operator cancelled or a newer plan superseded. Plans that
 //! an operator applies bypass the backoff, and a change of the replication factor resets it.
+//!
+//! A move that ended because its target was down or lacked space has not failed. It is planned again after
+//! [`REPLAN_AFTER_MS`], usually with another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +28,11 @@ pub(crate) const MAX_BACKOFF_MS: u64 = 600_000;
 /// The exact string is part of the stored state and must never change: [`Backoff::of`] looks for it in a history that
 /// any release may have written.
 pub(crate) const SUPERSEDED_REASON: &str = "the nodes changed since it was planned";
+/// The reasons recorded for a move that needs another target. These strings must never change either.
+pub(crate) const NO_SPACE_REASON: &str = "a disk has too little free space";
+pub(crate) const TARGET_DOWN_REASON: &str = "the target node went down before the move started";
+/// Long enough for the heartbeats to show the space that a cancelled copy has released.
+pub(crate) const REPLAN_AFTER_MS: u64 = 2_000;
 
 /// When each backoff expires on the replicated clock, keyed by group and the move's target (or else outgoing) node.
 #[derive(Debug, Default)]
@@ -40,6 +48,17 @@ impl Backoff {
         let resized = state.history.iter().rfind(|it| it.what.starts_with(FACTOR_CHANGES));
         ended.retain(|step| resized.is_none_or(|it| step.ended_ms > it.at_ms));
         ended.sort_by_key(|step| (step.ended_ms, step.id));
+        let is_veto = |decision: &&v1::Decision| {
+            [NO_SPACE_REASON, TARGET_DOWN_REASON].contains(&decision.why.as_str())
+        };
+        let vetoed: BTreeSet<u64> =
+            state.history.iter().filter(is_veto).map(|decision| decision.move_id).collect();
+        let vetoed: Vec<&v1::Move> =
+            ended.iter().copied().filter(|step| vetoed.contains(&step.id)).collect();
+        // This also leaves out the moves that depended on them.
+        ended.retain(|step| {
+            !vetoed.iter().any(|other| other.group == step.group && other.ended_ms == step.ended_ms)
+        });
         // The number of consecutive failures, and the time of the last one.
         let mut failures: BTreeMap<(u64, u32), (u32, u64)> = BTreeMap::new();
         for step in ended {
@@ -53,7 +72,13 @@ impl Backoff {
             }
         }
         let until = |(count, last_ms): (u32, u64)| last_ms + delay_ms(count);
-        Self(failures.into_iter().map(|(key, streak)| (key, until(streak))).collect())
+        let mut delays: BTreeMap<_, _> =
+            failures.into_iter().map(|(key, streak)| (key, until(streak))).collect();
+        for step in vetoed {
+            let until_ms = delays.entry(key_of(step)).or_default();
+            *until_ms = (*until_ms).max(step.ended_ms + REPLAN_AFTER_MS);
+        }
+        Self(delays)
     }
 
     /// Whether `step` is delayed by an earlier failure of the same group and node.

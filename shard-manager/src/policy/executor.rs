@@ -38,6 +38,7 @@
 //! | no voter accepts leadership | try all voters, then roll back or cancel after [`MOVE_TIMEOUT_MS`] |
 //! | the new replica is unhealthy in SWAP | roll back after [`MOVE_TIMEOUT_MS`]; cancel if it already votes |
 //! | a plain removal would leave too few live members | cancel |
+//! | the copy does not fit | cancel before it starts, or roll back once it has failed (see `disks`) |
 //! | UNDO cannot finish | cancel after [`MOVE_TIMEOUT_MS`] |
 //!
 //! CREATE and SEED have not changed the membership, so without a leader they are cancelled instead of rolled back.
@@ -76,6 +77,7 @@
 //! cleans up after interrupted moves and membership changes, and `unproven` reports what `orphans` cannot clean up.
 //! `slow_disks` chooses the successors of a leader whose disk is slow, and `zones` those under `leader_zones`.
 
+mod disks;
 mod health;
 mod leadership;
 mod orphans;
@@ -99,6 +101,7 @@ use self::round::Round;
 pub use self::view::{MOVE_TIMEOUT_MS, Now, STALL_TIMEOUT_MS};
 use self::view::{TargetNode, View};
 use crate::policy::observed::ObservedState;
+use crate::policy::space;
 use crate::stored::command::merges::running_on;
 use crate::stored::state::{StateExt, is_settled, is_up, order_members, reported_members};
 
@@ -184,6 +187,10 @@ impl<'a> Round<'a> {
         let planned = |step: &&v1::Move| step.state() == MoveState::Planned;
         let mut planned: Vec<&'a v1::Move> = self.view.state.unfinished().filter(planned).collect();
         planned.sort_by_key(|step| (step.priority, step.id));
+        let mut space_left = self.view.space.clone();
+        for step in self.view.state.running() {
+            space::claim(&mut space_left, step);
+        }
         for step in planned {
             if !busy_groups.insert(step.group) || observed.contains(&step.group) {
                 continue;
@@ -198,6 +205,10 @@ impl<'a> Round<'a> {
             {
                 continue;
             }
+            if !self.has_space(step, &space_left) {
+                continue;
+            }
+            space::claim(&mut space_left, step);
             for node in nodes {
                 *load.entry(node).or_default() += 1;
             }

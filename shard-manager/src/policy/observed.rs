@@ -64,6 +64,9 @@ struct NodeObservation {
     /// The node's recent log sync latency, if it has synced.
     sync_us: Option<u64>,
     has_slow_disk: bool,
+    space: Option<v1::NodeSpace>,
+    /// The zone with which the node was started, which may differ from the one in its record.
+    zone: String,
     /// Keyed by replica id.
     replicas: BTreeMap<u64, ReplicaObservation>,
 }
@@ -154,6 +157,8 @@ impl ObservedState {
         latest.requires_tls = request.requires_tls;
         latest.sync_us = request.sync_us;
         latest.has_slow_disk = request.has_slow_disk;
+        latest.space = request.space;
+        latest.zone = request.info.as_ref().map(|info| info.zone.clone()).unwrap_or_default();
         self.highest_revision = self.highest_revision.max(request.highest_revision);
         for seen in replicas.values().filter(|seen| leads(seen)) {
             note_group(&mut self.settled, &mut self.learners, seen);
@@ -253,6 +258,18 @@ impl ObservedState {
     #[must_use]
     pub fn has_slow_disk(&self, node: u32) -> bool {
         self.nodes.get(&node).is_some_and(|latest| latest.has_slow_disk)
+    }
+
+    /// The disk space in the node's last heartbeat, if that had any.
+    #[must_use]
+    pub fn space(&self, node: &v1::NodeRecord) -> Option<v1::NodeSpace> {
+        self.nodes.get(&id_of(node)).filter(|latest| latest.incarnation == node.incarnation)?.space
+    }
+
+    /// The zones with which the nodes were started, by node id.
+    #[must_use]
+    pub fn own_zones(&self) -> BTreeMap<u32, String> {
+        self.nodes.iter().map(|(id, latest)| (*id, latest.zone.clone())).collect()
     }
 
     /// Whether a replica on the node refuses to lead, because the disk is full.

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command;
+use annulus_raft::space_for_copies;
 use annulus_types::Error;
 
 use crate::policy::planner_adapter::is_dead;
 use crate::policy::schedule::is_manual;
-use crate::policy::what_if::{Observations, balance, converge};
+use crate::policy::what_if::{Observations, balance, converge_within, node_sizes};
 use crate::policy::{leader_zones, merging};
 use crate::stored::command::apply;
 use crate::stored::command::merges::is_pinned;
@@ -35,7 +36,10 @@ pub(crate) fn preview(
         apply(Some(state), &command, now_ms).map_err(|rejection| Error::from(&rejection))?;
     let (mut plan, mut warnings) = (None, Vec::new());
     if after.replication != state.replication {
-        plan = Some(forecast(&mut after, observations, now_ms));
+        let mut forecast = forecast(&mut after, observations, now_ms);
+        forecast.nodes = node_sizes(state, &after, &observations.space, now_ms);
+        warnings.extend(space_warning(state, &forecast));
+        plan = Some(forecast);
         warnings.extend(tolerance_warnings(state, &after));
         warnings.extend(delay_warnings(state, after.replication, now_ms));
     }
@@ -66,7 +70,7 @@ fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v
         growth.enabled = false;
     }
     state.moves.clear();
-    let work = converge(state, &seen.corrupt, now_ms);
+    let work = converge_within(state, &seen.corrupt, seen.space.clone(), now_ms);
     let mut notes = work.unmet;
     if notes.len() > MAX_UNMET_NOTES {
         let more = notes.split_off(MAX_UNMET_NOTES).len();
@@ -82,8 +86,29 @@ fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v
         bytes_stored,
         notes,
         merges: merging::planned(state).len() as u32,
+        shortages: work.shortages.iter().map(Into::into).collect(),
         ..Default::default()
     }
+}
+
+fn space_warning(before: &v1::ManagerState, forecast: &v1::WhatIfReply) -> Option<String> {
+    let is_tight = |node: &&v1::WhatIfNode| {
+        let added_bytes = node.bytes_after.saturating_sub(node.bytes_before);
+        node.available_bytes
+            .is_some_and(|available| available < space_for_copies(added_bytes, false))
+    };
+    if before.replication == 1
+        && let Some(tight) = forecast.nodes.iter().find(is_tight)
+    {
+        return Some(format!(
+            "node {} is short of disk space, and a group's second replica is copied even if that stops writes",
+            tight.node
+        ));
+    }
+    let node = forecast.shortages.first()?.node;
+    Some(format!(
+        "node {node} lacks disk space, so some moves will wait until you add space or a node"
+    ))
 }
 
 /// The nodes of a group's voters.

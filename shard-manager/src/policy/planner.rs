@@ -29,6 +29,10 @@
 //!   the cluster.
 //! - `steps` turns the difference into ordered steps.
 //!
+//! **Constraints.** Free space and nodes that are briefly down only veto steps. [`plan_within`] keeps the plan above if
+//! it obeys the `constraints`, so they never disturb a balanced table. Otherwise `spread` places the repairs and drains
+//! where they fit, and rebalances with the space that remains. `shortages` then says what the other steps lack.
+//!
 //! **Order.** Repair comes before drain, and drain before rebalance. Within a priority, steps that need no copy come
 //! first. The other groups follow, those closest to losing their majority first (for repairs), then the smallest. The
 //! steps of one group keep their order:
@@ -48,10 +52,10 @@
 //! - A replica on a dead or draining node stays while no other node can take it. Removing it would make the group
 //!   smaller and no safer.
 //!
-//! Invariants: the plan is a pure function of the nodes, groups and rules, uses only integers, and does not depend on
+//! Invariants: the plan is a pure function of the input, uses only integers, and does not depend on
 //! the input order. Planning again after all steps gives an empty plan, except that a plan by shards with several zones
-//! leaves the sound members of a group that it repairs or drains to the next plan. Data moves only as a copy of a whole
-//! group (H1).
+//! leaves the sound members of a group that it repairs or drains to the next plan, as does a constrained plan. Data
+//! moves only as a copy of a whole group (H1).
 //!
 //! Out of scope: timing, pacing and operator approval (see the executor); the current leaders; the voters of the
 //! manager's own group (H9); moving shards between groups.
@@ -61,6 +65,7 @@
 
 mod choice;
 mod cluster;
+mod constraints;
 mod flow;
 mod homes;
 mod limits;
@@ -68,6 +73,7 @@ mod model;
 mod node_quotas;
 mod outcome;
 mod rule;
+mod shortages;
 mod spread;
 mod steps;
 
@@ -76,10 +82,11 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+pub use constraints::{Constraints, Disk, Margin};
 pub use limits::{Limit, Limits};
 pub use model::{
-    Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Step,
-    StepKind,
+    Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Shortage,
+    Step, StepKind,
 };
 pub(crate) use outcome::{LED_SHARDS, TOO_COARSE};
 pub use outcome::{Load, NodeSummary};
@@ -104,6 +111,33 @@ pub fn plan_shards(
     let mut cluster = Cluster::new(nodes, groups, rules);
     cluster.limits = Some(limits);
     solve(&cluster)
+}
+
+/// Like [`plan_shards`], or like [`plan`] without `limits`, but obeys the `constraints`.
+#[must_use]
+pub fn plan_within(
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+    rules: &Rules,
+    limits: Option<&Limits>,
+    constraints: &Constraints,
+) -> Plan {
+    let mut cluster = Cluster::new(nodes, groups, rules);
+    cluster.limits = limits;
+    let ideal = solve(&cluster);
+    if shortages::is_feasible(&ideal, constraints) {
+        return ideal;
+    }
+    cluster.constraints = constraints.clone();
+    cluster.ideal = Some(&ideal.after);
+    let mut plan = solve(&cluster);
+
+    let after = plan.apply(groups);
+    let mut cluster = Cluster::new(nodes, &after, rules);
+    cluster.limits = limits;
+    let rest = if plan.is_empty() { ideal } else { solve(&cluster) };
+    shortages::explain(&mut plan, &cluster, &rest, constraints);
+    plan
 }
 
 fn solve(cluster: &Cluster<'_>) -> Plan {

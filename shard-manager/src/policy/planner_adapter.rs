@@ -22,10 +22,16 @@ use annulus_types::{GroupId, NodeId, Token};
 use prost::Message as _;
 
 use crate::policy::planner::{
-    self, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules, Step, StepKind,
+    self, Constraints, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules,
+    Shortage, Step, StepKind,
 };
+use crate::policy::space;
 use crate::stored::command::splits::{counts_shards, is_approved, is_enabled};
 use crate::stored::state::{StateExt, id_of, is_up};
+
+/// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
+pub(crate) const REBALANCE: u32 = 2;
+pub(crate) const DRAIN: u32 = 1;
 
 /// Selects the weights and zones that a plan uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +63,7 @@ pub fn is_dead(state: &v1::ManagerState, node: &v1::NodeRecord, now_ms: u64) -> 
 }
 
 /// Plans the steps for all groups without an unfinished move. `corrupt` holds the replicas reported as corrupt; lost
-/// replicas are taken from `state`.
+/// replicas are taken from `state`. Free space is ignored.
 #[must_use]
 pub fn plan(
     state: &v1::ManagerState,
@@ -65,20 +71,22 @@ pub fn plan(
     now_ms: u64,
     weight_source: WeightSource,
 ) -> v1::RebalancePlan {
-    plan_where(state, corrupt, now_ms, weight_source, |_| true)
+    plan_where(state, corrupt, &Constraints::default(), now_ms, weight_source, |_| true)
 }
 
-/// Like [`plan`], but only with the steps that `keep` accepts. The final loads are those after these steps.
+/// Like [`plan`], but within the observed `space`, and only with the steps that `keep` accepts. The final loads are
+/// those after these steps.
 pub(crate) fn plan_where(
     state: &v1::ManagerState,
     corrupt: &BTreeSet<u64>,
+    space: &Constraints,
     now_ms: u64,
     weight_source: WeightSource,
     keep: impl Fn(&Step) -> bool,
 ) -> v1::RebalancePlan {
     let nodes = nodes_of(state, now_ms, weight_source);
     let groups = groups_of(state, corrupt);
-    let mut planned = plan_steps(state, &nodes, &groups);
+    let mut planned = plan_steps(state, &nodes, &groups, &space::for_next_plan(state, space));
     let moving: BTreeSet<u64> = state.unfinished().map(|step| step.group).collect();
     planned.steps.retain(|step| keep(step) && !moving.contains(&step.kind.group().0));
     let (mut awaited, mut held) = (BTreeSet::new(), BTreeSet::new());
@@ -118,7 +126,16 @@ pub(crate) fn plan_where(
         after.push(load_of(node.node, node.after));
     }
     let plan = plan_id(state.table_version, &steps);
-    v1::RebalancePlan { plan, steps, before, after, unmet: planned.unmet }
+    let shortages = planned.shortages.iter().map(Into::into).collect();
+    v1::RebalancePlan {
+        plan,
+        steps,
+        before,
+        after,
+        unmet: planned.unmet,
+        shortages,
+        missing_headroom: Vec::new(),
+    }
 }
 
 /// While any group is oversized, returns the step's target if that is down but not yet dead. Repairs never wait.
@@ -160,17 +177,18 @@ pub(crate) fn plan_steps(
     state: &v1::ManagerState,
     nodes: &[PlanNode],
     groups: &[PlanGroup],
+    constraints: &Constraints,
 ) -> Plan {
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     if counts_shards(state) || (is_enabled(state) && !keeps_quotas(state, nodes, groups)) {
         let limits = planner::limits_of(nodes, state.shards.len() as u64, state.replication);
-        let mut plan = planner::plan_shards(nodes, groups, &rules, &limits);
+        let mut plan = planner::plan_within(nodes, groups, &rules, Some(&limits), constraints);
         // With leader zones, a node's homes do not say what it leads.
         let is_zoned = !state.leader_zones.is_empty();
         plan.unmet.retain(|goal| !(is_zoned && goal.contains(planner::LED_SHARDS)));
         plan
     } else {
-        planner::plan(nodes, groups, &rules)
+        planner::plan_within(nodes, groups, &rules, None, constraints)
     }
 }
 
@@ -285,11 +303,6 @@ fn move_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, step: &Step) -> v1
             (v1::MoveKind::Rehome, None, Some(to_node(home)), lane)
         }
     };
-    let priority = match step.priority {
-        Priority::Repair => 0,
-        Priority::Drain => 1,
-        Priority::Rebalance => 2,
-    };
     v1::Move {
         kind: kind.into(),
         group: group.0,
@@ -298,8 +311,28 @@ fn move_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, step: &Step) -> v1
         rule: step.rule.to_string(),
         bytes: step.bytes,
         lane,
-        priority,
+        priority: number_of(step.priority),
         ..Default::default()
+    }
+}
+
+fn number_of(priority: Priority) -> u32 {
+    match priority {
+        Priority::Repair => 0,
+        Priority::Drain => DRAIN,
+        Priority::Rebalance => REBALANCE,
+    }
+}
+
+impl From<&Shortage> for v1::SpaceShortage {
+    fn from(shortage: &Shortage) -> Self {
+        Self {
+            priority: number_of(shortage.priority),
+            node: shortage.node.0,
+            groups: shortage.groups.iter().map(|group| group.0).collect(),
+            bytes: shortage.bytes,
+            missing_bytes: shortage.missing_bytes,
+        }
     }
 }
 

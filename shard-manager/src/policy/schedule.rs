@@ -19,6 +19,9 @@
 //! its group are planned, because later ones may depend on it. A move that an operator cancelled is not planned again
 //! until an input changes.
 //!
+//! While moves wait for disk space, a plan is due every 5 s. The repairs and drains among them start as soon as they
+//! fit, even while other moves block planning.
+//!
 //! The scheduler's state lasts for one term and only detects changes. A new leader computes one redundant plan, with
 //! the same result.
 
@@ -28,16 +31,15 @@ use annulus_proto::v1;
 use annulus_proto::v1::manager_command::Command as Change;
 use annulus_proto::v1::{MoveState, NodeState};
 
-use crate::policy::backoff::{Backoff, SUPERSEDED_REASON};
+use crate::policy::backoff::{Backoff, REPLAN_AFTER_MS, SUPERSEDED_REASON};
 use crate::policy::executor::MOVE_TIMEOUT_MS;
-use crate::policy::planner_adapter::{WeightSource, is_dead, plan};
+use crate::policy::planner::Constraints;
+use crate::policy::planner_adapter::{REBALANCE, WeightSource, is_dead, plan_where};
 use crate::policy::voters;
 use crate::stored::command::splits::is_approved;
 use crate::stored::state::{StateExt, is_up};
 
-/// The priority of rebalancing steps, which `rebalance_manual` holds back. Repair is 0.
-pub(crate) const REBALANCE: u32 = 2;
-pub(crate) const DRAIN: u32 = 1;
+const SPACE_RETRY_MS: u64 = 5_000;
 const SPREAD_AFTER_MS: u64 = 10_000;
 /// The longer delay applies if a move of the manager's group has ended within [`RECENT_MS`].
 const SPREAD_AGAIN_AFTER_MS: u64 = 60_000;
@@ -51,6 +53,7 @@ struct PlanInputs {
     /// Corrupt and lost replicas.
     corrupt: BTreeSet<u64>,
     up: Vec<bool>,
+    full: Vec<bool>,
     /// Each node's weight and zone, as of the last plan that an operator applied.
     weights_and_zones: Vec<(u32, String)>,
     settings: v1::ClusterSettings,
@@ -61,7 +64,12 @@ struct PlanInputs {
 }
 
 impl PlanInputs {
-    fn of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Self {
+    fn of(
+        state: &v1::ManagerState,
+        corrupt: &BTreeSet<u64>,
+        space: &Constraints,
+        now_ms: u64,
+    ) -> Self {
         // Ignore addresses, and weights and zones that were not applied.
         let bare = |node: &v1::NodeRecord| {
             let info = node.info.as_ref();
@@ -91,6 +99,7 @@ impl PlanInputs {
             dead: state.nodes.iter().map(|node| is_dead(state, node, now_ms)).collect(),
             corrupt: corrupt.iter().copied().chain(lost).collect(),
             up: state.nodes.iter().map(is_up).collect(),
+            full: space.disks.values().map(|disk| disk.is_full).collect(),
             weights_and_zones: state.nodes.iter().map(weights_and_zones).collect(),
             settings: state.settings(),
             replication: state.replication,
@@ -122,6 +131,10 @@ pub struct Schedule {
     spreading: Option<(v1::Move, u64)>,
     /// The manager group's state machine version.
     pub(crate) version: u16,
+    /// The observed disk space, which the caller keeps current.
+    pub(crate) space: Constraints,
+    /// The moves that the last plan left out for lack of space.
+    pub(crate) shortages: Vec<v1::SpaceShortage>,
 }
 
 impl Schedule {
@@ -133,7 +146,7 @@ impl Schedule {
         corrupt: &BTreeSet<u64>,
         now_ms: u64,
     ) -> Vec<v1::ManagerCommand> {
-        let inputs = PlanInputs::of(state, corrupt, now_ms);
+        let inputs = PlanInputs::of(state, corrupt, &self.space, now_ms);
         let before = self.inputs.replace(inputs.clone());
         if before.as_ref() != Some(&inputs) {
             self.is_due = true;
@@ -150,16 +163,29 @@ impl Schedule {
             }
         }
         if state.settings().paused {
+            self.shortages.clear();
             return Vec::new();
         }
         let backoff = Backoff::of(state);
         let spreading = voters::spreading_step(state, corrupt, now_ms, &backoff, self.version);
         let spreading = self.awaited(state, spreading, now_ms);
-        if !self.is_due && !backoff.has_expired_since(self.planned_ms, now_ms) {
+        self.is_due |= backoff.has_expired_since(self.planned_ms, now_ms);
+        let is_retry = !self.is_due;
+        let awaits_space = !self.shortages.is_empty() && now_ms >= self.planned_ms + SPACE_RETRY_MS;
+        if !self.is_due && !awaits_space {
             return Vec::new();
         }
         if !is_unblocked(state, now_ms) {
-            return Vec::new();
+            if !awaits_space {
+                return Vec::new();
+            }
+            let waiting: BTreeSet<u64> =
+                self.shortages.iter().flat_map(|shortage| shortage.groups.clone()).collect();
+            let mut planned = self.plan(state, corrupt, now_ms);
+            planned.steps.retain(|step| step.priority < REBALANCE && waiting.contains(&step.group));
+            backoff.remove_delayed(&mut planned.steps, now_ms);
+            self.is_due = true;
+            return add_moves(state, planned.plan, planned.steps);
         }
         self.is_due = false;
         self.planned_ms = now_ms;
@@ -168,11 +194,14 @@ impl Schedule {
             voters.into_iter().filter(|step| !moving.contains(&step.group)).collect();
         // Every split changes the table, and planning a large cluster after each one would be slow.
         if self.is_splitting && steps.is_empty() && !may_need_repair(state, &inputs) {
+            self.shortages.clear();
             return Vec::new();
         }
-        let planned = plan(state, corrupt, now_ms, WeightSource::Applied);
-        for unmet in &planned.unmet {
-            tracing::info!(%unmet, "the plan cannot satisfy all placement rules");
+        let planned = self.plan(state, corrupt, now_ms);
+        if !is_retry {
+            for unmet in &planned.unmet {
+                tracing::info!(%unmet, "the plan cannot satisfy all placement rules");
+            }
         }
         steps.extend(planned.steps);
         self.left_out = moving;
@@ -180,17 +209,22 @@ impl Schedule {
         if inputs.is_manual || self.is_splitting {
             steps.retain(|step| step.priority < REBALANCE);
         }
-        if steps.is_empty() {
-            return Vec::new();
-        }
-        let change = Change::AddMoves(v1::AddMoves {
-            plan: planned.plan,
-            table_version: state.table_version,
-            moves: steps,
-            why: "the current placement violates the placement rules".to_owned(),
-            applied: false,
-        });
-        vec![v1::ManagerCommand { command: Some(change) }]
+        add_moves(state, planned.plan, steps)
+    }
+
+    /// Runs the planner, and remembers which automatic moves wait for space.
+    fn plan(
+        &mut self,
+        state: &v1::ManagerState,
+        corrupt: &BTreeSet<u64>,
+        now_ms: u64,
+    ) -> v1::RebalancePlan {
+        let planned =
+            plan_where(state, corrupt, &self.space, now_ms, WeightSource::Applied, |_| true);
+        self.planned_ms = now_ms;
+        self.shortages.clone_from(&planned.shortages);
+        self.shortages.retain(|shortage| shortage.priority < REBALANCE || !is_manual(state));
+        planned
     }
 
     /// Returns the step that spreads the manager's voters once it has waited long enough, and then makes one plan due.
@@ -223,6 +257,20 @@ impl Schedule {
     }
 }
 
+fn add_moves(state: &v1::ManagerState, plan: u64, moves: Vec<v1::Move>) -> Vec<v1::ManagerCommand> {
+    if moves.is_empty() {
+        return Vec::new();
+    }
+    let change = Change::AddMoves(v1::AddMoves {
+        plan,
+        table_version: state.table_version,
+        moves,
+        why: "the current placement violates the placement rules".to_owned(),
+        applied: false,
+    });
+    vec![v1::ManagerCommand { command: Some(change) }]
+}
+
 /// Whether splits and rebalancing wait for an operator.
 pub(crate) fn is_manual(state: &v1::ManagerState) -> bool {
     state.settings().rebalance_manual && !is_approved(state)
@@ -237,14 +285,19 @@ pub(crate) fn is_unblocked(state: &v1::ManagerState, now_ms: u64) -> bool {
 pub(crate) fn has_delayed_moves(
     state: &v1::ManagerState,
     corrupt: &BTreeSet<u64>,
+    space: &Constraints,
     now_ms: u64,
 ) -> bool {
     let backoff = Backoff::of(state);
     if !backoff.has_expired_since(now_ms, u64::MAX) {
         return false;
     }
+    // A move that needs another target is not in the next plan, but its successor is.
+    if backoff.has_expired_since(now_ms, now_ms + REPLAN_AFTER_MS) {
+        return true;
+    }
     let voters = voters::next_due(state, corrupt, now_ms, &Backoff::default());
-    let steps = plan(state, corrupt, now_ms, WeightSource::Applied).steps;
+    let steps = plan_where(state, corrupt, space, now_ms, WeightSource::Applied, |_| true).steps;
     let is_automatic = |step: &v1::Move| step.priority < REBALANCE || !is_manual(state);
     voters.into_iter().chain(steps).any(|it| is_automatic(&it) && backoff.is_delayed(&it, now_ms))
 }

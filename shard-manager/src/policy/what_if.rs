@@ -8,6 +8,7 @@
 //!
 //! An invalid request is rejected with `BadRequest` before any planning.
 
+mod headroom;
 mod outlook;
 #[cfg(test)]
 mod tests;
@@ -18,9 +19,11 @@ use annulus_health::{too_few_shards, too_large_shards};
 use annulus_proto::v1;
 use annulus_types::Error;
 
+pub(crate) use headroom::missing_headroom;
 pub use outlook::{Work, balance, converge, merge_groups};
+pub(crate) use outlook::{converge_within, node_sizes};
 
-use crate::policy::planner::NodeState;
+use crate::policy::planner::{Constraints, NodeState};
 use crate::policy::planner_adapter::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::policy::{growth, leader_zones, merging};
 use crate::stored::command::merges::merge_after_ms;
@@ -41,6 +44,10 @@ pub struct Observations {
     pub corrupt: BTreeSet<u64>,
     /// The nodes whose storage engine cannot split groups.
     pub cannot_split: BTreeSet<u32>,
+    /// The observed disk space. Added nodes have no figure, so everything fits there.
+    pub space: Constraints,
+    /// The zones with which the nodes were started. A node is lost with that zone, and with the one in its record.
+    pub own_zones: BTreeMap<u32, String>,
 }
 
 /// Predicts the effect of `request` at `now_ms` on the replicated clock. Pure.
@@ -49,11 +56,11 @@ pub struct Observations {
 /// `BadRequest` if the request is empty, adds too many nodes, or names an unknown node or zone.
 pub fn predict(
     state: &v1::ManagerState,
-    Observations { corrupt, cannot_split }: &Observations,
+    Observations { corrupt, cannot_split, space, own_zones }: &Observations,
     now_ms: u64,
     request: &v1::WhatIfRequest,
 ) -> Result<v1::WhatIfReply, Error> {
-    let lost = lost_nodes(state, request)?;
+    let lost = lost_nodes(state, own_zones, request)?;
     if request.add_nodes > MAX_ADDED_NODES {
         let message = format!("must be at most {MAX_ADDED_NODES}, got {}", request.add_nodes);
         return Err(Error::bad_request("add_nodes", message));
@@ -65,6 +72,12 @@ pub fn predict(
 
     let mut changed = v1::ManagerState { moves: Vec::new(), history: Vec::new(), ..state.clone() };
     let mut notes = assumptions(state, &lost, now_ms);
+    notes.extend(zone_conflicts(state, own_zones).map(|(info, own)| {
+        let v1::NodeInfo { id, zone, .. } = info;
+        format!(
+            "node {id} runs with the zone {own:?} but is recorded in {zone:?}, so it counts in both"
+        )
+    }));
     // Advance the clock until the lost nodes are dead. The other nodes keep their present condition.
     let wait_ms = state.settings().down_after_ms;
     let later_ms = now_ms.saturating_add(wait_ms);
@@ -87,7 +100,7 @@ pub fn predict(
             growth.counts_shards |= growth.enabled;
             growth.enabled = false;
         }
-        work = converge(&mut changed, corrupt, later_ms);
+        work = converge_within(&mut changed, corrupt, space.clone(), later_ms);
         notes.extend(missing_splits(&changed, blocker));
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
         notes.extend(shard_limits(&changed, later_ms));
@@ -113,6 +126,8 @@ pub fn predict(
         bytes_stored: state.groups.iter().map(stored).fold(0, u64::saturating_add),
         notes,
         merges,
+        nodes: node_sizes(state, &changed, space, later_ms),
+        shortages: work.shortages.iter().map(Into::into).collect(),
     })
 }
 
@@ -131,9 +146,23 @@ fn merge_note(state: &v1::ManagerState, loses_nodes: bool) -> String {
     format!("the merges start {seconds} s after {event}; the balance shows the groups before them")
 }
 
+/// The nodes that were started with another zone than the one in their record, each with that zone.
+fn zone_conflicts<'a>(
+    state: &'a v1::ManagerState,
+    own_zones: &'a BTreeMap<u32, String>,
+) -> impl Iterator<Item = (&'a v1::NodeInfo, &'a str)> {
+    let present = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
+    present.filter_map(|node| {
+        let info = node.info.as_ref()?;
+        let own = own_zones.get(&info.id)?;
+        (!own.is_empty() && *own != info.zone).then_some((info, own.as_str()))
+    })
+}
+
 /// The ids of the nodes that the request names, directly or by zone.
 fn lost_nodes(
     state: &v1::ManagerState,
+    own_zones: &BTreeMap<u32, String>,
     request: &v1::WhatIfRequest,
 ) -> Result<BTreeSet<u32>, Error> {
     let present = state.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed);
@@ -145,7 +174,10 @@ fn lost_nodes(
         let message = format!("there is no node {id}; `kvctl nodes` lists the nodes");
         return Err(Error::bad_request("lose_nodes", message));
     }
-    let known: BTreeSet<&str> = zones.values().copied().filter(|zone| !zone.is_empty()).collect();
+    let mut zones = Vec::from_iter(zones);
+    zones.extend(zone_conflicts(state, own_zones).map(|(info, own)| (info.id, own)));
+    let known: BTreeSet<&str> =
+        zones.iter().map(|(_, zone)| *zone).filter(|zone| !zone.is_empty()).collect();
     let wanted: BTreeSet<&str> = request.lose_zones.iter().map(String::as_str).collect();
     if let Some(zone) = wanted.difference(&known).next() {
         let hint = if known.is_empty() {

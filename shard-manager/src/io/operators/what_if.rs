@@ -6,8 +6,8 @@ use annulus_proto::v1;
 use annulus_types::Error;
 
 use crate::io::manager::Manager;
-use crate::policy::growth;
 use crate::policy::what_if::{Observations, predict};
+use crate::policy::{growth, space};
 use crate::stored::state::id_of;
 
 impl Manager {
@@ -30,6 +30,12 @@ impl Manager {
         let observed = &leader_state.observations;
         let mut cannot_split: BTreeSet<u32> = state.nodes.iter().map(id_of).collect();
         cannot_split.retain(|id| growth::lacks_checkpoints(state, observed, now, *id));
-        Ok((Observations { corrupt: observed.corrupt(state), cannot_split }, now.group_ms))
+        let observations = Observations {
+            corrupt: observed.corrupt(state),
+            cannot_split,
+            space: space::observe(state, observed),
+            own_zones: observed.own_zones(),
+        };
+        Ok((observations, now.group_ms))
     }
 }

@@ -9,6 +9,7 @@ use super::health::{Health, Removable};
 use super::leadership::TRANSFER_ATTEMPT_MS;
 use super::round::{CallStatus, Round};
 use super::view::{COPY_TIMEOUT_MS, MOVE_TIMEOUT_MS, TargetNode, is_caught_up, reported_member};
+use crate::policy::backoff::NO_SPACE_REASON;
 use crate::policy::observed::ReplicaObservation;
 use crate::stored::state::{StateExt, is_up, members_on};
 
@@ -87,7 +88,8 @@ impl Round<'_> {
         let idle_ms =
             self.view.observations.copy_idle_ms(step.group, to.replica, self.view.now.mono_ms);
         let has_stalled = idle_ms.min(self.view.in_state_ms(step)) >= SEED_TIMEOUT_MS;
-        let command = Command::Seed(v1::SeedReplica { to: Some(to) });
+        let keep_reserve = self.view.keeps_reserve(step);
+        let command = Command::Seed(v1::SeedReplica { to: Some(to), keep_reserve });
         let request = self.view.request(leader.node, record, command);
         match self.attempt(request) {
             CallStatus::Done(reply) => self.propose(Change::Advance(v1::AdvanceMove {
@@ -98,6 +100,9 @@ impl Round<'_> {
                 waiting: String::new(),
                 bytes_done: reply.bytes,
             })),
+            CallStatus::Failed if !self.view.fits(step, &self.view.space) => {
+                self.abort(step, NO_SPACE_REASON);
+            }
             CallStatus::Failed if !has_stalled => self.record_copy(step, leader, true),
             CallStatus::Failed | CallStatus::TimedOut => {
                 self.abort(step, "copying the group's state to the new replica failed");

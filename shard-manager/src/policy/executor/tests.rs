@@ -2,6 +2,7 @@
 //! `copies` long copies, `notes` the notes for operators, `slow_disks` hand-overs, and `properties` random faults.
 
 mod copies;
+mod disks;
 mod members;
 mod notes;
 mod properties;

@@ -7,10 +7,13 @@ use annulus_proto::v1::MoveKind;
 use annulus_proto::v1::command_request::Command;
 use annulus_ring::LeaderZones;
 
-use crate::policy::leader_zones;
+use crate::policy::backoff::TARGET_DOWN_REASON;
 use crate::policy::node_command::NodeCommand;
 use crate::policy::observed::merge_reports::sealed_groups;
 use crate::policy::observed::{ObservedState, ReplicaObservation};
+use crate::policy::planner::Constraints;
+use crate::policy::planner_adapter::REBALANCE;
+use crate::policy::{leader_zones, space};
 use crate::stored::state::{StateExt, find_member, is_up, members_on};
 
 /// How long a move waits for a node that is down, a group leader or a failing command before it gives up. Planning also
@@ -57,6 +60,8 @@ pub(super) struct View<'a> {
     pub(super) zones: Option<LeaderZones<'a>>,
     /// The preferred leaders under that setting, by group id.
     pub(super) preferred: BTreeMap<u64, u32>,
+    /// The observed disk space, without the claims of any move.
+    pub(super) space: Constraints,
     pub(super) observations: &'a ObservedState,
     pub(super) now: Now,
 }
@@ -72,7 +77,8 @@ impl<'a> View<'a> {
         let sealed = sealed_groups(state, observations);
         let zones = leader_zones::of(state);
         let preferred = leader_zones::preferred(state, observations);
-        Self { state, groups, leaders, sealed, zones, preferred, observations, now }
+        let space = space::observe(state, observations);
+        Self { state, groups, leaders, sealed, zones, preferred, space, observations, now }
     }
 
     pub(super) fn leader(&self, group: u64) -> Option<&'a ReplicaObservation> {
@@ -90,6 +96,17 @@ impl<'a> View<'a> {
         };
         if self.target_node(step) == TargetNode::Gone {
             return Err("the target node is unavailable".to_owned());
+        }
+        // A plan that already knew that the target is down had no other choice.
+        let target = step.to.and_then(|to| self.state.node(to.node));
+        let went_down =
+            target.is_some_and(|node| !is_up(node) && node.down_since_ms > step.planned_ms);
+        if went_down
+            && step.plan != 0
+            && step.priority < REBALANCE
+            && step.kind() == MoveKind::Reseat
+        {
+            return Err(TARGET_DOWN_REASON.to_owned());
         }
         let voters = record.members.iter().filter(|member| !member.learner).count();
         match (step.kind(), step.from, step.to) {

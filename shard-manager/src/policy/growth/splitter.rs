@@ -19,8 +19,8 @@ use super::readiness::{Obstacle, first_ready};
 use crate::policy::executor::{Action, Now};
 use crate::policy::node_command::NodeCommand;
 use crate::policy::observed::{CommandStatus, ObservedState};
-use crate::policy::planner_adapter::{WeightSource, is_coarse};
-use crate::policy::schedule::{DRAIN, Schedule, is_manual, is_unblocked};
+use crate::policy::planner_adapter::{DRAIN, WeightSource, is_coarse};
+use crate::policy::schedule::{Schedule, is_manual, is_unblocked};
 use crate::stored::command::splits::{counts_shards, hosted_by, is_approved, is_enabled, running};
 use crate::stored::state::{StateExt, is_recovering};
 

@@ -11,6 +11,7 @@ use crate::policy::leader_zones;
 use crate::policy::observed::ObservedState;
 use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights};
 use crate::policy::schedule::{has_delayed_moves, is_manual};
+use crate::policy::space;
 use crate::policy::voters::spreading_step;
 use crate::stored::command::splits::{is_enabled, max_group_bytes, running, stored};
 use crate::stored::state::{StateExt, is_up, members_on};
@@ -120,6 +121,6 @@ fn is_at_rest(state: &v1::ManagerState, observed: &ObservedState, now: Now, vers
     };
     state.unfinished().next().is_none()
         && state.groups.iter().all(has_its_leader)
-        && !has_delayed_moves(state, &corrupt, now.group_ms)
+        && !has_delayed_moves(state, &corrupt, &space::observe(state, observed), now.group_ms)
         && spreading_step(state, &corrupt, now.group_ms, &Backoff::default(), version).is_none()
 }

@@ -16,7 +16,7 @@ use annulus_types::ids::allocated_id;
 
 use crate::policy::growth;
 use crate::policy::observed::merge_reports::Parties;
-use crate::policy::planner::{Limit, NodeState, limits_of};
+use crate::policy::planner::{Constraints, Limit, NodeState, limits_of};
 use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, plan_steps};
 use crate::stored::command::merges::{is_merging_on, is_pinned, nodes_with, recent_failures};
 use crate::stored::command::splits::{max_group_bytes, publish};
@@ -206,7 +206,8 @@ pub(super) fn has_pairs(state: &v1::ManagerState) -> bool {
 fn is_at_rest(state: &v1::ManagerState) -> bool {
     let nodes = nodes_of(state, 0, WeightSource::Applied);
     growth::needed(state, WeightSource::Applied).is_empty()
-        && plan_steps(state, &nodes, &groups_of(state, &BTreeSet::new())).is_empty()
+        && plan_steps(state, &nodes, &groups_of(state, &BTreeSet::new()), &Constraints::default())
+            .is_empty()
 }
 
 fn rehome(state: &mut v1::ManagerState, group: u64, home: u32) {

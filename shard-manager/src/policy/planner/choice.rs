@@ -20,7 +20,7 @@
 //! groups exist, homes are chosen only among members, even above quota: nothing is copied just for a home while data is
 //! at risk.
 //!
-//! Invariants:
+//! Invariants of an unconstrained plan:
 //!
 //! - Every group with a majority gets `Cluster::size` members, all on nodes that are up, including its home.
 //! - If all groups have a majority, the targets and quotas are met exactly.
@@ -33,6 +33,9 @@ use annulus_types::NodeId;
 use super::cluster::{Cluster, GroupView};
 use super::flow::{Cost, Network, SINK, UNLIMITED};
 use super::homes;
+use super::limits::Limits;
+use super::model::PlannedGroup;
+use super::spread::Spread;
 
 /// One group's entry in the target table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,17 +52,18 @@ type Homes = Vec<Option<usize>>;
 /// The extra cost of adding a node to a group, keyed by `(group, node)`.
 type Prices = BTreeMap<(usize, usize), Cost>;
 
-/// Returns the choice for each group, by index. It is `None` if the group has lost its majority or no node is up.
+/// Returns the choice for each group, by index. It is `None` if the group has lost its majority or no node can host it.
 pub(super) fn choose(cluster: &Cluster<'_>) -> Vec<Option<Choice>> {
     if cluster.up.is_empty() {
         return cluster.groups.iter().map(|_| None).collect();
     }
-    let (members, homes) = match cluster.limits {
-        Some(limits) => {
+    let (members, homes) = match (cluster.limits, cluster.ideal) {
+        (Some(limits), _) => {
             let (members, homes) = homes::choose(cluster, limits);
             (members.into_iter().map(BTreeSet::from_iter).collect(), homes)
         }
-        None => by_quotas(cluster),
+        (None, None) => by_quotas(cluster),
+        (None, Some(ideal)) => towards(cluster, ideal),
     };
     let lanes = lanes(cluster, &homes);
     members
@@ -85,6 +89,24 @@ fn by_quotas(cluster: &Cluster<'_>) -> (Members, Homes) {
         members = Assignment::new(cluster, &homes).members(&homes);
     }
     (members, homes)
+}
+
+/// Comes as close to the `ideal` table of [`by_quotas`] as the constraints allow.
+fn towards(cluster: &Cluster<'_>, ideal: &[PlannedGroup]) -> (Members, Homes) {
+    let shards = cluster.groups.iter().map(GroupView::shards).sum();
+    let limits = Limits::new(&cluster.up, &cluster.zones, shards, cluster.size);
+    let mut spread = Spread::new(cluster, &limits.copies);
+    spread.follow_ideal();
+    let mut homes = Vec::new();
+    for ((view, ideal), members) in cluster.groups.iter().zip(ideal).zip(&spread.members) {
+        let key = |node: &usize| {
+            let id = cluster.up[*node].id;
+            let is_wanted = id == ideal.home && spread.is_fit(*node);
+            (!is_wanted, id != view.group.home, spread.unfitness(*node), cluster.rank(view, id))
+        };
+        homes.push(members.iter().copied().min_by_key(key));
+    }
+    (spread.members.into_iter().map(BTreeSet::from_iter).collect(), homes)
 }
 
 /// Whether every preferred leader can be chosen among its group's members. If so, the plan has the lowest cost.

@@ -14,9 +14,10 @@ use annulus_ring::{PlacementNode, Ring, ring_of};
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
+use super::constraints::Constraints;
 use super::flow::Cost;
 use super::limits::Limits;
-use super::model::{NodeState, PlanGroup, PlanNode, Rules};
+use super::model::{NodeState, PlanGroup, PlanNode, PlannedGroup, Rules};
 use super::node_quotas::{Quotas, Zone, zones};
 
 /// Positions in a shard's walk count from 0 and are capped at this value, so all later nodes cost the same.
@@ -34,6 +35,10 @@ pub(super) struct Cluster<'a> {
     pub quotas: Quotas,
     /// Set if the plan counts shards. The limits then apply instead of the quotas.
     pub limits: Option<&'a Limits>,
+    /// The table of the unconstrained plan, by group index. Set only if the constraints have ruled that plan out.
+    pub ideal: Option<&'a [PlannedGroup]>,
+    /// Empty unless `ideal` is set.
+    pub constraints: Constraints,
     pub groups: Vec<GroupView<'a>>,
     /// The target group size when there are enough nodes.
     pub replication: usize,
@@ -90,7 +95,19 @@ impl<'a> Cluster<'a> {
             groups.iter().map(|group| view(group, &states, &up, &ring)).collect();
         groups.sort_by_key(|view| view.group.id);
         let replication = replication as usize;
-        Self { states, zone_names, up, zones, quotas, limits: None, groups, replication, size }
+        Self {
+            states,
+            zone_names,
+            up,
+            zones,
+            quotas,
+            limits: None,
+            ideal: None,
+            constraints: Constraints::default(),
+            groups,
+            replication,
+            size,
+        }
     }
 
     /// The indexes of the groups that have a majority, largest first.

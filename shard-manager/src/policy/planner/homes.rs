@@ -83,8 +83,12 @@ impl<'a> Homes<'a> {
             }
         }
         for group in spread.cluster.changeable() {
-            let key =
-                |node: &&usize| limits[**node].usage(homes.loads[**node] + homes.shards(group));
+            let key = |node: &&usize| {
+                (
+                    spread.unfitness(**node),
+                    limits[**node].usage(homes.loads[**node] + homes.shards(group)),
+                )
+            };
             if let (None, Some(home)) =
                 (homes.chosen[group], spread.members[group].iter().min_by_key(key))
             {
@@ -135,6 +139,7 @@ impl<'a> Homes<'a> {
                     found.extend(may_join.then(|| self.join(&chain, group)).flatten());
                     for &to in &self.spread.members[group] {
                         if to == chain.last()
+                            || !self.spread.is_fit(to)
                             || chain.has_reached(to)
                             || seen.contains(&(group, to))
                         {

@@ -1,6 +1,6 @@
 //! The planner's input and output.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use annulus_types::{GroupId, NodeId, Token};
@@ -180,6 +180,31 @@ pub struct Share {
     pub replicas: u64,
 }
 
+/// The steps of one priority that wait for disk space on one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    pub priority: Priority,
+    pub node: NodeId,
+    pub groups: BTreeSet<GroupId>,
+    /// The live bytes of the copies.
+    pub bytes: u64,
+    /// The additional free space that the node needs for these steps and the more urgent ones.
+    pub missing_bytes: u64,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { priority, node, .. } = self;
+        let count = self.groups.len();
+        let groups = if count == 1 { "group" } else { "groups" };
+        let missing_mib = self.missing_bytes.div_ceil(1 << 20);
+        write!(
+            f,
+            "the {priority} of {count} {groups} waits for disk space: node {node} lacks {missing_mib} MiB"
+        )
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The steps, in execution order.
@@ -188,6 +213,10 @@ pub struct Plan {
     pub after: Vec<PlannedGroup>,
     /// The goals that the plan does not reach, with reasons.
     pub unmet: Vec<String>,
+    /// The steps that wait for disk space, sorted by priority and node.
+    pub shortages: Vec<Shortage>,
+    /// Whether the constraints have ruled out the best plan, so that the next plan may have further steps.
+    pub is_constrained: bool,
     /// The quotas of every node that is up.
     pub shares: BTreeMap<NodeId, Share>,
 }

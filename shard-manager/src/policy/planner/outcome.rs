@@ -48,12 +48,17 @@ pub(super) fn assemble(
         .map(|((node, groups), replicas)| (node.id, Share { groups: *groups, replicas: *replicas }))
         .collect();
     let mut unmet = lost(cluster);
-    unmet.extend(stuck(cluster, &stays));
+    let is_constrained = cluster.ideal.is_some();
+    if cluster.size < cluster.replication {
+        unmet.extend(stuck(cluster, &stays));
+    }
     unmet.extend(match cluster.limits {
+        // The shortages explain any imbalance.
+        _ if is_constrained => Vec::new(),
         Some(limits) => above_limits(cluster, &after, limits),
         None => beyond(cluster, &after, &shares),
     });
-    Plan { steps, after, unmet, shares }
+    Plan { steps, after, unmet, shortages: Vec::new(), is_constrained, shares }
 }
 
 fn planned(

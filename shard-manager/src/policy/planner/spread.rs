@@ -5,13 +5,18 @@
 //! replica that evens out the load most for each shard copied. If no such move is left, a node above its limit swaps a
 //! replica for a smaller one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
 //!
+//! Under constraints, `fit` makes the first step, and vetoes changes.
+//!
 //! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
 //! therefore ends, and finds nothing to change in its own result.
+
+mod fit;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
+use super::constraints::Constraints;
 use super::limits::{Limit, Penalty};
 
 /// Moves a replica of `group`. All fields are indexes.
@@ -37,6 +42,8 @@ pub(super) struct Spread<'a> {
     /// Whether a group has too few members on nodes that are up.
     is_short: Vec<bool>,
     copies: Vec<u64>,
+    /// The cluster's constraints, in which the members that need a copy have claimed their space.
+    constraints: Constraints,
 }
 
 impl<'a> Spread<'a> {
@@ -45,16 +52,27 @@ impl<'a> Spread<'a> {
         for (at, zone) in cluster.zones.iter().enumerate() {
             zone.nodes.iter().for_each(|node| zone_of[*node] = at);
         }
+        let mut constraints = cluster.constraints.clone();
         let mut members = Vec::new();
         for view in &cluster.groups {
             let up: Vec<usize> =
                 view.replicas.keys().filter_map(|node| cluster.position(*node)).collect();
             up.iter().for_each(|node| copies[*node] += view.shards());
-            members.push(if view.has_lost_majority() { Vec::new() } else { up });
+            let up = if view.has_lost_majority() { Vec::new() } else { up };
+            for node in
+                up.iter().map(|node| cluster.up[*node].id).filter(|node| !view.has_intact(*node))
+            {
+                constraints.claim(view.group.id, node);
+            }
+            members.push(up);
         }
         let is_short = members.iter().map(|up| up.len() < cluster.size).collect();
-        let mut spread = Self { cluster, limits, zone_of, members, is_short, copies };
-        cluster.changeable().into_iter().for_each(|group| spread.complete(group));
+        let mut spread = Self { cluster, limits, zone_of, members, is_short, copies, constraints };
+        if cluster.ideal.is_some() {
+            spread.complete_within_constraints();
+        } else {
+            cluster.changeable().into_iter().for_each(|group| spread.complete(group));
+        }
         spread
     }
 
@@ -137,18 +155,23 @@ impl<'a> Spread<'a> {
     fn leave(&mut self, group: usize, node: usize) {
         self.members[group].retain(|member| *member != node);
         self.copies[node] -= self.cluster.groups[group].shards();
+        if self.needs_copy(group, node) {
+            self.constraints.release(self.cluster.groups[group].group.id, self.id(node));
+        }
     }
 
     fn join(&mut self, group: usize, node: usize) {
         self.members[group].push(node);
         self.members[group].sort_unstable();
         self.copies[node] += self.cluster.groups[group].shards();
+        if self.needs_copy(group, node) {
+            self.constraints.claim(self.cluster.groups[group].group.id, self.id(node));
+        }
     }
 
     /// Whether a replica on this node must be copied (1 or 0), and how far the ring is from preferring the node.
     fn cost(&self, group: usize, node: usize) -> (i64, i64) {
-        let view = &self.cluster.groups[group];
-        (i64::from(!view.has_intact(self.cluster.up[node].id)), view.ring_costs[node])
+        (i64::from(self.needs_copy(group, node)), self.cluster.groups[group].ring_costs[node])
     }
 
     /// Makes one exchange for each node outside its limits, worst first. Returns whether it made any.
@@ -200,7 +223,10 @@ impl<'a> Spread<'a> {
         // A repair or drain may run long before the rebalance, and must not rely on it to spread the group over zones.
         let must_stay =
             self.cluster.zones.len() > 1 && self.is_short[group] && self.cost(group, from).0 == 0;
-        keeps_zones && !must_stay && !self.members[group].contains(&to)
+        keeps_zones
+            && !must_stay
+            && !self.members[group].contains(&to)
+            && (self.cluster.ideal.is_none() || self.may_rebalance(Move { group, from, to }))
     }
 
     /// The best of the allowed exchanges that reduce the penalty.

@@ -205,12 +205,16 @@ impl Draft<'_> {
                 condition: self.condition(*node, *corrupt),
             })
             .collect();
-        leaving
-            .sort_by_key(|member| (member.condition, member.node == view.group.home, member.node));
+        // Full disks leave first, so that they are never half of a shrinking group.
+        leaving.sort_by_key(|member| {
+            let has_space = !cluster.constraints.is_full(member.node);
+            (member.condition, has_space, member.node == view.group.home, member.node)
+        });
 
         let urgent =
             leaving.partition_point(|member| member.condition.priority() == Priority::Repair);
-        let empty = incoming.len().saturating_sub(leaving.len());
+        let unplaced = cluster.size.saturating_sub(choice.members.len());
+        let empty = (incoming.len() + unplaced).saturating_sub(leaving.len());
         // An undersized group gets its missing members right after its dead or corrupt ones are replaced.
         let later = leaving.split_off(urgent);
         let mut slots: Vec<Option<Leaving>> = leaving.into_iter().map(Some).collect();
@@ -238,8 +242,8 @@ impl Draft<'_> {
             };
             replacements.push((leaving, incoming.remove(at)));
         }
-        // With fewer nodes than the replication factor, outgoing members may stay.
-        let may_stay = cluster.replication - cluster.size;
+        // With fewer nodes than the replication factor, or without space for a copy, outgoing members may stay.
+        let may_stay = if unplaced > 0 { rest.len() } else { cluster.replication - cluster.size };
         let stays = rest.split_off(rest.len().saturating_sub(may_stay));
         let stays = stays.into_iter().map(|member| member.node).collect();
         Pairing { replacements, dropped: rest, stays }

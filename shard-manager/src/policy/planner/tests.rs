@@ -1,9 +1,11 @@
 //! Planner tests: golden scripts, properties, optimality, the ring, edge cases and the flow solver.
 
+mod constrained;
 mod edges;
 mod flows;
 mod optimality;
 mod properties;
+mod released;
 mod ring;
 mod scripts;
 

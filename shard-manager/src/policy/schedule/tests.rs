@@ -4,6 +4,7 @@ use annulus_proto::v1::node_change::Change as Wanted;
 
 use super::*;
 use crate::policy::backoff::INITIAL_BACKOFF_MS;
+use crate::policy::planner_adapter::plan;
 use crate::stored::state::from_plan;
 use crate::testing::{node_of, plan_of, put};
 

@@ -9,15 +9,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_types::NodeId;
+use annulus_types::{GroupId, NodeId};
 
-use crate::policy::planner::{Member, NodeState, PlanNode, Priority, StepKind};
+use crate::policy::planner::{
+    Constraints, Disk, Member, NodeState, PlanNode, Priority, Shortage, StepKind,
+};
 use crate::policy::planner_adapter::{
     WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps,
 };
 use crate::policy::{growth, leader_zones, merging};
 use crate::stored::command::splits::counts_shards;
-use crate::stored::state::{StateExt, order_members};
+use crate::stored::state::{StateExt, members_on, order_members};
+
+/// Bounds the plans that follow a constrained one.
+const MAX_PLANS: usize = 4;
 
 /// The splits and moves that bring a state to rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,10 +36,22 @@ pub struct Work {
     pub bytes: u64,
     /// The goals that the last plan does not reach.
     pub unmet: Vec<String>,
+    /// The steps that the last plan has no disk space for.
+    pub shortages: Vec<Shortage>,
 }
 
 /// Applies to `state` the splits and moves that the manager would make. `corrupt` holds the corrupt replicas.
 pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Work {
+    converge_within(state, corrupt, Constraints::default(), now_ms)
+}
+
+/// Like [`converge`], but within the observed `space`. No copy ever releases the space that it has claimed.
+pub(crate) fn converge_within(
+    state: &mut v1::ManagerState,
+    corrupt: &BTreeSet<u64>,
+    mut space: Constraints,
+    now_ms: u64,
+) -> Work {
     let mut work = Work::default();
     if growth::is_enabled(state) && !is_coarse(state, now_ms, WeightSource::Applied) {
         state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
@@ -45,7 +62,7 @@ pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u
         counts_shards(state) && is_zoned(nodes_of(state, now_ms, WeightSource::Applied));
     let can_split = growth::is_enabled(state);
     if takes_two || (can_split && !growth::needed(state, WeightSource::Applied).is_empty()) {
-        apply_plan(state, corrupt, now_ms, Priority::Drain, &mut work);
+        apply_plan(state, corrupt, &mut space, now_ms, Priority::Drain, &mut work);
         // A split needs every voter of its group, so a member that could not be replaced prevents it.
         let is_gone = |member: &v1::MemberRoute| {
             state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
@@ -54,12 +71,58 @@ pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u
             can_split && !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
         while may_split {
             let (split, count) = growth::with_splits(state, WeightSource::Applied);
+            space.sizes = split_sizes(state, &split, &space.sizes);
             (*state, may_split) = (split, count > 0);
             work.splits += count as u32;
         }
     }
-    apply_plan(state, corrupt, now_ms, Priority::Rebalance, &mut work);
+    for _ in 0..MAX_PLANS {
+        if apply_plan(state, corrupt, &mut space, now_ms, Priority::Rebalance, &mut work) {
+            break;
+        }
+    }
     work
+}
+
+/// Divides the `sizes` of the groups `before` some splits by the number of shards.
+fn split_sizes(
+    before: &v1::ManagerState,
+    after: &v1::ManagerState,
+    sizes: &BTreeMap<GroupId, u64>,
+) -> BTreeMap<GroupId, u64> {
+    let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
+    for shard in &before.shards {
+        *counts.entry(shard.group).or_default() += 1;
+    }
+    let mut divided = BTreeMap::new();
+    for (old, new) in before.shards.iter().zip(&after.shards) {
+        debug_assert_eq!(old.id, new.id);
+        let size = sizes.get(&GroupId(old.group)).copied().unwrap_or(0);
+        *divided.entry(GroupId(new.group)).or_default() += size / counts[&old.group];
+    }
+    divided
+}
+
+/// The sizes of the storage nodes that are not dead `after` a change.
+pub(crate) fn node_sizes(
+    before: &v1::ManagerState,
+    after: &v1::ManagerState,
+    space: &Constraints,
+    now_ms: u64,
+) -> Vec<v1::WhatIfNode> {
+    let bytes = |state: &v1::ManagerState, node: NodeId| {
+        let is_hosted =
+            |group: &&v1::GroupRecord| members_on(group, node.0).any(|member| !member.learner);
+        state.groups.iter().filter(is_hosted).map(|group| group.bytes).fold(0, u64::saturating_add)
+    };
+    let size = |node: PlanNode| v1::WhatIfNode {
+        node: node.id.0,
+        bytes_before: bytes(before, node.id),
+        bytes_after: bytes(after, node.id),
+        available_bytes: space.disks.get(&node.id).map(Disk::available_bytes),
+    };
+    let nodes = nodes_of(after, now_ms, WeightSource::Applied).into_iter();
+    nodes.filter(|node| node.state != NodeState::Dead).map(size).collect()
 }
 
 /// Applies to `state` the merges that follow once it has [converged](converge), and returns their number.
@@ -72,18 +135,21 @@ pub fn merge_groups(state: &mut v1::ManagerState) -> u32 {
     count
 }
 
-/// Plans, and applies the steps that are at least as urgent as `until`.
+/// Plans, and applies the steps that are at least as urgent as `until`. Returns `false` if another plan may do more.
 fn apply_plan(
     state: &mut v1::ManagerState,
     corrupt: &BTreeSet<u64>,
+    space: &mut Constraints,
     now_ms: u64,
     until: Priority,
     work: &mut Work,
-) {
+) -> bool {
     let nodes = nodes_of(state, now_ms, WeightSource::Applied);
     let before = groups_of(state, corrupt);
-    let mut plan = plan_steps(state, &nodes, &before);
+    let mut plan = plan_steps(state, &nodes, &before, space);
     plan.steps.retain(|step| step.priority <= until);
+    space.claim_all(&plan.steps);
+    space.last_copies.clear();
     for step in &plan.steps {
         work.moves += 1;
         work.replicas_copied +=
@@ -103,6 +169,8 @@ fn apply_plan(
         order_members(&mut record.members, record.home);
     }
     work.unmet = plan.unmet;
+    work.shortages = plan.shortages;
+    !plan.is_constrained || plan.steps.is_empty()
 }
 
 /// The balance of shard copies and preferred leaders among the storage nodes that are neither dead nor draining.

@@ -1,8 +1,9 @@
 //! Tests of predictions for joins, losses and invalid requests.
 
-use annulus_types::ErrorKind;
+use annulus_types::{ErrorKind, GroupId, NodeId};
 
 use super::*;
+use crate::policy::planner::Disk;
 use crate::stored::state::from_plan;
 use crate::testing::plan_of;
 
@@ -226,4 +227,47 @@ fn uneven_homes_are_noted_only_without_leader_zones() {
     assert!(has_note(&ask(&state, &lose_zone("a")), "shards to lead"));
     state.leader_zones = vec!["a".to_owned(), "b".to_owned()];
     assert!(!has_note(&ask(&state, &lose_zone("a")), "shards to lead"));
+}
+
+#[test]
+fn loss_that_does_not_fit_is_predicted_with_the_missing_bytes() {
+    let state = cluster(&["a", "a", "b", "b", "c", "c"], true);
+    let mut seen = Observations::default();
+    seen.space.sizes = state.groups.iter().map(|group| (GroupId(group.id), group.bytes)).collect();
+    // Only the nodes of zone c have any space.
+    for node in 1..=6 {
+        let free_bytes = if node < 5 { 0 } else { 100 * DATA_BYTES };
+        seen.space
+            .disks
+            .insert(NodeId(node), Disk { free_bytes, is_crash_safe: true, ..Disk::default() });
+    }
+    let reply = predict(&state, &seen, 10, &lose_zone("c")).unwrap();
+    assert_eq!(reply.bytes_to_move, 0);
+    assert_eq!(reply.shortages.iter().map(|shortage| shortage.bytes).sum::<u64>(), DATA_BYTES);
+    assert_eq!(
+        reply.shortages.iter().map(|shortage| shortage.missing_bytes).sum::<u64>(),
+        4 * DATA_BYTES
+    );
+    let expected =
+        v1::MissingHeadroom { zone: "c".to_owned(), nodes: vec![5, 6], shortages: reply.shortages };
+    assert_eq!(missing_headroom(&state, &seen.space, 10), [expected]);
+
+    let reply = predict(&state, &seen, 10, &lose_zone("b")).unwrap();
+    for node in &reply.nodes {
+        let expected = if node.node < 5 { node.bytes_before } else { DATA_BYTES };
+        assert_eq!(node.bytes_after, expected, "node {}", node.node);
+    }
+    assert_eq!(reply.nodes.len(), 4);
+}
+
+#[test]
+fn node_that_runs_with_another_zone_is_lost_with_either() {
+    let state = cluster(&["east", "west", "north"], true);
+    let own_zones = [(2, String::new()), (3, "east".to_owned())].into();
+    let seen = Observations { own_zones, ..Default::default() };
+    for (zone, lost) in [("east", vec![1, 3]), ("north", vec![3]), ("west", vec![2])] {
+        let reply = predict(&state, &seen, 10, &lose_zone(zone)).unwrap();
+        assert_eq!(reply.lost_nodes, lost);
+        assert!(has_note(&reply, "node 3 runs with the zone"));
+    }
 }

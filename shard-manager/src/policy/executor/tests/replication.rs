@@ -6,14 +6,14 @@ use super::*;
 use crate::policy::schedule::Schedule;
 use crate::stored::state::DEFAULT_SETTINGS;
 
-struct Cluster {
-    world: World,
-    schedule: Schedule,
+pub(super) struct Cluster {
+    pub(super) world: World,
+    pub(super) schedule: Schedule,
 }
 
 impl Cluster {
     /// Five nodes in the zones a, b, c, a and b, once the groups are spread over them.
-    fn new(replication: u32, counts_shards: bool) -> Self {
+    pub(super) fn new(replication: u32, counts_shards: bool) -> Self {
         let mut world = World::new(5, replication);
         world.state.growth = Some(v1::Growth { counts_shards, ..Default::default() });
         for (node, zone) in world.state.nodes.iter_mut().zip("abcab".chars()) {
@@ -24,26 +24,27 @@ impl Cluster {
         cluster
     }
 
-    fn set(&mut self, replication: u32) {
+    pub(super) fn set(&mut self, replication: u32) {
         let change = v1::PlacementChange { replication: Some(replication), leader_zones: None };
         put(&mut self.world.state, Change::Placement(change), self.world.now.group_ms).unwrap();
     }
 
-    fn step(&mut self) {
+    pub(super) fn step(&mut self) {
         let world = &mut self.world;
         turn(world);
+        self.schedule.space = space::observe(&world.state, &world.observations);
         let corrupt = world.observations.corrupt(&world.state);
         for command in self.schedule.next(&world.state, &corrupt, world.now.group_ms) {
             world.propose(command.command.unwrap());
         }
     }
 
-    fn groups(&self) -> Vec<Vec<u32>> {
+    pub(super) fn groups(&self) -> Vec<Vec<u32>> {
         self.world.state.groups.iter().map(|group| voters(&self.world, group.id)).collect()
     }
 
     /// Runs until every group has this many voters, all alive and spread over the zones, and no move is left.
-    fn reach(&mut self, size: u32) {
+    pub(super) fn reach(&mut self, size: u32) {
         for _ in 0..4_000 {
             self.step();
             let world = &self.world;

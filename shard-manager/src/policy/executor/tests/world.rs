@@ -99,6 +99,8 @@ pub struct World {
     pub slow_disks: BTreeSet<u32>,
     /// Nodes whose replicas report a full disk.
     pub full_disks: BTreeSet<u32>,
+    /// The disk space of the nodes that report any.
+    pub space: BTreeMap<u32, v1::NodeSpace>,
     /// Groups that cannot elect a leader.
     pub leaderless: BTreeSet<u64>,
     /// Nodes that never restart.
@@ -149,6 +151,7 @@ impl World {
             broken_links: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
             full_disks: BTreeSet::new(),
+            space: BTreeMap::new(),
             leaderless: BTreeSet::new(),
             permanently_dead: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -416,6 +419,7 @@ impl World {
                 era,
                 manager_incarnation: self.state.incarnation,
                 has_slow_disk: self.slow_disks.contains(&id),
+                space: self.space.get(&id).copied(),
                 ..Default::default()
             };
             self.observations.record_heartbeat(&request, self.now.mono_ms);

@@ -124,7 +124,12 @@ fn repair_keeps_the_zones_while_the_rebalance_waits() {
             .extend((7..).zip(&shapes[6..]).map(|(id, shape)| new_node(info(id, *shape), 7)));
         state.nodes[dead].set_state(v1::NodeState::Removed);
         let mut groups = groups_of(&state, &BTreeSet::new());
-        let plan = plan_steps(&state, &nodes_of(&state, 0, WeightSource::Applied), &groups);
+        let plan = plan_steps(
+            &state,
+            &nodes_of(&state, 0, WeightSource::Applied),
+            &groups,
+            &planner::Constraints::default(),
+        );
         let repairs = plan.steps.iter().filter(|step| step.priority == planner::Priority::Repair);
         repairs.for_each(|step| step.apply(&mut groups));
         for group in groups {

@@ -14,19 +14,19 @@ use crate::policy::planner::{
 
 const ZONES: [&str; 4] = ["", "a", "b", "c"];
 /// The node states to draw from. Most are `Up`, so that most groups have a majority.
-const STATES: &[NodeState] =
+pub(super) const STATES: &[NodeState] =
     &[NodeState::Up, NodeState::Up, NodeState::Up, NodeState::Draining, NodeState::Dead];
 
 #[derive(Clone, Debug)]
-struct Case {
-    nodes: Vec<PlanNode>,
-    groups: Vec<PlanGroup>,
-    rules: Rules,
+pub(super) struct Case {
+    pub nodes: Vec<PlanNode>,
+    pub groups: Vec<PlanGroup>,
+    pub rules: Rules,
 }
 
 /// Up to nine nodes of any weight in up to four zones, with arbitrarily placed groups. If `damage` is set, one group in
 /// ten has a corrupt replica.
-fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value = Case> {
+pub(super) fn any_case(states: &'static [NodeState], damage: bool) -> impl Strategy<Value = Case> {
     let nodes = btree_map(1u32..40, (1u32..=400, 0usize..ZONES.len(), 0usize..states.len()), 1..=9);
     let index = any::<prop::sample::Index>;
     let tokens = vec(any::<u32>(), 1..=3);
@@ -78,23 +78,23 @@ fn any_planner() -> impl Strategy<Value = fn(&[PlanNode], &[PlanGroup], &Rules) 
     prop::sample::select(vec![plan as fn(&_, &_, &_) -> _, by_shards])
 }
 
-fn state(nodes: &[PlanNode], id: NodeId) -> NodeState {
+pub(super) fn state(nodes: &[PlanNode], id: NodeId) -> NodeState {
     nodes.iter().find(|node| node.id == id).map_or(NodeState::Dead, |node| node.state)
 }
 
-fn is_live(nodes: &[PlanNode], member: &Member) -> bool {
+pub(super) fn is_live(nodes: &[PlanNode], member: &Member) -> bool {
     !member.corrupt && state(nodes, member.node) != NodeState::Dead
 }
 
-fn live(nodes: &[PlanNode], group: &PlanGroup) -> usize {
+pub(super) fn live(nodes: &[PlanNode], group: &PlanGroup) -> usize {
     group.members.iter().filter(|member| is_live(nodes, member)).count()
 }
 
-fn has_majority(nodes: &[PlanNode], group: &PlanGroup) -> bool {
+pub(super) fn has_majority(nodes: &[PlanNode], group: &PlanGroup) -> bool {
     2 * live(nodes, group) > group.members.len()
 }
 
-fn up(nodes: &[PlanNode]) -> Vec<PlacementNode> {
+pub(super) fn up(nodes: &[PlanNode]) -> Vec<PlacementNode> {
     nodes
         .iter()
         .filter(|node| node.state == NodeState::Up)
