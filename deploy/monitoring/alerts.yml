@@ -96,7 +96,7 @@ groups:
               severity!="info",
               check!~"node-down|link-down|no-leader|no-manager|certificate-expiry|stuck-transaction",
               check!~"under-replicated|replica-missing|replica-halted|replica-lag|slow-disk|low-disk-space|disk-full",
-              check!~"node-unreachable|quota-near-limit|quota-full"
+              check!~"node-unreachable|quota-near-limit|quota-full|repair-needs-space"
             }
             unless annulus:findings{check="low-file-limit", severity="critical"}
             unless (
@@ -161,6 +161,14 @@ groups:
         annotations:
           summary: "{{ or $value `Some` }} group(s) have lost a replica that has not been replaced."
           runbook: docs/operations/alerts.md#annulusunderreplicated
+
+      - alert: AnnulusRepairNeedsSpace
+        expr: max by (cluster, namespace, job) (annulus:findings{check="repair-needs-space"})
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Missing replicas are not rebuilt, because the other nodes lack disk space."
+          runbook: docs/operations/alerts.md#annulusrepairneedsspace
 
       - alert: AnnulusReplicaHalted
         expr: sum by (cluster, namespace, job, instance) (max without (service, endpoint) (annulus_group_halted)) > 0

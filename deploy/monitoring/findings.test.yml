@@ -45,6 +45,25 @@ tests:
               runbook: docs/operations/alerts.md#annulusunderreplicated
       - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
 
+  - name: a repair that waits for disk space has its own alert
+    interval: 1m
+    input_series:
+      - series: annulus_health_age_seconds{job="annulus", instance="a"}
+        values: 5x60
+      - series: annulus_health_findings{job="annulus", instance="a", check="repair-needs-space", severity="warning"}
+        values: 1x45 stale
+    alert_rule_test:
+      - { alertname: AnnulusRepairNeedsSpace, eval_time: 4m, exp_alerts: [] }
+      - alertname: AnnulusRepairNeedsSpace
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: annulus }
+            exp_annotations:
+              summary: Missing replicas are not rebuilt, because the other nodes lack disk space.
+              runbook: docs/operations/alerts.md#annulusrepairneedsspace
+      - { alertname: AnnulusHealthFinding, eval_time: 40m, exp_alerts: [] }
+      - { alertname: AnnulusRepairNeedsSpace, eval_time: 47m, exp_alerts: [] }
+
   - name: a node without a target is no lost replica, and a large shared disk is not full
     interval: 1m
     input_series:

@@ -51,7 +51,7 @@ export function table(columns, rows, attributes = () => ({})) {
   return html("div", { class: "scroll" }, html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body)));
 }
 
-export function verdict({ level, headline, findings = [], skipped = [] }, plans, hasAll) {
+export function verdict({ level, headline, findings = [], advice = [], skipped = [] }, plans, hasAll) {
   const [symbol, name] = LEVELS[level];
   const pending = plans?.unfinished.length;
   const more = [
@@ -68,6 +68,7 @@ export function verdict({ level, headline, findings = [], skipped = [] }, plans,
       " ",
       sentence(action),
     );
+  const adviceItem = ({ kind, reasons, action }) => item({ check: kind, severity: "advice", problem: reasons.join(" "), action });
   return html(
     "div",
     { class: `verdict ${level}` },
@@ -77,6 +78,7 @@ export function verdict({ level, headline, findings = [], skipped = [] }, plans,
       {},
       html("p", {}, html("strong", {}, name), headline, pending > 0 && ` Rebalancing: ${plural(pending, "step")} to go.`),
       html("ul", {}, (hasAll ? findings : findings.slice(0, MAX_FINDINGS)).map(item)),
+      html("ul", {}, advice.map(adviceItem)),
       hasAll && html("ul", { class: "muted" }, skipped.map((it) => html("li", {}, "Not checked: ", withCode(it)))),
       more.length > 0 && html("button", { class: "link" }, hasAll ? "Show less" : `Show ${more.join(" and ")}`),
     ),

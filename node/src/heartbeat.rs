@@ -26,6 +26,7 @@ mod slow_disk;
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_health::{weight_differs, zone_differs};
 use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
@@ -131,6 +132,8 @@ pub(crate) struct HeartbeatSender {
     /// The number of consecutive rounds in which no node in the join list responded.
     join_failures: u32,
     disk: SlowDisk,
+    /// The warnings about the node's zone and weight that are logged and still apply.
+    flag_warnings: Vec<String>,
 }
 
 impl HeartbeatSender {
@@ -157,6 +160,7 @@ impl HeartbeatSender {
             logged_reason: None,
             join_failures: 0,
             disk: SlowDisk::default(),
+            flag_warnings: Vec::new(),
         }
     }
 
@@ -176,6 +180,24 @@ impl HeartbeatSender {
                 _ = self.local.env.tasks.stop_requested() => {}
             }
         }
+    }
+
+    /// Warns if the node's zone or weight differs from its record, once for each difference.
+    fn compare_flags(&mut self) {
+        let own = &self.local.info;
+        let Some(table) = self.view.tables.current() else { return };
+        let Some(record) = table.nodes.iter().find(|record| record.id == own.id) else { return };
+        let mut warnings = Vec::new();
+        if let Some(finding) = zone_differs(own.id.0, &own.zone, &record.zone) {
+            warnings.push(format!("{} {}", finding.problem, finding.action));
+        }
+        if let Some(advice) = weight_differs(own.id.0, own.weight, record.weight) {
+            warnings.push(format!("{} {}", advice.reasons.join(" "), advice.action));
+        }
+        for warning in warnings.iter().filter(|warning| !self.flag_warnings.contains(warning)) {
+            tracing::warn!("{warning}");
+        }
+        self.flag_warnings = warnings;
     }
 
     /// Sends one heartbeat, and returns the delay before the next one.
@@ -204,6 +226,7 @@ impl HeartbeatSender {
                 is_hurried = self.update_quotas(&sent, &reply);
                 self.handle_reply(cluster, &reply).await;
                 self.compare_disks(sync_us, reply.peer_sync_us);
+                self.compare_flags();
                 // A policy belongs to a cluster, so it is stored only after the node has joined.
                 has_new_policy = self.view.host().is_some() && self.policy.update(&mut reply).await;
                 Attempt::Answered

@@ -214,6 +214,10 @@ async fn advance(
         }
     }
     if !pending.is_empty() {
+        // The missing bytes change with every write, and each change would print a line.
+        if status.nodes.iter().any(|node| !node.shortages.is_empty()) {
+            pending.push("moves wait for disk space, and `kvctl moves` says how much".to_owned());
+        }
         let settings = admin.settings().await?;
         if settings.paused {
             pending.push("moves are paused until `kvctl rebalance resume`".to_owned());

@@ -29,9 +29,9 @@ const MIN_UPTIME_MS: u64 = 24 * 3_600_000;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Advice {
-    /// `add-node`, `drain-node`, `few-shards` or `large-shards`.
+    /// The rule's name, such as `add-node`. Scripts depend on it.
     pub kind: &'static str,
-    /// The node to drain.
+    /// The node to act on.
     pub node: Option<u32>,
     pub reasons: Vec<String>,
     pub action: String,
@@ -118,8 +118,7 @@ pub fn advise(
         let found = findings.iter().filter(|finding| finding.check == check);
         found.filter_map(|finding| finding.node).filter(|id| stores.contains(id)).collect()
     };
-    let voters = |group: &v1::GroupRoute| group.members.iter().filter(|it| !it.learner).count();
-    let replication = last.groups().map(voters).max().unwrap_or(0);
+    let replication = last.replication();
     let usable = stores.len() - having("node-down").len() - having("node-unreachable").len();
 
     let mut reasons = Vec::new();

@@ -7,13 +7,14 @@ use annulus_types::GroupId;
 use crate::cluster::Cluster;
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::standby;
+use crate::{space, standby};
 
 pub fn check(sample: &Sample, cluster: &Cluster<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.extend(under_replicated(sample, cluster));
+    findings.extend(space::waiting_repair(sample));
     let full = sample.all_reported().filter(|(_, node)| node.is_disk_full());
-    findings.extend(full.map(|(id, node)| disk_full(id, node, unwritable_shards(sample, cluster))));
+    findings.extend(full.map(|(id, node)| disk_full(sample, cluster, id, node)));
     let marked = marker_shard(sample).filter(|shard| shard.has_restore_marker == Some(true));
     findings.extend(marked.map(|it| it.standby.map_or_else(incomplete_restore, standby::finding)));
     findings
@@ -35,8 +36,10 @@ fn under_replicated(sample: &Sample, cluster: &Cluster<'_>) -> Option<Finding> {
         .map(|(_, (has, wanted))| format!("The manager has {has} of {wanted} voters."));
     let problems: Vec<String> = of_data.into_iter().chain(of_manager).collect();
     (!problems.is_empty()).then(|| {
-        let action = "Start more nodes with `--join` if there are too few. The manager then adds the copies; follow \
-            that with `kvctl moves`.";
+        let action = format!(
+            "Start more nodes with `--join` if there are too few. The manager then adds the copies{}",
+            space::repair_outlook(sample)
+        );
         let finding = Finding::new("under-replicated", None, problems.join(" "), action);
         finding.critical_if(fewest.is_some_and(|(has, _)| has < 2)).degrades_if(true)
     })
@@ -55,14 +58,14 @@ fn unwritable_shards(sample: &Sample, cluster: &Cluster<'_>) -> usize {
     cluster.count_shards(unwritable.map(|group| group.id))
 }
 
-fn disk_full(id: u32, node: &v1::NodeStatus, unwritable_shards: usize) -> Finding {
-    let effect = match unwritable_shards {
+fn disk_full(sample: &Sample, cluster: &Cluster<'_>, id: u32, node: &v1::NodeStatus) -> Finding {
+    let effect = match unwritable_shards(sample, cluster) {
         0 => "Writes still work, but may fail if another node fills up or goes down.".to_owned(),
         count => format!("Writes other than deletions fail in {count} of the shards."),
     };
     let free = human_bytes(node.disk_free_bytes);
     let problem = format!("Node {id} has only {free} of free disk space. {effect}");
-    let action = "Enlarge the disk, remove other programs' files or delete keys. Writes resume by themselves.";
+    let action = space::full_disk_remedy(sample, cluster, id);
     Finding::new("disk-full", Some(id), problem, action).critical_if(true).degrades_if(true)
 }
 

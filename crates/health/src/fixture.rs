@@ -59,6 +59,7 @@ pub fn reply() -> v1::StatusReply {
             wanted_voters: None,
             placement: None,
             peers: Vec::new(),
+            shortages: Vec::new(),
         }
     };
     v1::StatusReply {

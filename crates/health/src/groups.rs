@@ -9,9 +9,9 @@ use annulus_types::GroupId;
 use crate::cluster::{Cluster, NodeView, Repair, StatusView};
 use crate::evidence::GRACE;
 use crate::finding::{Finding, Severity, Verdict};
-use crate::manager_zones;
 use crate::sample::{Sample, placement_of};
 use crate::text::{commas, name_nodes};
+use crate::{manager_zones, space};
 
 /// Leaderships need some time to return to a node that has started.
 const MIN_UPTIME_MS: u64 = 60_000;
@@ -171,6 +171,10 @@ fn absent_node(sample: &Sample, cluster: &Cluster<'_>, node: &NodeView) -> Findi
         "The node is running. Check its log, and its link to the manager's leader.".to_owned()
     } else if cluster.may_be_cut_off() || cluster.was_heard(id) {
         with_caution(cluster, start)
+    } else if sample.has_waiting_repair() {
+        let action =
+            format!("{start} If it is lost for good, see the finding `repair-needs-space`.");
+        with_caution(cluster, &action)
     } else {
         with_caution(
             cluster,
@@ -199,6 +203,7 @@ fn voters_on(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> impl Iterator<I
             }
         }
     }
+    let outlook = space::repair_outlook(sample);
     let halted = halted.into_iter().rev().max_by_key(|(repair, _)| *repair).map(|(repair, replica)| {
         let problem = format!(
             "The replica of group {} on node {id} is out of service: {}.",
@@ -206,9 +211,12 @@ fn voters_on(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> impl Iterator<I
             replica.halted.escape_debug().to_string().replace("\\'", "'")
         );
         let manual = manual_repair(sample, cluster).unwrap_or_default();
+        let automatic = format!(
+            "Check the node's log and disk. The manager replaces the replica once the group has a majority without \
+                it{outlook}"
+        );
         let action = match repair {
-            Repair::Automatic => "Check the node's log and disk. The manager replaces the replica once the group has \
-                a majority without it; follow that with `kvctl moves`.",
+            Repair::Automatic => automatic.as_str(),
             Repair::StartNodes => "Start or replace the group's nodes that are down. The replica is replaced next.",
             _ if replica.group == GroupId::MANAGER.0 => ADOPT,
             Repair::Recover | Repair::Salvage => &manual,
@@ -217,8 +225,10 @@ fn voters_on(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> impl Iterator<I
     });
     let missing = (!missing.is_empty()).then(|| {
         let problem = format!("Node {id} lacks its replica in {} of its groups.", missing.len());
-        let action = "The manager rebuilds replicas, for example after a disk was replaced; follow that with \
-            `kvctl moves`. Stop no other node until it has finished.";
+        let action = format!(
+            "The manager rebuilds replicas, for example after a disk was replaced{outlook} Stop no other node until \
+                the rebuild has finished."
+        );
         Finding::new("replica-missing", Some(id), problem, action).in_groups(missing)
     });
     let lagging = (!lagging.is_empty()).then(|| {

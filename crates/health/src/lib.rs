@@ -6,7 +6,8 @@
 //! for machines, `setup` for their configuration, `corruption` for their files, `capacity` for load, `transactions` for
 //! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full,
 //! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
-//! `links` and `clocks` compare the nodes with each other.
+//! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
+//! copies do not fit.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -26,6 +27,7 @@ mod evidence;
 mod finding;
 #[doc(hidden)]
 pub mod fixture;
+mod flags;
 mod forecast;
 mod groups;
 mod links;
@@ -36,6 +38,8 @@ mod report;
 mod sample;
 mod setup;
 mod shard_count;
+mod shortage;
+mod space;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -50,6 +54,7 @@ pub use crate::cluster::{
 pub use crate::corruption::next_to_restart;
 pub use crate::evidence::{Evidence, PAUSES};
 pub use crate::finding::{Finding, Severity, Verdict};
+pub use crate::flags::{weight_differs, zone_differs};
 pub use crate::forecast::{
     Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,
 };
@@ -58,4 +63,5 @@ pub use crate::report::{Report, diagnose};
 pub use crate::sample::{Sample, placement_of};
 pub use crate::setup::memory_shortage;
 pub use crate::shard_count::{too_few_shards, too_large_shards};
+pub use crate::shortage::{ADD_SPACE, Purpose};
 pub use crate::standby::standby_status;

@@ -96,7 +96,7 @@ fn full_disk(id: u32, Space { used, free, total }: Space) -> Option<Finding> {
         let (free, used) = (human_bytes(free), human_bytes(used));
         let problem = format!("The disk of node {id} is nearly full: {free} is free, and the node uses {used}.");
         let action = "Enlarge the disk or remove other programs' files. Deleting keys and adding nodes also help, \
-            but need free space themselves.";
+            but the engine frees that space promptly only if the node's remaining data fits in its free space.";
         Finding::new("low-disk-space", Some(id), problem, action).critical_if(is_low)
     })
 }

@@ -11,7 +11,7 @@ use crate::finding::{Finding, Verdict};
 use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::text::name_nodes;
-use crate::{clocks, data, groups, nodes, quotas, shard_count};
+use crate::{clocks, data, flags, groups, nodes, quotas, shard_count, space};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -51,6 +51,11 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     let mut advice =
         first.map(|first| capacity::advise(first, last, &findings, &forecast)).unwrap_or_default();
     advice.extend(evidence.growth.iter().flat_map(|it| shard_count::advise(last, &cluster, it)));
+    if !last.shortages().is_empty() {
+        advice.retain(|advice| advice.kind != "drain-node");
+    }
+    advice.extend(space::advise(last, &cluster, evidence.plan.as_ref(), evidence.growth.as_ref()));
+    advice.extend(flags::advise(last));
     Ok(Report {
         verdict,
         headline: headline(verdict, &findings, &cluster),
@@ -99,6 +104,7 @@ fn headline(verdict: Verdict, findings: &[Finding], cluster: &Cluster<'_>) -> St
             "corrupt-data" => format!("node {id} has a corrupt file"),
             "link-down" => format!("node {id} lacks a link"),
             "disk-full" => format!("the disk of node {id} is full"),
+            "repair-needs-space" => "a repair waits for disk space".to_owned(),
             "restore-incomplete" => "a restore is incomplete".to_owned(),
             "standby" => "the standby's first copy is incomplete".to_owned(),
             "stuck-transaction" => "a transaction is stuck".to_owned(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 
+use crate::shortage::Purpose;
 use crate::text::name_nodes;
 
 /// The space that a node of 0.1.3 keeps free with the default settings, unless that is over a quarter of its disk.
@@ -121,6 +122,26 @@ impl Sample {
     /// The data groups in the routing table.
     pub fn groups(&self) -> impl Iterator<Item = &v1::GroupRoute> {
         self.status.table.iter().flat_map(|table| &table.groups)
+    }
+
+    /// The number of voters in the largest data group.
+    pub(crate) fn replication(&self) -> usize {
+        let voters =
+            |group: &v1::GroupRoute| group.members.iter().filter(|member| !member.learner).count();
+        self.groups().map(voters).max().unwrap_or(0)
+    }
+
+    /// The moves that wait for disk space. The report of a deposed leader of the manager is ignored.
+    pub fn shortages(&self) -> &[v1::SpaceShortage] {
+        let may_lead = |id: u32| self.status.manager_leader.is_none_or(|leader| leader == id);
+        let report =
+            self.all_reported().find(|(id, node)| may_lead(*id) && !node.shortages.is_empty());
+        report.map_or(&[], |(_, node)| &node.shortages)
+    }
+
+    /// Whether a repair waits for disk space.
+    pub fn has_waiting_repair(&self) -> bool {
+        self.shortages().iter().any(|shortage| Purpose::of(shortage) == Purpose::Repair)
     }
 
     /// A node's zone, or an empty string if it has none.

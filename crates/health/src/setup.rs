@@ -6,6 +6,7 @@ use annulus_proto::v1;
 use annulus_text::units::human_bytes;
 
 use crate::finding::Finding;
+use crate::flags;
 use crate::sample::Sample;
 use crate::text::{commas, name_nodes};
 
@@ -23,6 +24,7 @@ pub fn check(sample: &Sample) -> Vec<Finding> {
         findings.extend(plain_text(id, &setup.plain_text_clients));
     }
     findings.extend(different_settings(sample));
+    findings.extend(flags::check(sample));
     findings
 }
 

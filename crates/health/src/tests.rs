@@ -7,6 +7,7 @@ use super::*;
 mod leader_zones;
 mod partitions;
 mod quick;
+mod space;
 mod verdict;
 
 const GIB: u64 = 1 << 30;

@@ -6,6 +6,22 @@ pub fn commas<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
+/// Formats items as "1", "1 and 2" or "1, 2 and 3".
+pub fn join_with_and<T: Display>(items: &[T]) -> String {
+    match items {
+        [others @ .., last] if !others.is_empty() => format!("{} and {last}", commas(others)),
+        _ => commas(items),
+    }
+}
+
+/// Quotes a word of a suggested command, if necessary.
+pub fn shell_quote(word: &str) -> String {
+    if word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 pub fn millis(us: u64) -> String {
     if us < 10_000 {
         format!("{}.{} ms", us / 1_000, us / 100 % 10)

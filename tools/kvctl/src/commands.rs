@@ -48,6 +48,7 @@ pub mod restore;
 pub mod ring;
 pub mod scan;
 pub mod settings;
+pub mod shortages;
 pub mod status;
 pub mod txn;
 pub mod unlock;

@@ -1,5 +1,7 @@
 //! The steps that the admin commands share: reaching the manager, submitting a change and printing its decisions.
 
+use std::time::Duration;
+
 use annulus_client::{Admin, Client, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
@@ -7,9 +9,13 @@ use serde::Serialize;
 
 use crate::commands::change::AdminChange;
 use crate::commands::plan::{DecisionView, decisions_lines};
+use crate::commands::shortages;
 use crate::consent::Consent;
 use crate::context::Context;
 use crate::output::{Answer, Format};
+
+/// How long a command waits to learn whether the moves that it has caused fit on the disks.
+const PLAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize)]
 struct ChangeView {
@@ -64,7 +70,15 @@ pub async fn submit_change_with(
         }
         error
     })?;
-    Ok(change_answer(context.format, change, consent.dry_run, &reply, &names))
+    let mut answer = change_answer(context.format, change, consent.dry_run, &reply, &names);
+    if change.moves_replicas() && !consent.dry_run {
+        // The change is stored, so a failure of this request must not fail the command.
+        let admin = client.admin().deadline(PLAN_TIMEOUT.min(context.budget() / 2));
+        if let Ok(plan) = admin.plan_rebalance().await {
+            answer.err += &shortages::text(&plan.shortages);
+        }
+    }
+    Ok(answer)
 }
 
 fn change_answer(

@@ -46,7 +46,7 @@ use crate::signals::setup_failed;
 
 pub const HELP: &str = r#"Prints a node count with its reasons at every interval, until it is stopped. It only
 advises, unless --exec is given. It drains nodes before it has them stopped, waits for moves, and holds still while
-the cluster is unhealthy. --timeout applies to each request.
+the cluster is unhealthy, except to add nodes for moves that need disk space. --timeout applies to each request.
 
 A policy needs only max-nodes. The other values here are the defaults, except for the last two targets:
   min-nodes = 3

@@ -33,6 +33,11 @@ pub enum AdminChange {
 }
 
 impl AdminChange {
+    /// Whether the purpose of the change is to move replicas.
+    pub fn moves_replicas(&self) -> bool {
+        matches!(self, Self::Apply(_) | Self::Node(_, Change::Draining(_)))
+    }
+
     /// Sends the change to the manager.
     pub async fn submit(
         &self,

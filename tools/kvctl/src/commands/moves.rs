@@ -6,13 +6,14 @@ use clap::{Args, Subcommand};
 use crate::commands::admin::{admin_of, names, submit_change};
 use crate::commands::change::AdminChange;
 use crate::commands::plan::{MoveView, moves_table};
-use crate::commands::{growth, wait};
+use crate::commands::{growth, shortages, wait};
 use crate::consent::Consent;
 use crate::context::Context;
-use crate::output::Answer;
+use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
---wait exits with 1 if the remaining work does not start by itself, for example while moves are paused.
+--wait exits with 1 if the remaining work does not start by itself, for example while moves are paused or
+a repair waits for disk space.
 
 Examples:
   kvctl moves
@@ -83,5 +84,13 @@ pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
         planned += &format!("planned merges: {count} (see `kvctl rebalance plan`)\n");
     }
     let names = names(context, &client).await;
-    Ok(Answer::list(context.format, &views, |views| moves_table(views, &names) + &planned))
+    let waiting = shortages::text(&growth.shortages);
+    let mut answer = Answer::list(context.format, &views, |views| {
+        moves_table(views, &names) + &planned + &waiting
+    });
+    // A move that waits for space has no id or state yet, so it cannot be a row of the JSON list.
+    if context.format != Format::Table {
+        answer.err += &waiting;
+    }
+    Ok(answer)
 }

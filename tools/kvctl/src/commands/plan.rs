@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use self::merges::{PlannedMergeView, merges_table};
 use crate::commands::growth::blocked_note;
+use crate::commands::shortages::ShortageView;
 
 /// Assumed copy rate of a replica replacement, for time estimates only. It leaves room for client traffic.
 const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
@@ -101,6 +102,8 @@ pub struct PlanView {
     pub before: BTreeMap<u32, LoadView>,
     pub after: BTreeMap<u32, LoadView>,
     pub unmet: Vec<String>,
+    /// The moves that are left out for lack of disk space. `unmet` describes them too.
+    pub shortages: Vec<ShortageView>,
     /// Whether the manager splits groups.
     pub growth: bool,
     /// The splits that are needed, even if `growth` is off.
@@ -275,6 +278,7 @@ impl PlanView {
             before: loads(&plan.before),
             after: loads(&plan.after),
             unmet: plan.unmet.iter().filter(is_news).cloned().collect(),
+            shortages: plan.shortages.iter().map(ShortageView::from).collect(),
             growth: growth.enabled,
             splits: growth.planned.iter().map(PlannedSplitView::from).collect(),
             splits_blocked: growth.blocked.clone(),
@@ -413,6 +417,7 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
                 merges_table(&plan.merges, names)
             )
         }
+        _ if !plan.shortages.is_empty() => "the remaining moves wait for disk space\n".to_owned(),
         0 => "nothing to do\n".to_owned(),
         _ => "no move can improve the balance with the current groups\n".to_owned(),
     };

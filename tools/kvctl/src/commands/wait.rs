@@ -3,13 +3,14 @@
 //! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
 //! with 1 if work remains that only an operator can start, or that a lasting fault prevents. Failed requests are
 //! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
+//! A repair that waits for disk space is such a fault. Other moves that wait for space are only noted.
 
 mod progress;
 
 use std::time::Duration;
 
 use annulus_client::{Admin, Error};
-use annulus_health::Cluster;
+use annulus_health::{ADD_SPACE, Cluster, Purpose};
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
 use serde::Serialize;
@@ -26,6 +27,8 @@ use crate::output::Answer;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the manager may take to start work that is due.
 const START_GRACE: Duration = Duration::from_secs(2);
+/// The same while moves wait for disk space, which the manager checks again every 5 s.
+const SPACE_GRACE: Duration = Duration::from_secs(8);
 /// How long the manager may be unsettled without any step before the progress line says why.
 const QUIET_GRACE: Duration = Duration::from_secs(10);
 const QUIET: &str = "no step is running, but a failed move awaits its retry, a vote of the manager is about to \
@@ -96,7 +99,28 @@ impl Sample {
         !self.growth.settled && !has_steps
     }
 
+    /// Describes the repairs that wait for disk space, unless a step remains whose end may let them start.
+    fn waiting_repair(&self) -> Option<String> {
+        match &self.plan {
+            Some(plan) => Purpose::Repair.describe(&plan.shortages),
+            None if self.is_quiet() => Purpose::Repair.describe(&self.growth.shortages),
+            None => None,
+        }
+    }
+
+    fn start_grace(&self) -> Duration {
+        if self.growth.shortages.is_empty() { START_GRACE } else { SPACE_GRACE }
+    }
+
     fn verdict(&self) -> Verdict {
+        if let Some(problem) = self.waiting_repair() {
+            let remedy = if self.settings.paused {
+                "Add space, and run `kvctl rebalance resume`."
+            } else {
+                ADD_SPACE
+            };
+            return Verdict::Stuck(format!("{problem} {remedy}"));
+        }
         let v1::ClusterSettings { paused, rebalance_manual, .. } = self.settings;
         let is_running = |step: &MoveView| !step.has_finished() && step.state != "planned";
         let splits = self.planned_splits();
@@ -119,6 +143,9 @@ impl Sample {
     fn notes(&self) -> Vec<String> {
         let unmet = self.plan.iter().flat_map(|plan| &plan.unmet);
         let mut notes: Vec<String> = unmet.map(|goal| format!("unmet goal: {goal}")).collect();
+        if self.plan.as_ref().is_some_and(|plan| !plan.shortages.is_empty()) {
+            notes.push(format!("Some moves still wait for disk space. {ADD_SPACE}"));
+        }
         if !self.growth.blocked.is_empty() {
             notes.push(growth::blocked_note(self.growth.planned.len(), &self.growth.blocked));
         }
@@ -150,7 +177,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                     Verdict::Balanced => break (true, sample.notes()),
                     Verdict::Working => stuck_since = None,
                     Verdict::Stuck(why) => {
-                        if stuck_since.get_or_insert(answered).elapsed() >= START_GRACE {
+                        if stuck_since.get_or_insert(answered).elapsed() >= sample.start_grace() {
                             break (false, vec![why]);
                         }
                     }
@@ -247,6 +274,33 @@ mod tests {
         assert_eq!(Sample::default().verdict(), Verdict::Working);
         assert_eq!(with_move(v1::MoveState::Planned).verdict(), Verdict::Working);
         assert_eq!(idle(0).verdict(), Verdict::Balanced);
+    }
+
+    #[test]
+    fn only_a_repair_that_waits_for_space_fails_the_wait() {
+        let waiting = |priority| {
+            let mut sample = idle(0);
+            let shortage = v1::SpaceShortage {
+                priority,
+                node: 2,
+                missing_bytes: 1 << 30,
+                ..Default::default()
+            };
+            sample.plan.as_mut().unwrap().shortages.push(shortage);
+            sample
+        };
+        assert!(is_stuck(&waiting(0), "node 2 lacks 1.0 GiB"));
+        assert_eq!(waiting(1).verdict(), Verdict::Balanced);
+        assert!(waiting(1).notes()[0].contains("wait for disk space"));
+    }
+
+    #[test]
+    fn waiting_repair_ends_the_wait_of_an_unsettled_manager_after_its_last_move() {
+        let mut sample = with_move(v1::MoveState::Seed);
+        sample.growth.shortages.push(v1::SpaceShortage::default());
+        assert_eq!(sample.verdict(), Verdict::Working);
+        sample.listed.clear();
+        assert!(is_stuck(&sample, "waits for disk space"));
     }
 
     #[test]

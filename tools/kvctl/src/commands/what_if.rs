@@ -1,13 +1,15 @@
 //! `what-if`: asks the manager to predict the effect of adding or losing nodes, and prints the reply.
 
 use annulus_client::Error;
+use annulus_health::Purpose;
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
-use annulus_text::table::{Table, commas, numbers, pairs, words};
+use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
 use annulus_text::units::{counted, human_bytes};
 use clap::value_parser;
 use serde::Serialize;
 
+use crate::commands::shortages::ShortageView;
 use crate::context::Context;
 use crate::output::Answer;
 
@@ -58,11 +60,33 @@ pub struct ForecastView {
     replicas_copied: u32,
     bytes_to_move: u64,
     bytes_stored: u64,
+    /// The size of the copies that find no place. `None` if the manager reports no sizes.
+    bytes_without_space: Option<u64>,
+    shortages: Vec<ShortageView>,
+    nodes: Vec<NodeSizeView>,
     notes: Vec<String>,
+}
+
+/// The live bytes on a storage node that remains or is added.
+#[derive(Debug, Serialize)]
+struct NodeSizeView {
+    node: u32,
+    bytes_before: u64,
+    bytes_after: u64,
+    /// The free space above the disk reserve now, if it is known.
+    available_bytes: Option<u64>,
+}
+
+impl From<&v1::WhatIfNode> for NodeSizeView {
+    fn from(size: &v1::WhatIfNode) -> Self {
+        let v1::WhatIfNode { node, bytes_before, bytes_after, available_bytes } = *size;
+        Self { node, bytes_before, bytes_after, available_bytes }
+    }
 }
 
 impl From<&v1::WhatIfReply> for ForecastView {
     fn from(plan: &v1::WhatIfReply) -> Self {
+        let waiting_bytes = plan.shortages.iter().map(|shortage| shortage.bytes).sum();
         Self {
             splits: plan.splits,
             moves: plan.moves,
@@ -70,6 +94,9 @@ impl From<&v1::WhatIfReply> for ForecastView {
             replicas_copied: plan.replicas_copied,
             bytes_to_move: plan.bytes_to_move,
             bytes_stored: plan.bytes_stored,
+            bytes_without_space: (!plan.nodes.is_empty()).then_some(waiting_bytes),
+            shortages: plan.shortages.iter().map(ShortageView::from).collect(),
+            nodes: plan.nodes.iter().map(NodeSizeView::from).collect(),
             notes: plan.notes.clone(),
         }
     }
@@ -88,6 +115,49 @@ impl ForecastView {
         );
         let notes = self.notes.iter().map(|note| format!("note: {}", names.shorten(note)));
         [summary].into_iter().chain(notes).collect()
+    }
+
+    /// Says whether the copies fit on the disks.
+    fn disk_space(&self) -> String {
+        let Some(bytes) = self.bytes_without_space else {
+            return "not checked".to_owned();
+        };
+        // Repairs come first in the list.
+        if let Some(shortage) = self.shortages.first() {
+            let work =
+                if shortage.purpose == Purpose::Repair { "the repair" } else { "some moves" };
+            return format!("too little for {work}: no place for {}", human_bytes(bytes));
+        }
+        let is_unchecked = |size: &&NodeSizeView| {
+            size.available_bytes.is_none() && size.bytes_after > size.bytes_before
+        };
+        match self.nodes.iter().filter(is_unchecked).count() {
+            0 => "enough for these moves".to_owned(),
+            count => format!("not checked on {}", counted(count as u64, "node")),
+        }
+    }
+
+    fn sizes_table(&self) -> Table<5> {
+        let mut table = Table::new([
+            numbers("node"),
+            numbers("size before"),
+            numbers("size after"),
+            numbers("available now"),
+            numbers("missing"),
+        ]);
+        for size in &self.nodes {
+            // Each figure includes those of the more urgent moves.
+            let shortages = self.shortages.iter().filter(|shortage| shortage.node == size.node);
+            let missing_bytes = shortages.map(|shortage| shortage.missing_bytes).max();
+            table.row([
+                size.node.to_string(),
+                human_bytes(size.bytes_before),
+                human_bytes(size.bytes_after),
+                or_dash(size.available_bytes.map(human_bytes)),
+                or_dash(missing_bytes.map(human_bytes)),
+            ]);
+        }
+        table
     }
 }
 
@@ -173,6 +243,7 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
     let (moved, stored) = (human_bytes(work.bytes_to_move), human_bytes(work.bytes_stored));
     lines.extend([
         ("manager", manager.to_owned()),
+        ("disk space", work.disk_space()),
         ("splits", work.splits.to_string()),
         ("moves", work.moves.to_string()),
         ("replicas to copy", work.replicas_copied.to_string()),
@@ -199,7 +270,9 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
     let notes: String =
         work.notes.iter().map(|note| format!("note: {}\n", names.shorten(note))).collect();
     let gap = if notes.is_empty() { "" } else { "\n" };
-    format!("{}\n{table}{gap}{notes}", pairs(&lines))
+    let sizes =
+        if work.nodes.is_empty() { String::new() } else { format!("\n{}", work.sizes_table()) };
+    format!("{}\n{table}{sizes}{gap}{notes}", pairs(&lines))
 }
 
 #[cfg(test)]
@@ -226,6 +299,41 @@ mod tests {
     }
 
     #[test]
+    fn space_is_called_enough_only_if_every_copy_is_known_to_fit() {
+        let view = |available_bytes, shortages| {
+            let size = v1::WhatIfNode {
+                node: 1,
+                bytes_before: 1 << 30,
+                bytes_after: 2 << 30,
+                available_bytes,
+            };
+            WhatIfView::from(v1::WhatIfReply { nodes: vec![size], shortages, ..Default::default() })
+        };
+        assert_eq!(view(Some(3 << 30), Vec::new()).work.disk_space(), "enough for these moves");
+        assert_eq!(view(None, Vec::new()).work.disk_space(), "not checked on 1 node");
+
+        let shortage = v1::SpaceShortage {
+            priority: 0,
+            node: 1,
+            groups: vec![7],
+            bytes: 4 << 20,
+            missing_bytes: 9 << 20,
+        };
+        let tight = view(Some(3 << 30), vec![shortage]);
+        let shown = text(&tight, &GroupNames::default());
+        assert!(shown.contains("too little for the repair: no place for 4.0 MiB"), "{shown}");
+        let sizes = "\
+node  size before  size after  available now  missing
+   1      1.0 GiB     2.0 GiB        3.0 GiB  9.0 MiB
+";
+        assert!(shown.ends_with(sizes), "{shown}");
+        assert_eq!(
+            to_value(&tight).unwrap()["shortages"],
+            json!([{"purpose": "repair", "node": 1, "groups": [7], "bytes": 4 << 20, "missing_bytes": 9 << 20}])
+        );
+    }
+
+    #[test]
     fn output_is_stable() {
         let view = WhatIfView::from(v1::WhatIfReply {
             added_nodes: vec![6],
@@ -247,6 +355,7 @@ mod tests {
             bytes_to_move: 4 << 20,
             bytes_stored: 15 << 20,
             notes: vec!["moves are paused".to_owned()],
+            ..Default::default()
         });
         let expected = "\
 added nodes                1
@@ -255,6 +364,7 @@ available shards           102 of 128
 groups without a majority  17
 shards without a copy      0
 manager                    available
+disk space                 not checked
 splits                     0
 moves                      6
 replicas to copy           4
@@ -280,6 +390,7 @@ note: moves are paused
                 "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5},
                 "splits": 0, "moves": 6, "merges": 1, "replicas_copied": 4,
                 "bytes_to_move": 4 << 20, "bytes_stored": 15 << 20, "notes": ["moves are paused"],
+                "bytes_without_space": null, "shortages": [], "nodes": [],
             })
         );
     }

@@ -78,6 +78,7 @@ impl Snapshot {
             "level": assessment.report.verdict,
             "headline": assessment.report.headline,
             "findings": assessment.report.findings,
+            "advice": assessment.report.advice,
             "skipped": assessment.report.skipped,
         });
         view["layout"] = json!(cluster);

@@ -1,6 +1,6 @@
 //! Projects the disks of the nodes that would remain after a scale-in.
 //!
-//! The planner places replicas by weight and zone, and ignores the size of a disk. The average over all disks therefore
+//! The planner places replicas by weight and zone, and not by the size of a disk. The average over all disks therefore
 //! says nothing about a small one. Shards are assumed to be of equal size, which hashing makes likely.
 
 use std::collections::BTreeMap;

@@ -132,7 +132,7 @@ impl<'a> Driver<'a> {
         let Decision { target, needed, mut reason } =
             self.scaler.decide(self.policy, now, nodes, &load);
         self.metrics.gauges().set_needed(needed, view.obstacle.is_none());
-        let planned = match &view.obstacle {
+        let planned = match view.obstacle_to(target) {
             Some(obstacle) => Err(obstacle.clone()),
             None if view.is_moving => Err("moves are running".to_owned()),
             None => Step::plan(self.policy, &view, target, self.by_ordinal),

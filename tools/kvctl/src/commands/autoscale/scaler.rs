@@ -31,6 +31,8 @@ pub struct Load {
     pub disk_percent: Option<f64>,
     pub requests_per_second: Option<f64>,
     pub connections: Option<f64>,
+    /// Whether a repair waits for disk space. The sums do not show this, because a lost node reports nothing.
+    pub has_waiting_repair: bool,
     /// The number of zones, if each holds a copy of all data. Disks then gain space only from a node in every zone.
     pub full_zones: Option<u32>,
     /// The node count and the load of each zone. Empty without leader zones.
@@ -163,6 +165,11 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
         let mean = busiest.unwrap_or(total / f64::from(nodes.max(1)));
         let place = if busiest.is_some() { " in the busiest zone" } else { "" };
         facts.push(format!("{name} {mean:.0}{unit}{place} (target {target}{unit})"));
+    }
+    if load.has_waiting_repair {
+        needed = needed.max(nodes + 1);
+        kept = kept.max(needed);
+        facts.push("a repair waits for disk space".to_owned());
     }
     if needed > policy.max_nodes || nodes > policy.max_nodes {
         let needed = counted(needed.into(), "node");

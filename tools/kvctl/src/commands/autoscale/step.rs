@@ -98,7 +98,7 @@ impl Step {
         } else {
             self.before_scale_in(policy, view)
         };
-        settled.unwrap_or_else(|| match &view.obstacle {
+        settled.unwrap_or_else(|| match view.obstacle_to(self.target) {
             Some(obstacle) => Action::Wait(obstacle.clone()),
             None if self.phase < Phase::Called || may_repeat => Action::CallHook,
             None => Action::Wait("the hook has until hook-timeout to take effect".into()),
@@ -179,9 +179,10 @@ fn zone_sizes<'a>(nodes: impl IntoIterator<Item = &'a Member>) -> BTreeMap<&'a s
 }
 
 /// The zones of the nodes that are missing for `target`, each the smallest at its turn. The best leader zone
-/// wins a tie. Empty without zones.
+/// wins a tie. Only nodes that are up count, so a zone that has failed gets none. Empty without zones.
 pub fn zones_to_add(view: &View, target: u32) -> Vec<String> {
-    let mut sizes = zone_sizes(view.nodes.iter().filter(|node| !node.zone.is_empty()));
+    let mut sizes =
+        zone_sizes(view.nodes.iter().filter(|node| node.is_up && !node.zone.is_empty()));
     let rank = |zone: &str| view.leader_zones.iter().take_while(|other| *other != zone).count();
     let add = |_| {
         let (zone, size) = sizes.iter_mut().min_by_key(|(zone, size)| (**size, rank(zone)))?;

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use annulus_client::{Client, Error, ErrorKind};
-use annulus_health::{Evidence, Finding, Sample, Verdict, diagnose, millicores, placement_of};
+use annulus_health::{
+    Evidence, Finding, Purpose, Sample, Verdict, diagnose, millicores, placement_of,
+};
 use annulus_proto::v1;
 use annulus_types::features::SURPLUS_VERSION;
 
@@ -43,11 +45,14 @@ pub struct Member {
     pub disk: Option<Disk>,
     /// The name of the most serious finding about the disk.
     pub disk_finding: Option<&'static str>,
+    /// Whether a drain has come to a stop, because this node lacks space for its copies.
+    pub blocks_drain: bool,
 }
 
 impl Member {
     pub fn is_short_of_space(&self) -> bool {
-        self.disk_finding.is_some_and(|check| DISK_CHECKS[..2].contains(&check))
+        self.blocks_drain
+            || self.disk_finding.is_some_and(|check| DISK_CHECKS[..2].contains(&check))
     }
 }
 
@@ -68,6 +73,8 @@ pub struct View {
     pub is_partial: bool,
     /// Why the count must not change now, apart from moves.
     pub obstacle: Option<String>,
+    /// Whether nodes may be added despite the obstacle, because moves wait for disk space and would use them.
+    pub may_add_space: bool,
     pub sample: Sample,
 }
 
@@ -104,8 +111,21 @@ impl View {
         } else {
             None
         };
+        let can_move = !settings.paused
+            && !settings.rebalance_manual
+            && report.verdict != Verdict::Unavailable;
+        let can_scale = !view.is_partial && version >= u32::from(SURPLUS_VERSION);
+        view.may_add_space = can_move && can_scale && !view.sample.shortages().is_empty();
         view.obstacle = view.obstacle.take().or(obstacle);
         Ok(view)
+    }
+
+    /// Why the count must not change to `target` now, apart from moves.
+    pub fn obstacle_to(&self, target: u32) -> Option<&String> {
+        if self.may_add_space && target > self.count() {
+            return None;
+        }
+        self.obstacle.as_ref()
     }
 
     fn add_disk_findings(&mut self, findings: &[Finding]) {
@@ -134,6 +154,9 @@ impl View {
             let space = sample.space(info.id);
             managers += usize::from(info.manager);
             let is_voter = overview.manager.iter().any(|member| member.node == info.id);
+            let lacks_space = sample.shortages().iter().any(|shortage| {
+                shortage.node == info.id && Purpose::of(shortage) == Purpose::Drain
+            });
             nodes.extend(info.storage.then(|| Member {
                 id: info.id,
                 addr: info.addr.clone(),
@@ -146,6 +169,7 @@ impl View {
                 shards: shards_on(info.id),
                 disk: space.map(|it| Disk { used: it.used, free: it.free, total: it.total }),
                 disk_finding: None,
+                blocks_drain: lacks_space && overview.moves.is_empty(),
             }));
         }
         let placement = placement_of(&sample.status);
@@ -164,6 +188,7 @@ impl View {
             is_moving: !overview.moves.is_empty(),
             is_partial: obstacle.is_some(),
             obstacle,
+            may_add_space: false,
             sample,
         })
     }
@@ -185,6 +210,7 @@ impl View {
         };
         let has_leader_zone = zones.iter().any(|zone| self.leader_zones.contains(*zone));
         Load {
+            has_waiting_repair: self.sample.has_waiting_repair(),
             full_zones: (zones.len() == self.replication).then_some(zones.len() as u32),
             by_zone: if has_leader_zone { zones.iter().map(of_zone).collect() } else { Vec::new() },
             ..self.load_of(&ids_in(None), earlier)
@@ -350,6 +376,19 @@ mod tests {
         view.add_disk_findings(&diagnose(&evidence).unwrap().findings);
         let short = view.nodes.iter().map(|node| (node.shards, node.is_short_of_space()));
         assert_eq!(Vec::from_iter(short), [(2, false), (2, true), (2, false)]);
+    }
+
+    #[test]
+    fn node_is_short_of_space_once_a_drain_has_stopped_for_it() {
+        let mut sample = view_after(1).sample;
+        sample.status.nodes[0].shortages.push(v1::SpaceShortage {
+            priority: 1,
+            node: 2,
+            ..Default::default()
+        });
+        assert!(View::of(sample.clone()).unwrap().nodes[1].is_short_of_space());
+        sample.status.overview.as_mut().unwrap().moves.push(v1::Move::default());
+        assert!(!View::of(sample).unwrap().nodes[1].is_short_of_space());
     }
 
     #[test]

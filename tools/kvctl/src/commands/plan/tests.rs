@@ -67,6 +67,7 @@ fn plan_output_is_stable() {
         before: vec![load(1, 2)],
         after: vec![load(1, 1), load(4, 1)],
         unmet: vec!["zones: only one".to_owned()],
+        ..Default::default()
     };
     let plan = PlanView::new(&plan, &v1::GrowthStatus::default());
     assert_eq!(
@@ -83,6 +84,7 @@ fn plan_output_is_stable() {
                 "4": {"homes": 1, "seats": 1, "copies": 2},
             },
             "unmet": ["zones: only one"],
+            "shortages": [],
             "growth": false,
             "splits": [],
             "merges": [],
@@ -100,6 +102,14 @@ node  homes   seats   copies
 unmet goal: zones: only one
 ";
     assert_eq!(plan_table(&plan, &names()), expected);
+}
+
+#[test]
+fn plan_whose_moves_do_not_fit_has_work_left() {
+    let plan =
+        v1::RebalancePlan { shortages: vec![v1::SpaceShortage::default()], ..Default::default() };
+    let text = plan_table(&PlanView::new(&plan, &v1::GrowthStatus::default()), &names());
+    assert!(text.starts_with("the remaining moves wait for disk space\n"), "{text}");
 }
 
 #[test]

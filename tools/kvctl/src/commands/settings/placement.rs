@@ -1,8 +1,8 @@
 //! Changes `replication` and `leader_zones`.
 //!
-//! The user sees the plan and the warnings of a dry run before being asked. The manager knows no disk sizes, so the
-//! disks are checked here. A disk that cannot be measured causes a warning, because an outage is a likely reason to
-//! want more replicas.
+//! The user sees the plan and the warnings of a dry run before being asked. An older manager knows no disk sizes, so
+//! the disks are also checked here. A disk that cannot be measured causes a warning, because an outage is a likely
+//! reason to want more replicas.
 
 use annulus_client::{Client, Error};
 use annulus_proto::v1;
@@ -139,7 +139,7 @@ async fn check_disks(
 }
 
 /// Fails if a disk cannot hold its part of `factor` copies of the shards, and otherwise returns warnings. The planner
-/// ignores disk sizes, so each disk is projected by itself.
+/// does not balance by disk size, so each disk is projected by itself.
 fn check_room(
     nodes: &[Member],
     factor: u32,

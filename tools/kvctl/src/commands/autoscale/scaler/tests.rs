@@ -198,3 +198,16 @@ fn drain_that_ran_short_of_space_is_not_repeated_for_a_day() {
     };
     assert_eq!([1.0, 9_000.0].map(first_change_hour), [Some(24), Some(0)]);
 }
+
+#[test]
+fn repair_that_waits_for_space_needs_one_more_node() {
+    let policy = Policy { max_nodes: 5, ..Policy::default() };
+    let load = Load { has_waiting_repair: true, ..Load::default() };
+    for (nodes, expected) in [(3, 4), (5, 5)] {
+        let mut scaler = Scaler::default();
+        let mut target_at =
+            |elapsed| scaler.decide(&policy, Now { elapsed, minute: 0 }, nodes, &load).target;
+        assert_eq!(target_at(Duration::ZERO), nodes);
+        assert_eq!(target_at(policy.scale_out_window), expected);
+    }
+}

@@ -17,6 +17,7 @@ fn view(zones: &str) -> View {
         shards: 12,
         disk: Some(Disk { used: 10, free: 990, total: 1_000 }),
         disk_finding: None,
+        blocks_drain: false,
     };
     let nodes = (1..).zip(zones.chars()).map(member).collect();
     View { nodes, replication: 3, spare_managers: zones.len() - 3, ..View::default() }
@@ -79,6 +80,20 @@ fn disk_that_runs_short_cancels_the_drains_until_the_hook_has_run() {
         assert!(matches!(action, Action::Cancel { undrain, .. } if undrain == [4, 5]), "{phase:?}");
     }
     assert_eq!(scale_in(Phase::Called, short), Action::CallHook);
+}
+
+#[test]
+fn degraded_cluster_may_only_grow_and_only_while_moves_wait_for_space() {
+    let mut view = View { obstacle: Some("degraded".to_owned()), ..view("aabbcc") };
+    view.nodes[5].is_up = false;
+    let step = Step::plan(&policy(), &view, 7, false).unwrap();
+    assert_eq!(step.next(&policy(), &view, true), Action::Wait("degraded".to_owned()));
+    view.may_add_space = true;
+    assert_eq!(step.next(&policy(), &view, true), Action::CallHook);
+    assert!(view.obstacle_to(5).is_some());
+    assert_eq!(zones_to_add(&view, 7), ["c"]);
+    view.nodes[4].is_up = false;
+    assert_eq!(zones_to_add(&view, 7), ["a"], "zone c has failed");
 }
 
 #[test]

@@ -1,0 +1,166 @@
+//! The rules about space for replicas: moves that wait for it, losses that would not fit, and uneven sizes.
+//!
+//! The manager decides which copies fit, and these rules only report its figures. A manager of an older release has
+//! none. Only a waiting repair is a finding, because the groups of other waiting moves have all their copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use annulus_proto::v1;
+use annulus_text::units::human_bytes;
+
+use crate::capacity::Advice;
+use crate::cluster::Cluster;
+use crate::finding::Finding;
+use crate::sample::Sample;
+use crate::shortage::{ADD_SPACE, Purpose};
+use crate::text::{commas, join_with_and, name_nodes, shell_quote};
+
+/// Sizes are uneven if a node's bytes exceed this percentage of its share, or the reverse.
+const MAX_SIZE_PERCENT: u64 = 130;
+/// The advice `no-headroom` describes at most this many losses.
+const MAX_NAMED_LOSSES: usize = 4;
+
+pub fn waiting_repair(sample: &Sample) -> Option<Finding> {
+    let problem = Purpose::Repair.describe(sample.shortages())?;
+    Some(Finding::new("repair-needs-space", None, problem, ADD_SPACE).degrades_if(true))
+}
+
+/// Ends a sentence which promises that the manager repairs a replica.
+pub fn repair_outlook(sample: &Sample) -> &'static str {
+    if sample.has_waiting_repair() {
+        ", but repairs wait for disk space; see the finding `repair-needs-space`."
+    } else {
+        "; follow that with `kvctl moves`."
+    }
+}
+
+/// The action for a full disk. It empties the node before lowering its weight, because the engine frees the space of
+/// moved replicas promptly only if the remaining data fits in the free space.
+pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> String {
+    let enlarge =
+        "Enlarge the disk or remove other programs' files, and writes resume by themselves.";
+    let Some(info) = sample.members().find(|info| info.id == id && info.storage) else {
+        return enlarge.to_owned();
+    };
+    let nodes = cluster.nodes();
+    let can_receive = |other: &&v1::NodeInfo| {
+        let is_up = nodes.iter().any(|node| node.id == other.id && node.state == "up");
+        let is_full = sample.all_reported().any(|(id, node)| id == other.id && node.is_disk_full());
+        other.storage && is_up && !is_full
+    };
+    let receivers: Vec<&v1::NodeInfo> = sample.members().filter(can_receive).collect();
+    let zones: BTreeSet<&str> = receivers.iter().map(|other| other.zone.as_str()).collect();
+    let keeps_zones = zones.contains(info.zone.as_str()) || zones.len() >= sample.replication();
+    let join = if receivers.len() >= sample.replication() && keeps_zones {
+        String::new()
+    } else if info.zone.is_empty() {
+        "start another node with `--join`, then ".to_owned()
+    } else {
+        format!("start another node with `--join` and `--zone={}`, then ", shell_quote(&info.zone))
+    };
+    let half_weight = f64::from(info.weight.div_ceil(2)) / 100.0;
+    format!(
+        "{enlarge} Otherwise {join}run `kvctl node drain {id}` and `kvctl moves --wait`. Once the node is empty and \
+            has space again, give it a smaller share with `kvctl node weight {id} {half_weight}`, \
+            `kvctl node undrain {id}`, `kvctl rebalance plan` and, if the plan has an id, `kvctl rebalance apply ID`. \
+            Deleting keys frees space promptly only if the remaining data fits in the free space."
+    )
+}
+
+pub fn advise(
+    last: &Sample,
+    cluster: &Cluster<'_>,
+    plan: Option<&v1::RebalancePlan>,
+    growth: Option<&v1::GrowthStatus>,
+) -> Vec<Advice> {
+    let mut advice = Vec::from_iter(waiting_moves(last.shortages()));
+    // A further loss is of no interest while the last one is not repaired.
+    let Some(plan) = plan.filter(|_| !last.has_waiting_repair()) else {
+        return advice;
+    };
+    advice.extend(no_headroom(&plan.missing_headroom));
+    if let Some(growth) = growth
+        && plan.steps.is_empty()
+        && plan.shortages.is_empty()
+    {
+        advice.extend(size_imbalance(cluster, growth.max_group_bytes));
+    }
+    advice
+}
+
+fn waiting_moves(shortages: &[v1::SpaceShortage]) -> Option<Advice> {
+    let purposes = [Purpose::Drain, Purpose::Rebalance];
+    let reasons: Vec<String> =
+        purposes.iter().filter_map(|purpose| purpose.describe(shortages)).collect();
+    if reasons.is_empty() {
+        return None;
+    }
+    Some(Advice { kind: "moves-need-space", node: None, reasons, action: ADD_SPACE.to_owned() })
+}
+
+fn no_headroom(losses: &[v1::MissingHeadroom]) -> Option<Advice> {
+    let first = losses.first()?;
+    let option = match first.zone.as_str() {
+        "" => format!("--lose-node={}", first.nodes.first()?),
+        zone => format!("--lose-zone={}", shell_quote(zone)),
+    };
+    let action = format!(
+        "Enlarge those disks or add nodes. Otherwise some groups would lack a replica after such a loss, until you \
+            add space. `kvctl what-if {option}` shows the sizes."
+    );
+    let mut reasons: Vec<String> =
+        losses.iter().take(MAX_NAMED_LOSSES).map(describe_loss).collect();
+    if losses.len() > MAX_NAMED_LOSSES {
+        reasons.push(format!("In all, {} losses would not fit.", losses.len()));
+    }
+    Some(Advice { kind: "no-headroom", node: None, reasons, action })
+}
+
+fn describe_loss(loss: &v1::MissingHeadroom) -> String {
+    let lost = match loss.zone.as_str() {
+        "" => name_nodes(&loss.nodes),
+        zone => format!("zone {}", zone.escape_debug()),
+    };
+    let ids: Vec<u32> = loss.shortages.iter().map(|shortage| shortage.node).collect();
+    let missing = human_bytes(loss.shortages.iter().map(|shortage| shortage.missing_bytes).sum());
+    let lack = match ids[..] {
+        [id] => format!("node {id} lacks"),
+        _ => format!("nodes {} lack", join_with_and(&ids)),
+    };
+    format!("The loss of {lost} would not fit: {lack} {missing}.")
+}
+
+/// A node's share is the size that it would have if all shards were equal. In a balanced cluster, this accounts for
+/// weights and zones.
+fn size_imbalance(cluster: &Cluster<'_>, max_group_bytes: u64) -> Option<Advice> {
+    let shards = cluster.shards(None).ok()?;
+    let total_bytes: u64 = shards.iter().map(|shard| shard.bytes).sum();
+    let mean_bytes = total_bytes.checked_div(shards.len() as u64)?;
+    let mut sizes = BTreeMap::<u32, (u64, u64)>::new();
+    for shard in &shards {
+        for replica in &shard.replicas {
+            let (bytes, share_bytes) = sizes.entry(replica.node).or_default();
+            *bytes += shard.bytes;
+            *share_bytes += mean_bytes;
+        }
+    }
+    let is_large = sizes.values().any(|(bytes, _)| *bytes > max_group_bytes);
+    let is_uneven = sizes.values().any(|&(bytes, share_bytes)| {
+        bytes.max(share_bytes) * 100 > bytes.min(share_bytes) * MAX_SIZE_PERCENT
+    });
+    if !is_large || !is_uneven {
+        return None;
+    }
+    let sizes =
+        sizes.iter().map(|(id, (bytes, _))| format!("{} on node {id}", human_bytes(*bytes)));
+    let reason =
+        format!("Shards differ in size, so the data is spread unevenly: {}.", commas(sizes));
+    let action = "Find the large shards with `kvctl shards`. Keys with the same `{tag}` share a shard, so use more \
+        distinct tags, or size every disk for the largest node.";
+    Some(Advice {
+        kind: "size-imbalance",
+        node: None,
+        reasons: vec![reason],
+        action: action.to_owned(),
+    })
+}

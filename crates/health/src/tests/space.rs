@@ -1,0 +1,100 @@
+//! Tests of the rules about space for replicas.
+
+use super::*;
+
+fn shortage(priority: u32, node: u32, missing_gib: u64) -> v1::SpaceShortage {
+    let groups = vec![node.into()];
+    v1::SpaceShortage { priority, node, groups, bytes: GIB, missing_bytes: missing_gib * GIB }
+}
+
+#[test]
+fn waiting_repair_names_the_missing_bytes_and_other_findings_refer_to_it() {
+    let evidence = evidence(4, |sample| {
+        sample.status.nodes[0].shortages = vec![shortage(0, 1, 2), shortage(0, 2, 3)];
+        sample.status.nodes[0].replicas.truncate(1);
+    });
+    assert_eq!(summary(&evidence), "replica-missing 1, repair-needs-space");
+    let report = diagnose(&evidence).unwrap();
+    assert!(report.headline.ends_with("a repair waits for disk space."), "{}", report.headline);
+    assert!(report.findings[0].action.contains("`repair-needs-space`"));
+    assert_eq!(
+        report.findings[1].problem,
+        "The repair of 2 groups waits for disk space: node 1 lacks 2.0 GiB and node 2 lacks 3.0 GiB."
+    );
+}
+
+#[test]
+fn shortages_of_a_former_manager_leader_are_ignored() {
+    let summary = found(|sample| {
+        sample.status.manager_leader = Some(2);
+        sample.status.nodes[0].shortages = vec![shortage(0, 1, 2)];
+    });
+    assert_eq!(summary, "");
+}
+
+#[test]
+fn other_waiting_moves_are_advice_and_rule_out_a_further_drain() {
+    let evidence = evidence(4, |sample| {
+        sample.status.nodes[0].shortages = vec![shortage(1, 1, 2), shortage(2, 1, 3)];
+        sample.diagnostics.nodes[1].sync = syncs_in(80);
+    });
+    assert_eq!(summary(&evidence), "slow-disk 2, moves-need-space");
+    assert_eq!(diagnose(&evidence).unwrap().verdict, Verdict::Healthy);
+}
+
+#[test]
+fn losses_that_would_not_fit_are_advice() {
+    let mut evidence = evidence(4, |_| {});
+    let loss = |zone: &str, shortages| v1::MissingHeadroom {
+        zone: zone.to_owned(),
+        nodes: vec![4],
+        shortages,
+    };
+    evidence.plan.as_mut().unwrap().missing_headroom = vec![
+        loss("c", vec![shortage(0, 1, 15), shortage(0, 2, 16)]),
+        loss("", vec![shortage(0, 3, 1)]),
+    ];
+    assert_eq!(summary(&evidence), "no-headroom");
+    let expected = [
+        "The loss of zone c would not fit: nodes 1 and 2 lack 31.0 GiB.",
+        "The loss of node 4 would not fit: node 3 lacks 1.0 GiB.",
+    ];
+    assert_eq!(diagnose(&evidence).unwrap().advice[0].reasons, expected);
+}
+
+#[test]
+fn sizes_are_uneven_only_if_a_large_cluster_deviates_from_its_shares() {
+    let advice = |nodes: u32, first_shard_gib: u64, max_group_gib: u64| {
+        let mut evidence = evidence(nodes, |sample| {
+            for (shard, node) in (1..).zip(&mut sample.status.nodes) {
+                node.shards[0].shard = shard;
+                node.shards[0].bytes = if shard == 1 { first_shard_gib * GIB } else { GIB };
+            }
+        });
+        let max_group_bytes = max_group_gib * GIB;
+        evidence.growth = Some(v1::GrowthStatus { max_group_bytes, ..Default::default() });
+        summary(&evidence)
+    };
+    assert_eq!(advice(4, 3, 4), "size-imbalance");
+    assert_eq!(advice(4, 2, 1), "", "the sizes are within the limit");
+    assert_eq!(advice(4, 3, 5), "", "no node is large");
+    assert_eq!(advice(3, 9, 1), "", "every node holds all shards");
+}
+
+#[test]
+fn full_node_is_drained_only_after_another_can_take_its_replicas() {
+    for (zones, expected) in [
+        (&["", "", "", ""][..], "Otherwise run `kvctl node drain 1`"),
+        (&["a", "b", "c", "a"], "Otherwise run `kvctl node drain 1`"),
+        (&["a", "b", "c", "d"], "Otherwise run `kvctl node drain 1`"),
+        (&["", "", ""], "with `--join`, then run `kvctl node drain 1`"),
+        (&["a", "b", "c", "c"], "with `--join` and `--zone=a`, then run `kvctl node drain 1`"),
+    ] {
+        let evidence = evidence(zones.len() as u32, |sample| {
+            set_zones(sample, zones);
+            sample.status.nodes[0].is_disk_full = Some(true);
+        });
+        let action = &diagnose(&evidence).unwrap().findings[0].action;
+        assert!(action.contains(expected), "{zones:?}: {action}");
+    }
+}
