@@ -59,6 +59,7 @@ usage: cargo xtask COMMAND
           [REVISION], by default the upstream branch, or HEAD without one
   sim     run the deterministic simulation: [--voters V] [--via routed|forwarded],
           or [--voters V] --lasting FAULT|any [--ignore-broken-links] for only the phase with a lasting fault,
+          or --tight-disks for only the phase with small, unequal disks,
           then --seed N [--trace], --seeds A..B, --story put|move, or --merge-cases all|N
   test    run tests with the dev profile: [-p PACKAGE]... [FILTER]..., where a filter is part of a test's name;
           RUST_TEST_THREADS sets how many run at once, and target/tests/times.tsv lists their times

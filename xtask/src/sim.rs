@@ -15,6 +15,7 @@ fn sim_args<'a>(args: &[&'a str]) -> Option<Vec<&'a str>> {
     let seeds = match seeds {
         ["--via", "routed" | "forwarded", rest @ ..] => rest,
         ["--lasting", _, "--ignore-broken-links", rest @ ..] | ["--lasting", _, rest @ ..] => rest,
+        ["--tight-disks", rest @ ..] => rest,
         _ => seeds,
     };
     let is_valid = match seeds {
@@ -52,6 +53,7 @@ mod tests {
         assert!(sim_args(&["--voters", "3", "--seed", "7", "--seconds", "2", "--trace"]).is_some());
         assert!(sim_args(&["--voters", "5", "--lasting", "any", "--seeds", "0..7"]).is_some());
         assert!(sim_args(&["--lasting", "link", "--ignore-broken-links", "--seed", "7"]).is_some());
+        assert!(sim_args(&["--tight-disks", "--seeds", "0..7"]).is_some());
         for bad in [&["--seed"][..], &[], &["--seed", "x"], &["--seeds", "3"], &["--trace"]] {
             assert_eq!(sim_args(bad), None, "{bad:?}");
         }

@@ -20,13 +20,14 @@ use crate::routes::Size;
 use crate::scenario::Scenario;
 use crate::{
     BackupCounts, Counts, MergeCounts, Options, QuotaCounts, SplitCounts, Via, Violation, lasting,
-    merge_cases, run,
+    merge_cases, run, tight_disks,
 };
 
 const USAGE: &str = "\
 usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--log]
        annulus-sim [--voters V] [--via WAY] --seeds A..B [--seconds S] [--log]
        annulus-sim [--voters V] --lasting FAULT [--ignore-broken-links] --seed N|--seeds A..B [--trace] [--log]
+       annulus-sim --tight-disks --seed N|--seeds A..B [--trace] [--log]
        annulus-sim --story put|move
        annulus-sim --merge-cases all|N
 
@@ -35,12 +36,13 @@ usage: annulus-sim [--voters V] [--via WAY] --seed N [--trace] [--seconds S] [--
   --seed N      run one seed
   --seeds A..B  run the seeds from A to B - 1, with a summary
   --trace       print every event
-  --seconds S   simulated seconds under faults (default 24); omits the phase with a lasting fault
+  --seconds S   simulated seconds under faults (default 24); omits the phases with a lasting fault and tight disks
   --lasting FAULT
                 run only the phase that keeps one fault in place for 60 s: link, one-way-link, closed-port,
                 dead-node, paused-node, hung-disk, full-disk, or any for the seed's own choice
   --ignore-broken-links
                 keep leaders on nodes with broken links in that phase, so that it fails under network faults
+  --tight-disks run only the phase with small, unequal disks, which always starts with three replicas per group
   --log         print node and client logs to standard error
   --story NAME  print the message trace of one put or one replica move
   --merge-cases all|N
@@ -57,6 +59,7 @@ struct Args {
     logs: bool,
     has_random_faults: bool,
     has_lasting_fault: bool,
+    has_tight_disks: bool,
     /// `None` leaves the choice to the seed.
     lasting_kind: Option<lasting::Kind>,
     ignores_broken_links: bool,
@@ -68,6 +71,7 @@ fn parse(argv: &[&str]) -> Option<Args> {
     let (mut prints, mut logs, mut active) = (false, false, Options::ACTIVE);
     let mut has_random_faults = true;
     let mut has_lasting_fault = true;
+    let mut has_tight_disks = true;
     let mut lasting_kind = None;
     let mut ignores_broken_links = false;
     let mut rest = argv.iter();
@@ -84,13 +88,19 @@ fn parse(argv: &[&str]) -> Option<Args> {
             "--seconds" => {
                 active = Duration::from_secs(rest.next()?.parse().ok()?);
                 has_lasting_fault = false;
+                has_tight_disks = false;
             }
             "--lasting" => {
                 has_random_faults = false;
+                has_tight_disks = false;
                 lasting_kind = match *rest.next()? {
                     "any" => None,
                     name => Some(lasting::Kind::named(name)?),
                 };
+            }
+            "--tight-disks" => {
+                has_random_faults = false;
+                has_lasting_fault = false;
             }
             "--ignore-broken-links" => ignores_broken_links = true,
             "--voters" => voters = rest.next()?.parse().ok().filter(|n| (3..=7).contains(n))?,
@@ -104,8 +114,13 @@ fn parse(argv: &[&str]) -> Option<Args> {
         }
     }
     let (first, end) = seeds?;
-    let flags_fit =
-        if has_random_faults { !ignores_broken_links } else { has_lasting_fault && via.is_none() };
+    let flags_fit = if has_random_faults {
+        !ignores_broken_links
+    } else if has_tight_disks {
+        !ignores_broken_links && via.is_none() && voters == Size::DEFAULT.voters
+    } else {
+        has_lasting_fault && via.is_none()
+    };
     (first < end && flags_fit).then_some(Args {
         first,
         end,
@@ -116,6 +131,7 @@ fn parse(argv: &[&str]) -> Option<Args> {
         logs,
         has_random_faults,
         has_lasting_fault,
+        has_tight_disks,
         lasting_kind,
         ignores_broken_links,
     })
@@ -148,6 +164,7 @@ pub fn main() -> ExitCode {
 fn run_seeds(args: &Args) -> ExitCode {
     let (mut failed, mut counts) = (0_u64, Vec::new());
     let mut longest_outage = Duration::ZERO;
+    let mut seeds_with_waits = 0;
     let options = |seed| Options {
         active: args.active,
         voters: args.voters,
@@ -166,9 +183,10 @@ fn run_seeds(args: &Args) -> ExitCode {
     let simulate = |seed| {
         let random = args.has_random_faults.then(|| run(&options(seed)));
         let lasting = args.has_lasting_fault.then(|| lasting::run(lasting_options(seed)));
-        (random, lasting)
+        let tight = args.has_tight_disks.then(|| tight_disks::run(seed, args.prints));
+        (random, lasting, tight)
     };
-    for_each_seed(args.first..args.end, threads(), simulate, |seed, (random, lasting)| {
+    for_each_seed(args.first..args.end, threads(), simulate, |seed, (random, lasting, tight)| {
         let mut passed = true;
         if let Some(outcome) = random {
             counts.extend(outcome.iter().map(|report| report.counts));
@@ -182,6 +200,13 @@ fn run_seeds(args: &Args) -> ExitCode {
             let replay = lasting_options(seed).replay();
             passed &= print_outcome(seed, &replay, outcome, |report| &report.violations);
         }
+        if let Some(outcome) = tight {
+            if outcome.as_ref().is_ok_and(|report| report.waiting_groups > 0) {
+                seeds_with_waits += 1;
+            }
+            let replay = format!("cargo xtask sim --tight-disks --seed {seed} --trace");
+            passed &= print_outcome(seed, &replay, outcome, |report| &report.violations);
+        }
         failed += u64::from(!passed);
     });
     if args.end - args.first > 1 {
@@ -191,6 +216,9 @@ fn run_seeds(args: &Args) -> ExitCode {
         }
         if args.has_lasting_fault && failed == 0 {
             print!(", calls resumed within {} ms of a lasting fault", longest_outage.as_millis());
+        }
+        if args.has_tight_disks {
+            print!(", repairs or drains waited for space in {seeds_with_waits} seeds");
         }
         println!();
     }
@@ -366,7 +394,9 @@ mod tests {
         assert_eq!(parse(&["--voters", "5", "--seed", "1"]).unwrap().voters, 5);
         let args = parse(&["--via", "forwarded", "--seed", "1"]).unwrap();
         assert_eq!(args.via, Some(Via::Forwarded));
-        assert!(args.has_random_faults && args.has_lasting_fault);
+        assert!(args.has_random_faults && args.has_lasting_fault && args.has_tight_disks);
+        let args = parse(&["--tight-disks", "--seed", "1"]).unwrap();
+        assert!(args.has_tight_disks && !args.has_random_faults && !args.has_lasting_fault);
         let args = parse(&["--lasting", "link", "--ignore-broken-links", "--seed", "1"]).unwrap();
         assert_eq!(args.lasting_kind, Some(lasting::Kind::Link));
         assert!(args.ignores_broken_links && !args.has_random_faults);
@@ -375,6 +405,7 @@ mod tests {
             &["--lasting", "fire", "--seed", "1"],
             &["--lasting", "any", "--seed", "1", "--seconds", "2"],
             &["--ignore-broken-links", "--seed", "1"],
+            &["--tight-disks", "--lasting", "any", "--seed", "1"],
             &["--trace"],
             &[],
             &["--seed"],

@@ -20,6 +20,7 @@ use annulus_engine::{
 };
 use annulus_harness::workloads::{append, lease};
 use annulus_runtime::Random;
+use annulus_simulated::SimDisk;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -38,12 +39,14 @@ struct State {
     /// The value that each durable row had before it was last overwritten or deleted, as in an older table.
     older: BTreeMap<Bytes, Bytes>,
     holes: Holes,
-    /// Whether a compaction has met a hole, which fails all writes of the current process.
+    /// Whether a compaction has met a hole or the disk has run out, which fails all writes of the current process.
     has_failed: bool,
     /// Batches applied since the last sync, in order.
     since: Vec<Batch>,
     /// While set, syncs fail and notify this.
     failing_syncs: Option<Arc<Notify>>,
+    /// The disk whose space the rows use. Without one, they never run out of space.
+    disk: Option<SimDisk>,
 }
 
 impl State {
@@ -78,6 +81,12 @@ pub(crate) struct EngineDisk {
 impl EngineDisk {
     pub(crate) fn new(random: Random, bug: Option<Bug>) -> Self {
         Self { state: Arc::default(), random, bug }
+    }
+
+    /// Makes the rows use the space of `disk`, until the next wipe. Each row counts twice, as in a journal and a table,
+    /// and returns its space as soon as it is deleted.
+    pub(crate) fn store_on(&self, disk: SimDisk) {
+        self.state.lock().disk = Some(disk);
     }
 
     /// Fails all further syncs of the current process. The result is notified when one has failed.
@@ -216,6 +225,12 @@ impl Engine for EngineHandle {
         }
         self.if_alive(|state| {
             self.rows.apply(batch.clone())?;
+            if let Some(disk) = &state.disk
+                && let Err(error) = disk.set_external_bytes(2 * self.rows.stats().bytes)
+            {
+                state.has_failed = true;
+                return Err(EngineError::Failed { action: "write", reason: error.to_string() });
+            }
             state.since.push(batch);
             Ok(())
         })?

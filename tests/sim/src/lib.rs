@@ -11,6 +11,7 @@
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
 //! Each seed then keeps one fault in place for a minute on a new cluster, and demands progress meanwhile (`lasting`).
+//! A third cluster has small, unequal disks, which its repairs and moves must not fill (`tight_disks`).
 //!
 //! # Determinism
 //!
@@ -40,7 +41,8 @@
 //! - The manager is replaced only while all nodes are up and intact, and no move is in progress.
 //! - No seed removes a node, changes a weight, or loses a majority permanently. Recovery, splits of large groups and
 //!   the replacement of a dead node are tested only without random faults.
-//! - A full disk fails writes to the log and to other files, but not to the engine. A hung disk stalls only the log.
+//! - A full disk fails writes to the log and to other files, but to the engine only in `tight_disks`.
+//! - A hung disk stalls only the log.
 //! - Under other faults, no group has corrupt replicas on two nodes. Only holes in data hit several nodes in one run.
 //!   Snapshot files are never corrupted. A cluster that splits loses a whole engine without its log only in a merge.
 //! - Scans read pages far below the size limit. Counts and range deletes are not run.
@@ -87,6 +89,7 @@ mod routes;
 mod scans;
 pub mod scenario;
 mod split_faults;
+mod tight_disks;
 mod trace;
 mod usage;
 mod wire;

@@ -6,7 +6,7 @@
 //! 4. *Final checks*: the cluster must become idle, serve every key, and converge. Then the remaining invariants are
 //!    checked.
 //!
-//! The last phase, in `lasting`, has a cluster of its own.
+//! The last two phases, in `lasting` and `tight_disks`, have clusters of their own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

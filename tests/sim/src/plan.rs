@@ -258,6 +258,10 @@ pub(crate) struct Plan {
     pub(crate) has_default_timing: bool,
     /// Whether leaders stay on nodes with broken links, to show that a check can fail.
     pub(crate) ignores_broken_links: bool,
+    /// The number of zones, to which the nodes are assigned in turn. With 0, nodes have no zone.
+    pub(crate) zones: u32,
+    /// The snapshot rate limit in bytes per second.
+    pub(crate) snapshot_rate: u64,
 }
 
 /// Size of large values, which exceed one chunk of a message between nodes, or a small log segment.
@@ -267,6 +271,8 @@ pub(crate) const LARGE_ODDS: u64 = 30;
 
 pub(crate) const MERGE_AFTER: Duration = Duration::from_millis(500);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+/// Low, so that even small snapshots are throttled.
+const SNAPSHOT_RATE: u64 = 64 << 10;
 const CLIENTS: u64 = 3;
 const KEYS: u64 = 20;
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 64 << 10;
@@ -329,7 +335,13 @@ impl Plan {
             sample_interval: SAMPLE_INTERVAL,
             has_default_timing: false,
             ignores_broken_links: false,
+            zones: 0,
+            snapshot_rate: SNAPSHOT_RATE,
         }
+    }
+
+    pub(crate) fn zone_of(&self, node: NodeId) -> String {
+        node.0.checked_rem(self.zones).map(|zone| format!("zone-{zone}")).unwrap_or_default()
     }
 
     /// A plan without faults, steps or clients, in which every message and sync takes one millisecond.
@@ -364,6 +376,8 @@ impl Plan {
             sample_interval: SAMPLE_INTERVAL,
             has_default_timing: false,
             ignores_broken_links: false,
+            zones: 0,
+            snapshot_rate: SNAPSHOT_RATE,
         }
     }
 }

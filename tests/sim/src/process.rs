@@ -32,8 +32,6 @@ use crate::world::World;
 
 /// The size of the log's in-memory cache. It is small, so that entries have to be read back from disk.
 const LOG_TAIL_BYTES: usize = 64 << 10;
-/// The snapshot rate limit in bytes per second. It is low, so that even small snapshots are throttled.
-const SNAPSHOT_RATE: u64 = 64 << 10;
 /// The interval between comparisons of replica digests. It is short, so that they overlap with faults.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// The wall clock time at the start of a run.
@@ -105,7 +103,7 @@ impl Process {
             advertise: String::new(),
             peer_advertise: String::new(),
             join: others.map(|it| SocketAddr::new(host_of(it), PEER_PORT).to_string()).collect(),
-            zone: String::new(),
+            zone: world.plan.zone_of(self.id),
             weight: 100,
             is_storage: true,
             is_manager: true,
@@ -123,7 +121,7 @@ impl Process {
                 trace: world.trace.clone(),
             }),
             log_budget: machine.plan.log_budget(),
-            snapshot_rate: SNAPSHOT_RATE,
+            snapshot_rate: world.plan.snapshot_rate,
             memory: memory_of(self.id),
             engine_override: machine.open_engine(),
             slow_apply: Duration::ZERO,

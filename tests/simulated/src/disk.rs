@@ -66,6 +66,15 @@ impl DiskCounters {
     }
 }
 
+/// The space of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskUsage {
+    pub used_bytes: u64,
+    pub free_bytes: u64,
+    /// The least free space since the last [`SimDisk::set_space`].
+    pub min_free_bytes: u64,
+}
+
 struct State {
     random: Random,
     /// The current process number, incremented by each crash or kill.
@@ -74,8 +83,11 @@ struct State {
     locks: BTreeSet<Dir>,
     faults: Faults,
     counters: DiskCounters,
-    /// Total size of the visible files, updated incrementally on writes.
+    /// Total size of the visible files and of `external`, updated incrementally on writes.
     used: u64,
+    /// See [`SimDisk::set_external_bytes`].
+    external: u64,
+    min_free: u64,
     /// The maximum total size of the files, in bytes.
     capacity: u64,
     total: u64,
@@ -122,7 +134,13 @@ impl State {
     }
 
     fn count_used(&mut self) {
-        self.used = self.tree.files().map(|content| content.lock().len()).sum();
+        let files: u64 = self.tree.files().map(|content| content.lock().len()).sum();
+        self.set_used(files + self.external);
+    }
+
+    fn set_used(&mut self, used: u64) {
+        self.used = used;
+        self.min_free = self.min_free.min(self.free());
     }
 
     fn free(&self) -> u64 {
@@ -160,6 +178,8 @@ impl SimDisk {
             faults: Faults::default(),
             counters: DiskCounters::default(),
             used: 0,
+            external: 0,
+            min_free: DEFAULT_BYTES,
             capacity: DEFAULT_BYTES,
             total: DEFAULT_BYTES,
         };
@@ -222,6 +242,32 @@ impl SimDisk {
         state.count_used();
         state.capacity = state.used.saturating_add(free);
         state.total = total;
+        state.min_free = free;
+    }
+
+    /// Sets the space that is used by data outside the files, such as the rows of a simulated engine.
+    ///
+    /// # Errors
+    /// If the data would grow by more than the free space.
+    pub fn set_external_bytes(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.state.lock();
+        if bytes.saturating_sub(state.external) > state.free() {
+            return Err(Errno::NOSPC.into());
+        }
+        let used = state.used - state.external + bytes;
+        state.external = bytes;
+        state.set_used(used);
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn usage(&self) -> DiskUsage {
+        let state = self.state.lock();
+        DiskUsage {
+            used_bytes: state.used,
+            free_bytes: state.free(),
+            min_free_bytes: state.min_free,
+        }
     }
 
     #[must_use]
@@ -402,7 +448,7 @@ impl DiskFile for SimFile {
         };
         let kept = usize::try_from(kept).map_err(io::Error::other)?;
         content.write(&data[..kept], offset, &state.random);
-        state.used += content.len() - before;
+        state.set_used(state.used + content.len() - before);
         if outcome.is_ok() {
             state.counters.bytes += count;
         }

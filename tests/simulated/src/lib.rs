@@ -3,5 +3,5 @@
 mod disk;
 mod network;
 
-pub use disk::{DiskCounters, SimDisk};
+pub use disk::{DiskCounters, DiskUsage, SimDisk};
 pub use network::{Cut, SimNetwork, SimWorld};

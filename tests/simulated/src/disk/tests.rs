@@ -380,6 +380,21 @@ fn writes_consume_free_space_and_removing_a_file_releases_it() {
 }
 
 #[test]
+fn external_data_shares_the_space_with_files() {
+    let disk = disk(1);
+    let open = create(&disk, file(), &[1; 100]);
+    disk.set_space(50, 150);
+    assert_eq!(kind(disk.set_external_bytes(51)), Some(io::ErrorKind::StorageFull));
+    disk.set_external_bytes(40).expect("the data fits");
+    assert_eq!(kind(open.write_all_at(&[2; 11], 100)), Some(io::ErrorKind::StorageFull));
+    disk.remove_file(file()).expect("file exists");
+    assert_eq!(
+        disk.usage(),
+        super::DiskUsage { used_bytes: 40, free_bytes: 110, min_free_bytes: 0 }
+    );
+}
+
+#[test]
 fn counters_count_successful_operations() {
     let disk = disk(1);
     let open = create(&disk, file(), b"abc");
