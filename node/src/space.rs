@@ -140,7 +140,9 @@ async fn live_bytes(env: &Env, store: &Store) -> u64 {
 
 async fn reclaim(env: &Env, store: &Store) {
     let engine = Arc::clone(&store.engine);
-    match env.blocking.run(move || engine.reclaim_space()).await {
+    let shards = Arc::clone(&store.shards);
+    // The rows of a replica that has just left no longer count as live, so they must not be rewritten.
+    match env.blocking.run(move || shards.sweep().and_then(|_| engine.reclaim_space())).await {
         Ok(Ok(())) => tracing::info!("the engine reclaimed the space of deleted data"),
         Ok(Err(error)) => {
             tracing::warn!(%error, "the engine failed to reclaim the space of deleted data")

@@ -458,12 +458,15 @@ impl Engine for FjallEngine {
         if self.shared.findings.has_bad_table() {
             return Err(EngineError::failed("reclaim space", "a table is corrupt"));
         }
-        let compacted = self.shared.flush().and_then(|()| {
-            // A compaction that runs out of space leaves files behind; the next open removes them.
-            self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))
-        });
+        self.shared.flush()?;
+        if !self.shared.compact_all().map_err(|error| self.shared.reclaim_failed(&error))? {
+            return Err(EngineError::failed(
+                "reclaim space",
+                "the remaining data does not fit in the free space",
+            ));
+        }
         // fjall deletes the files of replaced tables on its next flush.
-        compacted.and_then(|()| self.shared.flush())
+        self.shared.flush()
     }
 
     fn is_crash_safe(&self) -> bool {

@@ -24,24 +24,28 @@ struct PendingDeletion {
 }
 
 /// The engine key prefixes whose data is waiting to be deleted.
-pub(super) struct PendingDeletions(Mutex<Vec<PendingDeletion>>);
+pub(super) struct PendingDeletions {
+    queue: Mutex<Vec<PendingDeletion>>,
+    /// Held during a sweep.
+    sweeping: Mutex<()>,
+}
 
 impl PendingDeletions {
     /// Creates the queue from key prefixes that have no readers.
     pub(super) fn new(prefixes: Vec<Prefix>) -> Self {
         let deletions =
             prefixes.into_iter().map(|prefix| PendingDeletion { prefix, reader: Weak::new() });
-        Self(Mutex::new(deletions.collect()))
+        Self { queue: Mutex::new(deletions.collect()), sweeping: Mutex::default() }
     }
 
     pub(super) fn add(&self, prefix: Prefix, reader: Weak<Shard>) {
-        self.0.lock().push(PendingDeletion { prefix, reader });
+        self.queue.lock().push(PendingDeletion { prefix, reader });
     }
 
     /// Removes and returns the key prefixes that have no readers left.
     pub(super) fn take_unpinned(&self) -> Vec<Prefix> {
         let mut free = Vec::new();
-        self.0.lock().retain(|deletion| {
+        self.queue.lock().retain(|deletion| {
             let is_pinned = deletion.reader.strong_count() > 0;
             if !is_pinned {
                 free.push(deletion.prefix);
@@ -62,8 +66,10 @@ impl Shards {
     }
 
     /// Deletes data that no shard, reader or damaged copy refers to (E3, E6, E7), and returns the number of deleted key
-    /// prefixes. Blocks, possibly for a long time. The next call retries the prefixes that fail.
+    /// prefixes. Blocks, possibly for a long time, and also until a concurrent sweep has finished. The next call retries
+    /// the prefixes that fail.
     pub fn sweep(&self) -> Result<usize, EngineError> {
+        let _sweeping = self.deletions.sweeping.lock();
         let free = self.deletions.take_unpinned();
         if free.is_empty() {
             return Ok(0);

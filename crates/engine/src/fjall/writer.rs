@@ -17,10 +17,12 @@ use std::time::Duration;
 use std::{io, mem, thread};
 
 use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
+use annulus_runtime::{Disk as _, RealDisk};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::buffer::{Buffer, Generation};
+use super::cancel::compact_unless;
 use super::control::WriterControl;
 use super::damage::Findings;
 use super::export::ExportTables;
@@ -30,7 +32,7 @@ use super::numbers::{self, BatchNumbers};
 use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
 use super::shrink::Shrinker;
-use super::throttle::Throttle;
+use super::throttle::{CHUNK_BYTES, Throttle};
 use super::{check, is_environmental};
 use crate::EngineError;
 use crate::row_cache::RowCache;
@@ -147,9 +149,15 @@ impl Shared {
         }
     }
 
-    /// Rewrites all tables. fjall's own method would create 64 MB tables regardless of the memory budget.
-    pub(super) fn compact_all(&self) -> ::fjall::Result<()> {
-        let compact = || self.keyspace.tree.major_compact(self.table_bytes, self.gc_watermark());
+    /// Rewrites all tables, unless the disk would run out. Returns whether it finished. fjall's own method would create
+    /// 64 MB tables regardless of the memory budget.
+    pub(super) fn compact_all(&self) -> ::fjall::Result<bool> {
+        let dir = self.dir.clone();
+        let min_free_bytes =
+            RealDisk.space(&dir).map_or(0, |space| space.free / 16) + 2 * CHUNK_BYTES as u64;
+        let is_short = move || RealDisk.space(&dir).is_ok_and(|space| space.free < min_free_bytes);
+        let compact =
+            || compact_unless(&self.keyspace.tree, self.table_bytes, self.gc_watermark(), is_short);
         Ok(self.throttle.unthrottled(compact)?)
     }
 
