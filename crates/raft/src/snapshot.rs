@@ -124,9 +124,16 @@ pub(crate) struct SnapshotView {
     stored: OnceCell<Arc<StoredSnapshot>>,
 }
 
-struct Views {
+pub(crate) struct Views {
     parts: Vec<Part>,
     _permit: Arc<OwnedSemaphorePermit>,
+}
+
+impl Drop for Views {
+    fn drop(&mut self) {
+        // Closing a view may touch the disk.
+        in_place(|| self.parts.clear());
+    }
 }
 
 /// The key ranges that go into one snapshot file, each with a point-in-time view of the engine.
@@ -272,8 +279,6 @@ impl SnapshotView {
         let manifest = Manifest { group: self.group, state: self.state.clone(), files };
         let stored = StoredSnapshot::seal(snapshot_dir, manifest).await?;
         *self.views.lock() = None;
-        // Closing a view may touch the disk.
-        in_place(|| drop(views));
         Ok(Arc::new(stored))
     }
 

@@ -17,14 +17,20 @@ use bytes::{Bytes, BytesMut};
 use super::files::{FileEntry, FileReader, Manifest, StoredSnapshot, file_head};
 use super::store::SnapshotStore;
 use super::throttle::ThrottlePeriod;
-use super::{SnapshotView, read_rows};
+use super::{Part, SnapshotView, Views, read_rows};
 use crate::machine::Machine;
 
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) enum Export {
     Files(Arc<StoredSnapshot>),
-    Streamed { view: Arc<SnapshotView>, manifest: Manifest, min_free_bytes: u64 },
+    /// Holds the engine views itself, because another transfer may export the same snapshot and release them.
+    Streamed {
+        view: Arc<SnapshotView>,
+        views: Arc<Views>,
+        manifest: Manifest,
+        min_free_bytes: u64,
+    },
 }
 
 impl Export {
@@ -41,17 +47,18 @@ impl Export {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
             exported => return exported.map(Self::Files),
         }
+        let views = view.views.lock().clone();
+        let Some(views) = views else { return view.files().await.map(Self::Files) };
         let free = store.space().await?.free;
         let reserve = store.reserve_bytes();
-        // The transfer may use half of the space above the reserve, or half of what is left of the reserve.
-        let min_free_bytes = if free > reserve { free.midpoint(reserve) } else { free / 2 };
-        tokio::select! {
+        // The transfer ends just before the reserve, or once half of the rest of a full disk is gone.
+        let min_free_bytes = if free > reserve { reserve + (free - reserve) / 8 } else { free / 2 };
+        let manifest = tokio::select! {
             biased;
-            manifest = measure(view) => {
-                Ok(Self::Streamed { view: Arc::clone(view), manifest: manifest?, min_free_bytes })
-            }
-            error = until_below(store, min_free_bytes) => Err(error),
-        }
+            manifest = measure(view, &views) => manifest?,
+            error = until_below(store, min_free_bytes) => return Err(error),
+        };
+        Ok(Self::Streamed { view: Arc::clone(view), views, manifest, min_free_bytes })
     }
 
     pub(crate) fn manifest(&self) -> &Manifest {
@@ -81,7 +88,9 @@ impl Export {
     pub(crate) fn read(&self, entry: FileEntry) -> io::Result<ExportReader> {
         match self {
             Self::Files(stored) => stored.read(entry).map(ExportReader::File),
-            Self::Streamed { view, .. } => ViewReader::new(view, entry.id).map(ExportReader::View),
+            Self::Streamed { view, views, .. } => {
+                ViewReader::new(view, views, entry.id).map(ExportReader::View)
+            }
         }
     }
 
@@ -107,12 +116,12 @@ async fn until_below(store: &SnapshotStore, min_free_bytes: u64) -> io::Error {
 }
 
 /// Computes the manifest that an export would have, without writing anything.
-async fn measure(view: &SnapshotView) -> io::Result<Manifest> {
+async fn measure(view: &SnapshotView, views: &Arc<Views>) -> io::Result<Manifest> {
     let store = view.store();
     let period = store.throttle.begin().shortened();
     let mut files = Vec::new();
-    for id in view.file_ids() {
-        let mut reader = ViewReader::new(view, id)?;
+    for &Part { id, .. } in &views.parts {
+        let mut reader = ViewReader::new(view, views, id)?;
         let mut crc = crc32fast::Hasher::new();
         let mut bytes = 0;
         loop {
@@ -152,17 +161,19 @@ pub(crate) struct ViewReader {
     id: u64,
     unread: VecDeque<(Range<Bytes>, Arc<dyn View>)>,
     buffer: BytesMut,
+    /// Outlives `unread`, so that the views are always closed by their owner.
+    _views: Arc<Views>,
 }
 
 impl ViewReader {
-    fn new(view: &SnapshotView, id: u64) -> io::Result<Self> {
-        let views = view.views.lock().clone().ok_or(io::ErrorKind::NotFound)?;
+    fn new(view: &SnapshotView, views: &Arc<Views>, id: u64) -> io::Result<Self> {
         let part = views.parts.iter().find(|part| part.id == id).ok_or(io::ErrorKind::NotFound)?;
         Ok(Self {
             machine: Arc::clone(&view.machine),
             id,
             unread: part.views.iter().cloned().collect(),
             buffer: BytesMut::from(&file_head()[..]),
+            _views: Arc::clone(views),
         })
     }
 

@@ -29,7 +29,7 @@ use std::time::Duration;
 use annulus_peers::{LinkError, Links, Route, frames::Lane};
 use annulus_proto::v1;
 use annulus_proto::v1::envelope::Body;
-use annulus_types::{NodeId, ReplicaId};
+use annulus_types::{GroupId, NodeId, ReplicaId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
@@ -491,13 +491,17 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let SnapshotContent::View(view) = snapshot.snapshot else { return Err(later()) };
         // A returning node needs many snapshots. Writing all at once would double the data on this disk.
         let _turn = self.factory.snapshots.try_send_permit(self.node).ok_or_else(later)?;
+        // A learner belongs to a move, which may use the reserve only to copy a group's only voter.
+        let members = &replica.members;
+        let keep_reserve =
+            members.is_learner(self.target) && members.all().len() > 2 && group != GroupId::MANAGER;
         let sending = SnapshotSender {
             links,
             replica,
             node: self.node,
             target: self.target,
             vote,
-            keep_reserve: false,
+            keep_reserve,
         };
         let sent = tokio::select! {
             biased;

@@ -4,6 +4,8 @@ use annulus_types::{ErrorKind, NodeId};
 
 use crate::membership::Change;
 use crate::metrics::traffic::MoveTraffic;
+use crate::snapshot::SnapshotContent;
+use crate::snapshot::export::Export;
 use crate::testing::membership::changes::{change, member_of};
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows, replica_of};
@@ -196,4 +198,20 @@ async fn snapshot_waits_while_another_one_has_claimed_the_space() {
     let group = cluster.group(1);
     let (sent, ()) = tokio::join!(group.seed(member_of(4), 10 * TIMEOUT, true), finishing);
     assert!(sent.unwrap() > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn streamed_snapshot_equals_the_files_and_survives_their_export() {
+    let cluster = Box::pin(node_4_is_new(129, Weakened::default())).await;
+    let group = cluster.group(1);
+    let content =
+        group.raft.with_state_machine(|machine| Box::pin(std::future::ready(machine.content())));
+    let SnapshotContent::View(view) = content.await.unwrap().unwrap() else { panic!("no view") };
+    let streamed = Export::of(&view, u64::MAX / 2).await.unwrap();
+    assert!(matches!(streamed, Export::Streamed { .. }));
+    let files = view.files().await.unwrap();
+    assert_eq!(streamed.manifest(), files.manifest());
+    for entry in &files.manifest().files {
+        assert!(!streamed.read(*entry).unwrap().chunk().unwrap().is_empty());
+    }
 }
