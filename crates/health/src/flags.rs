@@ -12,7 +12,7 @@ use crate::text::shell_quote;
 
 /// In hundredths, like all weights.
 const DEFAULT_WEIGHT: u32 = 100;
-const APPLY: &str = "then `kvctl rebalance plan`, and `kvctl rebalance apply` with the plan's id if it has steps. \
+const APPLY: &str = "then `kvctl rebalance plan`, and `kvctl rebalance apply` with the plan's id. \
     Otherwise correct the node's configuration and restart it.";
 
 /// Reports a node whose `--zone` is not its recorded zone.

@@ -62,7 +62,7 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     format!(
         "{enlarge} Otherwise {join}run `kvctl node drain {id}` and `kvctl moves --wait`. Once the node is empty and \
             has space again, give it a smaller share with `kvctl node weight {id} {half_weight}`, \
-            `kvctl node undrain {id}`, `kvctl rebalance plan` and, if the plan has an id, `kvctl rebalance apply ID`. \
+            `kvctl rebalance plan`, `kvctl rebalance apply ID` with the plan's id, and `kvctl node undrain {id}`. \
             Deleting keys frees space promptly only if the remaining data fits in the free space."
     )
 }

@@ -29,7 +29,7 @@ use crate::io::manager::Manager;
 use crate::policy::growth;
 use crate::policy::merging;
 use crate::policy::planner::{Priority, Step};
-use crate::policy::planner_adapter::{WeightSource, is_coarse, plan_where};
+use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights, is_coarse, plan_where};
 use crate::policy::space;
 use crate::policy::voters;
 use crate::policy::what_if::{converge, missing_headroom};
@@ -270,6 +270,14 @@ impl Manager {
             // `kvctl` recognizes this line by the text before the colon.
             planned.unmet.push(format!(
                 "splits come first: {splits} due, followed by a rebalance; plan {} includes them",
+                planned.plan
+            ));
+        }
+        if planned.steps.is_empty() && splits == 0 && has_unapplied_weights(&state) {
+            // `kvctl` recognizes this line by the text before the colon.
+            planned.unmet.push(format!(
+                "weights or zones have changed: repairs and other automatic moves use the old ones until you run \
+                    `kvctl rebalance apply {}`",
                 planned.plan
             ));
         }

@@ -175,16 +175,15 @@ impl Schedule {
         if !self.is_due && !awaits_space {
             return Vec::new();
         }
+        let waiting: BTreeSet<u64> =
+            self.shortages.iter().flat_map(|shortage| shortage.groups.clone()).collect();
         if !is_unblocked(state, now_ms) {
             if !awaits_space {
                 return Vec::new();
             }
-            let waiting: BTreeSet<u64> =
-                self.shortages.iter().flat_map(|shortage| shortage.groups.clone()).collect();
             let mut planned = self.plan(state, corrupt, now_ms);
             planned.steps.retain(|step| step.priority < REBALANCE && waiting.contains(&step.group));
             backoff.remove_delayed(&mut planned.steps, now_ms);
-            self.is_due = true;
             return add_moves(state, planned.plan, planned.steps);
         }
         self.is_due = false;
@@ -204,6 +203,12 @@ impl Schedule {
             }
         }
         steps.extend(planned.steps);
+        if is_retry {
+            let was_cancelled = |group| {
+                state.moves.iter().rfind(|step| step.group == group).is_some_and(|step| step.cancel)
+            };
+            steps.retain(|step| waiting.contains(&step.group) || !was_cancelled(step.group));
+        }
         self.left_out = moving;
         backoff.remove_delayed(&mut steps, now_ms);
         if inputs.is_manual || self.is_splitting {
@@ -314,9 +319,12 @@ fn may_need_repair(state: &v1::ManagerState, inputs: &PlanInputs) -> bool {
     !state.groups.iter().all(|it| it.members.len() == size && it.members.iter().all(is_sound))
 }
 
-/// Whether a move no longer blocks planning: it has no voter change left, or it is waiting and has been in its state
-/// for [`MOVE_TIMEOUT_MS`].
+/// Whether a move no longer blocks planning: it has no voter change left, its target is dead, or it is waiting and has
+/// been in its state for [`MOVE_TIMEOUT_MS`].
 fn has_waited(state: &v1::ManagerState, step: &v1::Move, now_ms: u64) -> bool {
+    if step.to.and_then(|to| state.node(to.node)).is_some_and(|node| is_dead(state, node, now_ms)) {
+        return true;
+    }
     let waits = match step.state() {
         MoveState::Undo | MoveState::Retire => return true,
         MoveState::Planned => true,

@@ -43,34 +43,44 @@ impl Round<'_> {
 }
 
 impl View<'_> {
-    /// Whether the move's copy must leave the receiver's disk reserve.
-    pub(super) fn keeps_reserve(&self, step: &v1::Move) -> bool {
-        let is_last_copy = self.space.last_copies.contains(&GroupId(step.group));
-        step.group != 0 && (step.priority == REBALANCE || !is_last_copy)
+    /// The free space that the move's copy to this node must leave.
+    fn margin(&self, step: &v1::Move, to: u32) -> Margin {
+        let group = GroupId(step.group);
+        if step.priority == REBALANCE {
+            let zone = |id| self.state.node(id).map_or("", |node| node.planned_zone.as_str());
+            let zones: Vec<&str> = self.voters(step).map(|node| zone(node.0)).collect();
+            return Margin::for_zones(&zones, zone(to));
+        }
+        let needs_reserve = self.space.missing_bytes(group, NodeId(to), Margin::Reserve) > 0;
+        if needs_reserve && self.space.last_copies.contains(&group) {
+            Margin::QuarterReserve
+        } else {
+            Margin::Reserve
+        }
+    }
+
+    /// Whether the move's copy to this node must leave its disk reserve.
+    pub(super) fn keeps_reserve(&self, step: &v1::Move, to: u32) -> bool {
+        step.group != 0 && self.margin(step, to) != Margin::QuarterReserve
     }
 
     /// Whether the move's copy, if it has one, fits into `space`.
     pub(super) fn fits(&self, step: &v1::Move, space: &Constraints) -> bool {
         let Some(to) = step.to else { return true };
-        let margin = if step.priority == REBALANCE {
-            Margin::TwoReserves
-        } else if self.keeps_reserve(step) {
-            Margin::Reserve
-        } else {
-            Margin::QuarterReserve
-        };
+        let margin = self.margin(step, to.node);
         step.group == 0 || space.missing_bytes(GroupId(step.group), NodeId(to.node), margin) == 0
+    }
+
+    fn voters(&self, step: &v1::Move) -> impl Iterator<Item = NodeId> {
+        let members = self.group(step.group).into_iter().flat_map(|record| &record.members);
+        members.filter(|member| !member.learner).map(|member| NodeId(member.node))
     }
 
     /// Whether the move drops a healthy member without which full disks would make the group refuse writes.
     fn stops_writes(&self, step: &v1::Move) -> bool {
-        let (Some(from), None, Some(record)) = (step.from, step.to, self.group(step.group)) else {
-            return false;
-        };
-        let voters = record.members.iter().filter(|member| !member.learner);
-        let voters = voters.map(|member| NodeId(member.node));
+        let (Some(from), None) = (step.from, step.to) else { return false };
         step.priority == REBALANCE
-            && self.space.is_writable(voters.clone())
-            && !self.space.is_writable(voters.filter(|node| node.0 != from.node))
+            && self.space.is_writable(self.voters(step))
+            && !self.space.is_writable(self.voters(step).filter(|node| node.0 != from.node))
     }
 }

@@ -4,6 +4,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
 use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
+use annulus_types::NodeId;
 
 use super::health::{Health, Removable};
 use super::leadership::TRANSFER_ATTEMPT_MS;
@@ -88,7 +89,7 @@ impl Round<'_> {
         let idle_ms =
             self.view.observations.copy_idle_ms(step.group, to.replica, self.view.now.mono_ms);
         let has_stalled = idle_ms.min(self.view.in_state_ms(step)) >= SEED_TIMEOUT_MS;
-        let keep_reserve = self.view.keeps_reserve(step);
+        let keep_reserve = self.view.keeps_reserve(step, to.node);
         let command = Command::Seed(v1::SeedReplica { to: Some(to), keep_reserve });
         let request = self.view.request(leader.node, record, command);
         match self.attempt(request) {
@@ -163,6 +164,9 @@ impl Round<'_> {
             self.advance(step, MoveState::Verify, "the learner has caught up");
         } else if own.is_some_and(|seen| seen.absent || !seen.report.halted.is_empty()) {
             self.abort(step, "the learner is out of service");
+        } else if self.view.space.is_full(NodeId(to.node)) && self.view.keeps_reserve(step, to.node)
+        {
+            self.abort(step, NO_SPACE_REASON);
         } else if self.view.has_stalled(step.group, member) {
             self.abort(step, "the learner has stalled");
         } else {

@@ -14,7 +14,7 @@ use annulus_ring::{PlacementNode, Ring, ring_of};
 use annulus_types::token::hash;
 use annulus_types::{NodeId, Token};
 
-use super::constraints::Constraints;
+use super::constraints::{Constraints, Margin};
 use super::flow::Cost;
 use super::limits::Limits;
 use super::model::{NodeState, PlanGroup, PlanNode, PlannedGroup, Rules};
@@ -124,6 +124,13 @@ impl<'a> Cluster<'a> {
 
     pub fn zone_name(&self, node: NodeId) -> Option<&'a str> {
         self.zone_names.get(&node).copied()
+    }
+
+    /// The margin for a copy that only rebalances the group.
+    pub fn rebalancing_margin(&self, view: &GroupView<'_>, to: NodeId) -> Margin {
+        let zones: Vec<&str> =
+            view.replicas.keys().filter_map(|node| self.zone_name(*node)).collect();
+        Margin::for_zones(&zones, self.zone_name(to).unwrap_or_default())
     }
 
     /// The index of a node that is up.

@@ -27,7 +27,7 @@ pub struct Disk {
 pub enum Margin {
     /// For a group's last intact replica. A node with less accepts no log entries.
     QuarterReserve,
-    /// For repairs and drains.
+    /// For repairs, drains and moves that restore the zones.
     Reserve,
     /// For rebalancing, which also keeps space for new writes.
     TwoReserves,
@@ -36,6 +36,16 @@ pub enum Margin {
 impl From<Priority> for Margin {
     fn from(priority: Priority) -> Self {
         if priority == Priority::Rebalance { Self::TwoReserves } else { Self::Reserve }
+    }
+}
+
+impl Margin {
+    /// The margin for rebalancing into the `target` zone, given the zone of each of the group's members.
+    #[must_use]
+    pub fn for_zones(members: &[&str], target: &str) -> Self {
+        let count = |zone: &str| members.iter().filter(|other| **other == zone).count();
+        let restores_zones = members.iter().any(|zone| count(zone) >= count(target) + 2);
+        if restores_zones { Self::Reserve } else { Self::TwoReserves }
     }
 }
 

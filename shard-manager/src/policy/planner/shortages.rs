@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_types::{GroupId, NodeId};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, GroupView};
 use super::constraints::{Constraints, Margin};
 use super::model::{Plan, Priority, Shortage, Step, StepKind};
 use super::rule::Rule;
@@ -67,13 +67,19 @@ pub(super) fn explain(
             record(step, node, left.disks[&node].missing_bytes(0, Margin::Reserve));
         }
         let StepKind::Replace { group, to: Some(mut to), .. } = step.kind else { continue };
+        let Some(view) = cluster.groups.iter().find(|view| view.group.id == group) else {
+            continue;
+        };
+        let mut margin = Margin::Reserve;
         if step.priority != Priority::Rebalance {
-            to = nearest_fit(cluster, &left, (group, to), &targets);
+            to = nearest_fit(cluster, &left, (view, to), &targets);
         } else if left.down.contains(&to) {
             awaited.insert(to);
             continue;
+        } else {
+            margin = cluster.rebalancing_margin(view, to);
         }
-        record(step, to, left.missing_bytes(group, to, step.priority.into()));
+        record(step, to, left.missing_bytes(group, to, margin));
         left.claim(group, to);
         targets.insert((group, to));
     }
@@ -91,13 +97,12 @@ pub(super) fn explain(
 fn nearest_fit(
     cluster: &Cluster<'_>,
     left: &Constraints,
-    (group, wanted): (GroupId, NodeId),
+    (view, wanted): (&GroupView<'_>, NodeId),
     targets: &BTreeSet<(GroupId, NodeId)>,
 ) -> NodeId {
-    let view = cluster.groups.iter().find(|view| view.group.id == group);
-    let is_candidate = |node: &NodeId| {
-        view.is_some_and(|view| !view.has_intact(*node)) && !targets.contains(&(group, *node))
-    };
+    let group = view.group.id;
+    let is_candidate =
+        |node: &NodeId| !view.has_intact(*node) && !targets.contains(&(group, *node));
     let key = |node: &NodeId| {
         let is_elsewhere = cluster.zone_name(*node) != cluster.zone_name(wanted);
         (left.down.contains(node), is_elsewhere, left.missing_bytes(group, *node, Margin::Reserve))

@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::cluster::Cluster;
-use super::constraints::Constraints;
+use super::constraints::{Constraints, Margin};
 use super::limits::{Limit, Penalty};
 
 /// Moves a replica of `group`. All fields are indexes.
@@ -39,7 +39,7 @@ pub(super) struct Spread<'a> {
     zone_of: Vec<usize>,
     /// Each group's members by node index, ascending. A group without a majority has none, because it cannot change.
     pub members: Vec<Vec<usize>>,
-    /// Whether a group has too few members on nodes that are up.
+    /// Whether a group has too few members on nodes that are up or, under constraints, in the proper zones.
     is_short: Vec<bool>,
     copies: Vec<u64>,
     /// The cluster's constraints, in which the members that need a copy have claimed their space.
@@ -226,7 +226,8 @@ impl<'a> Spread<'a> {
         keeps_zones
             && !must_stay
             && !self.members[group].contains(&to)
-            && (self.cluster.ideal.is_none() || self.may_rebalance(Move { group, from, to }))
+            && (self.cluster.ideal.is_none()
+                || self.may_rebalance(Move { group, from, to }, Margin::TwoReserves))
     }
 
     /// The best of the allowed exchanges that reduce the penalty.

@@ -21,6 +21,8 @@ const ASSUMED_COPY_BYTES_PER_S: u64 = 16 << 20;
 const SPLITS_FIRST: &str = "splits come first:";
 /// The start of the unmet goal that offers an upgraded cluster the balance by shards.
 const FINER_FIRST: &str = "finer balance comes first:";
+/// The start of the unmet goal of a plan that has no steps, but must be applied.
+const UNAPPLIED: &str = "weights or zones have changed:";
 
 /// The `kind` of a split among the moves.
 pub const SPLIT: &str = "split";
@@ -416,6 +418,9 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
                 plan.merges.len(),
                 merges_table(&plan.merges, names)
             )
+        }
+        _ if plan.unmet.iter().any(|goal| goal.starts_with(UNAPPLIED)) => {
+            format!("plan {id}, which applies the changed weights and zones\n")
         }
         _ if !plan.shortages.is_empty() => "the remaining moves wait for disk space\n".to_owned(),
         0 => "nothing to do\n".to_owned(),

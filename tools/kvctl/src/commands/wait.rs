@@ -29,6 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const START_GRACE: Duration = Duration::from_secs(2);
 /// The same while moves wait for disk space, which the manager checks again every 5 s.
 const SPACE_GRACE: Duration = Duration::from_secs(8);
+/// How long after a copy its receiver may take to delete the snapshot files, so that the next copy fits.
+const RELEASE_GRACE: Duration = Duration::from_secs(35);
 /// How long the manager may be unsettled without any step before the progress line says why.
 const QUIET_GRACE: Duration = Duration::from_secs(10);
 const QUIET: &str = "no step is running, but a failed move awaits its retry, a vote of the manager is about to \
@@ -165,6 +167,7 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
     let (mut answered, mut stuck_since) = (Instant::now(), None);
     let (mut checked, mut last_obstacle) = (Instant::now(), None);
     let mut quiet_since = None;
+    let mut moved_at = None;
     let (balanced, notes) = loop {
         match Sample::take(&admin).await.map_err(nothing_applied) {
             Ok(sample) => {
@@ -173,11 +176,19 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                     names = GroupNames::of(&table);
                 }
                 tally.update(&sample.listed, sample.planned_splits(), sample.due_merges());
+                if !sample.listed.iter().all(MoveView::has_finished) && !sample.settings.paused {
+                    moved_at = Some(answered);
+                }
+                let may_gain_space = !sample.growth.shortages.is_empty()
+                    && moved_at.is_some_and(|at| at.elapsed() < RELEASE_GRACE);
                 match sample.verdict() {
+                    Verdict::Balanced if may_gain_space => {}
                     Verdict::Balanced => break (true, sample.notes()),
                     Verdict::Working => stuck_since = None,
                     Verdict::Stuck(why) => {
-                        if stuck_since.get_or_insert(answered).elapsed() >= sample.start_grace() {
+                        if stuck_since.get_or_insert(answered).elapsed() >= sample.start_grace()
+                            && !may_gain_space
+                        {
                             break (false, vec![why]);
                         }
                     }

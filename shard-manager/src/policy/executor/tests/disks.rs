@@ -50,8 +50,13 @@ fn repair_waits_for_space_uses_another_zone_and_returns() {
         assert_eq!(cluster.replicas_on(1), 0);
         assert_eq!(cluster.replicas_on(4), on_node_4);
 
-        cluster.world.space.clear();
+        // The way back needs no second reserve.
+        cluster.world.space.insert(
+            4,
+            v1::NodeSpace { free_bytes: 3 << 29, reserve_bytes: 1 << 30, is_full: false },
+        );
         cluster.reach(3);
+        cluster.world.space.clear();
         cluster.run_for(10_000);
         assert_eq!(cluster.schedule.shortages, []);
     }

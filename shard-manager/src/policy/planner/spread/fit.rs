@@ -49,7 +49,7 @@ impl Spread<'_> {
         }
         for &group in &groups {
             self.shrink(group);
-            while self.improve_zones(group) {}
+            self.improve_zones(group);
         }
     }
 
@@ -69,13 +69,13 @@ impl Spread<'_> {
     }
 
     /// Whether the constraints allow a move that only improves the balance or the zones.
-    pub(super) fn may_rebalance(&self, Move { group, from, to }: Move) -> bool {
+    pub(super) fn may_rebalance(&self, Move { group, from, to }: Move, margin: Margin) -> bool {
         // The sound members of a group under repair wait for the next plan, so that each copy has a clear priority.
         let must_stay = self.is_short[group] && !self.needs_copy(group, from);
         self.members[group].len() == self.cluster.size
             && !must_stay
             && self.is_fit(to)
-            && (!self.needs_copy(group, to) || self.fits(group, to, Margin::TwoReserves))
+            && (!self.needs_copy(group, to) || self.fits(group, to, margin))
     }
 
     /// Whether the node is neither down nor full.
@@ -130,20 +130,22 @@ impl Spread<'_> {
         }
     }
 
-    /// Moves one member out of a zone that has too many, or into one that has too few. Returns whether it did.
-    fn improve_zones(&mut self, group: usize) -> bool {
+    /// Moves one member out of a zone that has too many, or into one that has too few. The others then stay until
+    /// the next plan.
+    fn improve_zones(&mut self, group: usize) {
+        let margin = |to| self.cluster.rebalancing_margin(&self.cluster.groups[group], self.id(to));
         let helps = |step: &Move| {
             let relieves = self.room(group, step.from) < 0 && self.room(group, step.to) > 0;
             let fills = self.spare(group, step.from) > 0 && self.spare(group, step.to) < 0;
-            (relieves || fills) && self.may_rebalance(*step)
+            (relieves || fills) && self.may_rebalance(*step, margin(step.to))
         };
         let key = |step: &Move| {
             let zones = (self.room(group, step.from), self.spare(group, step.to));
             (zones, self.preference(group, step.to), Reverse(self.preference(group, step.from)))
         };
-        let Some(step) = self.moves_of(group).filter(helps).min_by_key(key) else { return false };
+        let Some(step) = self.moves_of(group).filter(helps).min_by_key(key) else { return };
         self.apply((step, None));
-        true
+        self.is_short[group] = true;
     }
 
     /// Ranks a node by its space. The nodes that keep room for new writes are equal, and come first.

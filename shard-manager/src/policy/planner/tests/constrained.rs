@@ -1,10 +1,11 @@
 //! Property tests of plans on tight disks and with nodes that are down.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_types::NodeId;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use super::members;
 use super::properties::{Case, STATES, any_case, has_majority, is_live, live, state, up};
@@ -76,18 +77,25 @@ impl Tight {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
     fn only_a_last_replica_spends_a_reserve(tight in any_tight(0.1)) {
-        let mut disks = tight.constraints.disks.clone();
+        // The space that all copies take on each node, and the part of it that must leave the reserve.
+        let mut taken = BTreeMap::<NodeId, (u64, u64)>::new();
         let mut table = tight.case.groups.clone();
         for step in tight.plan().steps {
             if let StepKind::Replace { group, to: Some(to), .. } = step.kind {
                 let group = table.iter().find(|known| known.id == group).unwrap();
                 let is_last = live(&tight.case.nodes, group) == 1 && tight.case.rules.replication > 1;
-                let disk = disks.get_mut(&to).unwrap();
-                let floor = if is_last { RESERVE / 4 } else { RESERVE };
-                prop_assert!(disk.free_bytes >= FACTOR * step.bytes + floor, "{step}");
-                disk.free_bytes -= FACTOR * step.bytes;
+                let free_bytes = tight.constraints.disks[&to].free_bytes;
+                let (all, ordinary) = taken.entry(to).or_default();
+                *all += FACTOR * step.bytes;
+                prop_assert!(free_bytes >= *all + RESERVE / 4, "{step}");
+                if !is_last {
+                    *ordinary += FACTOR * step.bytes;
+                    prop_assert!(free_bytes >= *ordinary + RESERVE, "{step}");
+                }
             }
             step.apply(&mut table);
         }

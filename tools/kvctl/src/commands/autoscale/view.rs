@@ -115,7 +115,9 @@ impl View {
             && !settings.rebalance_manual
             && report.verdict != Verdict::Unavailable;
         let can_scale = !view.is_partial && version >= u32::from(SURPLUS_VERSION);
-        view.may_add_space = can_move && can_scale && !view.sample.shortages().is_empty();
+        let is_urgent = |shortage| Purpose::of(shortage) != Purpose::Rebalance;
+        let lacks_space = view.sample.shortages().iter().any(is_urgent);
+        view.may_add_space = can_move && can_scale && lacks_space;
         view.obstacle = view.obstacle.take().or(obstacle);
         Ok(view)
     }
