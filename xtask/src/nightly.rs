@@ -190,7 +190,10 @@ fn install(root: &Path, name: &str, source: &[&str]) -> Result<()> {
 /// Returns the checks of a script in `tests/interop`.
 fn script(name: &str) -> Vec<Check> {
     let check = format!("interop-{name}");
-    let line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
+    let mut line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
+    if name == "tight_disks" {
+        line.push_str(" --old OLD");
+    }
     let Some((_, parts)) = PARTS.iter().find(|(script, _)| *script == name) else {
         return vec![Check::new(&check, &line)];
     };

@@ -1,0 +1,424 @@
+"""Checks that repairs and moves respect free space, on nodes with small file systems.
+
+Each node has a tmpfs in a private mount namespace, so this needs Linux and `unshare -rm`, but not root. A filler file
+stands for other programs' data. A failed part prints the nodes' logs, and the other parts still run.
+"""
+
+import argparse
+import base64
+import itertools
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from mirror import Part, fetch, passes, spawn
+from partitions.cluster import CLIENT, HTTP, PEER, wait_until
+from redis_gateway_checks.servers import ENVIRONMENT, free_ports, run
+
+MIB = 1 << 20
+DISK_MIB = 256
+VALUE_BYTES = 64 << 10
+# This much above the reserve holds two log segments and the light load, but no copy of a group.
+TIGHT = 6 * MIB
+LIMIT_S = 90
+REPAIR_START_S = 15
+# The manager plans every 5 s, and fjall looks for space to reclaim as often.
+ROUND_S = 6
+
+
+class Node:
+    def __init__(self, name: str, size_mib: int, args: list[str], cleanup: ExitStack) -> None:
+        self.disk = Path(name)
+        self.disk.mkdir()
+        run("mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", name)
+        cleanup.callback(run, "umount", "--lazy", name)
+        self.reserve = size_mib * MIB // 4
+        self.filler = self.disk / "filler"
+        self.filler.touch()
+        args = [*args, f"--data-dir={name}/data", "--memory=64MiB"]
+        self.process = spawn(name, args, cleanup, ANNULUS_WAL_BUDGET="16MiB", ANNULUS_WAL_SEGMENT_BYTES="2MiB")
+
+    def available(self) -> int:
+        """The free bytes above the reserve, which are negative on a full disk."""
+        return shutil.disk_usage(self.disk).free - self.reserve
+
+    def add_space(self, count: int = sys.maxsize) -> None:
+        """Shrinks the filler by `count` bytes, or by all of them. A negative count grows it."""
+        size = max(1, self.filler.stat().st_size - count)
+        with self.filler.open("r+b") as file:
+            file.truncate(size)
+            os.posix_fallocate(file.fileno(), 0, size)
+
+
+class Cluster:
+    def __init__(self, annulus: str, first_nodes: int, cleanup: ExitStack) -> None:
+        self.annulus = annulus
+        self.cleanup = cleanup
+        self.base = free_ports(list(range(10, 80)))
+        self.peers = ",".join(f"127.0.0.1:{self.port(node + 1, PEER)}" for node in range(first_nodes))
+        self.ids = itertools.count(1)
+        # The nodes that must be running.
+        self.nodes: dict[int, Node] = {}
+        # A key prefix for each shard.
+        self.prefixes: dict[int, str] = {}
+        self.expected: dict[str, str] = {}
+
+    def port(self, node: int, kind: int = CLIENT) -> int:
+        return self.base + 10 * node + kind
+
+    def start(self, flags: str = "", size_mib: int = DISK_MIB, program: str | None = None) -> int:
+        node = next(self.ids)
+        args = [program or self.annulus, "start", f"--node-id={node}", f"--join={self.peers}", *flags.split()]
+        for flag, kind in [("listen", CLIENT), ("peer-listen", PEER), ("http-listen", HTTP)]:
+            args.append(f"--{flag}=127.0.0.1:{self.port(node, kind)}")
+        self.nodes[node] = Node(f"node{node}", size_mib, args, self.cleanup)
+        self.wait(f"node {node} to listen", lambda: fetch(self.port(node, HTTP), "metrics") is not None)
+        if self.prefixes:
+            self.wait(f"node {node} to join", lambda: any(row["id"] == node for row in self.kvctl("nodes")))
+        return node
+
+    def endpoints(self) -> str:
+        return "--endpoints=" + ",".join(f"127.0.0.1:{self.port(node)}" for node in list(self.nodes))
+
+    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
+        args = [self.annulus, "kvctl", self.endpoints(), "--timeout=20s", *line.split()]
+        return subprocess.run(args, capture_output=True, text=True, timeout=LIMIT_S, env=ENVIRONMENT)
+
+    def kvctl(self, line: str, codes: Iterable[int] = (0,)) -> Any:
+        result = self.attempt(line)
+        assert result.returncode in codes, f"`{line}` exited with {result.returncode}: {result.stdout}{result.stderr}"
+        return json.loads(result.stdout or "null")
+
+    def init(self, flags: str = "", shards: int = 8, data_mib: int = 24) -> None:
+        run(self.annulus, "init", self.endpoints(), f"--shards={shards}", *flags.split())
+        tags = (f"{{{number}}}" for number in itertools.count())
+        while len(self.prefixes) < shards:
+            tag = next(tags)
+            self.prefixes[self.kvctl(f"explain key {tag}")["shard"]] = tag
+        self.load(data_mib)
+        self.kvctl("moves --wait")
+
+    def load(self, size_mib: int) -> None:
+        """Spreads incompressible values evenly over the shards."""
+        with open("load.jsonl", "w") as file:
+            for prefix in itertools.islice(itertools.cycle(self.prefixes.values()), size_mib * MIB // VALUE_BYTES):
+                key = f"{prefix}{len(self.expected)}"
+                self.expected[key] = base64.b64encode(os.urandom(VALUE_BYTES * 3 // 4)).decode()
+                print(json.dumps({"key": key, "value": self.expected[key]}), file=file)
+        self.kvctl("import load.jsonl")
+
+    def assert_running(self) -> None:
+        stopped = [number for number, node in self.nodes.items() if node.process.poll() is not None]
+        assert not stopped, f"nodes {stopped} have stopped"
+
+    def wait(self, what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) -> float:
+        def holds() -> object:
+            self.assert_running()
+            return condition()
+
+        return wait_until(what, holds, limit_s)
+
+    def tighten(self, available: dict[int, int]) -> None:
+        """Sets the nodes' available bytes, until they have stopped reacting with checkpoints and purges."""
+        changed_at = time.monotonic()
+
+        def is_steady() -> bool:
+            nonlocal changed_at
+            for node, wanted in available.items():
+                if abs(excess := self.nodes[node].available() - wanted) > MIB // 2:
+                    # Small steps let a node react before its disk is full.
+                    self.nodes[node].add_space(-min(excess, 3 * MIB))
+                    changed_at = time.monotonic()
+            return time.monotonic() > changed_at + ROUND_S
+
+        self.wait("steady free space", is_steady)
+
+    def kill(self, *nodes: int) -> None:
+        self.kvctl("settings set down_after_ms 5000 --yes")
+        for node in nodes:
+            self.nodes.pop(node).process.kill()
+
+    def voters(self) -> list[set[int]]:
+        groups = self.kvctl("groups")
+        return [{member["node"] for member in group["members"] if member["role"] != "learner"} for group in groups]
+
+    def copies(self) -> dict[int, int]:
+        """The target of each move that adds a replica, including the finished and the cancelled ones."""
+        moves = self.kvctl("moves --all")
+        return {move["id"]: move["to"] for move in moves if move["kind"] == "reseat" and move.get("to")}
+
+    def targets_since(self, earlier: dict[int, int]) -> set[int]:
+        return {node for move, node in self.copies().items() if move not in earlier}
+
+    def doctor(self) -> dict[str, Any]:
+        """The findings and the advice, by name."""
+        report = self.kvctl("doctor", codes=[0, 1])
+        return {row.get("check") or row["kind"]: row for row in report["findings"] + report["advice"]}
+
+    def wait_for_shortage(self) -> None:
+        self.wait("a repair that needs space", lambda: "repair-needs-space" in self.doctor())
+        result = self.attempt("moves --wait")
+        assert result.returncode == 1 and "disk space" in result.stdout + result.stderr, result
+
+    def wait_for_replicas(self, count: int = 3) -> None:
+        def is_complete() -> bool:
+            return all(len(voters) == count and voters <= set(self.nodes) for voters in self.voters())
+
+        self.wait(f"{count} live replicas of each group", is_complete)
+
+    def write_to_each_shard(self) -> None:
+        for prefix in self.prefixes.values():
+            key = f"{prefix}{len(self.expected)}"
+            self.kvctl(f"put {key} {key}")
+            self.expected[key] = key
+
+    @contextmanager
+    def under_load(self) -> Iterator[None]:
+        """No write may fail, and no further disk may reach its reserve. Verifies the data afterwards."""
+        done = threading.Event()
+        lowest = {number: node.available() for number, node in self.nodes.items() if node.available() > 0}
+        nodes = dict(self.nodes)
+
+        def write() -> None:
+            while not done.wait(0.5):
+                self.write_to_each_shard()
+
+        def watch() -> None:
+            while not done.wait(0.02):
+                for number in lowest:
+                    lowest[number] = min(lowest[number], nodes[number].available())
+
+        with ThreadPoolExecutor() as threads:
+            tasks = [threads.submit(write), threads.submit(watch)]
+            try:
+                yield
+                # Flushes and compactions follow the last copy.
+                time.sleep(ROUND_S)
+            finally:
+                done.set()
+                print("  least MiB above the reserve:", {node: round(low / MIB, 1) for node, low in lowest.items()})
+                for task in tasks:
+                    task.result()
+        assert min(lowest.values()) >= 0, "a disk has reached its reserve"
+        self.verify()
+
+    def verify(self) -> None:
+        self.wait("the last move", lambda: not self.kvctl("moves"))
+        self.write_to_each_shard()
+        rows = map(json.loads, self.attempt("export -").stdout.splitlines())
+        stored = {row["key"]: row["value"] for row in rows}
+        wrong = [key for key in stored | self.expected if stored.get(key) != self.expected.get(key)]
+        assert not wrong, f"{len(wrong)} keys are missing or wrong, such as {wrong[0]}"
+        self.kvctl("verify")
+
+
+def waiting_repair(engine: str, options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A repair that does not fit waits, and the space that it reports as missing is enough."""
+    cluster = Cluster(options.annulus, 4, cleanup)
+    for _ in range(4):
+        cluster.start(f"--engine={engine}", size_mib=384)
+    cluster.init("--lanes=1" if engine == "sled" else "")
+    assert "no-headroom" not in cluster.doctor()
+    # A disk that the setup has filled for a moment stays full until it has a seventh more than its reserve.
+    cluster.tighten(dict.fromkeys([1, 2, 3], 15 * MIB if engine == "sled" else TIGHT))
+    cluster.wait("the advice no-headroom", lambda: "no-headroom" in cluster.doctor(), REPAIR_START_S)
+    earlier = cluster.copies()
+    with cluster.under_load():
+        cluster.kill(4)
+        cluster.wait_for_shortage()
+        assert not cluster.targets_since(earlier), "a copy has started without space"
+        for shortage in cluster.kvctl("rebalance plan")["shortages"]:
+            if shortage["purpose"] == "repair":
+                print(f"  node {shortage['node']} lacks {shortage['missing_bytes'] / MIB:.1f} MiB")
+                # The load may start another log segment meanwhile.
+                cluster.nodes[shortage["node"]].add_space(shortage["missing_bytes"] + 3 * MIB)
+        took_s = cluster.wait("the repair to start", lambda: cluster.targets_since(earlier), REPAIR_START_S)
+        print(f"  the repair started after {took_s:.1f} s")
+        cluster.wait_for_replicas()
+    assert "repair-needs-space" not in cluster.doctor()
+
+
+def full_target(engine: str, options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A repair avoids the full node, although that node has no replicas and would otherwise get them."""
+    cluster = Cluster(options.annulus, 4, cleanup)
+    for _ in range(4):
+        cluster.start(f"--engine={engine}")
+    cluster.init(data_mib=8)
+    cluster.kvctl("rebalance pause --yes")
+    full = cluster.start(f"--engine={engine}")
+    cluster.tighten({full: -TIGHT})
+    with cluster.under_load():
+        cluster.kill(4)
+        cluster.kvctl("rebalance resume --yes")
+        cluster.wait_for_replicas()
+    assert full not in cluster.copies().values(), "a move has chosen the full disk"
+
+
+def other_zone(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A repair uses another zone while the proper one lacks space, and the replica returns later."""
+    cluster = Cluster(options.annulus, 5, cleanup)
+    for zone in "abcac":
+        cluster.start(f"--zone={zone}")
+    cluster.init()
+    cluster.tighten({3: TIGHT})
+    with cluster.under_load():
+        cluster.kill(5)
+        cluster.wait_for_replicas()
+        assert {1, 2, 4} in cluster.voters(), "no group has two replicas in zone a"
+        cluster.nodes[3].add_space()
+        cluster.wait("a replica in each zone", lambda: all(ids in [{1, 2, 3}, {2, 3, 4}] for ids in cluster.voters()))
+
+
+def lowering(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """A group of two that kept the full disk would refuse writes."""
+    cluster = Cluster(options.annulus, 3, cleanup)
+    for _ in range(3):
+        cluster.start()
+    cluster.init(data_mib=4)
+    cluster.tighten({3: -30 * MIB})
+    with cluster.under_load():
+        for factor in [2, 1]:
+            cluster.kvctl(f"settings set replication {factor} --yes")
+            cluster.wait_for_replicas(factor)
+            assert all(3 not in voters for voters in cluster.voters()), "a group has kept the full disk"
+
+
+def loss(lost: list[int], options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """Only some repairs fit on the unequal disks. A new node makes up for a node, and more space for a zone."""
+    cluster = Cluster(options.annulus, 6, cleanup)
+    for zone, size_mib in zip("abcabc", [256, 320, 192, 224, 288, 256], strict=True):
+        cluster.start(f"--zone={zone}", size_mib)
+    cluster.init(data_mib=32)
+    cluster.tighten({1: TIGHT, 2: 8 * MIB, 3: TIGHT, 4: 26 * MIB, 5: 10 * MIB})
+    with cluster.under_load():
+        cluster.kill(*lost)
+        cluster.wait_for_shortage()
+        if len(lost) == 1:
+            cluster.start("--zone=c")
+        else:
+            for node in cluster.nodes.values():
+                node.add_space()
+        cluster.wait_for_replicas()
+
+
+def last_replica(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """After a recovery from one replica, the second replica may use a reserve, but the third may not."""
+    cluster = Cluster(options.annulus, 3, cleanup)
+    for roles in ["storage,manager", "storage", "storage"]:
+        cluster.start(f"--roles={roles}")
+    cluster.init(shards=1, data_mib=10)
+    cluster.kvctl("rebalance pause --yes")
+    spares = [cluster.start("--roles=storage") for _ in range(2)]
+    # The sender has no space for a snapshot either.
+    cluster.tighten(dict.fromkeys([1, *spares], TIGHT))
+    cluster.kill(2, 3)
+    cluster.kvctl("rebalance resume --yes")
+    cluster.wait("two lost nodes", lambda: cluster.attempt("recover --lost 2,3 --dry-run").returncode == 0)
+    cluster.kvctl("recover --lost 2,3 --yes")
+    cluster.wait_for_replicas(2)
+    cluster.wait_for_shortage()
+    full = [node for node in cluster.nodes.values() if node.available() < 0]
+    assert len(full) == 1, f"{len(full)} nodes use their reserves"
+    for node in cluster.nodes.values():
+        node.add_space()
+    cluster.wait_for_replicas()
+    cluster.verify()
+
+
+def mixed(manager: int, options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """Nodes with odd ids run the old release, and node `manager` leads the manager."""
+    cluster = Cluster(options.annulus, 4, cleanup)
+    programs = [options.old, options.annulus]
+    for node, program in enumerate(2 * programs, 1):
+        cluster.start("" if node == manager else "--roles=storage", program=program)
+    cluster.init(data_mib=8)
+    with cluster.under_load():
+        cluster.kill(4)
+        cluster.wait_for_replicas()
+        added = {cluster.start("--roles=storage", program=program) for program in programs}
+        cluster.wait("replicas on the new nodes", lambda: added <= set().union(*cluster.voters()))
+        cluster.kvctl("moves --wait")
+    assert cluster.kvctl("status")["manager"]["leader"] == manager
+
+
+def advice(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """Runs the commands that `doctor` suggests for a disk that the node's own data has filled."""
+    cluster = Cluster(options.annulus, 3, cleanup)
+    for size_mib in [1024, 1024, DISK_MIB]:
+        cluster.start(size_mib=size_mib)
+    cluster.init()
+    # A compaction fills the disk only for a moment.
+    while cluster.nodes[3].available() > 0 or "disk-full" not in cluster.doctor():
+        cluster.assert_running()
+        cluster.load(4)
+    action = cluster.doctor()["disk-full"]["action"]
+    print(f"  with {len(cluster.expected) * VALUE_BYTES // MIB} MiB of data: {action}")
+    assert "start another node with `--join`" in action
+    cluster.start(size_mib=1024)
+    plan = None
+    for steps in action.split("Once the node is empty and has space again"):
+        for command in re.findall("`kvctl (.*?)`", steps):
+            if command == "rebalance plan":
+                plan = cluster.kvctl(command)["plan"]
+            elif command == "moves --wait":
+                cluster.kvctl(command)
+            else:
+                cluster.kvctl(command.replace("ID", str(plan)) + " --yes")
+        cluster.wait("the end of disk-full", lambda: "disk-full" not in cluster.doctor())
+    with cluster.under_load():
+        cluster.kvctl("moves --wait")
+    assert "disk-full" not in cluster.doctor()
+
+
+PARTS: dict[str, Part] = {
+    "waiting-fjall": partial(waiting_repair, "fjall"),
+    "waiting-sled": partial(waiting_repair, "sled"),
+    "full-fjall": partial(full_target, "fjall"),
+    "full-sled": partial(full_target, "sled"),
+    "other-zone": other_zone,
+    "lowering": lowering,
+    "lost-node": partial(loss, [6]),
+    "lost-zone": partial(loss, [3, 6]),
+    "last-replica": last_replica,
+    "advice": advice,
+}
+MIXED_PARTS: dict[str, Part] = {"old-manager": partial(mixed, 1), "new-manager": partial(mixed, 2)}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("annulus", type=os.path.abspath, help="path of the binary")
+    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
+    parser.add_argument("--old", type=os.path.abspath, help=f"an earlier release; adds {' and '.join(MIXED_PARTS)}")
+    parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
+    options = parser.parse_intermixed_args()
+    parts = PARTS | MIXED_PARTS if options.old else PARTS
+    if unknown := set(options.parts) - set(parts):
+        parser.error(f"these parts are unknown or need --old: {', '.join(sorted(unknown))}")
+    if not options.unshared:
+        os.execvp("unshare", ["unshare", "-rm", sys.executable, "-Bu", *sys.argv, "--unshared"])
+    failed = []
+    for name in options.parts or parts:
+        print(name)
+        started_at = time.monotonic()
+        if not passes(parts[name], options):
+            failed.append(name)
+        print(f"  {'failed' if name in failed else 'passed'} after {time.monotonic() - started_at:.0f} s")
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
+    print("all checks passed")
+
+
+if __name__ == "__main__":
+    main()
