@@ -63,6 +63,7 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
         "{enlarge} Otherwise {join}run `kvctl node drain {id}` and `kvctl moves --wait`. Once the node is empty and \
             has space again, give it a smaller share with `kvctl node weight {id} {half_weight}`, \
             `kvctl rebalance plan`, `kvctl rebalance apply ID` with the plan's id, and `kvctl node undrain {id}`. \
+            Do so for every full node, because a group accepts writes only if most of its nodes have space. \
             Deleting keys frees space promptly only if the remaining data fits in the free space."
     )
 }

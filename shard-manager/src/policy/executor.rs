@@ -38,7 +38,7 @@
 //! | no voter accepts leadership | try all voters, then roll back or cancel after [`MOVE_TIMEOUT_MS`] |
 //! | the new replica is unhealthy in SWAP | roll back after [`MOVE_TIMEOUT_MS`]; cancel if it already votes |
 //! | a plain removal would leave too few live members | cancel |
-//! | the copy does not fit | cancel before it starts, or roll back once it has failed (see `disks`) |
+//! | the copy does not fit | cancel before it starts, or roll back once it keeps failing (see `disks`) |
 //! | UNDO cannot finish | cancel after [`MOVE_TIMEOUT_MS`] |
 //!
 //! CREATE and SEED have not changed the membership, so without a leader they are cancelled instead of rolled back.

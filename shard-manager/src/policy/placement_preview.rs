@@ -105,10 +105,8 @@ fn space_warning(before: &v1::ManagerState, forecast: &v1::WhatIfReply) -> Optio
             tight.node
         ));
     }
-    let node = forecast.shortages.first()?.node;
-    Some(format!(
-        "node {node} lacks disk space, so some moves will wait until you add space or a node"
-    ))
+    let warning = "some moves do not fit on the disks, and will wait until you add space or a node";
+    (!forecast.shortages.is_empty()).then(|| warning.to_owned())
 }
 
 /// The nodes of a group's voters.

@@ -4,19 +4,20 @@ use annulus_proto::v1;
 use annulus_proto::v1::MoveState;
 use annulus_proto::v1::command_request::Command;
 use annulus_proto::v1::manager_command::Command as Change;
-use annulus_types::NodeId;
 
 use super::health::{Health, Removable};
 use super::leadership::TRANSFER_ATTEMPT_MS;
 use super::round::{CallStatus, Round};
 use super::view::{COPY_TIMEOUT_MS, MOVE_TIMEOUT_MS, TargetNode, is_caught_up, reported_member};
 use crate::policy::backoff::NO_SPACE_REASON;
-use crate::policy::observed::ReplicaObservation;
+use crate::policy::observed::{CommandStatus, ReplicaObservation};
 use crate::stored::state::{StateExt, is_up, members_on};
 
 /// How long a move may stay in SEED without reported progress. For a group leader that reports none, it allows two slow
 /// attempts, plus one that an earlier leader of group 0 started.
 const SEED_TIMEOUT_MS: u64 = 3 * COPY_TIMEOUT_MS;
+/// A copy that no longer fits is rolled back once its attempts have failed for this long.
+const NO_SPACE_AFTER_MS: u64 = 5_000;
 /// The progress of a copy is stored in this many steps, because each update is a log entry of group 0.
 const PROGRESS_STEPS: u64 = 50;
 
@@ -92,6 +93,11 @@ impl Round<'_> {
         let keep_reserve = self.view.keeps_reserve(step, to.node);
         let command = Command::Seed(v1::SeedReplica { to: Some(to), keep_reserve });
         let request = self.view.request(leader.node, record, command);
+        // A call can fail although the copy has arrived and taken its space. The next attempt then succeeds.
+        let keeps_failing = request.as_ref().is_some_and(|request| {
+            let status = self.view.observations.command_status(&request.key());
+            matches!(status, CommandStatus::Failed { since_ms, at_ms } if at_ms >= since_ms + NO_SPACE_AFTER_MS)
+        });
         match self.attempt(request) {
             CallStatus::Done(reply) => self.propose(Change::Advance(v1::AdvanceMove {
                 id: step.id,
@@ -101,7 +107,7 @@ impl Round<'_> {
                 waiting: String::new(),
                 bytes_done: reply.bytes,
             })),
-            CallStatus::Failed if !self.view.fits(step, &self.view.space) => {
+            CallStatus::Failed if keeps_failing && !self.view.fits(step, &self.view.space) => {
                 self.abort(step, NO_SPACE_REASON);
             }
             CallStatus::Failed if !has_stalled => self.record_copy(step, leader, true),
@@ -164,9 +170,6 @@ impl Round<'_> {
             self.advance(step, MoveState::Verify, "the learner has caught up");
         } else if own.is_some_and(|seen| seen.absent || !seen.report.halted.is_empty()) {
             self.abort(step, "the learner is out of service");
-        } else if self.view.space.is_full(NodeId(to.node)) && self.view.keeps_reserve(step, to.node)
-        {
-            self.abort(step, NO_SPACE_REASON);
         } else if self.view.has_stalled(step.group, member) {
             self.abort(step, "the learner has stalled");
         } else {

@@ -13,7 +13,7 @@ use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
 --wait exits with 1 if the remaining work does not start by itself, for example while moves are paused or
-a repair waits for disk space.
+a repair or drain waits for disk space.
 
 Examples:
   kvctl moves

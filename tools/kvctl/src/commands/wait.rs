@@ -3,7 +3,7 @@
 //! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
 //! with 1 if work remains that only an operator can start, or that a lasting fault prevents. Failed requests are
 //! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
-//! A repair that waits for disk space is such a fault. Other moves that wait for space are only noted.
+//! A repair or drain that waits for disk space is such a fault. Rebalancing that waits for space is only noted.
 
 mod progress;
 
@@ -101,13 +101,14 @@ impl Sample {
         !self.growth.settled && !has_steps
     }
 
-    /// Describes the repairs that wait for disk space, unless a step remains whose end may let them start.
-    fn waiting_repair(&self) -> Option<String> {
-        match &self.plan {
-            Some(plan) => Purpose::Repair.describe(&plan.shortages),
-            None if self.is_quiet() => Purpose::Repair.describe(&self.growth.shortages),
-            None => None,
-        }
+    /// Describes the repairs or drains that wait for disk space, unless a step remains whose end may let them start.
+    fn lack_of_space(&self) -> Option<String> {
+        let shortages = match &self.plan {
+            Some(plan) => &plan.shortages,
+            None if self.is_quiet() => &self.growth.shortages,
+            None => return None,
+        };
+        Purpose::Repair.describe(shortages).or_else(|| Purpose::Drain.describe(shortages))
     }
 
     fn start_grace(&self) -> Duration {
@@ -115,7 +116,7 @@ impl Sample {
     }
 
     fn verdict(&self) -> Verdict {
-        if let Some(problem) = self.waiting_repair() {
+        if let Some(problem) = self.lack_of_space() {
             let remedy = if self.settings.paused {
                 "Add space, and run `kvctl rebalance resume`."
             } else {
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_repair_that_waits_for_space_fails_the_wait() {
+    fn only_a_repair_or_drain_that_waits_for_space_fails_the_wait() {
         let waiting = |priority| {
             let mut sample = idle(0);
             let shortage = v1::SpaceShortage {
@@ -301,8 +302,9 @@ mod tests {
             sample
         };
         assert!(is_stuck(&waiting(0), "node 2 lacks 1.0 GiB"));
-        assert_eq!(waiting(1).verdict(), Verdict::Balanced);
-        assert!(waiting(1).notes()[0].contains("wait for disk space"));
+        assert!(is_stuck(&waiting(1), "The drain of"));
+        assert_eq!(waiting(2).verdict(), Verdict::Balanced);
+        assert!(waiting(2).notes()[0].contains("wait for disk space"));
     }
 
     #[test]

@@ -132,6 +132,7 @@ impl ForecastView {
             size.available_bytes.is_none() && size.bytes_after > size.bytes_before
         };
         match self.nodes.iter().filter(is_unchecked).count() {
+            0 if self.replicas_copied == 0 => "nothing is copied".to_owned(),
             0 => "enough for these moves".to_owned(),
             count => format!("not checked on {}", counted(count as u64, "node")),
         }
@@ -307,7 +308,12 @@ mod tests {
                 bytes_after: 2 << 30,
                 available_bytes,
             };
-            WhatIfView::from(v1::WhatIfReply { nodes: vec![size], shortages, ..Default::default() })
+            WhatIfView::from(v1::WhatIfReply {
+                nodes: vec![size],
+                shortages,
+                replicas_copied: 1,
+                ..Default::default()
+            })
         };
         assert_eq!(view(Some(3 << 30), Vec::new()).work.disk_space(), "enough for these moves");
         assert_eq!(view(None, Vec::new()).work.disk_space(), "not checked on 1 node");

@@ -1,6 +1,7 @@
 //! The schedule and the executor together respect the free space that the nodes report.
 
 use super::replication::Cluster;
+use super::timeouts::{stopped_in, until};
 use super::*;
 use crate::policy::backoff::{NO_SPACE_REASON, TARGET_DOWN_REASON};
 use crate::stored::state::DEFAULT_SETTINGS;
@@ -111,4 +112,17 @@ fn lowering_waits_if_the_zones_would_keep_a_full_disk() {
     cluster.world.space.remove(&1);
     cluster.run_for(60_000);
     assert!(cluster.groups().iter().all(|nodes| nodes.len() == 3));
+}
+
+#[test]
+fn copy_that_no_longer_fits_is_rolled_back_only_if_it_keeps_failing() {
+    for (turns, expected) in [(4, MoveState::Done), (40, MoveState::Cancelled)] {
+        let (mut world, group, id, to) = stopped_in(MoveState::Seed, 2);
+        world.space.insert(to.node, FULL);
+        world.rejections.insert((world.leader_node(group).unwrap(), CommandKind::Seed));
+        (0..turns).for_each(|_| turn(&mut world));
+        world.rejections.clear();
+        until(&mut world, 30_000, ended(id));
+        assert_eq!(move_of(&world, id).state(), expected);
+    }
 }
