@@ -3,6 +3,9 @@
 //! The reserve is the space that the node may still need after it stops accepting new data: two log segments, the
 //! engine's unwritten rows, a flush, and two compactions. It is not preallocated, so other programs on the same disk
 //! can use it up.
+//!
+//! A new replica makes the engine compact the node's other data too. That is what the reserve is for, so the space of
+//! these compactions counts as free, and a move stops no writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +26,8 @@ const RECLAIM_SHRINK_DIVISOR: u64 = 16;
 /// Reclaiming is also retried after this time, because a reader may have pinned the deleted data, or the deletion may
 /// not have finished.
 const RECLAIM_RETRY_US: u64 = 120_000_000;
+/// Compactions are attributed to a new replica until this long after it has become a voter.
+const COMPACTION_GRACE_US: u64 = 60_000_000;
 
 /// Returns the bytes to keep free for deletions on a disk of `total` bytes.
 pub(crate) fn reserve(options: &Options, total: u64) -> u64 {
@@ -57,6 +62,28 @@ fn classify(was: DiskSpace, free: u64, reserve: u64) -> DiskSpace {
     level_for(free).min(was.max(level_for(free - free / 8)))
 }
 
+/// Like [`classify`], but compactions alone do not make the node refuse writes, unless the disk is about to run out.
+fn classify_after_copy(
+    was: DiskSpace,
+    free: u64,
+    compaction_bytes: u64,
+    reserve: u64,
+) -> DiskSpace {
+    let level = classify(was, free, reserve);
+    if level == DiskSpace::Reserve && was > level && free + compaction_bytes >= reserve {
+        return DiskSpace::Little;
+    }
+    level
+}
+
+/// Whether a replica on this node does not vote yet.
+fn has_new_replica(host: &Host) -> bool {
+    host.groups().iter().any(|group| {
+        let members = group.membership().members;
+        !members.iter().any(|member| member.voter && member.replica == group.replica())
+    })
+}
+
 /// Decides when to ask the engine to reclaim space.
 #[derive(Default)]
 struct ReclaimSchedule {
@@ -83,14 +110,26 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
     // The replicas are still opening, so the size of the live data is not known yet.
     tokio::time::sleep(CHECK_INTERVAL).await;
     let mut ticker = local.env.clock.interval(CHECK_INTERVAL);
+    let mut grace_until_us = 0;
     while !local.env.tasks.is_stopping() {
         ticker.tick().await;
+        let now_us = local.env.clock.monotonic_us();
+        if has_new_replica(&host) {
+            grace_until_us = now_us + COMPACTION_GRACE_US;
+        }
         let (disk, dir) = (Arc::clone(&local.env.disk), local.options.data_dir.clone());
-        let Ok(Ok(space)) = local.env.blocking.run(move || disk.space(&dir)).await else {
+        let engine = (now_us < grace_until_us).then(|| Arc::clone(&store.engine));
+        let read = move || {
+            let compaction_bytes = || engine.as_ref().map_or(0, |engine| engine.compaction_bytes());
+            // A compaction may grow or end between two readings.
+            let before = compaction_bytes();
+            disk.space(&dir).map(|space| (space, before.max(compaction_bytes())))
+        };
+        let Ok(Ok((space, compaction_bytes))) = local.env.blocking.run(read).await else {
             continue;
         };
         let reserve_bytes = reserve(&local.options, space.total);
-        let now = classify(level, space.free, reserve_bytes);
+        let now = classify_after_copy(level, space.free, compaction_bytes, reserve_bytes);
         let is_full = now <= DiskSpace::Reserve;
         *local.space.lock() =
             Some(v1::NodeSpace { free_bytes: space.free, reserve_bytes, is_full });
@@ -105,7 +144,6 @@ pub(crate) async fn watch(local: Arc<Local>, store: Store, host: Arc<Host>) {
             continue;
         }
         let live = live_bytes(&local.env, &store).await;
-        let now_us = local.env.clock.monotonic_us();
         if schedule.is_due(live, space.free, now_us) {
             schedule.last = Some((live, now_us));
             reclaim(&local.env, &store).await;
@@ -173,6 +211,15 @@ mod tests {
         );
         assert_eq!([250, 290].map(|free| classified(None, free)), [None, Reserve]);
         assert_eq!(classified(None, 9_000), Ample);
+    }
+
+    #[test]
+    fn compaction_after_a_copy_may_use_most_of_the_reserve() {
+        use DiskSpace::{Little, None, Reserve};
+        assert_eq!(classify_after_copy(Little, 600, 400, 1_000), Little);
+        assert_eq!(classify_after_copy(Little, 600, 399, 1_000), Reserve);
+        assert_eq!(classify_after_copy(Little, 249, 900, 1_000), None);
+        assert_eq!(classify_after_copy(Reserve, 600, 400, 1_000), Reserve);
     }
 
     #[test]

@@ -312,6 +312,27 @@ def loss(lost: list[int], options: argparse.Namespace, cleanup: ExitStack) -> No
         cluster.wait_for_replicas()
 
 
+def compaction(options: argparse.Namespace, cleanup: ExitStack) -> None:
+    """The last copy to a small disk makes it compact the earlier ones. Another disk is full, so writes depend on it."""
+    cluster = Cluster(options.annulus, 3, cleanup)
+    for _ in range(3):
+        cluster.start()
+    cluster.init(shards=16, data_mib=38)
+    cluster.tighten({1: -TIGHT})
+    cluster.kvctl("node drain 3 --yes")
+    cluster.start(size_mib=160)
+
+    def is_drained() -> bool:
+        cluster.write_to_each_shard()
+        return all(3 not in voters for voters in cluster.voters())
+
+    cluster.wait("the drain", is_drained)
+    end = time.monotonic() + ROUND_S
+    while time.monotonic() < end:
+        cluster.write_to_each_shard()
+    cluster.verify()
+
+
 def last_replica(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """After a recovery from one replica, the second replica may use a reserve, but the third may not."""
     cluster = Cluster(options.annulus, 3, cleanup)
@@ -390,6 +411,7 @@ PARTS: dict[str, Part] = {
     "lowering": lowering,
     "lost-node": partial(loss, [6]),
     "lost-zone": partial(loss, [3, 6]),
+    "compaction": compaction,
     "last-replica": last_replica,
     "advice": advice,
 }

@@ -469,6 +469,10 @@ impl Engine for FjallEngine {
         self.shared.flush()
     }
 
+    fn compaction_bytes(&self) -> u64 {
+        shrink::replaced_bytes(&self.shared.keyspace)
+    }
+
     fn is_crash_safe(&self) -> bool {
         true
     }

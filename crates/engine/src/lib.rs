@@ -201,6 +201,11 @@ pub trait Engine: Send + Sync + Debug {
         Ok(())
     }
 
+    /// The disk space that compactions hold only until they have finished. Blocks on the disk.
+    fn compaction_bytes(&self) -> u64 {
+        0
+    }
+
     /// Whether everything made durable survives a kill or a power loss, so that the log may be purged (E1). Return true
     /// only if the crash suite has demonstrated it.
     fn is_crash_safe(&self) -> bool {

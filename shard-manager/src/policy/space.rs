@@ -17,7 +17,7 @@ pub(crate) fn observe(state: &v1::ManagerState, observed: &ObservedState) -> Con
         if let Some(v1::NodeSpace { free_bytes, reserve_bytes, is_full }) = observed.space(node) {
             let is_crash_safe = observed.can_split(id_of(node));
             let disk =
-                Disk { free_bytes, reserve_bytes, is_full, is_crash_safe, incoming_bytes: 0 };
+                Disk { free_bytes, reserve_bytes, is_full, is_crash_safe, ..Disk::default() };
             constraints.disks.insert(NodeId(id_of(node)), disk);
         }
     }
@@ -42,6 +42,11 @@ pub(crate) fn observe(state: &v1::ManagerState, observed: &ObservedState) -> Con
     for group in &state.groups {
         let size = estimates.get(&group.id).map_or(group.bytes, |(_, bytes)| *bytes);
         constraints.sizes.insert(GroupId(group.id), size);
+        for member in group.members.iter().filter(is_intact) {
+            if let Some(disk) = constraints.disks.get_mut(&NodeId(member.node)) {
+                disk.stored_bytes += size;
+            }
+        }
         let leads = estimates.get(&group.id).is_some_and(|(leads, _)| *leads);
         let voters = group.members.iter().filter(|member| !member.learner).count();
         // A group that lacks a leader may only be waiting for a restart, and can copy nothing meanwhile.

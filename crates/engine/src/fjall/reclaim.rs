@@ -16,7 +16,7 @@ use std::time::Duration;
 use ::fjall::AbstractTree as _;
 use annulus_runtime::{Disk as _, RealDisk};
 
-use super::shrink::replaced_files;
+use super::shrink::replaced_bytes;
 use super::writer::Shared;
 use super::{FjallOptions, cancel, garbage, read_failed};
 use crate::EngineError;
@@ -166,8 +166,7 @@ impl Reclaimer {
     }
 
     fn replaced_bytes(&self) -> u64 {
-        let files = replaced_files(&self.shared.keyspace);
-        files.iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
+        replaced_bytes(&self.shared.keyspace)
     }
 }
 

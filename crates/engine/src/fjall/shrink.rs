@@ -31,7 +31,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(8);
 /// fjall deletes a journal on its own thread, shortly after the flush.
 const DELETION_DELAY: Duration = Duration::from_millis(200);
 
-/// The table files that compactions have replaced but not yet deleted.
+/// The table files that compactions are writing, or have replaced but not yet deleted.
 pub(super) fn replaced_files(keyspace: &Keyspace) -> Vec<PathBuf> {
     let dir = keyspace.path().join("tables");
     let mut names: BTreeSet<String> = RealDisk.list(&dir).into_iter().flatten().collect();
@@ -39,6 +39,11 @@ pub(super) fn replaced_files(keyspace: &Keyspace) -> Vec<PathBuf> {
         names.remove(&table.id().to_string());
     }
     names.iter().map(|name| dir.join(name)).collect()
+}
+
+pub(super) fn replaced_bytes(keyspace: &Keyspace) -> u64 {
+    let files = replaced_files(keyspace);
+    files.iter().filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
 }
 
 /// Each of its threads holds a reference.

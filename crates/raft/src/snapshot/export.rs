@@ -28,7 +28,7 @@ pub(crate) enum Export {
     Streamed {
         view: Arc<SnapshotView>,
         views: Arc<Views>,
-        manifest: Manifest,
+        manifest: Box<Manifest>,
         min_free_bytes: u64,
     },
 }
@@ -55,7 +55,7 @@ impl Export {
         let min_free_bytes = if free > reserve { reserve + (free - reserve) / 8 } else { free / 2 };
         let manifest = tokio::select! {
             biased;
-            manifest = measure(view, &views) => manifest?,
+            manifest = measure(view, &views) => Box::new(manifest?),
             error = until_below(store, min_free_bytes) => return Err(error),
         };
         Ok(Self::Streamed { view: Arc::clone(view), views, manifest, min_free_bytes })

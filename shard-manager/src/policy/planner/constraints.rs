@@ -6,10 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use annulus_raft::space_for_copies;
+use annulus_raft::{COMPACTION_BYTES, space_for_copies};
 use annulus_types::{GroupId, NodeId};
 
 use super::model::{Priority, Step, StepKind};
+
+/// A copy makes fjall rewrite at most about this multiple of its size in other data.
+const REWRITE_FACTOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
@@ -18,6 +21,8 @@ pub struct Disk {
     pub is_full: bool,
     /// Whether the node's engine is fjall, in which a copy takes less space.
     pub is_crash_safe: bool,
+    /// The snapshot sizes of the node's present replicas.
+    pub stored_bytes: u64,
     /// The snapshot sizes of the copies to this node that are running or planned.
     pub incoming_bytes: u64,
 }
@@ -60,6 +65,15 @@ impl Disk {
         self.free_bytes.saturating_sub(self.reserve_bytes).saturating_sub(incoming)
     }
 
+    /// The present data that the engine may compact together with the incoming snapshots.
+    fn rewritten_bytes(&self, incoming_bytes: u64) -> u64 {
+        if !self.is_crash_safe {
+            return 0;
+        }
+        let bytes = self.stored_bytes.min(incoming_bytes.saturating_mul(REWRITE_FACTOR));
+        bytes.min(COMPACTION_BYTES.saturating_sub(incoming_bytes))
+    }
+
     /// The free space that the node lacks for one more copy, or 0 if the copy fits.
     #[must_use]
     pub fn missing_bytes(&self, snapshot_bytes: u64, margin: Margin) -> u64 {
@@ -72,6 +86,9 @@ impl Disk {
             // The engine's temporary files may use the second reserve.
             Margin::TwoReserves => peak.max(2 * incoming + reserve).saturating_add(reserve),
         };
+        // The compaction of the node's other data may use most of the reserve, but that of a small disk can be too little.
+        let floor = if margin == Margin::QuarterReserve { 0 } else { reserve / 4 };
+        let needed = needed.max(peak.saturating_add(self.rewritten_bytes(incoming) + floor));
         if self.is_full && margin != Margin::QuarterReserve {
             // A full disk stays full until it has a seventh more than its reserve.
             return needed.max(reserve + reserve / 7).saturating_sub(self.free_bytes) + 1;
@@ -146,5 +163,23 @@ impl Constraints {
     pub fn is_writable(&self, voters: impl Iterator<Item = NodeId>) -> bool {
         let (full, others): (Vec<_>, Vec<_>) = voters.partition(|node| self.is_full(*node));
         others.len() > full.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_needs_room_to_compact_the_data_that_the_reserve_does_not_cover() {
+        for (stored_bytes, needed) in [(0, 80), (30, 80), (50, 100), (500, 130)] {
+            let disk =
+                Disk { reserve_bytes: 40, is_crash_safe: true, stored_bytes, ..Disk::default() };
+            assert_eq!(
+                disk.missing_bytes(10, Margin::Reserve),
+                needed,
+                "{stored_bytes} bytes stored"
+            );
+        }
     }
 }

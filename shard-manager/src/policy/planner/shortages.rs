@@ -62,6 +62,7 @@ pub(super) fn explain(
     };
     let mut targets = BTreeSet::new();
     let mut awaited = BTreeSet::new();
+    let mut has_crowded_zones = false;
     for step in rest.steps.iter().filter(|step| !constraints.moving.contains(&step.kind.group())) {
         for node in kept_full_disks(rest, step, &left) {
             record(step, node, left.disks[&node].missing_bytes(0, Margin::Reserve));
@@ -78,6 +79,8 @@ pub(super) fn explain(
             continue;
         } else {
             margin = cluster.rebalancing_margin(view, to);
+            has_crowded_zones |=
+                margin == Margin::Reserve && left.missing_bytes(group, to, margin) > 0;
         }
         record(step, to, left.missing_bytes(group, to, margin));
         left.claim(group, to);
@@ -89,6 +92,10 @@ pub(super) fn explain(
         plan.shortages.retain(|shortage| shortage.priority != Priority::Rebalance);
     }
     plan.unmet.extend(plan.shortages.iter().map(Shortage::to_string));
+    if has_crowded_zones {
+        let goal = "some groups keep too many replicas in one zone until there is space, and may stop if it is lost";
+        plan.unmet.push(goal.to_owned());
+    }
     plan.unmet
         .extend(awaited.iter().map(|node| format!("rebalancing waits until node {node} is up")));
 }

@@ -141,14 +141,18 @@ pub(super) fn nothing_fits(
     status: &v1::GrowthStatus,
     reserves: &BTreeMap<NodeId, u64>,
 ) -> Result<()> {
+    let size_of =
+        |id| large_keys_of(state, id).len() as u64 * VALUE_BYTES + SNAPSHOT_OVERHEAD_BYTES;
     for id in waiting_groups(state) {
         let group = state.group(id).expect("a waiting group exists");
-        let copy_bytes =
-            large_keys_of(state, id).len() as u64 * VALUE_BYTES + SNAPSHOT_OVERHEAD_BYTES;
         for record in usable_nodes(state).filter(|node| !is_member(group, node)) {
             let node = NodeId(id_of(record));
             let Some(&reserve_bytes) = reserves.get(&node) else { continue };
-            let needed_bytes = reserve_bytes + COPY_FACTOR * copy_bytes;
+            // The engine may also compact the node's other data, which can use three quarters of the reserve.
+            let hosted = state.groups.iter().filter(|other| is_member(other, record));
+            let stored_bytes: u64 = hosted.map(|other| size_of(other.id)).sum();
+            let margin_bytes = reserve_bytes.max(reserve_bytes / 4 + stored_bytes);
+            let needed_bytes = margin_bytes + COPY_FACTOR * size_of(id);
             let free_bytes = world.machine(node).disk.usage().free_bytes;
             ensure!(
                 free_bytes < needed_bytes,

@@ -120,7 +120,9 @@ fn copy_that_no_longer_fits_is_rolled_back_only_if_it_keeps_failing() {
         let (mut world, group, id, to) = stopped_in(MoveState::Seed, 2);
         world.space.insert(to.node, FULL);
         world.rejections.insert((world.leader_node(group).unwrap(), CommandKind::Seed));
-        (0..turns).for_each(|_| turn(&mut world));
+        for _ in 0..turns {
+            turn(&mut world);
+        }
         world.rejections.clear();
         until(&mut world, 30_000, ended(id));
         assert_eq!(move_of(&world, id).state(), expected);

@@ -38,7 +38,7 @@ fn any_tight(down: f64) -> impl Strategy<Value = Tight> {
                 reserve_bytes: RESERVE,
                 is_full,
                 is_crash_safe: true,
-                incoming_bytes: 0,
+                ..Disk::default()
             };
             constraints.disks.insert(node.id, disk);
             constraints.down.extend(is_down.then_some(node.id));
