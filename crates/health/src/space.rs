@@ -76,9 +76,10 @@ pub fn advise(
 ) -> Vec<Advice> {
     let mut advice = Vec::from_iter(waiting_moves(last.shortages()));
     // A further loss is of no interest while the last one is not repaired.
-    let Some(plan) = plan.filter(|_| !last.has_waiting_repair()) else {
+    if last.has_waiting_repair() {
         return advice;
-    };
+    }
+    let Some(plan) = plan else { return advice };
     advice.extend(no_headroom(&plan.missing_headroom));
     if let Some(growth) = growth
         && plan.steps.is_empty()
