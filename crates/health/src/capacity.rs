@@ -5,9 +5,8 @@
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
-use serde::Serialize;
 
-use crate::finding::Finding;
+use crate::finding::{Advice, Finding};
 use crate::forecast::Capacity;
 use crate::groups::leader_zones;
 use crate::sample::{Sample, Space, percent};
@@ -26,16 +25,6 @@ const GROW_DAYS: u64 = 30;
 const SHRINK_DAYS: u64 = 90;
 /// A cluster that has just started has not seen its usual load yet.
 const MIN_UPTIME_MS: u64 = 24 * 3_600_000;
-
-#[derive(Clone, Debug, Serialize)]
-pub struct Advice {
-    /// The rule's name, such as `add-node`. Scripts depend on it.
-    pub kind: &'static str,
-    /// The node to act on.
-    pub node: Option<u32>,
-    pub reasons: Vec<String>,
-    pub action: String,
-}
 
 /// The CPU time that a node may use, in thousandths of a core.
 #[must_use]

@@ -2,6 +2,17 @@
 
 use serde::Serialize;
 
+/// A recommendation, which changes neither the verdict nor an exit code.
+#[derive(Clone, Debug, Serialize)]
+pub struct Advice {
+    /// The rule's name, such as `add-node`. Scripts depend on it.
+    pub kind: &'static str,
+    /// The node to act on.
+    pub node: Option<u32>,
+    pub reasons: Vec<String>,
+    pub action: String,
+}
+
 /// The state of the data. A finding changes it only if the data is less available, less redundant or less complete
 /// than it should be, or is about to be. A slow, busy or badly configured cluster can be healthy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -5,8 +5,7 @@
 
 use annulus_proto::v1;
 
-use crate::capacity::Advice;
-use crate::finding::Finding;
+use crate::finding::{Advice, Finding};
 use crate::sample::Sample;
 use crate::text::shell_quote;
 

@@ -47,13 +47,13 @@ mod text;
 mod transactions;
 
 pub use crate::backup_log::BackupLog;
-pub use crate::capacity::{Advice, millicores};
+pub use crate::capacity::millicores;
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,
 };
 pub use crate::corruption::next_to_restart;
 pub use crate::evidence::{Evidence, PAUSES};
-pub use crate::finding::{Finding, Severity, Verdict};
+pub use crate::finding::{Advice, Finding, Severity, Verdict};
 pub use crate::flags::{weight_differs, zone_differs};
 pub use crate::forecast::{
     Capacity, DiskUse, NodeCapacity, are_sizes_due, days_until_full, forecast_disk, record_sizes,

@@ -4,10 +4,10 @@ use annulus_types::Error;
 use serde::Serialize;
 
 use crate::backup_log::BackupLog;
-use crate::capacity::{self, Advice};
+use crate::capacity;
 use crate::cluster::Cluster;
 use crate::evidence::Evidence;
-use crate::finding::{Finding, Verdict};
+use crate::finding::{Advice, Finding, Verdict};
 use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::text::name_nodes;

@@ -7,8 +7,8 @@ use annulus_proto::v1;
 use annulus_text::units::human_bytes;
 use annulus_types::limits::SHARDS;
 
-use crate::capacity::Advice;
 use crate::cluster::Cluster;
+use crate::finding::Advice;
 use crate::sample::Sample;
 
 /// The most shards that a node should lead, as a percentage of its share.

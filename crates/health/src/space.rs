@@ -8,9 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_text::units::human_bytes;
 
-use crate::capacity::Advice;
 use crate::cluster::Cluster;
-use crate::finding::Finding;
+use crate::finding::{Advice, Finding};
 use crate::sample::Sample;
 use crate::shortage::{ADD_SPACE, Purpose};
 use crate::text::{commas, join_with_and, name_nodes, shell_quote};
