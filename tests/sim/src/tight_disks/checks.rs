@@ -45,6 +45,9 @@ pub(super) async fn at_rest(
                 bail!("a move does not finish: {step:?}");
             }
             check(&state, &status)?;
+            if has_vote_to_spread(&state) {
+                last_busy = Instant::now();
+            }
             ensure!(status.settled, "the manager does not settle: {status:?}");
             Ok(state)
         };
@@ -53,6 +56,14 @@ pub(super) async fn at_rest(
             return outcome;
         }
     }
+}
+
+/// Whether a zone has no voter of the manager. After a repair of its group, a vote moves there only a minute later.
+fn has_vote_to_spread(state: &v1::ManagerState) -> bool {
+    let is_voter = |node| state.manager.as_ref().is_some_and(|group| is_member(group, node));
+    let has_voter =
+        |zone: &str| usable_nodes(state).any(|node| node.planned_zone == zone && is_voter(node));
+    usable_nodes(state).any(|node| !has_voter(&node.planned_zone))
 }
 
 /// Checks that a copy starts in time for one of the waiting groups, if there are any.
