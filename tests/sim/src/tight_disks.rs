@@ -166,6 +166,8 @@ async fn simulate(
     Box::pin(phase.prepare()).await?;
     phase.record(STABILITY_RULE, Box::pin(phase.vary_free_space()).await);
     phase.enlarge_disks();
+    // The disk that was filled on purpose must not count as full when a node is lost.
+    sleep(REPORT_DELAY).await;
     let script = async {
         Box::pin(phase.library.admin().pause_rebalance(true, false)).await?;
         Box::pin(phase.cause(event)).await?;
