@@ -129,7 +129,7 @@ async fn streamed_snapshot_ends_if_either_disk_fills_up_and_succeeds_later() {
         let filling = async {
             until("the transfer has begun", || cluster.host(4).stores.snapshots.started() > 0)
                 .await;
-            cluster.disk(node).set_space(1 << 18, 1 << 30);
+            cluster.disk(node).set_space(1 << 16, 1 << 30);
         };
         let group = cluster.group(1);
         let (sent, ()) = tokio::join!(group.seed(member_of(4), LIMIT, true), filling);
