@@ -182,6 +182,8 @@ impl Schedule {
                 return Vec::new();
             }
             let mut planned = self.plan(state, corrupt, now_ms);
+            // Without a shortage no retry follows, so the rebalancing that now fits needs a plan of its own.
+            self.is_due |= self.shortages.is_empty();
             planned.steps.retain(|step| step.priority < REBALANCE && waiting.contains(&step.group));
             backoff.remove_delayed(&mut planned.steps, now_ms);
             return add_moves(state, planned.plan, planned.steps);

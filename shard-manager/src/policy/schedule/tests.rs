@@ -353,3 +353,15 @@ fn moves_that_are_only_cleaning_up_do_not_block_planning() {
         assert!(steps.iter().any(|step| step.from == Some(bad)), "{states:?}");
     }
 }
+
+#[test]
+fn plan_stays_due_if_a_shortage_ends_while_another_move_blocks_planning() {
+    let mut state = from_plan(&plan_of(3)).unwrap();
+    let mut schedule = Schedule::default();
+    assert!(schedule.next(&state, &none(), NOW).is_empty());
+    assert!(!schedule.is_due);
+    schedule.shortages.push(v1::SpaceShortage { priority: REBALANCE, ..Default::default() });
+    state.moves.push(v1::Move { state: MoveState::Lead.into(), ..Default::default() });
+    assert!(schedule.next(&state, &none(), NOW + SPACE_RETRY_MS).is_empty());
+    assert!(schedule.shortages.is_empty() && schedule.is_due);
+}
