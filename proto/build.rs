@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use protox::prost::Message as _;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "annulus/v1/common.proto",
     "annulus/v1/kv.proto",
     "annulus/v1/watch.proto",
@@ -16,6 +16,7 @@ const FILES: [&str; 14] = [
     "annulus/v1/backup.proto",
     "annulus/v1/manager.proto",
     "annulus/v1/growth.proto",
+    "annulus/v1/balance.proto",
     "annulus/v1/recovery.proto",
     "annulus/v1/what_if.proto",
     "annulus/v1/diagnostics.proto",

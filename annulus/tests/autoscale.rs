@@ -199,6 +199,34 @@ async fn load_takes_a_cluster_to_five_nodes_and_back_although_the_autoscaler_is_
 }
 
 #[tokio::test]
+async fn one_hot_shard_gets_no_node_but_an_even_load_does() {
+    let mut dev = Dev::start("--shards 16").await;
+    let is_hot = Cell::new(true);
+    let reads = async {
+        loop {
+            let tag = if is_hot.get() { "{hot}" } else { "" };
+            let keys = (0..200).map(|number| format!("{tag}{number}"));
+            dev.client.multi_get(keys).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let story = async {
+        let mut advisor = dev.autoscaler("max-nodes = 5\nrequests-per-second = 2", &[]);
+        for _ in 0..3 {
+            let earlier = advisor.until("hold", "new nodes would not take over the load").await;
+            assert!(!earlier.contains(&"scale-out".to_owned()), "{earlier:?}");
+        }
+        is_hot.set(false);
+        advisor.until("scale-out", "nodes were needed").await;
+    };
+    tokio::select! {
+        () = Box::pin(reads) => {}
+        () = Box::pin(story) => {}
+    }
+    dev.stop().await;
+}
+
+#[tokio::test]
 async fn misbehaving_hook_and_lost_lock_cost_no_node() {
     let mut dev = Dev::start("--shards 4 --nodes 4").await;
     let policy = "max-nodes = 4\nhook-timeout = \"2s\"";

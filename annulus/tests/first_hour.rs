@@ -129,8 +129,9 @@ async fn transcript_matches_the_golden_file() {
     // Fewer groups start faster and look the same to a user.
     let cluster = Cluster::start_with_lanes(program(), 3, "first-hour", 1).await.unwrap();
     let terminal = Terminal { cluster, dir: tempfile::tempdir().unwrap() };
-    wait_until("all replicas are available", Duration::from_secs(60), || async {
+    wait_until("all replicas are up and measured", Duration::from_secs(60), || async {
         terminal.run("kvctl status").starts_with("All data is available, and all replicas")
+            && terminal.run("kvctl explain node 1").contains("an even share")
     })
     .await
     .unwrap();

@@ -208,6 +208,8 @@ async fn policy_and_settings_are_restored_on_request_and_never_dropped_silently(
     old.enable_access_control().await;
     old.kvctl("settings set down_after_ms 77000 --yes").await.json();
     old.kvctl("settings set max_group_bytes 3GiB --yes").await.json();
+    old.kvctl("settings set balance shards --yes").await.json();
+    old.kvctl("settings set balance_after 7m --yes").await.json();
     old.fill("shop/", 3).await;
     old.kvctl("backup backups").await.json();
     old.kvctl("--token-file job backup backups").await.assert(0, "omits the access policy");

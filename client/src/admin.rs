@@ -340,6 +340,25 @@ impl Admin {
         self.call(access(dry_run), message, rpc!(change_growth)).await
     }
 
+    /// Changes whether the manager balances shards, sizes or loads, or how long an imbalance must last.
+    ///
+    /// # Errors
+    /// `BadRequest` if a value is invalid, or if the cluster's upgrade is not finished.
+    pub async fn change_balance(
+        &self,
+        change: v1::BalanceChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        // An older manager would only report that `settings` is missing.
+        if self.growth().await?.balance.is_none() {
+            let message = "a node runs a release that balances only shards; upgrade all nodes first";
+            return Err(Error::bad_request("balance", message));
+        }
+        let message =
+            v1::ChangeGrowthRequest { balance: Some(change), dry_run, ..Default::default() };
+        self.call(access(dry_run), message, rpc!(change_growth)).await
+    }
+
     /// Returns the access policy, and the version of it that each node enforces.
     pub async fn auth(&self) -> Result<v1::AuthStatus, Error> {
         self.call(Access::Read, v1::GetAuthRequest::default(), rpc!(get_auth)).await

@@ -85,11 +85,16 @@ export function verdict({ level, headline, findings = [], advice = [], skipped =
   );
 }
 
-export function nodes({ nodes, groups, shards, manager }, pinned) {
+export function nodes({ nodes, groups, shards, manager, balance = [] }, pinned) {
   const shardsWhere = (test) => shards.filter((shard) => groups.has(shard.group) && test(groups.get(shard.group))).length;
   const select = ({ id }) =>
     html("button", { class: `badge ${colour(id)}`, "aria-pressed": id === pinned, "aria-label": `Highlight node ${id}` }, id);
   const hasMixedReleases = new Set(nodes.map((node) => node.release).filter(Boolean)).size > 1;
+  const withShare = (id, field, format, fallback) => {
+    const measured = balance.find(({ node }) => node === id);
+    if (!measured) return format(fallback);
+    return html("span", { title: `an even share is ${format(measured[`share_${field}`])}` }, format(measured[field]));
+  };
   const columns = [
     ["Node", "", (node) => [select(node), " ", node.addr]],
     ["State", "", ({ state }) => html("span", { class: `state ${state}` }, `${NODE_SYMBOLS[state]} ${state}`)],
@@ -100,11 +105,12 @@ export function nodes({ nodes, groups, shards, manager }, pinned) {
     ["Leads", "number", ({ id }) => shardsWhere((group) => group.leader === id)],
     ["Shards", "number", ({ id }) => shardsWhere((group) => group.members.some((member) => member.node === id))],
     ["Req/s", "number", ({ traffic }) => count(traffic && traffic.reads.per_second + traffic.writes.per_second)],
+    ["Load", "number", ({ id }) => withShare(id, "requests_per_second", count, null)],
     ["Write p99", "number", (node) => duration(node.traffic?.writes.p99_us)],
     ["Fsync", "number", (node) => duration(node.sync_us)],
     ["CPU", "number", (node) => html("span", { title: node.millicores && `of ${node.millicores / 10} %` }, percent(node.cpu_percent))],
     ["Memory", "number", (node) => bytes(node.resident_bytes)],
-    ["Data", "number", (node) => bytes(node.bytes)],
+    ["Data", "number", (node) => withShare(node.id, "bytes", bytes, node.bytes)],
     ["Disk free", "number", (node) => bytes(node.disk_free_bytes)],
   ];
   const up = nodes.filter((node) => ["up", "draining"].includes(node.state)).length;

@@ -204,7 +204,7 @@ impl HeartbeatSender {
     async fn round(&mut self) -> Duration {
         let request = match self.view.host() {
             Some(host) => {
-                let request = self.reporter.heartbeat(&host).await;
+                let request = self.reporter.heartbeat(&host);
                 let sync_us = slow_disk::sync_us(&host.sync_latency());
                 v1::HeartbeatRequest { sync_us, has_slow_disk: self.disk.is_slow(), ..request }
             }

@@ -48,7 +48,6 @@ mod options;
 mod process;
 mod report;
 mod services;
-mod sizes;
 mod space;
 mod start;
 mod state;

@@ -6,6 +6,7 @@ pub(crate) mod forecast;
 pub(crate) mod health;
 pub(crate) mod history;
 mod hot;
+mod led_shards;
 pub(crate) mod monitor;
 pub(crate) mod replicas;
 pub(crate) mod scrub;

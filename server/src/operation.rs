@@ -300,6 +300,23 @@ impl Op {
         matches!(self.scope(), Scope::Key(..) | Scope::Keys(..))
     }
 
+    /// The number of requests that the operation adds to the load of the shard of `home`.
+    pub(crate) fn request_count(&self, home: Token) -> usize {
+        let mut keys = match (self, self.scope()) {
+            // The keys of a transaction have already counted in its `Prepare`.
+            (Self::Finish(_) | Self::Resolve(_), _) => return 0,
+            (Self::Prepare(prepare), _) => prepare.part.keys().collect(),
+            (_, Scope::Keys(_, keys)) => keys,
+            _ => return 1,
+        };
+        if matches!(self, Self::Transact(_) | Self::Fenced(_)) {
+            keys.retain(|key| token_of(key) == home);
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        keys.len()
+    }
+
     /// The key hashes of a purge, whose keys need not share a routing key. Empty for all other operations.
     pub(crate) fn scattered_tokens(&self) -> Vec<Token> {
         let Self::Purge(purge) = self else { return Vec::new() };

@@ -5,7 +5,8 @@
 //! metadata in the engine, `head_cache` caches it for readers, and `key_cache` caches the metadata of keys for writes.
 //! `hints` lets the leader look that up for all replicas. `live` lets watches and leases follow a shard. `snapshot`
 //! exports and imports shards, `split` gives them to another group, `merge` keeps them for the child of a merge, `gc`
-//! deletes unreferenced data, `damage` sets corrupt replicas aside, and `prefix_keys` counts keys for quotas.
+//! deletes unreferenced data, `damage` sets corrupt replicas aside, `prefix_keys` counts keys for quotas, and `requests`
+//! counts the load.
 //!
 //! # Invariants
 //!
@@ -36,6 +37,7 @@ mod merge;
 mod phantoms;
 mod prefix_keys;
 mod records;
+mod requests;
 mod scan;
 mod scan_pacer;
 mod sequence;
@@ -64,6 +66,7 @@ pub use self::live::HistoryFeed;
 use self::live::LiveShards;
 use self::merge::Parts;
 pub use self::prefix_keys::{Sample, SampledKey};
+pub use self::requests::LeaderRequests;
 pub(crate) use self::scan::Scanned;
 use self::scan_pacer::ScanPacer;
 use self::state::ShardState;
@@ -167,6 +170,7 @@ pub struct Shards {
     /// The token and revision of each intent whose coordinator is not responding.
     pub(crate) slow_intents: Mutex<BTreeSet<(Token, u64)>>,
     pub(crate) removals: Removals,
+    pub leader_requests: LeaderRequests,
     weakened: Weakened,
 }
 
@@ -218,6 +222,7 @@ impl Shards {
             lock_waits: AtomicU64::new(0),
             slow_intents: Mutex::default(),
             removals: Removals::default(),
+            leader_requests: LeaderRequests::default(),
             weakened,
         }))
     }

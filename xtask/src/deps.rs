@@ -146,6 +146,7 @@ const ROLE: &[&str] = &[
     "annulus-raft",
     "annulus-auth",
     "annulus-health",
+    "annulus-text",
 ];
 
 /// Allowed dependencies of a node's request path.

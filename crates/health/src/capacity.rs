@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 
+use crate::balance::ShardLoads;
 use crate::finding::{Advice, Finding};
 use crate::forecast::Capacity;
 use crate::groups::leader_zones;
-use crate::sample::{Sample, Space, percent};
+use crate::sample::{Sample, Space, percent, placement_of};
 use crate::text::name_nodes;
 
 /// The CPU use, as a share of its cores, at which a node is busy.
@@ -40,6 +41,20 @@ fn cpu_percent(before: &v1::NodeDiagnostics, after: &v1::NodeDiagnostics) -> Opt
 
 fn recent_cpu_percent(first: &Sample, last: &Sample, id: u32) -> Option<u64> {
     cpu_percent(first.measured(id)?, last.measured(id)?)
+}
+
+/// The rate of all nodes' requests. `None` if a node has restarted.
+fn requests_per_second(first: &Sample, last: &Sample) -> Option<f64> {
+    let count = |node: &v1::NodeDiagnostics| -> u64 {
+        node.reads.iter().chain(&node.writes).map(|totals| totals.requests).sum()
+    };
+    let mut rate = 0.0;
+    for (id, after) in last.all_measured() {
+        let before = first.measured(id)?;
+        let elapsed_ms = after.uptime_ms.checked_sub(before.uptime_ms)?.max(1);
+        rate += count(after).checked_sub(count(before))? as f64 * 1e3 / elapsed_ms as f64;
+    }
+    Some(rate)
 }
 
 pub fn check(first: &Sample, last: &Sample) -> Vec<Finding> {
@@ -98,6 +113,7 @@ pub fn advise(
     last: &Sample,
     findings: &[Finding],
     forecast: &Capacity,
+    balance: Option<&v1::BalanceStatus>,
 ) -> Vec<Advice> {
     let overviews = || last.status.overview.iter().flat_map(|overview| &overview.nodes);
     let stays = |id: &u32| !overviews().any(|node| node.node == *id && node.draining);
@@ -120,7 +136,11 @@ pub fn advise(
     let soonest = forecast.nodes.iter().find(|it| stores.contains(&it.node));
     let fills_within = |days| soonest.and_then(|it| it.fills_within(days));
     reasons.extend(fills_within(GROW_DAYS));
-    reasons.extend(mostly_busy(last, &stores, &having("busy-node")));
+    let loads =
+        balance.and_then(|balance| ShardLoads::of(balance, requests_per_second(first, last)));
+    if !loads.is_some_and(|loads| loads.has_enough_leaders(possible_leaders(last, &stores))) {
+        reasons.extend(mostly_busy(last, &stores, &having("busy-node")));
+    }
     // Replacing nodes does not help if most disks are slow.
     let slow =
         Some(having("slow-disk")).filter(|slow| 2 * slow.len() < stores.len()).unwrap_or_default();
@@ -146,6 +166,13 @@ pub fn advise(
     }
     let reasons = |id| vec![format!("The disk of node {id} is slow."), enough.clone()];
     slow.into_iter().map(|id| drain(id, reasons(id))).collect()
+}
+
+/// The number of nodes that share the leaderships. With leader zones, these are the nodes of the first zone that has any.
+fn possible_leaders(last: &Sample, stores: &[u32]) -> usize {
+    let zones = placement_of(&last.status).into_iter().flat_map(|settings| &settings.leader_zones);
+    let mut sizes = zones.map(|zone| stores.iter().filter(|id| last.zone(**id) == zone).count());
+    sizes.find(|size| *size > 0).unwrap_or(stores.len())
 }
 
 /// Says so if most nodes are busy. With leader zones, nodes share work only within a zone, so each is judged alone.

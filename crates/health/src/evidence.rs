@@ -39,7 +39,7 @@ pub struct Evidence {
     /// A new rebalance plan. `None` while moves, splits or merges are running or due, or without a manager.
     pub plan: Option<v1::RebalancePlan>,
     pub upgrade: Option<v1::UpgradeStatus>,
-    /// Needed only for advice on the shard count and on uneven sizes.
+    /// Needed only for advice on the shard count and on uneven sizes and loads.
     pub growth: Option<v1::GrowthStatus>,
 }
 

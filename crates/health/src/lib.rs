@@ -7,7 +7,7 @@
 //! locked keys, and `shard_count` for the limits of growth. `forecast` says when the disks will be full,
 //! `standby` how old a standby's data is, `backup_log` how old the log is, and `quotas` which prefixes are full.
 //! `links` and `clocks` compare the nodes with each other, and `flags` with the manager's records. `space` says which
-//! copies do not fit.
+//! copies do not fit, and `balance` which sizes and loads are uneven.
 //!
 //! Invariants:
 //! - A problem counts only if every sample shows it, so a short stall or an election is not a finding. A problem that
@@ -18,6 +18,7 @@
 //! A check whose data is missing, because the manager is down or a node runs an older release, is listed as skipped.
 
 mod backup_log;
+mod balance;
 mod capacity;
 mod clocks;
 mod cluster;
@@ -47,6 +48,7 @@ mod text;
 mod transactions;
 
 pub use crate::backup_log::BackupLog;
+pub use crate::balance::ShardLoads;
 pub use crate::capacity::millicores;
 pub use crate::cluster::{
     Blocker, Cluster, GroupView, LostMajority, MemberView, NodeView, ShardView, StatusView,

@@ -11,7 +11,7 @@ use crate::finding::{Advice, Finding, Verdict};
 use crate::forecast::Capacity;
 use crate::sample::Sample;
 use crate::text::name_nodes;
-use crate::{clocks, data, flags, groups, nodes, quotas, shard_count, space};
+use crate::{balance, clocks, data, flags, groups, nodes, quotas, shard_count, space};
 
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
@@ -48,13 +48,16 @@ pub fn diagnose(evidence: &Evidence) -> Result<Report, Error> {
     findings.extend(first.into_iter().flat_map(|first| capacity::check(first, last)));
     findings.sort_by_key(|finding| finding.severity);
     let forecast = Capacity::of(last);
-    let mut advice =
-        first.map(|first| capacity::advise(first, last, &findings, &forecast)).unwrap_or_default();
+    let measured = evidence.growth.as_ref().and_then(|growth| growth.balance.as_ref());
+    let mut advice = first
+        .map(|first| capacity::advise(first, last, &findings, &forecast, measured))
+        .unwrap_or_default();
     advice.extend(evidence.growth.iter().flat_map(|it| shard_count::advise(last, &cluster, it)));
     if !last.shortages().is_empty() {
         advice.retain(|advice| advice.kind != "drain-node");
     }
-    advice.extend(space::advise(last, &cluster, evidence.plan.as_ref(), evidence.growth.as_ref()));
+    advice.extend(space::advise(last, evidence.plan.as_ref()));
+    advice.extend(measured.into_iter().flat_map(balance::advise));
     advice.extend(flags::advise(last));
     Ok(Report {
         verdict,
@@ -192,6 +195,7 @@ fn skipped(evidence: &Evidence, last: &Sample, cluster: &Cluster<'_>) -> Vec<Str
         ),
     ];
     skipped.extend(whole.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    skipped.extend(evidence.growth.as_ref().and_then(balance::skipped));
     skipped.extend(quotas::skipped(last));
     skipped
 }

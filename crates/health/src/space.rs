@@ -1,9 +1,9 @@
-//! The rules about space for replicas: moves that wait for it, losses that would not fit, and uneven sizes.
+//! The rules about space for replicas: moves that wait for it, and losses that would not fit.
 //!
 //! The manager decides which copies fit, and these rules only report its figures. A manager of an older release has
 //! none. Only a waiting repair is a finding, because the groups of other waiting moves have all their copies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use annulus_proto::v1;
 use annulus_text::units::human_bytes;
@@ -12,10 +12,8 @@ use crate::cluster::Cluster;
 use crate::finding::{Advice, Finding};
 use crate::sample::Sample;
 use crate::shortage::{ADD_SPACE, Purpose};
-use crate::text::{commas, join_with_and, name_nodes, shell_quote};
+use crate::text::{join_with_and, name_nodes, shell_quote};
 
-/// Sizes are uneven if a node's bytes exceed this percentage of its share, or the reverse.
-const MAX_SIZE_PERCENT: u64 = 130;
 /// The advice `no-headroom` describes at most this many losses.
 const MAX_NAMED_LOSSES: usize = 4;
 
@@ -67,12 +65,7 @@ pub fn full_disk_remedy(sample: &Sample, cluster: &Cluster<'_>, id: u32) -> Stri
     )
 }
 
-pub fn advise(
-    last: &Sample,
-    cluster: &Cluster<'_>,
-    plan: Option<&v1::RebalancePlan>,
-    growth: Option<&v1::GrowthStatus>,
-) -> Vec<Advice> {
+pub fn advise(last: &Sample, plan: Option<&v1::RebalancePlan>) -> Vec<Advice> {
     let mut advice = Vec::from_iter(waiting_moves(last.shortages()));
     // A further loss is of no interest while the last one is not repaired.
     if last.has_waiting_repair() {
@@ -80,12 +73,6 @@ pub fn advise(
     }
     let Some(plan) = plan else { return advice };
     advice.extend(no_headroom(&plan.missing_headroom));
-    if let Some(growth) = growth
-        && plan.steps.is_empty()
-        && plan.shortages.is_empty()
-    {
-        advice.extend(size_imbalance(cluster, growth.max_group_bytes));
-    }
     advice
 }
 
@@ -129,39 +116,4 @@ fn describe_loss(loss: &v1::MissingHeadroom) -> String {
         _ => format!("nodes {} lack", join_with_and(&ids)),
     };
     format!("The loss of {lost} would not fit: {lack} {missing}.")
-}
-
-/// A node's share is the size that it would have if all shards were equal. In a balanced cluster, this accounts for
-/// weights and zones.
-fn size_imbalance(cluster: &Cluster<'_>, max_group_bytes: u64) -> Option<Advice> {
-    let shards = cluster.shards(None).ok()?;
-    let total_bytes: u64 = shards.iter().map(|shard| shard.bytes).sum();
-    let mean_bytes = total_bytes.checked_div(shards.len() as u64)?;
-    let mut sizes = BTreeMap::<u32, (u64, u64)>::new();
-    for shard in &shards {
-        for replica in &shard.replicas {
-            let (bytes, share_bytes) = sizes.entry(replica.node).or_default();
-            *bytes += shard.bytes;
-            *share_bytes += mean_bytes;
-        }
-    }
-    let is_large = sizes.values().any(|(bytes, _)| *bytes > max_group_bytes);
-    let is_uneven = sizes.values().any(|&(bytes, share_bytes)| {
-        bytes.max(share_bytes) * 100 > bytes.min(share_bytes) * MAX_SIZE_PERCENT
-    });
-    if !is_large || !is_uneven {
-        return None;
-    }
-    let sizes =
-        sizes.iter().map(|(id, (bytes, _))| format!("{} on node {id}", human_bytes(*bytes)));
-    let reason =
-        format!("Shards differ in size, so the data is spread unevenly: {}.", commas(sizes));
-    let action = "Find the large shards with `kvctl shards`. Keys with the same `{tag}` share a shard, so use more \
-        distinct tags, or size every disk for the largest node.";
-    Some(Advice {
-        kind: "size-imbalance",
-        node: None,
-        reasons: vec![reason],
-        action: action.to_owned(),
-    })
 }

@@ -59,3 +59,8 @@ pub const QUOTA_VERSION: u16 = 5;
 pub const PLACEMENT_VERSION: u16 = 5;
 /// The manager stores whether the cluster balances shards.
 pub const COUNTING_VERSION: u16 = 5;
+
+// Version 6
+
+/// The manager stores the settings `balance` and `balance_after`, and the shards' sizes and loads.
+pub const BALANCE_VERSION: u16 = 6;

@@ -119,7 +119,9 @@ impl Monitor {
             sleep(pause).await;
             evidence.push(self.sample().await?);
         }
-        (evidence.plan, evidence.upgrade) = (None, None);
+        evidence.plan = None;
+        evidence.upgrade = None;
+        evidence.growth = None;
         if evidence.overview().is_some() {
             let limit = self.view.with_latency(REQUEST_TIMEOUT);
             let _ = timeout(limit, Box::pin(self.ask_manager(&mut evidence, limit))).await;
@@ -163,12 +165,13 @@ impl Monitor {
         Some(self.local.env.clock.monotonic_us() - began_us)
     }
 
-    /// Adds the state of the upgrade and, if no move or split is due, the rebalance plan.
+    /// Adds the state of the upgrade, the growth status and, if no move or split is due, the rebalance plan.
     async fn ask_manager(&self, evidence: &mut Evidence, limit: Duration) -> Option<()> {
         match self.view.manager_leader() {
             ManagerLeader::Here(manager) => {
                 evidence.upgrade = manager.upgrade_status().await.ok();
-                if evidence.is_at_rest() && manager.growth().await.ok()?.settled {
+                evidence.growth = manager.growth().await.ok();
+                if evidence.is_at_rest() && evidence.growth.as_ref()?.settled {
                     evidence.plan = manager.plan().await.ok();
                 }
             }
@@ -177,14 +180,15 @@ impl Monitor {
                 let request = forwarded_request(v1::GetUpgradeRequest::default(), limit);
                 let upgrade = admin.get_upgrade(request).await.ok();
                 evidence.upgrade = upgrade.map(tonic::Response::into_inner);
-                evidence.is_at_rest().then_some(())?;
                 let request = forwarded_request(v1::GetGrowthRequest::default(), limit);
+                let growth = admin.get_growth(request).await.map(tonic::Response::into_inner);
                 // A manager of an older release does not split groups.
-                let is_settled = admin.get_growth(request).await.map_or_else(
+                let is_settled = growth.as_ref().map_or_else(
                     |status| status.code() == Code::Unimplemented,
-                    |growth| growth.get_ref().settled,
+                    |growth| growth.settled,
                 );
-                if is_settled {
+                evidence.growth = growth.ok();
+                if is_settled && evidence.is_at_rest() {
                     let request = forwarded_request(v1::PlanRebalanceRequest::default(), limit);
                     evidence.plan = Some(admin.plan_rebalance(request).await.ok()?.into_inner());
                 }

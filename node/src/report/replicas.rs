@@ -1,7 +1,5 @@
 //! Builds the replica reports for heartbeats, command replies and the survey of an adoption.
 //!
-//! Sizes are only used for planning, so they are cached for a few seconds. All other values are current.
-//!
 //! A closed replica is reported with the reason, so that the manager replaces it. The same applies to a replica that
 //! the routing table assigns to this node but that never existed here. Tables create replicas only during bootstrap
 //! ([`replicas::creates_initial_replicas`]), so a replica that missed the bootstrap, or was lost with a previous
@@ -17,13 +15,14 @@ use annulus_peers::{Capabilities, ManagerEpoch, lease_ms};
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
 use annulus_raft::{Group, Host, MembershipView};
-use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable};
+use annulus_types::{ClusterId, GroupId, NodeId, ReplicaId, RoutingTable, ShardId};
 use annulus_wal::StreamId;
+use parking_lot::Mutex;
 
+use super::led_shards::ShardMeter;
 use crate::control::fences::Fences;
 use crate::control::replicas;
 use crate::local::Local;
-use crate::sizes::Sizes;
 use crate::store::Store;
 use crate::view::ClusterView;
 
@@ -36,7 +35,7 @@ pub(crate) struct ReplicaReporter {
     store: Store,
     fences: Arc<Fences>,
     authority: Arc<Authority>,
-    sizes: Sizes,
+    meter: Mutex<ShardMeter>,
 }
 
 impl ReplicaReporter {
@@ -47,7 +46,8 @@ impl ReplicaReporter {
         fences: Arc<Fences>,
         authority: Arc<Authority>,
     ) -> Self {
-        Self { local, view, store, fences, authority, sizes: Sizes::default() }
+        let meter = Mutex::new(ShardMeter::new(local.env.clock.monotonic_us() / 1_000));
+        Self { local, view, store, fences, authority, meter }
     }
 
     /// Builds the report of a replica, using the given `membership`.
@@ -62,7 +62,14 @@ impl ReplicaReporter {
         // Only a recovery needs the time, so the log is read only while the group is out of touch with a leader.
         let is_cut_off = group.staleness_bound_us().is_none_or(|age_us| age_us > 1_000_000);
         let shards = self.store.shard_epochs(status.group);
-        let size = self.sizes.of(&shards);
+        let mut live_bytes = 0;
+        let mut min_snapshot_bytes = 0;
+        for hosted in &shards {
+            if let Some(head) = self.store.shards.cached_head(status.group, ShardId(hosted.shard)) {
+                live_bytes += head.bytes;
+                min_snapshot_bytes += head.min_snapshot_bytes();
+            }
+        }
         v1::GroupReport {
             last_write_ms: is_cut_off.then(|| group.last_entry_wall_ms()).flatten().unwrap_or(0),
             group: status.group.0,
@@ -76,8 +83,8 @@ impl ReplicaReporter {
             last_index: status.last_index,
             applied_index: status.applied_index,
             gate_open: status.lease_valid,
-            bytes: size.live_bytes,
-            snapshot_bytes: group.expected_snapshot_bytes(size.snapshot_bytes),
+            bytes: live_bytes,
+            snapshot_bytes: group.expected_snapshot_bytes(min_snapshot_bytes),
             shards,
             halted: status.halted.unwrap_or_default(),
             membership_committed: membership.committed,
@@ -121,13 +128,21 @@ impl ReplicaReporter {
             has_slow_disk: false,
             highest_revision: self.store.shards.highest_revision(),
             space: *self.local.space.lock(),
+            led_shards: None,
         }
     }
 
     /// Builds the heartbeat that is sent to the manager every half second.
-    pub(crate) async fn heartbeat(&self, host: &Host) -> v1::HeartbeatRequest {
+    pub(crate) fn heartbeat(&self, host: &Host) -> v1::HeartbeatRequest {
+        let request = self.report_all(host);
+        let now_ms = self.local.env.clock.monotonic_us() / 1_000;
+        let led_shards = self.meter.lock().measure(now_ms, &self.store.shards, &request.groups);
+        v1::HeartbeatRequest { led_shards: Some(led_shards), ..request }
+    }
+
+    /// Builds a heartbeat with the reports of all replicas, without measuring the load.
+    fn report_all(&self, host: &Host) -> v1::HeartbeatRequest {
         let groups = host.groups();
-        self.sizes.measure(&self.local.env, &self.store.shards, &groups).await;
         let quotas = self.view.serving.peek().map(|serving| &serving.quotas);
         let reports = groups.iter().map(|group| v1::GroupReport {
             usage: quotas.and_then(|quotas| quotas.report(&self.store.shards, group)),
@@ -185,7 +200,7 @@ impl ReplicaReporter {
         let incarnations =
             incarnations.map(|(node, incarnation)| v1::AdmittedLife { node: node.0, incarnation });
         v1::SurveyReply {
-            heartbeat: Some(self.heartbeat(&host).await),
+            heartbeat: Some(self.report_all(&host)),
             table: self.view.tables.current().map(|table| v1::RoutingTable::from(table.as_ref())),
             book: self.view.book.all().iter().map(v1::NodeInfo::from).collect(),
             admitted: incarnations.collect(),

@@ -333,13 +333,15 @@ impl Admin for AdminService {
         finish_upgrade(FinishUpgradeRequest) -> UpgradeStatus: |manager, _| manager.finish_upgrade().await;
         get_growth(GetGrowthRequest) -> GrowthStatus: |manager, _| manager.growth().await;
         change_growth(ChangeGrowthRequest) -> ChangeReply: |manager, parsed|
-        match (parsed.settings, parsed.merge_after_ms) {
-            (Some(settings), None) => manager.change_growth(settings, parsed.dry_run).await,
-            (None, Some(ms)) => manager.set_merge_after(ms, parsed.dry_run).await,
-            (Some(_), Some(_)) => {
+        match (parsed.settings, parsed.merge_after_ms, parsed.balance) {
+            (Some(settings), None, None) => manager.change_growth(settings, parsed.dry_run).await,
+            (None, Some(ms), None) => manager.set_merge_after(ms, parsed.dry_run).await,
+            (None, None, Some(change)) => manager.change_balance(change, parsed.dry_run).await,
+            (None, None, None) => Err(missing("settings")),
+            (_, _, None) => {
                 Err(Error::bad_request("merge_after_ms", "cannot be combined with `settings`; send two requests"))
             }
-            (None, None) => Err(missing("settings")),
+            _ => Err(Error::bad_request("balance", "cannot be combined with another change; send two requests")),
         };
         what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
         recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;

@@ -104,6 +104,8 @@ pub(super) struct Write {
     pub(super) shard: Option<ShardId>,
     /// Whether the operation needs disk space (N4).
     pub(super) grows: bool,
+    /// The number of requests that the write adds to its shard's load.
+    pub(super) requests: usize,
     /// The lease that the write attaches its key to.
     pub(super) lease: Option<LeaseId>,
     /// The lowest state machine version that can apply `body` (W8).
@@ -135,6 +137,7 @@ impl Write {
             scattered: op.scattered_tokens(),
             shard: None,
             grows: op.grows(),
+            requests: op.request_count(token),
             lease: None,
             version: spec.min_machine_version.max(op.min_version()),
             claimant: None,

@@ -38,6 +38,9 @@ impl Serving {
         let requester =
             Requester { owner: context.lease_owner(), is_admin: caller.is_admin(), is_node };
         let served = Box::pin(leases::serve(self, query, requester, context.deadline)).await;
+        if let (Query::KeepAlive(lease), Ok(_)) = (query, &served) {
+            self.shards.leader_requests.add(lease.token(), 1);
+        }
         served.map(Answer::Lease).map_err(|error| audited(context, error))
     }
 

@@ -15,7 +15,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::Group;
 use annulus_types::features::LEASE_VERSION;
-use annulus_types::{Error, Owner, Receipt};
+use annulus_types::{Error, Owner, Receipt, Role};
 use prost::Message as _;
 
 use super::KvService;
@@ -43,6 +43,9 @@ impl KvService {
         let (shard, group) = serving.locate(lookup.token())?;
         serving.check_version(&group, LEASE_VERSION)?;
         let grant = group.read_grant(context.header.strict, context.remaining()).await?;
+        if grant.role == Role::Leader {
+            serving.shards.leader_requests.add(shard.first_token(), 1);
+        }
         let (table, shard_ms) = leases::table_of(serving, &shard, &group)?;
         let receipt = leases::receipt(serving, &shard, &group, grant, shard_ms);
         let (cluster, namespace) = (serving.cluster(), context.header.namespace);

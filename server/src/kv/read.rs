@@ -419,6 +419,11 @@ impl ReadScope<'_> {
             let read = shard_keys.keys.iter().zip(&values);
             let overdue = read.filter(|(_, value)| value.as_ref().is_some_and(is_overdue));
             self.serving.check_overdue(overdue.map(|(key, _)| key))?;
+            if proof.role == Role::Leader {
+                // A scan begins with a read of no keys.
+                let requests = if shard_keys.keys.is_empty() { 1 } else { values.len() };
+                self.serving.shards.leader_requests.add(shard_keys.shard.first_token(), requests);
+            }
         }
         let stages = fetch_us.map(|fetch_us| ReadStages { confirm_us: proof.confirm_us, fetch_us });
         Ok(ShardValues { receipt, values, stages })

@@ -9,7 +9,9 @@ use annulus_auth::{Action, Caller};
 use annulus_proto::calls::CallSpec;
 use annulus_proto::v1::pipeline_answer::Answer;
 use annulus_raft::{Group, Proposed};
-use annulus_types::{Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId};
+use annulus_types::{
+    Error, ErrorKind, Limit, Mode, Receipt, ReplicaId, Role, ServedBy, ShardId, Token,
+};
 use bytes::Bytes;
 
 use super::admit::Write;
@@ -32,6 +34,8 @@ pub(super) struct Routed {
 /// The state needed to reply to a write once it has been applied.
 pub(super) struct PendingWrite {
     pub(super) shard: ShardId,
+    token: Token,
+    requests: usize,
     replica: ReplicaId,
     spec: &'static CallSpec,
     claimant: Option<Caller>,
@@ -53,6 +57,7 @@ impl Serving {
             scattered,
             shard: expected,
             grows,
+            requests,
             version,
             claimant,
             notable,
@@ -87,8 +92,17 @@ impl Serving {
         }
         let action = notable.and_then(|notable| notable.begin(self, &shard));
         let replica = group.replica();
-        let pending =
-            PendingWrite { shard: shard.id, replica, spec, claimant, action, refusal, answer };
+        let pending = PendingWrite {
+            shard: shard.id,
+            token,
+            requests,
+            replica,
+            spec,
+            claimant,
+            action,
+            refusal,
+            answer,
+        };
         Ok(Routed { group, body, pending })
     }
 
@@ -142,6 +156,11 @@ impl PendingWrite {
     fn into_answer(self, serving: &Serving, applied: Proposed) -> Result<Answer, Error> {
         let outcome = Outcome::decode(applied.reply)
             .map_err(|error| serving.internal_error("cannot decode a write's outcome", &error))?;
+        // After these outcomes the write is sent again, and counts then.
+        if !matches!(outcome, Outcome::NotHere | Outcome::Blocked { .. } | Outcome::Conflict { .. })
+        {
+            serving.shards.leader_requests.add(self.token, self.requests);
+        }
         // A `Prepare` that will not wait for a slow lock gets a reply, because an error would be retried.
         let is_slow = matches!(outcome, Outcome::Blocked { takes_lock: true, .. });
         let Some(at) = outcome.point().or(is_slow.then(Point::default)) else {

@@ -14,9 +14,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use annulus_types::ShardId;
+use annulus_types::{GroupId, ShardId};
 use parking_lot::RwLock;
 
+use super::Shards;
 use crate::stored::ShardHead;
 
 /// The cached shard metadata and replicated clock of one group.
@@ -39,6 +40,15 @@ pub(super) struct CachedHead {
     pub(super) head: ShardHead,
     pub(super) group_time_ms: u64,
     sequence: u64,
+}
+
+impl Shards {
+    /// A shard's metadata after the group's last applied entry or snapshot. It never reads the engine.
+    #[must_use]
+    pub fn cached_head(&self, group: GroupId, shard: ShardId) -> Option<ShardHead> {
+        let cache = self.cache.read().get(&group).cloned()?;
+        cache.records.read().heads.get(&shard).copied()
+    }
 }
 
 impl HeadCache {

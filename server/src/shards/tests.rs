@@ -318,6 +318,8 @@ fn installing_a_snapshot_recreates_the_shards_under_new_key_prefixes() {
                 "only the key prefix differs"
             );
             assert!(head.keys > 0 && found.prefix > old);
+            let reported = node.shards.cached_head(there.group, there.id);
+            assert_eq!(reported, Some(found), "the size is current before any entry is applied");
         }
         for number in 0..20 {
             let key = format!("key {number}");

@@ -21,11 +21,12 @@ use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{Group, Host};
 use annulus_runtime::Env;
 use annulus_runtime::blocking::in_place;
-use annulus_types::features::SPLIT_VERSION;
+use annulus_types::features::{BALANCE_VERSION, SPLIT_VERSION};
 use annulus_types::{Error, ErrorKind};
 
 use crate::io::dispatcher::{Dispatcher, Issuer};
 use crate::io::manager::Manager;
+use crate::policy::balancing::Balancer;
 use crate::policy::executor::{self, Action, Now};
 use crate::policy::growth::{self, Splitter};
 use crate::policy::merging::{self, Merger};
@@ -53,6 +54,14 @@ pub struct Bootstrap {
     pub state: v1::ManagerState,
     /// The state machine version to start with. All nodes in `state` support it.
     pub machine_version: u16,
+}
+
+/// The policies that keep state between the rounds of one term.
+#[derive(Default)]
+struct Policies {
+    splitter: Splitter,
+    merger: Merger,
+    balancer: Balancer,
 }
 
 /// The proposals and node commands that one iteration of the loop must carry out.
@@ -87,7 +96,7 @@ impl Driver {
     /// Runs until the node stops.
     pub async fn run(self) {
         let mut ticker = self.manager.env.clock.interval(ROUND_INTERVAL);
-        let (mut splitter, mut merger) = (Splitter::default(), Merger::default());
+        let mut policies = Policies::default();
         let mut led_in = 0;
         while !self.manager.env.tasks.is_stopping() {
             ticker.tick().await;
@@ -98,14 +107,14 @@ impl Driver {
                     continue;
                 }
                 led_in = term;
-                splitter = Splitter::default();
+                policies = Policies::default();
                 self.dispatcher.forget_pushes();
             }
             match self.manager.machine.state() {
                 None => self.bootstrap().await,
                 Some(state) => {
                     self.manager.upgrade_version(term).await;
-                    self.round(&state, term, &mut splitter, &mut merger).await;
+                    self.round(&state, term, &mut policies).await;
                 }
             }
         }
@@ -126,14 +135,8 @@ impl Driver {
         }
     }
 
-    async fn round(
-        &self,
-        state: &Arc<v1::ManagerState>,
-        term: u64,
-        splitter: &mut Splitter,
-        merger: &mut Merger,
-    ) {
-        let Ok(round_work) = self.evaluate(state, term, splitter, merger) else { return };
+    async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, policies: &mut Policies) {
+        let Ok(round_work) = self.evaluate(state, term, policies) else { return };
         self.dispatcher.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
             Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
@@ -154,7 +157,7 @@ impl Driver {
         }
         for command in round_work.proposals {
             if self.propose(command).await.is_err() {
-                splitter.schedule.mark_due();
+                policies.splitter.schedule.mark_due();
                 return;
             }
         }
@@ -165,8 +168,7 @@ impl Driver {
         &self,
         state: &Arc<v1::ManagerState>,
         term: u64,
-        splitter: &mut Splitter,
-        merger: &mut Merger,
+        Policies { splitter, merger, balancer }: &mut Policies,
     ) -> Result<RoundWork, Error> {
         let version = self.manager.group.machine_version();
         let now_ms = self.manager.leader_state(term)?.1.group_ms;
@@ -203,14 +205,22 @@ impl Driver {
         let quiet = state.nodes.iter().all(is_known)
             && proposals.is_empty()
             && !actions.iter().any(|a| matches!(a, Action::Propose(_)));
+        let mut review = None;
         let turn = quiet.then(|| {
             splitter.schedule.space = space::observe(state, observed);
             let turn = splitter.turn(state, observed, now);
+            if version >= BALANCE_VERSION {
+                review = balancer.review(state, observed, now, &turn);
+            }
             (merger.turn(turn, state, observed, now), observed.corrupt(state))
         });
         // Planning can take a while, and heartbeats need the lock.
         drop(leader_state);
-        if let Some(((turn, merge), corrupt)) = turn {
+        if let Some(figures) =
+            review.and_then(|review| in_place(|| balancer.decide(state, &review, now)))
+        {
+            proposals.push(figures);
+        } else if let Some(((turn, merge), corrupt)) = turn {
             proposals = in_place(|| splitter.next(turn, state, &corrupt, now.group_ms));
             if proposals.is_empty() {
                 proposals.extend(merge);
@@ -219,6 +229,7 @@ impl Driver {
         let is_idle = quiet && proposals.is_empty();
         let (mut leader_state, _) = self.manager.leader_state(term)?;
         leader_state.shortages.clone_from(&splitter.schedule.shortages);
+        leader_state.futile = balancer.futile();
         leader_state.idle_in = is_idle.then(|| Arc::clone(state));
         Ok(RoundWork { proposals, actions, reported, now })
     }

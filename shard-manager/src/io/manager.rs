@@ -56,6 +56,8 @@ pub(crate) struct LeaderState {
     pub idle_in: Option<Arc<v1::ManagerState>>,
     /// The moves that the last automatic plan left out for lack of disk space.
     pub shortages: Vec<v1::SpaceShortage>,
+    /// The kinds of imbalance for which the balancer has found no better placement.
+    pub futile: Vec<v1::BalanceMode>,
     /// The last reading of the monotonic clock and the group's replicated clock.
     last: Now,
 }
@@ -79,6 +81,9 @@ impl LeaderState {
         reply: &mut v1::HeartbeatReply,
     ) {
         self.observations.record_heartbeat(request, now_ms);
+        if let Some(led) = &request.led_shards {
+            self.observations.meter.record(state, led, now_ms);
+        }
         let (observed, id) = (&self.observations, request.info.as_ref().map_or(0, |info| info.id));
         reply.peer_sync_us = request.sync_us.and_then(|_| observed.peer_sync_us(state, id, now_ms));
         reply.admitted = true;

@@ -7,6 +7,7 @@
 //! they are invalid, and otherwise like any proposal.
 
 mod placement;
+mod plans;
 mod prefix_quotas;
 mod recovery;
 mod what_if;
@@ -20,21 +21,19 @@ use annulus_proto::v1::explain_request::About;
 use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_runtime::blocking::in_place;
-use annulus_types::features::{COUNTING_VERSION, MERGE_VERSION, SPLIT_VERSION, SURPLUS_VERSION};
+use annulus_types::features::{
+    BALANCE_VERSION, COUNTING_VERSION, MERGE_VERSION, SPLIT_VERSION, SURPLUS_VERSION,
+};
 use annulus_types::{Error, MayHaveApplied};
 use bytes::Bytes;
 use prost::Message as _;
 
 use crate::io::manager::Manager;
+use crate::policy::balancing;
 use crate::policy::growth;
 use crate::policy::merging;
-use crate::policy::planner::{Priority, Step};
-use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights, is_coarse, plan_where};
-use crate::policy::space;
 use crate::policy::voters;
-use crate::policy::what_if::{converge, missing_headroom};
 use crate::stored::command::apply;
-use crate::stored::command::splits::counts_shards;
 use crate::stored::state::{StateExt, id_of, is_up, members_on};
 
 /// Explains why a drain is blocked and what to do about it, if too few other nodes are up.
@@ -181,16 +180,24 @@ impl Manager {
     /// The growth settings, the finished, running and planned splits and merges, and whether the cluster is at rest.
     pub async fn growth(&self) -> Result<v1::GrowthStatus, Error> {
         let (term, state) = self.read().await?;
-        let (observed, now, is_idle, shortages) = {
+        let (observed, now, is_idle, shortages, futile) = {
             let (leader_state, now) = self.leader_state(term)?;
             let is_idle = leader_state.idle_in.as_ref().is_some_and(|it| Arc::ptr_eq(it, &state));
-            (leader_state.observations.clone(), now, is_idle, leader_state.shortages.clone())
+            (
+                leader_state.observations.clone(),
+                now,
+                is_idle,
+                leader_state.shortages.clone(),
+                leader_state.futile.clone(),
+            )
         };
         let version = self.group.machine_version();
         Ok(in_place(|| {
             let mut status = growth::status(&state, &observed, now, version, is_idle);
             merging::add_status(&mut status, &state, &observed, now, version);
-            v1::GrowthStatus { shortages, ..status }
+            status.shortages = shortages;
+            status.balance = Some(balancing::status(&state, &observed, now, &status, &futile));
+            status
         }))
     }
 
@@ -227,6 +234,21 @@ impl Manager {
         self.change(growth_command(Growth::MergeAfterMs(ms)), dry_run).await
     }
 
+    /// Changes the settings `balance` and `balance_after`.
+    ///
+    /// # Errors
+    /// `BadRequest` if a value is invalid, or if the settings need an upgrade that is not finished.
+    pub async fn change_balance(
+        &self,
+        change: v1::BalanceChange,
+        dry_run: bool,
+    ) -> Result<v1::ChangeReply, Error> {
+        self.read().await?;
+        let field = if change.mode.is_some() { "balance" } else { "balance_after" };
+        self.version_for(field, "sizes and loads", BALANCE_VERSION)?;
+        self.change(growth_command(Growth::Balance(change)), dry_run).await
+    }
+
     /// Returns the state machine version, or an error if it is too old for a feature.
     pub(crate) fn version_for(
         &self,
@@ -243,93 +265,6 @@ impl Manager {
                 nodes and run `kvctl upgrade finish`"
         );
         Err(Error::bad_request(field, message))
-    }
-
-    /// The state, its plan, and whether applying it must approve further work. If splits come first, the plan has only
-    /// repairs and drains, and an unmet goal names the splits and the plan id for clients that do not know about splits.
-    async fn planned(&self) -> Result<(Arc<v1::ManagerState>, v1::RebalancePlan, bool), Error> {
-        let (term, state) = self.read().await?;
-        check_plannable(&state)?;
-        let (observed, now) = {
-            let (leader_state, now) = self.leader_state(term)?;
-            (leader_state.observations.clone(), now)
-        };
-        let corrupt = observed.corrupt(&state);
-        let space = space::observe(&state, &observed);
-        let version = self.group.machine_version();
-        let splits = in_place(|| growth::leading_splits(&state, &observed, now, version));
-        let keep = |step: &Step| splits == 0 || step.priority != Priority::Rebalance;
-        let mut planned = in_place(|| {
-            plan_where(&state, &corrupt, &space, now.group_ms, WeightSource::Wanted, keep)
-        });
-        // A repair that already waits would show up in every prediction.
-        if planned.shortages.iter().all(|shortage| shortage.priority > 0) {
-            planned.missing_headroom = in_place(|| missing_headroom(&state, &space, now.group_ms));
-        }
-        if splits > 0 {
-            // `kvctl` recognizes this line by the text before the colon.
-            planned.unmet.push(format!(
-                "splits come first: {splits} due, followed by a rebalance; plan {} includes them",
-                planned.plan
-            ));
-        }
-        if planned.steps.is_empty() && splits == 0 && has_unapplied_weights(&state) {
-            // `kvctl` recognizes this line by the text before the colon.
-            planned.unmet.push(format!(
-                "weights or zones have changed: repairs and other automatic moves use the old ones until you run \
-                    `kvctl rebalance apply {}`",
-                planned.plan
-            ));
-        }
-        let is_coarse = is_coarse(&state, now.group_ms, WeightSource::Wanted);
-        if is_coarse {
-            let offer = in_place(|| finer_balance(&state, version, now.group_ms, planned.plan));
-            planned.unmet.extend(offer);
-        }
-        // The approval also tells the policy that the cluster no longer keeps its quotas.
-        let is_manual = state.settings().rebalance_manual;
-        let waits = is_manual || !counts_shards(&state);
-        let has_merges = is_manual && in_place(|| merging::next(&state)).is_some();
-        Ok((state, planned, is_coarse || (splits > 0 && waits) || has_merges))
-    }
-
-    /// Plans a rebalance without starting it. Groups with an unfinished move are skipped and counted.
-    ///
-    /// # Errors
-    /// `NotReady` while every group has an unfinished move.
-    pub async fn plan(&self) -> Result<v1::RebalancePlan, Error> {
-        Ok(self.planned().await?.1)
-    }
-
-    /// Starts the plan with this id, including the splits that it needs and the merges that are due.
-    ///
-    /// # Errors
-    /// `BadRequest` if the plan is out of date; `NotReady` while every group has an unfinished move.
-    pub async fn apply_plan(&self, plan: u64, dry_run: bool) -> Result<v1::ChangeReply, Error> {
-        let (state, planned, needs_approval) = self.planned().await?;
-        if planned.plan != plan {
-            let message = format!(
-                "the cluster has changed since plan {plan} was shown; the current plan is {}",
-                planned.plan
-            );
-            return Err(Error::bad_request("plan", message));
-        }
-        let moves = v1::AddMoves {
-            plan,
-            table_version: state.table_version,
-            moves: planned.steps,
-            why: "an operator applied the plan".to_owned(),
-            applied: true,
-        };
-        let mut reply = self.change(Command::AddMoves(moves), dry_run).await?;
-        if needs_approval {
-            let approved = self.change(growth_command(Growth::Approve(true)), dry_run).await;
-            // The moves are committed, even if the approval is not.
-            let applied = |error| Error { may_have_applied: MayHaveApplied::Yes, ..error };
-            let approved = if dry_run { approved } else { approved.map_err(applied) };
-            reply.decisions.extend(approved?.decisions);
-        }
-        Ok(reply)
     }
 
     /// Lists the unfinished moves, plus the retained finished ones if `ended` is set.
@@ -409,24 +344,6 @@ fn note(what: String, why: String) -> Result<v1::Decision, Error> {
     Ok(v1::Decision { what, why, ..Default::default() })
 }
 
-/// Offers the balance by shards to an upgraded cluster, unless it would change nothing. It is an unmet goal rather than
-/// steps, because `kvctl wait` of every release takes a plan with steps for an unbalanced cluster.
-fn finer_balance(state: &v1::ManagerState, version: u16, now_ms: u64, plan: u64) -> Option<String> {
-    let mut state = state.clone();
-    state.growth.as_mut()?.counts_shards = true;
-    let work = converge(&mut state, &BTreeSet::new(), now_ms);
-    let merges = if version < MERGE_VERSION { 0 } else { merging::planned(&state).len() };
-    let later = if merges > 0 { format!(", and later {merges} merges") } else { String::new() };
-    // `kvctl` recognizes this line by the text before the colon.
-    (work.splits + work.moves > 0 || merges > 0).then(|| {
-        format!(
-            "finer balance comes first: the cluster keeps the balance of an earlier release until its nodes change or \
-                you run `kvctl rebalance apply {plan}`, which starts {} splits and {} moves that copy {} bytes{later}",
-            work.splits, work.moves, work.bytes
-        )
-    })
-}
-
 fn growth_command(command: Growth) -> Command {
     Command::Growth(v1::GrowthCommand { command: Some(command) })
 }
@@ -498,15 +415,6 @@ mod tests {
         assert!(matches!(refused.kind, ErrorKind::NotReady { .. }));
         state.moves[0].set_state(v1::MoveState::Cancelled);
         assert!(check_plannable(&state).is_ok());
-    }
-
-    #[test]
-    fn finer_balance_offers_merges_if_the_version_has_them() {
-        let mut state = from_plan(&v1::Plan { lanes: 2, growth: true, ..plan_of(3) }).unwrap();
-        state.growth = Some(v1::Growth { enabled: true, ..Default::default() });
-        let offer = finer_balance(&state, MERGE_VERSION, 0, 1).unwrap();
-        assert!(offer.ends_with("0 moves that copy 0 bytes, and later 3 merges"), "{offer}");
-        assert_eq!(finer_balance(&state, MERGE_VERSION - 1, 0, 1), None);
     }
 
     #[test]

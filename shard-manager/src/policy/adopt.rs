@@ -185,13 +185,19 @@ fn growth_of(
     from: Option<&v1::ManagerState>,
 ) -> Option<v1::Growth> {
     if let Some(from) = from {
-        return from.growth.clone().map(|it| v1::Growth {
+        let mut growth = from.growth.clone()?;
+        // The new manager has a new clock.
+        if let Some(balance) = &mut growth.balance {
+            for stats in balance.sizes.iter_mut().chain(&mut balance.loads) {
+                stats.stored_ms = 0;
+            }
+        }
+        return Some(v1::Growth {
             splits: Vec::new(),
             merges: Vec::new(),
-            // The new manager has a new clock.
             nodes_changed_ms: 0,
             approved: false,
-            ..it
+            ..growth
         });
     }
     let can_grow = |it: &v1::HeartbeatRequest| {

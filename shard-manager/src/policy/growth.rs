@@ -8,6 +8,8 @@
 //! 3. If neither applies, and the planner would leave a node above a limit or with far too little to lead, one of the
 //!    busiest node's groups is halved. This stops at six groups per node.
 //!
+//! With stored sizes or loads, `trial` replaces step 3. With stored loads, it also replaces step 2.
+//!
 //! Nodes that are down still count, and step 3 waits for them, so nothing splits during an outage. An upgraded cluster that
 //! keeps its quotas gets only step 1. A split sorts the group's shards by their first node on the ring before it cuts,
 //! so that the planner can place each part near its shards' ring positions.
@@ -21,6 +23,7 @@ mod draft;
 mod readiness;
 mod splitter;
 mod status;
+mod trial;
 
 use std::cmp::Reverse;
 
@@ -34,9 +37,10 @@ pub(crate) use status::{leading_splits, status};
 
 use self::draft::Draft;
 use crate::policy::planner::{
-    Limit, Limits, NodeState, PlanGroup, PlanNode, Rules, limits_of, plan_shards,
+    Limit, Limits, Measure, NodeState, PlanGroup, PlanNode, Rules, limits_of, plan_shards,
 };
 use crate::policy::planner_adapter::{WeightSource, keeps_quotas, nodes_of};
+use crate::stored::command::balance::{self, loads};
 use crate::stored::command::splits::{max_group_bytes, publish};
 use crate::stored::state::{StateExt, is_up, members_on};
 
@@ -66,21 +70,36 @@ pub fn needed(state: &v1::ManagerState, weights: WeightSource) -> Vec<v1::Split>
     let is_coarse = keeps_quotas(state, &present, &draft.groups);
     let limit = max_group_bytes(state);
     while let Some(at) = draft.largest(|group| group.bytes, |group| group.bytes > limit) {
-        draft.halve(at, format!("the group holds more than {limit} bytes (max_group_bytes)"));
+        draft.halve(
+            at,
+            Measure::Size,
+            format!("the group holds more than {limit} bytes (max_group_bytes)"),
+        );
     }
     if is_coarse {
         return draft.splits;
     }
     let limits = limits_of(&up, state.shards.len() as u64, state.replication);
-    cut_to_shares(
-        &mut draft,
-        limits.leads.iter().copied().max_by_key(|it| it.milli).unwrap_or_default(),
-    );
+    if loads(state).is_none() {
+        let highest = limits.leads.iter().copied().max_by_key(|limit| limit.milli);
+        cut_to_shares(&mut draft, highest.unwrap_or_default());
+    }
     // The table of an unfinished plan says little about the balance that the plan reaches.
-    let is_steady =
-        state.unfinished().all(|it| it.group == 0 || it.state() == v1::MoveState::Retire)
-            && state.nodes.iter().all(|node| node.state() != v1::NodeState::Down || node.draining);
-    if is_steady && draft.splits.is_empty() && draft.groups.len() < MAX_GROUPS_PER_NODE * up.len() {
+    let is_moving =
+        state.unfinished().any(|step| step.group != 0 && step.state() != v1::MoveState::Retire);
+    if is_moving || !draft.splits.is_empty() {
+        return draft.splits;
+    }
+    let is_missed = |node: &v1::NodeRecord| node.state() == v1::NodeState::Down && !node.draining;
+    let has_figures = balance::stored(state).is_some_and(|stored| {
+        stored.sizes.is_some() || stored.loads.is_some() || stored.settled_hash.is_some()
+    });
+    let max_groups = MAX_GROUPS_PER_NODE * up.len();
+    if has_figures {
+        if !present.iter().filter_map(|node| state.node(node.id.0)).any(is_missed) {
+            trial::relieve(&mut draft, state, &present, max_groups);
+        }
+    } else if !state.nodes.iter().any(is_missed) && draft.groups.len() < max_groups {
         let rules = Rules { replication: state.replication, lanes: state.lanes };
         let planned = plan_shards(&nodes, &draft.groups, &rules, &limits).apply(&draft.groups);
         relieve(&mut draft, &planned, &up, &limits);
@@ -152,7 +171,7 @@ fn relieve(draft: &mut Draft<'_>, planned: &[PlanGroup], up: &[PlanNode], limits
         let size = |at: &usize| draft.groups[*at].shards;
         let own = own.iter().copied().filter(|at| draft.groups[*at].shards > 1).min_by_key(size);
         if let Some(at) = own.or_else(|| draft.largest(shards, |_| true)) {
-            draft.halve(at, rule.clone());
+            draft.halve(at, Measure::Size, rule.clone());
         }
     }
 }

@@ -13,6 +13,7 @@
 
 mod copies;
 pub(crate) mod merge_reports;
+pub mod meter;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +24,7 @@ use annulus_proto::v1;
 use crate::policy::node_command::{CommandKey, CommandKind, Response};
 use crate::stored::state::{StateExt, find_member, id_of, is_settled, is_up, members_on};
 use copies::Copies;
+use meter::Meter;
 
 /// A node without a heartbeat for this long is marked down.
 pub const HEARTBEAT_TIMEOUT_MS: u64 = 3_000;
@@ -124,6 +126,7 @@ pub struct ObservedState {
     commands: BTreeMap<CommandKey, CommandRecord>,
     /// The highest revision that any node has reported, even one that has since been lost.
     pub(crate) highest_revision: u64,
+    pub(crate) meter: Meter,
 }
 
 impl ObservedState {

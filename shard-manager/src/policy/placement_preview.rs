@@ -7,9 +7,10 @@ use annulus_proto::v1::manager_command::Command;
 use annulus_raft::space_for_copies;
 use annulus_types::Error;
 
+use crate::policy::balancing::settle;
+use crate::policy::outlook::{Observations, measured_balance, node_sizes};
 use crate::policy::planner_adapter::is_dead;
 use crate::policy::schedule::is_manual;
-use crate::policy::what_if::{Observations, balance, converge_within, node_sizes};
 use crate::policy::{leader_zones, merging};
 use crate::stored::command::apply;
 use crate::stored::command::merges::is_pinned;
@@ -37,7 +38,7 @@ pub(crate) fn preview(
     let (mut plan, mut warnings) = (None, Vec::new());
     if after.replication != state.replication {
         let mut forecast = forecast(&mut after, observations, now_ms);
-        forecast.nodes = node_sizes(state, &after, &observations.space, now_ms);
+        forecast.nodes = node_sizes(state, &after, observations, now_ms);
         warnings.extend(space_warning(state, &forecast));
         plan = Some(forecast);
         warnings.extend(tolerance_warnings(state, &after));
@@ -63,14 +64,14 @@ pub(crate) fn preview(
 fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v1::WhatIfReply {
     let stored = |group: &v1::GroupRecord| group.bytes.saturating_mul(voters(group).count() as u64);
     let bytes_stored = state.groups.iter().map(stored).fold(0, u64::saturating_add);
-    let before = Some(balance(state, now_ms));
-    let is_blocked = state.groups.iter().flat_map(voters).any(|id| seen.cannot_split.contains(&id));
+    let before = Some(measured_balance(state, seen.measured.as_ref(), now_ms));
+    let is_blocked = seen.split_blocker(state).is_some();
     if let Some(growth) = state.growth.as_mut().filter(|_| is_blocked) {
         growth.counts_shards |= growth.enabled;
         growth.enabled = false;
     }
     state.moves.clear();
-    let work = converge_within(state, &seen.corrupt, seen.space.clone(), now_ms);
+    let work = settle(state, seen, now_ms);
     let mut notes = work.unmet;
     if notes.len() > MAX_UNMET_NOTES {
         let more = notes.split_off(MAX_UNMET_NOTES).len();
@@ -78,7 +79,7 @@ fn forecast(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> v
     }
     v1::WhatIfReply {
         before,
-        after: Some(balance(state, now_ms)),
+        after: Some(measured_balance(state, seen.measured.as_ref(), now_ms)),
         splits: work.splits,
         moves: work.moves,
         replicas_copied: work.replicas_copied,

@@ -17,6 +17,7 @@
 //! [`plan`] counts groups, as if they were of one size, and meets these rules exactly. [`plan_shards`] counts shards.
 //! It brings every node within its `limits` as far as the groups' sizes allow, by a local search (`spread`, `homes`)
 //! that approximates rules 4 and 5 and ignores rules 6 and 7.
+//! If the groups have stored sizes or loads, it balances replicas by size and homes by load in the same way.
 //!
 //! The stages of a plan that counts groups:
 //!
@@ -85,8 +86,8 @@ use std::collections::BTreeSet;
 pub use constraints::{Constraints, Disk, Margin};
 pub use limits::{Limit, Limits};
 pub use model::{
-    Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share, Shortage,
-    Step, StepKind,
+    Measure, Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share,
+    Shortage, Step, StepKind,
 };
 pub(crate) use outcome::{LED_SHARDS, TOO_COARSE};
 pub use outcome::{Load, NodeSummary};
@@ -100,7 +101,7 @@ pub fn plan(nodes: &[PlanNode], groups: &[PlanGroup], rules: &Rules) -> Plan {
     solve(&Cluster::new(nodes, groups, rules))
 }
 
-/// Like [`plan`], but counts shards. `limits` must be the result of [`limits_of`] for these nodes and shards.
+/// Like [`plan`], but counts shards. `limits` must be those for these nodes and groups.
 #[must_use]
 pub fn plan_shards(
     nodes: &[PlanNode],

@@ -1,7 +1,7 @@
 //! The adapter between the manager's records and moves and the planner's input and steps.
 //!
 //! It decides which nodes are dead (down for `down_after_ms`), which weights and zones to use, and what the planner
-//! counts: shards once growth has been on, and otherwise groups.
+//! counts: shards or their stored sizes and loads once growth has been on, and otherwise groups.
 //! Automatic plans use the values that an operator has applied. A plan shown to an operator uses the latest configured
 //! values.
 //!
@@ -17,15 +17,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use annulus_proto::v1;
-use annulus_types::token::slice_bounds;
-use annulus_types::{GroupId, NodeId, Token};
+use annulus_types::token::{hash, slice_bounds};
+use annulus_types::{GroupId, NodeId};
 use prost::Message as _;
 
 use crate::policy::planner::{
-    self, Constraints, Member, NodeState, Plan, PlanGroup, PlanNode, Priority, Rule, Rules,
-    Shortage, Step, StepKind,
+    self, Constraints, Limit, Limits, Measure, Member, NodeState, Plan, PlanGroup, PlanNode,
+    Priority, Rule, Rules, Shortage, Step, StepKind,
 };
 use crate::policy::space;
+use crate::stored::command::balance::{self, loads, sizes, weight};
+use crate::stored::command::merges::is_pinned;
 use crate::stored::command::splits::{counts_shards, is_approved, is_enabled};
 use crate::stored::state::{StateExt, id_of, is_up};
 
@@ -181,7 +183,7 @@ pub(crate) fn plan_steps(
 ) -> Plan {
     let rules = Rules { replication: state.replication, lanes: state.lanes };
     if counts_shards(state) || (is_enabled(state) && !keeps_quotas(state, nodes, groups)) {
-        let limits = planner::limits_of(nodes, state.shards.len() as u64, state.replication);
+        let limits = limits_for(state, nodes, groups);
         let mut plan = planner::plan_within(nodes, groups, &rules, Some(&limits), constraints);
         // With leader zones, a node's homes do not say what it leads.
         let is_zoned = !state.leader_zones.is_empty();
@@ -190,6 +192,59 @@ pub(crate) fn plan_steps(
     } else {
         planner::plan_within(nodes, groups, &rules, None, constraints)
     }
+}
+
+/// The limits for a plan by shards, in the units of the stored figures.
+pub(crate) fn limits_for(
+    state: &v1::ManagerState,
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+) -> Limits {
+    let in_units_of = |stats| {
+        let total = state.shards.iter().map(|shard| weight(stats, shard)).sum();
+        planner::limits_of(nodes, total, state.replication)
+    };
+    let measured = |limits: Vec<Limit>| {
+        limits.into_iter().map(|limit| Limit { is_measured: true, least: 0, ..limit }).collect()
+    };
+    let mut limits = in_units_of(None);
+    if let Some(sizes) = sizes(state) {
+        limits.copies = measured(in_units_of(Some(sizes)).copies);
+    }
+    if let Some(loads) = loads(state) {
+        limits.leads = measured(in_units_of(Some(loads)).leads);
+        limits.requests_per_second = Some(loads.total);
+    }
+    // Splits for load make smaller groups, with which the planner would even out the last differences in size.
+    let stored_hash = balance::stored(state).and_then(|balance| balance.settled_hash);
+    limits.is_settled = stored_hash.is_some_and(|hash| hash == settled_hash(state, nodes, groups));
+    if limits.is_settled {
+        let all = groups.iter().map(|group| Measure::Size.of(group)).sum();
+        for limit in &mut limits.copies {
+            *limit = Limit { low: 0, high: all, fair: all, ..*limit };
+        }
+    }
+    limits
+}
+
+/// A hash of everything that the balance of the replicas depends on, except for the division into groups.
+pub(crate) fn settled_hash(
+    state: &v1::ManagerState,
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+) -> u32 {
+    let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for group in groups {
+        for member in &group.members {
+            *held.entry(member.node).or_default() += Measure::Size.of(group);
+        }
+    }
+    let mut parts = vec![format!("{} {}", state.replication, is_enabled(state))];
+    for PlanNode { id, weight, zone, .. } in nodes.iter().filter(|node| node.state == NodeState::Up)
+    {
+        parts.push(format!("{} {weight} {zone} {}", id.0, held.get(id).unwrap_or(&0)));
+    }
+    hash(parts.join(",").as_bytes())
 }
 
 /// Whether the cluster keeps the balance by groups that an earlier release gave it, so that an upgrade moves no data.
@@ -248,10 +303,9 @@ pub fn nodes_of(
 /// The planner's view of the data groups, in the order of `state.groups`. Learners are left out.
 #[must_use]
 pub fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanGroup> {
-    let mut tokens: BTreeMap<u64, Vec<Token>> = BTreeMap::new();
+    let mut hosted: BTreeMap<u64, Vec<&v1::ShardRoute>> = BTreeMap::new();
     for shard in &state.shards {
-        let (first, _) = slice_bounds(shard.slice, state.shards_total);
-        tokens.entry(shard.group).or_default().push(first);
+        hosted.entry(shard.group).or_default().push(shard);
     }
     let members = |group: &v1::GroupRecord| {
         let voters = group.members.iter().filter(|member| !member.learner);
@@ -261,19 +315,41 @@ pub fn groups_of(state: &v1::ManagerState, corrupt: &BTreeSet<u64>) -> Vec<PlanG
         };
         voters.map(to_member).collect()
     };
-    state
-        .groups
-        .iter()
-        .map(|group| PlanGroup {
+    let view = |group: &v1::GroupRecord| {
+        let empty = PlanGroup {
             id: GroupId(group.id),
             home: NodeId(group.home),
             lane: group.lane,
             members: members(group),
             bytes: group.bytes,
-            shards: tokens.get(&group.id).map_or(0, |tokens| tokens.len() as u32),
-            tokens: tokens.remove(&group.id).unwrap_or_default(),
-        })
-        .collect()
+            shards: 0,
+            tokens: Vec::new(),
+            size: None,
+            load: None,
+            pinned: (loads(state).is_some() && is_pinned(group)).then_some(NodeId(group.pinned)),
+        };
+        with_shards(state, empty, hosted.get(&group.id).map_or(&[], Vec::as_slice))
+    };
+    state.groups.iter().map(view).collect()
+}
+
+/// Sets the fields of a group that follow from its shards.
+pub(crate) fn with_shards(
+    state: &v1::ManagerState,
+    group: PlanGroup,
+    shards: &[&v1::ShardRoute],
+) -> PlanGroup {
+    let sum = |stats| shards.iter().map(|shard| weight(Some(stats), shard)).sum();
+    PlanGroup {
+        shards: shards.len() as u32,
+        tokens: shards
+            .iter()
+            .map(|shard| slice_bounds(shard.slice, state.shards_total).0)
+            .collect(),
+        size: sizes(state).map(sum),
+        load: loads(state).map(sum),
+        ..group
+    }
 }
 
 fn is_corrupt(state: &v1::ManagerState, corrupt: &BTreeSet<u64>, replica: u64) -> bool {
@@ -287,6 +363,7 @@ fn load_of(node: NodeId, load: crate::policy::planner::Load) -> v1::NodeLoad {
         homes: count(load.groups),
         seats: count(load.replicas),
         copies: count(load.copies),
+        ..Default::default()
     }
 }
 

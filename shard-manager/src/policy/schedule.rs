@@ -36,7 +36,8 @@ use crate::policy::executor::MOVE_TIMEOUT_MS;
 use crate::policy::planner::Constraints;
 use crate::policy::planner_adapter::{REBALANCE, WeightSource, is_dead, plan_where};
 use crate::policy::voters;
-use crate::stored::command::splits::is_approved;
+use crate::stored::command::balance::{self, loads};
+use crate::stored::command::splits::{is_approved, is_enabled};
 use crate::stored::state::{StateExt, is_up};
 
 const SPACE_RETRY_MS: u64 = 5_000;
@@ -61,6 +62,10 @@ struct PlanInputs {
     is_manual: bool,
     /// The id, preferred leader, lane and members of every group.
     groups: Vec<(u64, u32, u32, Vec<v1::MemberRoute>)>,
+    balance: Option<v1::Balance>,
+    /// Each group's pinned leader, if loads are stored.
+    pins: Option<Vec<u32>>,
+    has_growth: bool,
 }
 
 impl PlanInputs {
@@ -105,6 +110,9 @@ impl PlanInputs {
             replication: state.replication,
             is_manual: is_manual(state),
             groups: state.all_groups().map(group).collect(),
+            balance: balance::stored(state).cloned(),
+            pins: loads(state).map(|_| state.groups.iter().map(|group| group.pinned).collect()),
+            has_growth: is_enabled(state),
         }
     }
 
@@ -273,7 +281,7 @@ fn add_moves(state: &v1::ManagerState, plan: u64, moves: Vec<v1::Move>) -> Vec<v
         table_version: state.table_version,
         moves,
         why: "the current placement violates the placement rules".to_owned(),
-        applied: false,
+        ..Default::default()
     });
     vec![v1::ManagerCommand { command: Some(change) }]
 }

@@ -9,7 +9,6 @@
 //! An invalid request is rejected with `BadRequest` before any planning.
 
 mod headroom;
-mod outlook;
 #[cfg(test)]
 mod tests;
 
@@ -19,11 +18,12 @@ use annulus_health::{too_few_shards, too_large_shards};
 use annulus_proto::v1;
 use annulus_types::Error;
 
+pub use crate::policy::outlook::{Observations, Work, balance, converge, merge_groups};
 pub(crate) use headroom::missing_headroom;
-pub use outlook::{Work, balance, converge, merge_groups};
-pub(crate) use outlook::{converge_within, node_sizes};
 
-use crate::policy::planner::{Constraints, NodeState};
+use crate::policy::balancing::settle;
+use crate::policy::outlook::{measured_balance, node_sizes};
+use crate::policy::planner::NodeState;
 use crate::policy::planner_adapter::{WeightSource, groups_of, is_dead, nodes_of};
 use crate::policy::{growth, leader_zones, merging};
 use crate::stored::command::merges::merge_after_ms;
@@ -36,30 +36,17 @@ const DEFAULT_WEIGHT: u32 = 100;
 /// The planner reports unmet goals per group and node. A reply lists only this many.
 const MAX_UNMET_NOTES: usize = 5;
 
-/// The observed state that a prediction needs in addition to the stored state.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct Observations {
-    /// The corrupt replicas.
-    pub corrupt: BTreeSet<u64>,
-    /// The nodes whose storage engine cannot split groups.
-    pub cannot_split: BTreeSet<u32>,
-    /// The observed disk space. Added nodes have no figure, so everything fits there.
-    pub space: Constraints,
-    /// The zones with which the nodes were started. A node is lost with that zone, and with the one in its record.
-    pub own_zones: BTreeMap<u32, String>,
-}
-
 /// Predicts the effect of `request` at `now_ms` on the replicated clock. Pure.
 ///
 /// # Errors
 /// `BadRequest` if the request is empty, adds too many nodes, or names an unknown node or zone.
 pub fn predict(
     state: &v1::ManagerState,
-    Observations { corrupt, cannot_split, space, own_zones }: &Observations,
+    seen: &Observations,
     now_ms: u64,
     request: &v1::WhatIfRequest,
 ) -> Result<v1::WhatIfReply, Error> {
+    let Observations { corrupt, own_zones, measured, .. } = seen;
     let lost = lost_nodes(state, own_zones, request)?;
     if request.add_nodes > MAX_ADDED_NODES {
         let message = format!("must be at most {MAX_ADDED_NODES}, got {}", request.add_nodes);
@@ -94,13 +81,12 @@ pub fn predict(
 
     let (mut work, mut merges) = (Work::default(), 0);
     if availability.manager_available {
-        let hosts = state.groups.iter().flat_map(voters).map(|member| member.node);
-        let blocker = hosts.filter(|id| cannot_split.contains(id) && !lost.contains(id)).min();
+        let blocker = seen.split_blocker(&changed);
         if let (Some(growth), Some(_)) = (&mut changed.growth, blocker) {
             growth.counts_shards |= growth.enabled;
             growth.enabled = false;
         }
-        work = converge_within(&mut changed, corrupt, space.clone(), later_ms);
+        work = settle(&mut changed, seen, later_ms);
         notes.extend(missing_splits(&changed, blocker));
         notes.extend(obstacles(&changed, &work, !lost.is_empty()));
         notes.extend(shard_limits(&changed, later_ms));
@@ -117,8 +103,8 @@ pub fn predict(
         added_nodes,
         lost_nodes: lost.into_iter().collect(),
         availability: Some(availability),
-        before: Some(balance(state, now_ms)),
-        after: Some(balance(&changed, later_ms)),
+        before: Some(measured_balance(state, measured.as_ref(), now_ms)),
+        after: Some(measured_balance(&changed, measured.as_ref(), later_ms)),
         splits: work.splits,
         moves: work.moves,
         replicas_copied: work.replicas_copied,
@@ -126,7 +112,7 @@ pub fn predict(
         bytes_stored: state.groups.iter().map(stored).fold(0, u64::saturating_add),
         notes,
         merges,
-        nodes: node_sizes(state, &changed, space, later_ms),
+        nodes: node_sizes(state, &changed, seen, later_ms),
         shortages: work.shortages.iter().map(Into::into).collect(),
     })
 }

@@ -15,8 +15,10 @@
 //! - The history is bounded to [`MAX_HISTORY`] decisions and [`MAX_ENDED_MOVES`] finished moves.
 //!
 //! `nodes` handles admission and operators' node changes, `moves` the states of a move, `groups` leaders' reports and
-//! leadership transfers, `splits` and `merges` the number of groups, and `placement` their size and leader zones.
+//! leadership transfers, `splits` and `merges` the number of groups, `placement` their size and leader zones, and
+//! `balance` the shards' sizes and loads.
 
+pub(crate) mod balance;
 mod change;
 pub mod groups;
 pub(crate) mod merges;

@@ -26,8 +26,8 @@ use annulus_proto::v1::growth_command::Command as Growth;
 use annulus_proto::v1::manager_command::Command;
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::features::{
-    ACCESS_CONTROL_VERSION, COUNTING_VERSION, MERGE_VERSION, PLACEMENT_VERSION, QUOTA_VERSION,
-    RECOVERY_VERSION, SPLIT_VERSION, SURPLUS_VERSION,
+    ACCESS_CONTROL_VERSION, BALANCE_VERSION, COUNTING_VERSION, MERGE_VERSION, PLACEMENT_VERSION,
+    QUOTA_VERSION, RECOVERY_VERSION, SPLIT_VERSION, SURPLUS_VERSION,
 };
 use annulus_types::{Error, GroupId, ShardId};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -82,8 +82,10 @@ fn check_version(command: &v1::ManagerCommand, version: u16) -> Result<(), Rejec
             Some(Growth::StartMerge(_) | Growth::FailMerge(_) | Growth::MergeAfterMs(_)) => {
                 MERGE_VERSION
             }
+            Some(Growth::Balance(_) | Growth::ShardStats(_)) => BALANCE_VERSION,
             _ => SPLIT_VERSION,
         },
+        Some(Command::AddMoves(plan)) if plan.shard_stats.is_some() => BALANCE_VERSION,
         Some(Command::Recovery(_)) => RECOVERY_VERSION,
         Some(Command::Auth(_)) => ACCESS_CONTROL_VERSION,
         Some(Command::Surplus(_)) => SURPLUS_VERSION,

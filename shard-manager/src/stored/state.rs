@@ -14,7 +14,7 @@
 
 use annulus_proto::convert::{ConvertError, cluster_of};
 use annulus_proto::v1;
-use annulus_types::features::COUNTING_VERSION;
+use annulus_types::features::{BALANCE_VERSION, COUNTING_VERSION};
 use annulus_types::limits::SHARDS;
 use annulus_types::{
     GroupId, GroupRoute, MemberRoute, NodeId, NodeInfo, RoutingTable, ShardRoute, TableVersion,
@@ -24,6 +24,8 @@ use crate::stored::first_table::{FIRST_COUNTER, PlanError, initial_replicas, nod
 
 pub const DEFAULT_SETTINGS: v1::ClusterSettings =
     v1::ClusterSettings { down_after_ms: 300_000, rebalance_manual: false, paused: false };
+/// The mean of the stored sizes or loads, before rounding.
+pub(crate) const MEAN_FIGURE: u32 = 16;
 /// The number of low bits of an id that hold the counter. The higher bits hold the manager's incarnation.
 const COUNTER_BITS: u32 = 32;
 
@@ -232,6 +234,8 @@ pub fn from_plan(plan: &v1::Plan) -> Result<v1::ManagerState, PlanError> {
         growth: plan.growth.then(|| v1::Growth {
             enabled: true,
             counts_shards: plan.machine_version >= COUNTING_VERSION.into(),
+            balance: (plan.machine_version >= BALANCE_VERSION.into())
+                .then(|| v1::Balance { mode: v1::BalanceMode::Load.into(), ..Default::default() }),
             ..Default::default()
         }),
         recovery: None,
@@ -277,6 +281,13 @@ pub(crate) fn ids_of(group: &v1::GroupRecord) -> impl Iterator<Item = u64> {
     std::iter::once(group.id).chain(group.members.iter().map(|member| member.replica))
 }
 
+/// Whether there is one figure for each shard, from 1 up to the sum for all shards.
+pub(crate) fn are_valid_stats(state: &v1::ManagerState, stats: &v1::ShardStats) -> bool {
+    let range = 1..=MEAN_FIGURE * state.shards_total;
+    stats.relative.len() == state.shards.len()
+        && stats.relative.iter().all(|figure| range.contains(figure))
+}
+
 /// Validates the invariants that readers rely on, wherever a complete state enters the manager. The error names the
 /// first invalid field.
 pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
@@ -300,6 +311,11 @@ pub fn check(state: &v1::ManagerState) -> Result<(), ConvertError> {
             "shards",
             format!("shard {} refers to unknown group {}", shard.id, shard.group),
         );
+    }
+    if let Some(balance) = state.growth.as_ref().and_then(|growth| growth.balance.as_ref())
+        && !balance.sizes.iter().chain(&balance.loads).all(|stats| are_valid_stats(state, stats))
+    {
+        return wrong("balance", "the sizes or loads do not match the shards".to_owned());
     }
     let ids: Vec<u32> = state.nodes.iter().map(id_of).collect();
     if ids.first() == Some(&0) || !ids.is_sorted_by(|a, b| a < b) {

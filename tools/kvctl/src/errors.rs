@@ -237,7 +237,7 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
         ErrorKind::BadRequest { field, .. } if field == "file" => "check the file and try again",
         ErrorKind::BadRequest { field, .. } if field == "path" => "check the path and try again",
         ErrorKind::BadRequest { field, .. }
-            if field == "upgrade" || field == "growth" || field == "merge_after" =>
+            if matches!(&**field, "upgrade" | "growth" | "merge_after" | "balance") =>
         {
             "check `kvctl upgrade status`"
         }

@@ -29,6 +29,7 @@ mod plot;
 pub mod record;
 pub mod report;
 pub mod space;
+mod tags;
 pub mod target;
 pub mod workload;
 
@@ -37,5 +38,6 @@ pub use drive::{Outcome, Plan, Second, drive, fill, remove};
 pub use keys::Distribution;
 pub use report::Report;
 pub use space::{Space, Violation};
+pub use tags::Tags;
 pub use target::{Cluster, Failure, Found, Target};
 pub use workload::Workload;

@@ -1,6 +1,6 @@
 //! Runs and validates short scans.
 //!
-//! Keys end in an unpadded number, so a scan returns them in the order of their digits: 1, 10, 100, 11. The keys that a
+//! Keys have an unpadded number, so a scan returns them in the order of their digits: 1, 10, 100, 11. The keys that a
 //! scan must return are determined before it is sent. Keys that are inserted meanwhile may appear between them.
 
 use std::collections::BTreeMap;

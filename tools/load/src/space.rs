@@ -14,6 +14,7 @@ use annulus_types::limits::VALUE_BYTES;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
 
+use crate::tags::Tags;
 use crate::target::Found;
 
 /// The minimum value size, which is the size of the header.
@@ -86,6 +87,7 @@ struct Inserts {
 #[derive(Debug)]
 pub struct Space {
     prefix: String,
+    tags: Tags,
     run: u32,
     text: Bytes,
     value_bytes: usize,
@@ -109,6 +111,7 @@ impl Space {
         }
         Self {
             prefix: prefix.to_owned(),
+            tags: Tags::default(),
             run: random.u64() as u32,
             text: text.freeze(),
             value_bytes,
@@ -120,15 +123,31 @@ impl Space {
         }
     }
 
+    /// Names the keys `<prefix><number>/{<tag>}`. Call it before any key is written.
+    #[must_use]
+    pub fn with_tags(self, tags: Tags) -> Self {
+        Self { tags, ..self }
+    }
+
     /// The key with this number.
     #[must_use]
     pub fn key(&self, number: u64) -> Bytes {
-        Bytes::from(format!("{}{number}", self.prefix))
+        match self.tags.of(number) {
+            // A slash sorts before every digit, so tags do not change the order that scans expect.
+            Some(tag) => Bytes::from(format!("{}{number}/{{{tag}}}", self.prefix)),
+            None => Bytes::from(format!("{}{number}", self.prefix)),
+        }
     }
 
     /// The inverse of [`Space::key`]. `None` if `key` is not one of this run's keys.
     pub(crate) fn number_of(&self, key: &[u8]) -> Option<u64> {
-        str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?.parse().ok()
+        let name = str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?;
+        let (digits, tag) = match name.split_once("/{") {
+            Some((digits, rest)) => (digits, Some(rest.strip_suffix('}')?)),
+            None => (name, None),
+        };
+        let number = digits.parse().ok()?;
+        (tag == self.tags.of(number)).then_some(number)
     }
 
     /// The range that contains all keys.

@@ -63,25 +63,6 @@ fn losses_that_would_not_fit_are_advice() {
 }
 
 #[test]
-fn sizes_are_uneven_only_if_a_large_cluster_deviates_from_its_shares() {
-    let advice = |nodes: u32, first_shard_gib: u64, max_group_gib: u64| {
-        let mut evidence = evidence(nodes, |sample| {
-            for (shard, node) in (1..).zip(&mut sample.status.nodes) {
-                node.shards[0].shard = shard;
-                node.shards[0].bytes = if shard == 1 { first_shard_gib * GIB } else { GIB };
-            }
-        });
-        let max_group_bytes = max_group_gib * GIB;
-        evidence.growth = Some(v1::GrowthStatus { max_group_bytes, ..Default::default() });
-        summary(&evidence)
-    };
-    assert_eq!(advice(4, 3, 4), "size-imbalance");
-    assert_eq!(advice(4, 2, 1), "", "the sizes are within the limit");
-    assert_eq!(advice(4, 3, 5), "", "no node is large");
-    assert_eq!(advice(3, 9, 1), "", "every node holds all shards");
-}
-
-#[test]
 fn full_node_is_drained_only_after_another_can_take_its_replicas() {
     for (zones, expected) in [
         (&["", "", "", ""][..], "Otherwise run `kvctl node drain 1`"),

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use annulus_proto::v1;
 
 use super::NodeSurvey;
+use crate::stored::command::balance;
 use crate::stored::command::merges::merge_after_ms;
 use crate::stored::command::splits::{is_enabled, max_group_bytes};
 use crate::stored::state::{StateExt, id_of};
@@ -91,6 +92,10 @@ fn taken(from: &v1::ManagerState, state: &v1::ManagerState) -> Vec<String> {
             0 => "merge_after off".to_owned(),
             ms => format!("merge_after {ms}ms"),
         });
+    }
+    if balance::stored(state).is_some() {
+        let mode = balance::name_of(balance::mode(state));
+        taken.push(format!("balance {mode}, balance_after {}ms", balance::after_ms(state)));
     }
     if !state.leader_zones.is_empty() {
         taken.push(format!("leader_zones {}", state.leader_zones.join(",")));

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_ring::{PlacementNode, first_nodes};
 use annulus_types::GroupId;
-use annulus_types::token::slice_bounds;
 
-use crate::policy::planner::{PlanGroup, PlanNode};
-use crate::policy::planner_adapter::groups_of;
+use crate::policy::planner::{Measure, PlanGroup, PlanNode};
+use crate::policy::planner_adapter::{groups_of, with_shards};
+use crate::stored::command::balance::{loads, sizes, weight};
 use crate::stored::command::splits::{lowest_free, used_lanes};
 
+#[derive(Clone)]
 pub(super) struct Draft<'a> {
     state: &'a v1::ManagerState,
     /// The existing groups, and then the planned ones with ids that sort as their real ones will.
@@ -53,8 +54,26 @@ impl<'a> Draft<'a> {
         eligible.min_by_key(|(_, group)| Reverse(size(group))).map(|(at, _)| at)
     }
 
-    pub fn halve(&mut self, at: usize, rule: String) {
-        self.cut(at, u64::from(self.groups[at].shards / 2), rule);
+    /// Plans a split into parts of about the same size or load. Stored figures take priority over the ring's order.
+    pub fn halve(&mut self, at: usize, measure: Measure, rule: String) {
+        let stats = if measure == Measure::Size { sizes(self.state) } else { loads(self.state) };
+        if stats.is_none() {
+            return self.cut(at, u64::from(self.groups[at].shards / 2), rule);
+        }
+        let mut heaviest_first = self.shards[at].clone();
+        heaviest_first.sort_by_key(|shard| Reverse(weight(stats, shard)));
+        let mut give = BTreeSet::new();
+        let (mut kept, mut given) = (0, 0);
+        for shard in heaviest_first {
+            if given < kept {
+                given += weight(stats, shard);
+                give.insert(shard.id);
+            } else {
+                kept += weight(stats, shard);
+            }
+        }
+        self.shards[at].sort_by_key(|shard| give.contains(&shard.id));
+        self.cut(at, give.len() as u64, rule);
     }
 
     /// Plans a split that moves the last `count` shards of a group to a new one.
@@ -80,17 +99,12 @@ impl<'a> Draft<'a> {
             child_lane,
             ..Default::default()
         });
-        let token = |it: &&v1::ShardRoute| slice_bounds(it.slice, self.state.shards_total).0;
-        let part = |shards: &[&v1::ShardRoute], bytes| PlanGroup {
-            bytes,
-            shards: shards.len() as u32,
-            tokens: shards.iter().map(token).collect(),
-            ..parent.clone()
-        };
-        let bytes = parent.bytes / total as u64 * count;
+        let child = with_shards(self.state, parent.clone(), &give);
+        let bytes = parent.bytes / Measure::Size.of(parent) * Measure::Size.of(&child);
         let id = GroupId(self.groups.last().map_or(0, |last| last.id.0).saturating_add(1));
-        let child = PlanGroup { id, lane: child_lane, ..part(&give, bytes) };
-        self.groups[at] = part(keep, parent.bytes - bytes);
+        let child = PlanGroup { id, lane: child_lane, bytes, pinned: None, ..child };
+        let rest = PlanGroup { bytes: parent.bytes - bytes, ..parent.clone() };
+        self.groups[at] = with_shards(self.state, rest, keep);
         self.groups.push(child);
         self.shards.push(give);
     }

@@ -126,7 +126,7 @@ fn start(state: &v1::ManagerState, merge: &v1::Merge) -> v1::ManagerCommand {
         table_version: state.table_version,
         moves,
         why: "only groups with the same home can merge".to_owned(),
-        applied: false,
+        ..Default::default()
     };
     v1::ManagerCommand { command: Some(Change::AddMoves(plan)) }
 }

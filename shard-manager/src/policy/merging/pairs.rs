@@ -16,8 +16,9 @@ use annulus_types::ids::allocated_id;
 
 use crate::policy::growth;
 use crate::policy::observed::merge_reports::Parties;
-use crate::policy::planner::{Constraints, Limit, NodeState, limits_of};
-use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, plan_steps};
+use crate::policy::pacing::balancing_splits;
+use crate::policy::planner::{Constraints, Limit, Measure, NodeState};
+use crate::policy::planner_adapter::{WeightSource, groups_of, limits_for, nodes_of, plan_steps};
 use crate::stored::command::merges::{is_merging_on, is_pinned, nodes_with, recent_failures};
 use crate::stored::command::splits::{max_group_bytes, publish};
 use crate::stored::state::StateExt;
@@ -32,6 +33,7 @@ struct Source {
     has_failed: bool,
     bytes: u64,
     shards: u64,
+    load: u64,
     /// The child of a planned merge has the id of its first source.
     id: u64,
     home: u32,
@@ -58,6 +60,7 @@ impl Pair {
             has_failed: first.has_failed || second.has_failed,
             bytes: first.bytes.saturating_add(second.bytes),
             shards: first.shards + second.shards,
+            load: first.load + second.load,
             is_planned: true,
             ..first
         }
@@ -71,9 +74,11 @@ struct Draft {
     sources: Vec<BTreeMap<u32, BTreeSet<Source>>>,
     /// The ids of each group's shards.
     shards: BTreeMap<u64, Vec<u64>>,
-    /// The number of shards that each node leads, and its limits.
+    /// The load that each node leads, and its limits.
     leads: BTreeMap<u32, (u64, Limit)>,
     max_bytes: u64,
+    /// The sorted shards of each group that was split for size or load. No merge restores such a group.
+    split_groups: BTreeSet<Vec<u64>>,
 }
 
 impl Draft {
@@ -84,22 +89,27 @@ impl Draft {
         if up.is_empty() || !is_merging_on(state) || state.unfinished().next().is_some() {
             return draft;
         }
-        let limits = limits_of(&up, state.shards.len() as u64, state.replication).leads;
+        let views = groups_of(state, &BTreeSet::new());
+        let limits = limits_for(state, &up, &views).leads;
         draft.leads = up.iter().zip(limits).map(|(node, limit)| (node.id.0, (0, limit))).collect();
         for shard in &state.shards {
             draft.shards.entry(shard.group).or_default().push(shard.id);
         }
+        draft.split_groups =
+            balancing_splits(state).map(|split| sorted(&split.keep, &split.give)).collect();
         let failed = recent_failures(state).map(|merge| Parties::of(merge.command.as_ref()));
         let failed: BTreeSet<u64> = failed.flat_map(Parties::sources).collect();
         let mut sets: BTreeMap<BTreeSet<u32>, BTreeMap<u32, BTreeSet<Source>>> = BTreeMap::new();
-        for group in &state.groups {
+        for (group, view) in state.groups.iter().zip(&views) {
             let v1::GroupRecord { id, home, bytes, .. } = *group;
-            let shards = draft.shards.get(&id).map_or(0, |shards| shards.len() as u64);
-            draft.leads.entry(home).and_modify(|(led, _)| *led += shards);
+            let shards = draft.shards.entry(id).or_default().len() as u64;
+            let load = Measure::Load.of(view);
+            draft.leads.entry(Measure::Load.owners(view)[0].0).and_modify(|(led, _)| *led += load);
             let nodes = nodes_with(group);
             if !is_pinned(group) && nodes.iter().all(|node| draft.leads.contains_key(node)) {
                 let has_failed = failed.contains(&id);
-                let source = Source { has_failed, bytes, shards, id, home, is_planned: false };
+                let source =
+                    Source { has_failed, bytes, shards, load, id, home, is_planned: false };
                 sets.entry(nodes).or_default().entry(home).or_default().insert(source);
             }
         }
@@ -123,10 +133,18 @@ impl Draft {
 
     fn fits(&self, pair: &Pair) -> bool {
         let (to, from) = (self.leads.get(&pair.first.home), self.leads.get(&pair.second.home));
-        let shards = pair.second.shards;
-        let can_rehome = to.is_some_and(|(led, limit)| led + shards <= limit.high)
-            && from.is_some_and(|(led, limit)| *led >= limit.low + shards);
-        pair.child().bytes <= self.max_bytes && (can_rehome || !pair.needs_rehome())
+        let load = pair.second.load;
+        let can_rehome = to.is_some_and(|(led, limit)| led + load <= limit.high)
+            && from.is_some_and(|(led, limit)| *led >= limit.low + load);
+        let undoes_split = || {
+            !self.split_groups.is_empty()
+                && self
+                    .split_groups
+                    .contains(&sorted(&self.shards[&pair.first.id], &self.shards[&pair.second.id]))
+        };
+        pair.child().bytes <= self.max_bytes
+            && (can_rehome || !pair.needs_rehome())
+            && !undoes_split()
     }
 
     fn describe(&self, pair: Pair) -> v1::Merge {
@@ -149,8 +167,8 @@ impl Draft {
 
     fn merge(&mut self, pair: Pair) {
         let Pair { first, second, set } = pair;
-        self.leads.entry(second.home).and_modify(|(led, _)| *led -= second.shards);
-        self.leads.entry(first.home).and_modify(|(led, _)| *led += second.shards);
+        self.leads.entry(second.home).and_modify(|(led, _)| *led -= second.load);
+        self.leads.entry(first.home).and_modify(|(led, _)| *led += second.load);
         let given = self.shards.remove(&second.id).unwrap_or_default();
         self.shards.entry(first.id).or_default().extend(given);
         let homes = &mut self.sources[set];
@@ -177,6 +195,12 @@ impl Draft {
             is_at_rest(&state)
         })
     }
+}
+
+fn sorted(first: &[u64], second: &[u64]) -> Vec<u64> {
+    let mut shards = [first, second].concat();
+    shards.sort_unstable();
+    shards
 }
 
 /// The next merge, if there is one. It depends only on the stored state, and need not be due.

@@ -11,8 +11,11 @@ use crate::policy::growth::lacks_checkpoints;
 use crate::policy::leader_zones;
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::Parties;
+use crate::policy::pacing::merges_from_ms;
 use crate::policy::planner_adapter::has_unapplied_weights;
 use crate::policy::schedule::is_manual;
+use crate::policy::shares::Owners;
+use crate::stored::command::balance::mode;
 use crate::stored::command::merges::{merge_after_ms, recent_failures};
 use crate::stored::command::splits::shards_of;
 use crate::stored::state::{StateExt, id_of, is_recovering, is_settled, is_up};
@@ -60,7 +63,8 @@ pub(super) fn check(
     }
     let Some(reason) = obstacle(state, observed, now, merge) else { return Readiness::Ready };
     let decided_ms = state.history.last().map_or(0, |decision| decision.at_ms);
-    let since_ms = decided_ms.max(due_at_ms(state)).max(retry_at_ms(state));
+    let since_ms =
+        decided_ms.max(due_at_ms(state)).max(retry_at_ms(state)).max(merges_from_ms(state));
     if now.group_ms.saturating_sub(since_ms) < READY_TIMEOUT_MS {
         Readiness::Soon
     } else {
@@ -89,11 +93,35 @@ fn blocker(
         && !leader_zones::preferred(state, observed).contains_key(&first)
     {
         format!("node {} must lead both groups, but its disk is slow", merge.home)
+    } else if would_overload(state, observed, now, second, merge.home) {
+        format!("node {} would serve too much of the load with both groups", merge.home)
     } else if Backoff::of(state).is_delayed(&rehome, now.group_ms) {
         format!("a move of group {second} has failed, and is retried later")
     } else {
         return None;
     })
+}
+
+/// Whether the group's present load would help to overload `home`, so that a split for load might undo the merge.
+fn would_overload(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+    group: u64,
+    home: u32,
+) -> bool {
+    if mode(state) != v1::BalanceMode::Load || !state.leader_zones.is_empty() {
+        return false;
+    }
+    let Some(measured) = observed.meter.measurements(now.mono_ms) else { return false };
+    let mut leaders = Owners::leaders(state, now.group_ms);
+    let mut rate = 0;
+    for shard in state.shards.iter().filter(|shard| shard.group == group) {
+        leaders.by_shard[shard.slice as usize] = vec![home];
+        rate += measured.rates[shard.slice as usize];
+    }
+    let portion = leaders.divide(&measured.rates).into_iter().find(|portion| portion.node == home);
+    portion.is_some_and(|portion| portion.is_overloaded() && rate > portion.amount / 20)
 }
 
 /// A lasting reason that applies to every merge. `now_ms` is on the replicated clock.
@@ -107,6 +135,9 @@ pub(super) fn cluster_blocker(state: &v1::ManagerState, now_ms: u64) -> Option<S
         reason
     } else if now_ms < due_at_ms(state) {
         format!("the nodes must stay unchanged for another {} s", wait_s(due_at_ms(state)))
+    } else if now_ms < merges_from_ms(state) {
+        let seconds = wait_s(merges_from_ms(state));
+        format!("the stored sizes and loads must stay unchanged for another {seconds} s")
     } else if now_ms < retry_at_ms(state) {
         format!("the last merge did not complete; retrying in {} s", wait_s(retry_at_ms(state)))
     } else if is_manual(state) {

@@ -93,7 +93,7 @@ fn by_quotas(cluster: &Cluster<'_>) -> (Members, Homes) {
 
 /// Comes as close to the `ideal` table of [`by_quotas`] as the constraints allow.
 fn towards(cluster: &Cluster<'_>, ideal: &[PlannedGroup]) -> (Members, Homes) {
-    let shards = cluster.groups.iter().map(GroupView::shards).sum();
+    let shards = cluster.groups.iter().map(GroupView::size).sum();
     let limits = Limits::new(&cluster.up, &cluster.zones, shards, cluster.size);
     let mut spread = Spread::new(cluster, &limits.copies);
     spread.follow_ideal();

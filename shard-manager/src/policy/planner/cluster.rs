@@ -17,7 +17,7 @@ use annulus_types::{NodeId, Token};
 use super::constraints::{Constraints, Margin};
 use super::flow::Cost;
 use super::limits::Limits;
-use super::model::{NodeState, PlanGroup, PlanNode, PlannedGroup, Rules};
+use super::model::{Measure, NodeState, PlanGroup, PlanNode, PlannedGroup, Rules};
 use super::node_quotas::{Quotas, Zone, zones};
 
 /// Positions in a shard's walk count from 0 and are capped at this value, so all later nodes cost the same.
@@ -60,8 +60,12 @@ pub(super) struct GroupView<'a> {
 }
 
 impl GroupView<'_> {
-    pub fn shards(&self) -> u64 {
-        self.group.shards.into()
+    pub fn size(&self) -> u64 {
+        Measure::Size.of(self.group)
+    }
+
+    pub fn load(&self) -> u64 {
+        Measure::Load.of(self.group)
     }
 
     /// Whether the group has lost its majority. It then cannot commit a membership change, so it is left alone.
@@ -114,7 +118,7 @@ impl<'a> Cluster<'a> {
     pub fn changeable(&self) -> Vec<usize> {
         let mut groups: Vec<usize> = (0..self.groups.len()).collect();
         groups.retain(|at| !self.groups[*at].has_lost_majority());
-        groups.sort_by_key(|at| Reverse(self.groups[*at].shards()));
+        groups.sort_by_key(|at| Reverse(self.groups[*at].size()));
         groups
     }
 

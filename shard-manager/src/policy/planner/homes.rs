@@ -3,7 +3,7 @@
 //! A group keeps its home if it can. While a node is outside its limits, homes are passed along the shortest chain
 //! that reduces the penalty: one node gives a group to another member, which may give one of its own to a third, and
 //! so on, possibly back to the first. Nothing is copied for that. If a serious penalty remains, the last node of a
-//! chain may join the group that it is given.
+//! chain may join the group that it is given. With stored loads it may not, because load never copies data.
 //!
 //! Invariant: every change reduces the penalty of the copies, or else that of the homes without raising the first.
 //! Whether a change is found depends only on the table, so the search finds none in its own result.
@@ -79,14 +79,14 @@ impl<'a> Homes<'a> {
             } else if let Some(home) =
                 spread.cluster.position(view.group.home).filter(|_| view.has_lost_majority())
             {
-                homes.loads[home] += view.shards();
+                homes.loads[home] += view.load();
             }
         }
         for group in spread.cluster.changeable() {
             let key = |node: &&usize| {
                 (
                     spread.unfitness(**node),
-                    limits[**node].usage(homes.loads[**node] + homes.shards(group)),
+                    limits[**node].usage(homes.loads[**node] + homes.load(group)),
                 )
             };
             if let (None, Some(home)) =
@@ -98,18 +98,30 @@ impl<'a> Homes<'a> {
         homes
     }
 
-    fn shards(&self, group: usize) -> u64 {
-        self.spread.cluster.groups[group].shards()
+    fn load(&self, group: usize) -> u64 {
+        self.spread.cluster.groups[group].load()
     }
 
     fn assign(&mut self, group: usize, to: usize) {
-        let shards = self.shards(group);
+        let cluster = self.spread.cluster;
+        let load = self.load(group);
+        let record = cluster.groups[group].group;
+        // A pin lasts until the home changes. Such a group counts for its pinned node, and is never passed on.
+        if let Some(pinned) = record.pinned.and_then(|node| cluster.position(node))
+            && self.spread.members[group].contains(&pinned)
+            && cluster.up[to].id == record.home
+        {
+            debug_assert!(self.chosen[group].is_none());
+            self.chosen[group] = Some(to);
+            self.loads[pinned] += load;
+            return;
+        }
         if let Some(from) = self.chosen[group].replace(to) {
             self.led[from].remove(&group);
-            self.loads[from] -= shards;
+            self.loads[from] -= load;
         }
         self.led[to].insert(group);
-        self.loads[to] += shards;
+        self.loads[to] += load;
     }
 
     /// Passes homes along one chain, if any helps. The caller must then make the exchange that the chain needs.
@@ -121,8 +133,10 @@ impl<'a> Homes<'a> {
         let search =
             |may_join| self.search(over(), may_join).or_else(|| self.search(nodes(), may_join));
         let free = (worst > Penalty::NONE).then(|| search(false))?;
-        let (_, chain, exchange) =
-            free.or_else(|| (worst.serious() > Penalty::NONE).then(|| search(true))?)?;
+        let limits = self.spread.cluster.limits?;
+        let may_copy = limits.requests_per_second.is_none() && !limits.is_settled;
+        let (_, chain, exchange) = free
+            .or_else(|| (may_copy && worst.serious() > Penalty::NONE).then(|| search(true))?)?;
         chain.passes.into_iter().for_each(|(group, to)| self.assign(group, to));
         Some(exchange)
     }
@@ -167,7 +181,7 @@ impl<'a> Homes<'a> {
     /// The best way to end a chain by giving `group` to a node that has room for it but is not a member.
     fn join(&self, chain: &Chain, group: usize) -> Option<Found> {
         let can_take = |to: &usize| {
-            self.loads[*to] + self.shards(group) <= self.limits[*to].high
+            self.loads[*to] + self.load(group) <= self.limits[*to].high
                 && *to != chain.start
                 && !chain.has_reached(*to)
                 && !self.spread.members[group].contains(to)
@@ -185,13 +199,12 @@ impl<'a> Homes<'a> {
 
     /// The change of the penalty without the chain's last node and with it, and the drift.
     fn rate(&self, Chain { start, passes }: &Chain) -> (Penalty, Penalty, i64) {
-        let shards =
-            |pass: Option<&(usize, usize)>| pass.map_or(0, |(group, _)| self.shards(*group));
+        let passed = |pass: Option<&(usize, usize)>| pass.map_or(0, |(group, _)| self.load(*group));
         let returning = passes.last().filter(|(_, to)| to == start);
-        let first = (*start, shards(returning), shards(passes.first()));
+        let first = (*start, passed(returning), passed(passes.first()));
         let others = passes.iter().enumerate().filter(|(_, pass)| pass.1 != *start);
         let others =
-            others.map(|(at, pass)| (pass.1, shards(Some(pass)), shards(passes.get(at + 1))));
+            others.map(|(at, pass)| (pass.1, passed(Some(pass)), passed(passes.get(at + 1))));
         let (mut before_last, mut change, mut drift) = (Penalty::NONE, Penalty::NONE, 0);
         for (node, gained, lost) in [first].into_iter().chain(others) {
             let (limit, load) = (&self.limits[node], self.loads[node]);

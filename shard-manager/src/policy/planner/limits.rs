@@ -1,13 +1,16 @@
 //! Each node's share of the shards, and how far it may be from that share.
 //!
 //! A share of the led shards follows the node's weight. So does a share of the copies, unless zones or the rule of one
-//! replica per node force another.
+//! replica per node force another. With stored sizes or loads, their units take the place of shards.
 
 use std::ops::{Add, Sub};
 
 use annulus_ring::PlacementNode;
+use annulus_types::NodeId;
 
+use super::model::{Measure, PlanGroup};
 use super::node_quotas::{Quotas, Zone};
+use super::rule::Rule;
 
 /// The most that a node should have, as a percentage of its share. It may always have its share rounded up.
 const MAX_PERCENT: u64 = 115;
@@ -30,6 +33,8 @@ pub struct Limit {
     pub high: u64,
     /// The value of `high` if only weights mattered.
     pub fair: u64,
+    /// Whether the unit is a stored size or load.
+    pub is_measured: bool,
 }
 
 impl Limit {
@@ -38,7 +43,14 @@ impl Limit {
         let share = shards * part;
         let high = (share * MAX_PERCENT / (100 * whole)).max(share.div_ceil(whole));
         let low = (share * MIN_PERCENT).div_ceil(100 * whole).min(share / whole);
-        Self { milli: (share * MILLI / whole).max(1), least: 0, low, high, fair: high }
+        Self {
+            milli: (share * MILLI / whole).max(1),
+            least: 0,
+            low,
+            high,
+            fair: high,
+            is_measured: false,
+        }
     }
 
     fn for_leads(self) -> Self {
@@ -64,7 +76,12 @@ impl Limit {
 
     pub(super) fn penalty(&self, load: u64) -> Penalty {
         let excess = |more: u64, less| more.saturating_sub(less) as i64;
-        Penalty([excess(load, self.high), excess(self.least, load), excess(self.low, load)])
+        let mut above = load.saturating_sub(self.high);
+        if self.is_measured {
+            // Large shards can put the limit out of reach. The square still spreads them evenly.
+            above = (above * above * MILLI * MILLI).div_ceil(self.milli);
+        }
+        Penalty([above as i64, excess(self.least, load), excess(self.low, load)])
     }
 
     /// How the squared distance from the share changes. It ranks the changes that reduce the penalty.
@@ -108,9 +125,43 @@ impl Sub for Penalty {
 pub struct Limits {
     pub leads: Vec<Limit>,
     pub copies: Vec<Limit>,
+    /// The total of the stored loads, if there are any.
+    pub requests_per_second: Option<u64>,
+    /// Whether the replicas are settled, so that none moves for balance.
+    pub is_settled: bool,
 }
 
 impl Limits {
+    pub(crate) fn of(&self, measure: Measure) -> &[Limit] {
+        if measure == Measure::Size { &self.copies } else { &self.leads }
+    }
+
+    /// Compares the amount of `node`, whose index is `at`, with its share.
+    pub(crate) fn describe<'a>(
+        &self,
+        measure: Measure,
+        groups: impl Iterator<Item = &'a PlanGroup>,
+        at: usize,
+        node: NodeId,
+    ) -> Rule {
+        let (mut has, mut total, mut bytes) = (0, 0, 0);
+        for group in groups {
+            total += measure.of(group);
+            if measure.owners(group).contains(&node) {
+                has += measure.of(group);
+                bytes += group.bytes;
+            }
+        }
+        let limit = self.of(measure)[at];
+        let percent = limit.usage(has) / 10;
+        match (measure, self.requests_per_second) {
+            (Measure::Size, _) if limit.is_measured => Rule::Size { node, bytes, percent },
+            (Measure::Size, _) => Rule::Copies { node, has, share: limit.share() },
+            (Measure::Load, Some(rate)) => Rule::Load { node, rate: rate * has / total, percent },
+            (Measure::Load, None) => Rule::LedShards { node, has, share: limit.share() },
+        }
+    }
+
     /// The limits for `shards` shards in groups of `size` members.
     pub(super) fn new(nodes: &[PlacementNode], zones: &[Zone], shards: u64, size: usize) -> Self {
         let total_weight: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
@@ -132,6 +183,7 @@ impl Limits {
         Self {
             leads: nodes.iter().map(|node| by_weight(shards, node).for_leads()).collect(),
             copies: nodes.iter().zip(&quotas.targets).map(copies).collect(),
+            ..Self::default()
         }
     }
 }

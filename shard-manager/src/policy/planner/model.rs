@@ -55,6 +55,38 @@ pub struct PlanGroup {
     pub shards: u32,
     /// The first token of each hosted shard, in any order. Without tokens, the ring prefers no node (rule 5).
     pub tokens: Vec<Token>,
+    /// The sums of the shards' stored sizes and loads. Without one, each shard counts as 1.
+    pub size: Option<u64>,
+    pub load: Option<u64>,
+    /// The node to which an operator has pinned the leadership. It is set only together with `load`.
+    pub pinned: Option<NodeId>,
+}
+
+/// One of the two quantities that a plan by shards balances.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measure {
+    /// Counts for every member.
+    Size,
+    /// Counts for the leader.
+    Load,
+}
+
+impl Measure {
+    pub(crate) fn of(self, group: &PlanGroup) -> u64 {
+        let stored = if self == Self::Size { group.size } else { group.load };
+        stored.unwrap_or(group.shards.into())
+    }
+
+    /// The nodes for which the group counts.
+    pub(crate) fn owners(self, group: &PlanGroup) -> Vec<NodeId> {
+        let members: Vec<NodeId> = group.members.iter().map(|member| member.node).collect();
+        match self {
+            Self::Size => members,
+            Self::Load => {
+                vec![group.pinned.filter(|node| members.contains(node)).unwrap_or(group.home)]
+            }
+        }
+    }
 }
 
 /// The cluster settings that affect planning.

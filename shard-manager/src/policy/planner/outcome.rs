@@ -147,20 +147,21 @@ fn beyond(
     lines
 }
 
-/// Describes the nodes that end up with more shards than their weights call for.
+/// Describes the nodes that end up with more shards than their weights call for. Stored sizes and loads may be old,
+/// so `balancing` reports those imbalances from measurements.
 fn above_limits(cluster: &Cluster<'_>, after: &[PlannedGroup], limits: &Limits) -> Vec<String> {
     let mut lines = Vec::new();
     for (at, node) in cluster.up.iter().map(|node| node.id).enumerate() {
         let count = |counts: &dyn Fn(&PlannedGroup) -> bool| -> u64 {
             let counted = cluster.groups.iter().zip(after).filter(|(_, group)| counts(group));
-            counted.map(|(view, _)| view.shards()).sum()
+            counted.map(|(view, _)| u64::from(view.group.shards)).sum()
         };
         for (unit, has, limit) in [
             (LED_SHARDS, count(&|group| group.home == node), limits.leads[at]),
             ("shard copies", count(&|group| group.members.contains(&node)), limits.copies[at]),
         ] {
             let why = match has {
-                _ if has <= limit.fair => continue,
+                _ if limit.is_measured || has <= limit.fair => continue,
                 _ if limit.high > limit.fair => {
                     "zone diversity and one replica per node take priority"
                 }
@@ -191,6 +192,7 @@ impl Step {
             StepKind::Rehome { home, lane, .. } => {
                 group.home = home;
                 group.lane = lane;
+                group.pinned = None;
             }
         }
     }

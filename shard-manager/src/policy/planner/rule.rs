@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use annulus_text::units::human_bytes;
 use annulus_types::NodeId;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +30,10 @@ pub enum Rule {
     Copies { node: NodeId, has: u64, share: u64 },
     /// A node is the preferred leader of too few or too many shards (rule 3).
     LedShards { node: NodeId, has: u64, share: u64 },
+    /// A node holds too little or too much data, by the stored sizes (rule 3).
+    Size { node: NodeId, bytes: u64, percent: u64 },
+    /// A node leads too little or too much of the stored load (rule 3).
+    Load { node: NodeId, rate: u64, percent: u64 },
     /// Neither node's quota requires the step, but it lets other nodes reach theirs.
     Exchange,
     /// The current preferred leader is leaving the group.
@@ -65,6 +70,16 @@ impl fmt::Display for Rule {
             }
             Self::LedShards { node, has, share } => {
                 write!(f, "node {node} is the home of {has} shards, and its share is {share}")
+            }
+            Self::Size { node, bytes, percent } => {
+                write!(
+                    f,
+                    "node {node} holds {}, about {percent} % of its share",
+                    human_bytes(*bytes)
+                )
+            }
+            Self::Load { node, rate, percent } => {
+                write!(f, "node {node} serves {rate} requests/s, about {percent} % of its share")
             }
             Self::Exchange => {
                 f.write_str("this is the cheapest way for other nodes to reach their quotas")

@@ -5,6 +5,9 @@
 //! replica that evens out the load most for each shard copied. If no such move is left, a node above its limit swaps a
 //! replica for a smaller one. Changes that copy nothing more come first, such as sending a new replica elsewhere.
 //!
+//! Stored loads never cause a change. They only choose among the changes that size calls for, so that a new node gets
+//! replicas of hot groups, which it can then lead.
+//!
 //! Under constraints, `fit` makes the first step, and vetoes changes.
 //!
 //! Invariant: the search makes a change only if it reduces the penalty, which depends on nothing but the table. It
@@ -18,6 +21,9 @@ use std::collections::BTreeSet;
 use super::cluster::Cluster;
 use super::constraints::{Constraints, Margin};
 use super::limits::{Limit, Penalty};
+
+/// The least drift per copied unit of a stored size. A move must narrow a gap that exceeds its size by 5 % of a share.
+const MIN_DRIFT: i64 = 100;
 
 /// Moves a replica of `group`. All fields are indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +48,8 @@ pub(super) struct Spread<'a> {
     /// Whether a group has too few members on nodes that are up or, under constraints, in the proper zones.
     is_short: Vec<bool>,
     copies: Vec<u64>,
+    /// The stored load of each node's replicas, whoever leads them.
+    loads: Vec<u64>,
     /// The cluster's constraints, in which the members that need a copy have claimed their space.
     constraints: Constraints,
 }
@@ -54,10 +62,14 @@ impl<'a> Spread<'a> {
         }
         let mut constraints = cluster.constraints.clone();
         let mut members = Vec::new();
+        let mut loads = vec![0; limits.len()];
         for view in &cluster.groups {
             let up: Vec<usize> =
                 view.replicas.keys().filter_map(|node| cluster.position(*node)).collect();
-            up.iter().for_each(|node| copies[*node] += view.shards());
+            for node in &up {
+                copies[*node] += view.size();
+                loads[*node] += view.load();
+            }
             let up = if view.has_lost_majority() { Vec::new() } else { up };
             for node in
                 up.iter().map(|node| cluster.up[*node].id).filter(|node| !view.has_intact(*node))
@@ -67,7 +79,8 @@ impl<'a> Spread<'a> {
             members.push(up);
         }
         let is_short = members.iter().map(|up| up.len() < cluster.size).collect();
-        let mut spread = Self { cluster, limits, zone_of, members, is_short, copies, constraints };
+        let mut spread =
+            Self { cluster, limits, zone_of, members, is_short, copies, loads, constraints };
         if cluster.ideal.is_some() {
             spread.complete_within_constraints();
         } else {
@@ -143,10 +156,10 @@ impl<'a> Spread<'a> {
 
     /// Adds the eligible node that is least busy, if there is one.
     fn add(&mut self, group: usize, is_eligible: impl Fn(&Self, usize) -> bool) -> bool {
-        let shards = self.cluster.groups[group].shards();
+        let size = self.cluster.groups[group].size();
         let others = (0..self.limits.len()).filter(|node| !self.members[group].contains(node));
         let key = |node: &usize| {
-            (self.limits[*node].usage(self.copies[*node] + shards), self.cost(group, *node))
+            (self.limits[*node].usage(self.copies[*node] + size), self.cost(group, *node))
         };
         let best = others.filter(|node| is_eligible(self, *node)).min_by_key(key);
         best.map(|node| self.join(group, node)).is_some()
@@ -154,7 +167,8 @@ impl<'a> Spread<'a> {
 
     fn leave(&mut self, group: usize, node: usize) {
         self.members[group].retain(|member| *member != node);
-        self.copies[node] -= self.cluster.groups[group].shards();
+        self.copies[node] -= self.cluster.groups[group].size();
+        self.loads[node] -= self.cluster.groups[group].load();
         if self.needs_copy(group, node) {
             self.constraints.release(self.cluster.groups[group].group.id, self.id(node));
         }
@@ -163,7 +177,8 @@ impl<'a> Spread<'a> {
     fn join(&mut self, group: usize, node: usize) {
         self.members[group].push(node);
         self.members[group].sort_unstable();
-        self.copies[node] += self.cluster.groups[group].shards();
+        self.copies[node] += self.cluster.groups[group].size();
+        self.loads[node] += self.cluster.groups[group].load();
         if self.needs_copy(group, node) {
             self.constraints.claim(self.cluster.groups[group].group.id, self.id(node));
         }
@@ -232,15 +247,45 @@ impl<'a> Spread<'a> {
 
     /// The best of the allowed exchanges that reduce the penalty.
     fn best(&self, exchanges: impl Iterator<Item = Exchange>) -> Option<Exchange> {
-        let rated = exchanges.filter_map(|it| Some((self.rank(it, Penalty::lt)?, it)));
-        rated.min().map(|(_, exchange)| exchange)
+        let rate = |exchange: Exchange| {
+            let (copies, drift, ring) = self.rank(exchange, Penalty::lt)?;
+            let is_wasteful = self.limits[0].is_measured && copies > 0 && drift > -MIN_DRIFT;
+            let for_leaders = (self.moved_replicas(exchange), self.load_drift(exchange));
+            (!is_wasteful).then_some(((copies, for_leaders, drift, ring), exchange))
+        };
+        exchanges.filter_map(rate).min().map(|(_, exchange)| exchange)
+    }
+
+    /// With stored figures, how many replicas of the group the plan moves already. If whole groups moved, the old and
+    /// the new nodes would share none, and could not pass load to each other.
+    fn moved_replicas(&self, (Move { group, .. }, _): Exchange) -> usize {
+        let record = self.cluster.groups[group].group;
+        if record.size.is_none() && record.load.is_none() {
+            return 0;
+        }
+        self.members[group].iter().filter(|node| self.needs_copy(group, **node)).count()
+    }
+
+    /// How the exchange changes the distance of the nodes' possible loads from their shares. 0 without stored loads.
+    fn load_drift(&self, (Move { group, from, to }, back): Exchange) -> i64 {
+        let Cluster { limits, groups, size, .. } = self.cluster;
+        let Some(limits) = limits.filter(|limits| limits.requests_per_second.is_some()) else {
+            return 0;
+        };
+        let drift = |node: usize, gained: u64, lost: u64| {
+            let load = self.loads[node];
+            limits.leads[node].drift(load / *size as u64, (load + gained - lost) / *size as u64)
+        };
+        let out = groups[group].load();
+        let back = back.map_or(0, |back| groups[back.group].load());
+        drift(from, back, out) + drift(to, out, back)
     }
 
     /// The rank of an exchange, if it is allowed and its change of the penalty compares to none as `is_good` says.
     fn rank(&self, exchange: Exchange, is_good: fn(&Penalty, &Penalty) -> bool) -> Option<Rank> {
-        let shards = |it: Move| self.cluster.groups[it.group].shards();
+        let size = |it: Move| self.cluster.groups[it.group].size();
         let (Move { from, to, .. }, out, back) =
-            (exchange.0, shards(exchange.0), exchange.1.map_or(0, shards));
+            (exchange.0, size(exchange.0), exchange.1.map_or(0, size));
         let (source, target) = (&self.limits[from], &self.limits[to]);
         let (from, to) = (self.copies[from], self.copies[to]);
         let (left, got) = ((from + back).checked_sub(out)?, (to + out).checked_sub(back)?);
@@ -258,7 +303,7 @@ impl<'a> Spread<'a> {
     fn copied(&self, exchange: Exchange) -> i64 {
         let more = |Move { group, from, to }| {
             (self.cost(group, to).0 - self.cost(group, from).0)
-                * self.cluster.groups[group].shards() as i64
+                * self.cluster.groups[group].size() as i64
         };
         moves(exchange).map(more).sum()
     }

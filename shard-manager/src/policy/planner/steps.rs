@@ -18,7 +18,7 @@ use annulus_types::NodeId;
 use super::choice::Choice;
 use super::cluster::{Cluster, GroupView};
 use super::limits::Limit;
-use super::model::{NodeState, Priority, Step, StepKind};
+use super::model::{Measure, NodeState, Priority, Step, StepKind};
 use super::rule::Rule;
 
 /// The steps of all groups, and the members that cannot be replaced.
@@ -72,9 +72,10 @@ impl Counts {
             },
         };
         for view in &cluster.groups {
-            let size = if cluster.limits.is_some() { view.shards() } else { 1 };
-            if let Some(at) = cluster.position(view.group.home) {
-                counts.homes[at].0 += size;
+            let (size, load) =
+                if cluster.limits.is_some() { (view.size(), view.load()) } else { (1, 1) };
+            if let Some(at) = cluster.position(Measure::Load.owners(view.group)[0]) {
+                counts.homes[at].0 += load;
             }
             for at in view.replicas.keys().filter_map(|node| cluster.position(*node)) {
                 counts.replicas[at].0 += size;
@@ -295,7 +296,10 @@ impl Draft<'_> {
                     Some((node, has, quota)) => Rule::Homes { node, has, quota },
                     None => Rule::Exchange,
                 };
-                (rule, Priority::Rebalance)
+                (
+                    self.measured(Measure::Load, old, self.choice.home).unwrap_or(rule),
+                    Priority::Rebalance,
+                )
             }
         }
     }
@@ -328,6 +332,9 @@ impl Draft<'_> {
         if widens && zones.len() < possible {
             return Rule::Zones { used: zones.len(), possible };
         }
+        if let Some(rule) = self.measured(Measure::Size, from, to) {
+            return rule;
+        }
         match self.uneven(&self.counts.replicas, from, to) {
             Some((node, has, share)) if cluster.limits.is_some() => {
                 Rule::Copies { node, has, share }
@@ -335,6 +342,18 @@ impl Draft<'_> {
             Some((node, has, quota)) => Rule::Replicas { node, has, quota },
             None => Rule::Exchange,
         }
+    }
+
+    /// With stored figures, describes `from` if it is above its limit, or else `to` if it is below its share.
+    fn measured(&self, measure: Measure, from: NodeId, to: NodeId) -> Option<Rule> {
+        let Self { cluster, counts, .. } = self;
+        let limits = cluster.limits.filter(|limits| limits.of(measure)[0].is_measured)?;
+        let counts = if measure == Measure::Size { &counts.replicas } else { &counts.homes };
+        let source = cluster.position(from)?;
+        let is_above = counts[source].0 > limits.of(measure)[source].high;
+        let node = if is_above { from } else { self.uneven(counts, from, to)?.0 };
+        let groups = cluster.groups.iter().map(|view| view.group);
+        Some(limits.describe(measure, groups, cluster.position(node)?, node))
     }
 
     /// Returns `(node, count, quota)` for `to` if it is below its quota, or else for `from` if it is above.

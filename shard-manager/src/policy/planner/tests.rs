@@ -51,6 +51,9 @@ fn fresh(
             bytes: bytes(placed.shards.len() as u64, id),
             shards: placed.shards.len() as u32,
             tokens: Vec::new(),
+            size: None,
+            load: None,
+            pinned: None,
         })
         .collect()
 }
@@ -69,6 +72,9 @@ fn group(id: u64, members: &[u32], bytes: u64) -> PlanGroup {
         bytes,
         shards: 1,
         tokens: Vec::new(),
+        size: None,
+        load: None,
+        pinned: None,
     }
 }
 

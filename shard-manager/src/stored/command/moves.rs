@@ -30,6 +30,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::{MoveKind, MoveState};
 use annulus_types::ids::allocated_id;
 
+use super::balance;
 use super::change::{Change, Rejection, Subject};
 use crate::stored::state::{StateExt, find_member, is_ended, main_node, order_members};
 
@@ -48,12 +49,10 @@ pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Reject
         check_step(&change.state, step)?;
     }
     if plan.applied {
-        for node in &mut change.state.nodes {
-            if let Some(info) = &node.info {
-                node.planned_weight = info.weight;
-                node.planned_zone.clone_from(&info.zone);
-            }
-        }
+        apply_weights(&mut change.state);
+    }
+    if let Some(stats) = &plan.shard_stats {
+        balance::set_stats(change, stats)?;
     }
     let count = steps.len();
     for step in steps {
@@ -66,6 +65,16 @@ pub(super) fn add(change: &mut Change, plan: &v1::AddMoves) -> Result<(), Reject
         change.decide(Subject::default(), what, plan.why.clone());
     }
     Ok(())
+}
+
+/// Makes automatic plans use the configured weights and zones.
+pub(crate) fn apply_weights(state: &mut v1::ManagerState) {
+    for node in &mut state.nodes {
+        if let Some(info) = &node.info {
+            node.planned_weight = info.weight;
+            node.planned_zone.clone_from(&info.zone);
+        }
+    }
 }
 
 /// Assigns an id to a step and appends it to the queue.

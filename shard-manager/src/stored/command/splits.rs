@@ -13,7 +13,7 @@ use annulus_proto::v1::growth_command::Command;
 use annulus_types::ids::allocated_id;
 
 use super::change::{Change, Rejection, Subject};
-use super::merges;
+use super::{balance, merges};
 use crate::stored::state::{StateExt, is_ended, main_node, order_members, reported_members};
 
 /// The size above which a group is split, unless an operator sets another.
@@ -163,6 +163,8 @@ pub(super) fn apply(change: &mut Change, command: &v1::GrowthCommand) -> Result<
             }
             Ok(())
         }
+        Some(Command::Balance(wanted)) => balance::settings(change, *wanted),
+        Some(Command::ShardStats(wanted)) => balance::set_stats(change, wanted),
         Some(other) => merges::apply(change, other),
     }
 }

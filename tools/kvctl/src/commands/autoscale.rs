@@ -1,8 +1,8 @@
 //! `kvctl autoscale`: turns the load into a node count, and sets that count through a hook.
 //!
 //! Each round observes the cluster (`view`). The `scaler` applies the `policy` to it, and a change of the count becomes
-//! a `step`, whose actions the `driver` performs. Only `view`, `driver`, `hook`, `log` and `metrics`
-//! do I/O.
+//! a `step`, whose actions the `driver` performs. `relief` objects to nodes that would not take over any load. Only
+//! `view`, `driver`, `hook`, `log` and `metrics` do I/O.
 //!
 //! Invariants:
 //! - Without `--exec`, no lock is taken and nothing is changed.
@@ -16,6 +16,7 @@ mod hook;
 mod log;
 mod metrics;
 mod policy;
+mod relief;
 mod scaler;
 mod step;
 pub mod view;
@@ -46,7 +47,8 @@ use crate::signals::setup_failed;
 
 pub const HELP: &str = r#"Prints a node count with its reasons at every interval, until it is stopped. It only
 advises, unless --exec is given. It drains nodes before it has them stopped, waits for moves, and holds still while
-the cluster is unhealthy, except to add nodes for moves that need disk space. --timeout applies to each request.
+the cluster is unhealthy, except to add nodes for moves that need disk space. It adds no nodes for hot shards whose
+load they would not take over. --timeout applies to each request.
 
 A policy needs only max-nodes. The other values here are the defaults, except for the last two targets:
   min-nodes = 3

@@ -59,7 +59,7 @@ struct Cleanup {
 
 impl Cleanup {
     /// The summary shown to the user.
-    fn text(&self, run: &str, keys: u64) -> String {
+    fn text(&self, run: &str, keys: u64, tag_flags: &str) -> String {
         let Self { prefix, written, left, problem } = self;
         if *left == 0 {
             return format!("removed all {written} keys that the benchmark wrote ({prefix}…)\n");
@@ -67,7 +67,7 @@ impl Cleanup {
         let why = problem.as_ref().map(|problem| format!(" ({problem})")).unwrap_or_default();
         format!(
             "{left} keys named {prefix}… remain in the cluster{why}; \
-             run `kvctl bench --remove {run} --keys {keys}` to remove them\n"
+             run `kvctl bench --remove {run} --keys {keys}{tag_flags}` to remove them\n"
         )
     }
 }
@@ -88,7 +88,8 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
         // Fail with the right error if the caller may not write. The key does not exist.
         client.delete(prefix.clone()).await?;
     }
-    let space = Arc::new(Space::new(&prefix, args.keys, args.value_bytes, &env.random));
+    let space = Space::new(&prefix, args.keys, args.value_bytes, &env.random);
+    let space = Arc::new(space.with_tags(args.key_tags()));
     let progress = progress_line("{msg}");
     let measured = match args.remove {
         Some(_) => Ok(None),
@@ -111,7 +112,7 @@ pub async fn bench(context: &Context, args: &Bench) -> Result<Answer, Error> {
     // Closing is best effort: the cluster expires client sessions (writers) that stay open.
     let _ = tokio::time::timeout(context.limit, client.close()).await;
     let cleanup = Cleanup { prefix, written: count, left, problem };
-    let notes = cleanup.text(&run, keys);
+    let notes = cleanup.text(&run, keys, &args.tag_flags());
     let report = match measured {
         Ok(report) => report,
         Err(error) => {

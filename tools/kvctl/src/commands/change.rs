@@ -30,6 +30,8 @@ pub enum AdminChange {
     Growth(v1::GrowthChange),
     /// Sets `merge_after`, in milliseconds.
     MergeAfter(u64),
+    /// Sets `balance` or `balance_after`.
+    BalanceSettings(v1::BalanceChange),
 }
 
 impl AdminChange {
@@ -60,6 +62,7 @@ impl AdminChange {
             Self::Balance => admin.balance_leaders(dry_run).await,
             Self::Settings(settings) => admin.change_settings(*settings, dry_run).await,
             Self::Growth(settings) => admin.change_growth(*settings, dry_run).await,
+            Self::BalanceSettings(settings) => admin.change_balance(*settings, dry_run).await,
             Self::MergeAfter(ms) => {
                 admin.set_merge_after(std::time::Duration::from_millis(*ms), dry_run).await
             }
@@ -108,6 +111,16 @@ impl fmt::Display for AdminChange {
                 }
                 Ok(())
             }
+            Self::BalanceSettings(settings) => {
+                f.write_str("set")?;
+                if settings.mode.is_some() {
+                    write!(f, " balance to {}", balance_mode(settings.mode()))?;
+                }
+                if let Some(ms) = settings.after_ms {
+                    write!(f, " balance_after to {}", Duration::from_millis(ms))?;
+                }
+                Ok(())
+            }
             Self::MergeAfter(ms) => write!(f, "set merge_after to {}", time_or_off(*ms)),
         }
     }
@@ -117,6 +130,16 @@ impl fmt::Display for AdminChange {
 #[must_use]
 pub fn mode(manual: bool) -> &'static str {
     if manual { "manual" } else { "auto" }
+}
+
+/// The value of the `balance` setting.
+#[must_use]
+pub fn balance_mode(mode: v1::BalanceMode) -> &'static str {
+    match mode {
+        v1::BalanceMode::Shards => "shards",
+        v1::BalanceMode::Size => "size",
+        v1::BalanceMode::Load => "load",
+    }
 }
 
 /// The value of the `growth` setting.

@@ -19,9 +19,10 @@ pub const HELP: &str = "\
 Watches the cluster for about three seconds, and reports the problems that last that long: missing copies,
 lag, slow disks, slow or broken links, wrong clocks, low limits, full disks, expiring certificates, mixed
 versions and poor placement. It shows the age of the backup log, and warns if it has fallen behind.
-It also advises when to add or drain a node, and when the shard count limits the cluster. Once the nodes have
-three days of history, it shows the growth per day and the days until the first disk is full. Idle nodes
-measure their disks with a few small writes; nothing else is changed. --timeout applies to each request.
+It also advises when to add or drain a node, when sizes or loads are uneven, and when the shard count limits
+the cluster. Once the nodes have three days of history, it shows the growth per day and the days until the
+first disk is full. Idle nodes measure their disks with a few small writes; nothing else is changed.
+--timeout applies to each request.
 
 Examples:
   kvctl doctor
@@ -67,9 +68,10 @@ pub async fn run(context: &Context) -> Result<Answer, Error> {
     }
     let mut report = diagnose(&evidence)?;
     if evidence.growth.is_none() {
-        report
-            .skipped
-            .push("shard count (the manager did not report its growth settings)".to_owned());
+        report.skipped.push(
+            "shard count, sizes and loads (the manager did not report its growth settings)"
+                .to_owned(),
+        );
     }
     let code = if report.findings.iter().any(Finding::is_problem) { exit::NO } else { exit::DONE };
     let mirrors =

@@ -1,6 +1,7 @@
 //! `explain`: shows the manager's decisions about a shard, group, node or move. [`key`] explains a key's placement.
 
 mod key;
+mod measured;
 
 use annulus_client::Error;
 use annulus_proto::v1::explain_request::About;
@@ -9,7 +10,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use self::key::ExplainKey;
-use crate::commands::admin::{admin_of, names};
+use self::measured::MeasuredView;
+use crate::commands::admin::admin_of;
 use crate::commands::growth;
 use crate::commands::plan::{DecisionView, MoveView, decisions_lines, moves_table};
 use crate::context::Context;
@@ -32,11 +34,11 @@ Examples:
   kvctl explain key user:1
   kvctl explain key '{user:1}:cart' -o json")]
     Key(ExplainKey),
-    /// Show the manager's decisions about a shard's group
+    /// Show the manager's decisions about a shard's group, and the shard's size and load
     Shard(ExplainId),
-    /// Show the manager's decisions about a group; group 0 is the manager itself
+    /// Show the manager's decisions about a group, and its size and load; group 0 is the manager itself
     Group(ExplainGroup),
-    /// Show the manager's decisions about a node
+    /// Show the manager's decisions about a node, and its size and load
     Node(ExplainNode),
     /// Show the manager's decisions about a move, split or merge
     Move(ExplainId),
@@ -67,6 +69,7 @@ pub struct ExplainNode {
 struct ExplainView {
     about: &'static str,
     id: u64,
+    measured: Option<MeasuredView>,
     decisions: Vec<DecisionView>,
     moves: Vec<MoveView>,
 }
@@ -92,13 +95,18 @@ pub async fn explain(context: &Context, args: &Explain) -> Result<Answer, Error>
     let growth = growth::fetch_or_warn(&admin, context.budget()).await.unwrap_or_default();
     let mut moves = MoveView::list(&reply.moves, &growth);
     moves.retain(|it| it.is_move() || reply.decisions.iter().any(|known| known.move_id == it.id));
+    let routes = tokio::time::timeout(context.budget() / 2, client.routes()).await;
+    let table = routes.ok().and_then(Result::ok);
+    let measured =
+        growth.balance.and_then(|balance| MeasuredView::new(asked, &balance, table.as_deref()));
     let view = ExplainView {
         about,
         id,
+        measured,
         decisions: reply.decisions.iter().map(DecisionView::from).collect(),
         moves,
     };
-    let names = names(context, &client).await;
+    let names = table.as_deref().map(GroupNames::of).unwrap_or_default();
     Ok(Answer::one(context.format, &view, |view| explain_table(view, &names)))
 }
 
@@ -108,8 +116,10 @@ fn explain_table(view: &ExplainView, names: &GroupNames) -> String {
     } else {
         decisions_lines(&view.decisions, names)
     };
-    if view.moves.is_empty() {
-        return decisions;
+    let mut sections = vec![decisions];
+    if !view.moves.is_empty() {
+        sections.push(moves_table(&view.moves, names));
     }
-    format!("{decisions}\n{}", moves_table(&view.moves, names))
+    sections.extend(view.measured.as_ref().map(MeasuredView::text));
+    sections.join("\n")
 }

@@ -1,6 +1,7 @@
 //! `moves`: lists moves, splits and merges, waits for them, or cancels a move.
 
 use annulus_client::Error;
+use annulus_text::table::{Table, numbers, words};
 use clap::{Args, Subcommand};
 
 use crate::commands::admin::{admin_of, names, submit_change};
@@ -25,7 +26,7 @@ Examples:
 pub struct Moves {
     #[command(subcommand)]
     pub command: Option<MovesCommand>,
-    /// Include finished moves, splits and merges that are still in the history
+    /// Include finished moves, splits and merges that are still in the history, and the reason for each
     #[arg(long)]
     pub all: bool,
     /// Show progress until the cluster is balanced; --timeout then applies to each request
@@ -86,11 +87,24 @@ pub async fn moves(context: &Context, args: &Moves) -> Result<Answer, Error> {
     let names = names(context, &client).await;
     let waiting = shortages::text(&growth.shortages);
     let mut answer = Answer::list(context.format, &views, |views| {
-        moves_table(views, &names) + &planned + &waiting
+        let reasons = if args.all { names.shorten(&reasons(views)) } else { String::new() };
+        moves_table(views, &names) + &reasons + &planned + &waiting
     });
     // A move that waits for space has no id or state yet, so it cannot be a row of the JSON list.
     if context.format != Format::Table {
         answer.err += &waiting;
     }
     Ok(answer)
+}
+
+/// Lists the rule behind each step, which includes the sizes or loads that caused it.
+fn reasons(views: &[MoveView]) -> String {
+    if views.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new([numbers("id"), words("rule")]);
+    for view in views {
+        table.row([view.id.to_string(), view.rule.clone()]);
+    }
+    format!("\n{table}")
 }

@@ -89,11 +89,16 @@ pub struct PlannedSplitView {
 }
 
 /// A node's number of preferred leaderships (`homes`), group replicas (`seats`) and shard copies.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LoadView {
     pub homes: u32,
     pub seats: u32,
     pub copies: u32,
+    /// The size of the copies, and the load of the shards that the node should lead. `None` unless they are measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub requests_per_second: Option<u64>,
 }
 
 /// A rebalance plan. Loads are keyed by node id.
@@ -264,8 +269,8 @@ impl From<&v1::Move> for StepView {
 
 fn loads(loads: &[v1::NodeLoad]) -> BTreeMap<u32, LoadView> {
     let view = |load: &v1::NodeLoad| {
-        let v1::NodeLoad { node, homes, seats, copies } = *load;
-        (node, LoadView { homes, seats, copies })
+        let v1::NodeLoad { node, homes, seats, copies, bytes, requests_per_second } = *load;
+        (node, LoadView { homes, seats, copies, bytes, requests_per_second })
     };
     loads.iter().map(view).collect()
 }
@@ -379,9 +384,25 @@ fn steps_table(steps: &[StepView], names: &GroupNames) -> Table<7> {
     table
 }
 
+fn measured_table(plan: &PlanView) -> Table<3> {
+    let mut table = Table::new([numbers("node"), words("size"), words("requests/s")]);
+    let size = |load: &LoadView| human_bytes(load.bytes.unwrap_or(0));
+    let rate = |load: &LoadView| load.requests_per_second.unwrap_or(0);
+    let none = LoadView::default();
+    for (node, after) in &plan.after {
+        let before = plan.before.get(node).unwrap_or(&none);
+        table.row([
+            node.to_string(),
+            format!("{} -> {}", size(before), size(after)),
+            format!("{} -> {}", rate(before), rate(after)),
+        ]);
+    }
+    table
+}
+
 pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
     let mut nodes = Table::new([numbers("node"), words("homes"), words("seats"), words("copies")]);
-    let none = LoadView { homes: 0, seats: 0, copies: 0 };
+    let none = LoadView::default();
     for (node, after) in &plan.after {
         let before = plan.before.get(node).unwrap_or(&none);
         nodes.row([
@@ -390,6 +411,10 @@ pub fn plan_table(plan: &PlanView, names: &GroupNames) -> String {
             format!("{} -> {}", before.seats, after.seats),
             format!("{} -> {}", before.copies, after.copies),
         ]);
+    }
+    let mut nodes = nodes.to_string();
+    if plan.after.values().any(|load| load.bytes.is_some()) {
+        nodes += &format!("\n{}", measured_table(plan));
     }
     let mut notes: String = plan.unmet.iter().map(|rule| format!("unmet goal: {rule}\n")).collect();
     if !plan.splits_blocked.is_empty() {

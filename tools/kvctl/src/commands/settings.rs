@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use self::placement::{parse_replication, parse_zones, zones_or_off};
 use crate::commands::admin::{admin, submit_change};
-use crate::commands::change::{AdminChange, mode, on_or_off, time_or_off};
+use crate::commands::change::{AdminChange, balance_mode, mode, on_or_off, time_or_off};
 use crate::commands::growth;
 use crate::consent::Consent;
 use crate::context::Context;
@@ -28,6 +28,7 @@ Examples:
   kvctl settings set growth on
   kvctl settings set max_group_bytes 8GiB
   kvctl settings set merge_after 1h
+  kvctl settings set balance load
   kvctl settings set leader_zones a,b
   kvctl settings set replication 5 --dry-run";
 
@@ -84,6 +85,12 @@ pub enum SettingName {
     /// How long the nodes must be unchanged before surplus groups merge, such as 1h, or off [default: 10m]
     #[value(name = "merge_after")]
     MergeAfter,
+    /// shards: all shards count alike; size: replicas follow sizes; load: leaders also follow loads [default: load in new clusters with growth]
+    #[value(name = "balance")]
+    Balance,
+    /// How long sizes or loads must be uneven before the manager acts, from 1s to 1d [default: 10m]
+    #[value(name = "balance_after")]
+    BalanceAfter,
     /// Zones that should hold the leaders, best first, such as a,b, or off [default: off]
     #[value(name = "leader_zones")]
     LeaderZones,
@@ -117,6 +124,10 @@ impl SettingsSet {
         let growth = |enabled, max_group_bytes| {
             Ok(Some(AdminChange::Growth(v1::GrowthChange { enabled, max_group_bytes })))
         };
+        let balance = |mode: Option<v1::BalanceMode>, after_ms| {
+            let change = v1::BalanceChange { mode: mode.map(i32::from), after_ms };
+            Ok(Some(AdminChange::BalanceSettings(change)))
+        };
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
             (SettingName::DownAfterMs, _) => match value.parse() {
@@ -147,6 +158,18 @@ impl SettingsSet {
                     Err(_) => wrong("off, or a time above zero such as 30s, 10m or 1h"),
                 };
             }
+            (SettingName::Balance, "shards") => {
+                return balance(Some(v1::BalanceMode::Shards), None);
+            }
+            (SettingName::Balance, "size") => return balance(Some(v1::BalanceMode::Size), None),
+            (SettingName::Balance, "load") => return balance(Some(v1::BalanceMode::Load), None),
+            (SettingName::Balance, _) => return wrong("shards, size or load"),
+            (SettingName::BalanceAfter, _) => {
+                return match parse_duration(value).map(|time| time.as_millis()) {
+                    Ok(ms @ 1_000..=86_400_000) => balance(None, Some(ms as u64)),
+                    _ => wrong("a time from 1s to 1d, such as 10m"),
+                };
+            }
             (SettingName::LeaderZones | SettingName::Replication, _) => return Ok(None),
         }
         Ok(Some(AdminChange::Settings(settings)))
@@ -168,6 +191,10 @@ struct SettingsView {
     /// 0 if merging is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     merge_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balance: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    balance_after_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     leader_zones: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -209,6 +236,16 @@ pub async fn settings(context: &Context, args: &Settings) -> Result<Answer, Erro
             }
             (Some(growth), None)
         }
+        Some(SettingName::Balance | SettingName::BalanceAfter) => {
+            let growth = admin.growth().await?;
+            if growth.balance.is_none() {
+                return Err(Error::bad_request(
+                    "name",
+                    "the manager's release balances only shards",
+                ));
+            }
+            (Some(growth), None)
+        }
         Some(_) => (None, None),
     };
     let view = settings_view(&settings, growth.as_ref(), placement.as_ref(), name);
@@ -234,6 +271,7 @@ fn settings_view(
 ) -> SettingsView {
     let wanted = |one| name.is_none_or(|name| name == one);
     let growth_if = |one| growth.filter(|_| wanted(one));
+    let balance_if = |one| growth_if(one).and_then(|growth| growth.balance.as_ref());
     let placement_if = |one| placement.filter(|_| wanted(one));
     SettingsView {
         down_after_ms: wanted(SettingName::DownAfterMs).then_some(settings.down_after_ms),
@@ -242,6 +280,8 @@ fn settings_view(
         growth: growth_if(SettingName::Growth).map(|growth| on_or_off(growth.enabled)),
         max_group_bytes: growth_if(SettingName::MaxGroupBytes).map(|growth| growth.max_group_bytes),
         merge_after_ms: growth_if(SettingName::MergeAfter).and_then(|growth| growth.merge_after_ms),
+        balance: balance_if(SettingName::Balance).map(|balance| balance_mode(balance.mode())),
+        balance_after_ms: balance_if(SettingName::BalanceAfter).map(|balance| balance.after_ms),
         leader_zones: placement_if(SettingName::LeaderZones).map(|it| it.leader_zones.clone()),
         replication: placement_if(SettingName::Replication).map(|it| it.replication),
     }
@@ -255,6 +295,8 @@ fn settings_table(view: &SettingsView) -> String {
     lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
     lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
     lines.extend(view.merge_after_ms.map(|ms| ("merge_after", time_or_off(ms))));
+    lines.extend(view.balance.map(|mode| ("balance", mode.to_owned())));
+    lines.extend(view.balance_after_ms.map(|ms| ("balance_after", time_or_off(ms))));
     lines.extend(view.leader_zones.as_ref().map(|zones| ("leader_zones", zones_or_off(zones))));
     lines.extend(view.replication.map(|factor| ("replication", factor.to_string())));
     pairs(&lines)
@@ -288,6 +330,25 @@ mod tests {
         assert_eq!(one(SettingName::LeaderZones), "leader_zones  off\n");
         assert_eq!(one(SettingName::Paused), "paused  false\n");
         assert_eq!(one(SettingName::MaxGroupBytes), "max_group_bytes  4GiB\n");
+    }
+
+    #[test]
+    fn balance_settings_are_shown_and_checked() {
+        let mode = v1::BalanceMode::Size.into();
+        let balance = Some(v1::BalanceStatus { mode, after_ms: 600_000, ..Default::default() });
+        let growth = v1::GrowthStatus { balance, ..Default::default() };
+        let view = settings_view(&v1::ClusterSettings::default(), Some(&growth), None, None);
+        assert!(settings_table(&view).ends_with("balance          size\nbalance_after    10m\n"));
+        for (name, value) in [
+            (SettingName::Balance, "on"),
+            (SettingName::BalanceAfter, "off"),
+            (SettingName::BalanceAfter, "999ms"),
+            (SettingName::BalanceAfter, "25h"),
+        ] {
+            let consent = Consent { dry_run: false, yes: true };
+            let set = SettingsSet { name, value: value.to_owned(), consent };
+            assert!(set.change().is_err(), "{value}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! with 1 if work remains that only an operator can start, or that a lasting fault prevents. Failed requests are
 //! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
 //! A repair or drain that waits for disk space is such a fault. Rebalancing that waits for space is only noted.
+//! So is an uneven size or load, even if the manager will correct it later.
 
 mod progress;
 
@@ -152,6 +153,9 @@ impl Sample {
         if !self.growth.blocked.is_empty() {
             notes.push(growth::blocked_note(self.growth.planned.len(), &self.growth.blocked));
         }
+        for imbalance in self.growth.balance.iter().flat_map(|balance| &balance.imbalances) {
+            notes.push(format!("{} {}", imbalance.reasons.join(" "), imbalance.remedy));
+        }
         let (merges, why) = (self.growth.planned_merges.len(), &self.growth.merges_blocked);
         if merges > 0 && !why.is_empty() {
             notes.push(format!("planned merges: {merges}; they do not start yet: {why}"));
@@ -279,6 +283,21 @@ mod tests {
 
     fn is_stuck(sample: &Sample, remedy: &str) -> bool {
         matches!(sample.verdict(), Verdict::Stuck(why) if why.contains(remedy))
+    }
+
+    #[test]
+    fn imbalance_that_is_not_due_is_a_note() {
+        let mut sample = idle(0);
+        let imbalance = v1::Imbalance {
+            is_pending: true,
+            reasons: vec!["Node 1 is busy.".to_owned()],
+            remedy: "Wait.".to_owned(),
+            ..Default::default()
+        };
+        sample.growth.balance =
+            Some(v1::BalanceStatus { imbalances: vec![imbalance], ..Default::default() });
+        assert_eq!(sample.verdict(), Verdict::Balanced);
+        assert_eq!(sample.notes(), ["Node 1 is busy. Wait."]);
     }
 
     #[test]

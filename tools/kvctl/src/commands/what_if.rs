@@ -15,8 +15,9 @@ use crate::output::Answer;
 
 pub const HELP: &str = "\
 The manager runs its planner and its split and merge policies on a copy of the cluster's state. Nothing is changed.
-The options can be combined. Balance is the highest load of a node, counted in shards, divided by that node's
-share by weight: 1.00 is perfect. A prediction for hundreds of nodes may need a longer --timeout.
+The options can be combined. Balance is the highest amount on a node, divided by that node's share by weight:
+1.00 is perfect. The columns copies and leaders count shards, and bytes and load are measured over the last few
+seconds. A prediction for hundreds of nodes may need a longer --timeout.
 
 Examples:
   kvctl what-if --add-nodes 3
@@ -67,7 +68,7 @@ pub struct ForecastView {
     notes: Vec<String>,
 }
 
-/// The live bytes on a storage node that remains or is added.
+/// The live bytes and the load of a storage node that remains or is added.
 #[derive(Debug, Serialize)]
 struct NodeSizeView {
     node: u32,
@@ -75,12 +76,21 @@ struct NodeSizeView {
     bytes_after: u64,
     /// The free space above the disk reserve now, if it is known.
     available_bytes: Option<u64>,
+    /// The load of the shards that the node should lead, if they are measured.
+    requests_per_second_before: Option<u64>,
+    requests_per_second_after: Option<u64>,
 }
 
 impl From<&v1::WhatIfNode> for NodeSizeView {
     fn from(size: &v1::WhatIfNode) -> Self {
-        let v1::WhatIfNode { node, bytes_before, bytes_after, available_bytes } = *size;
-        Self { node, bytes_before, bytes_after, available_bytes }
+        Self {
+            node: size.node,
+            bytes_before: size.bytes_before,
+            bytes_after: size.bytes_after,
+            available_bytes: size.available_bytes,
+            requests_per_second_before: size.requests_per_second_before,
+            requests_per_second_after: size.requests_per_second_after,
+        }
     }
 }
 
@@ -138,13 +148,15 @@ impl ForecastView {
         }
     }
 
-    fn sizes_table(&self) -> Table<5> {
+    fn sizes_table(&self) -> Table<7> {
         let mut table = Table::new([
             numbers("node"),
             numbers("size before"),
             numbers("size after"),
             numbers("available now"),
             numbers("missing"),
+            numbers("requests/s before"),
+            numbers("requests/s after"),
         ]);
         for size in &self.nodes {
             // Each figure includes those of the more urgent moves.
@@ -156,6 +168,8 @@ impl ForecastView {
                 human_bytes(size.bytes_after),
                 or_dash(size.available_bytes.map(human_bytes)),
                 or_dash(missing_bytes.map(human_bytes)),
+                or_dash(size.requests_per_second_before),
+                or_dash(size.requests_per_second_after),
             ]);
         }
         table
@@ -179,13 +193,17 @@ struct BalanceView {
     groups: u32,
     copies: f64,
     leaders: f64,
+    /// This and `load` are `None` if the shards are not measured.
+    bytes: Option<f64>,
+    load: Option<f64>,
 }
 
 impl From<v1::WhatIfReply> for WhatIfView {
     fn from(reply: v1::WhatIfReply) -> Self {
         let balance = |balance: Option<v1::WhatIfBalance>| {
-            let v1::WhatIfBalance { nodes, groups, copies, leaders } = balance.unwrap_or_default();
-            BalanceView { nodes, groups, copies, leaders }
+            let v1::WhatIfBalance { nodes, groups, copies, leaders, bytes, load } =
+                balance.unwrap_or_default();
+            BalanceView { nodes, groups, copies, leaders, bytes, load }
         };
         let work = ForecastView::from(&reply);
         let availability = reply.availability.unwrap_or_default();
@@ -258,6 +276,8 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
         numbers("groups"),
         numbers("copies"),
         numbers("leaders"),
+        numbers("bytes"),
+        numbers("load"),
     ]);
     for (name, balance) in [("before", &view.before), ("after", &view.after)] {
         table.row([
@@ -266,6 +286,8 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
             balance.groups.to_string(),
             format!("{:.2}", balance.copies),
             format!("{:.2}", balance.leaders),
+            ratio(balance.bytes),
+            ratio(balance.load),
         ]);
     }
     let notes: String =
@@ -274,6 +296,15 @@ fn text(view: &WhatIfView, names: &GroupNames) -> String {
     let sizes =
         if work.nodes.is_empty() { String::new() } else { format!("\n{}", work.sizes_table()) };
     format!("{}\n{table}{sizes}{gap}{notes}", pairs(&lines))
+}
+
+/// Formats a measured balance, which is 0 if there is no data or load.
+fn ratio(balance: Option<f64>) -> String {
+    match balance {
+        None => "unknown".to_owned(),
+        Some(ratio) if ratio > 0.0 => format!("{ratio:.2}"),
+        Some(_) => "-".to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -307,6 +338,8 @@ mod tests {
                 bytes_before: 1 << 30,
                 bytes_after: 2 << 30,
                 available_bytes,
+                requests_per_second_before: Some(900),
+                requests_per_second_after: Some(600),
             };
             WhatIfView::from(v1::WhatIfReply {
                 nodes: vec![size],
@@ -329,8 +362,8 @@ mod tests {
         let shown = text(&tight, &GroupNames::default());
         assert!(shown.contains("too little for the repair: no place for 4.0 MiB"), "{shown}");
         let sizes = "\
-node  size before  size after  available now  missing
-   1      1.0 GiB     2.0 GiB        3.0 GiB  9.0 MiB
+node  size before  size after  available now  missing  requests/s before  requests/s after
+   1      1.0 GiB     2.0 GiB        3.0 GiB  9.0 MiB                900               600
 ";
         assert!(shown.ends_with(sizes), "{shown}");
         assert_eq!(
@@ -352,8 +385,22 @@ node  size before  size after  available now  missing
                 lost_shards: 0,
                 manager_available: true,
             }),
-            before: Some(v1::WhatIfBalance { nodes: 5, groups: 5, copies: 1.0, leaders: 1.0 }),
-            after: Some(v1::WhatIfBalance { nodes: 4, groups: 5, copies: 1.25, leaders: 1.5 }),
+            before: Some(v1::WhatIfBalance {
+                nodes: 5,
+                groups: 5,
+                copies: 1.0,
+                leaders: 1.0,
+                bytes: None,
+                load: Some(0.0),
+            }),
+            after: Some(v1::WhatIfBalance {
+                nodes: 4,
+                groups: 5,
+                copies: 1.25,
+                leaders: 1.5,
+                bytes: Some(1.75),
+                load: Some(4.0),
+            }),
             splits: 0,
             moves: 6,
             merges: 1,
@@ -377,9 +424,9 @@ replicas to copy           4
 bytes to move              4.0 MiB of 15.0 MiB stored
 merges afterwards          1
 
-balance  nodes  groups  copies  leaders
-before       5       5    1.00     1.00
-after        4       5    1.25     1.50
+balance  nodes  groups  copies  leaders    bytes  load
+before       5       5    1.00     1.00  unknown     -
+after        4       5    1.25     1.50     1.75  4.00
 
 note: moves are paused
 ";
@@ -392,8 +439,8 @@ note: moves are paused
                     "groups": 5, "shards": 128, "unavailable_groups": [17], "unavailable_shards": 26,
                     "lost_shards": 0, "manager_available": true,
                 },
-                "before": {"nodes": 5, "groups": 5, "copies": 1.0, "leaders": 1.0},
-                "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5},
+                "before": {"nodes": 5, "groups": 5, "copies": 1.0, "leaders": 1.0, "bytes": null, "load": 0.0},
+                "after": {"nodes": 4, "groups": 5, "copies": 1.25, "leaders": 1.5, "bytes": 1.75, "load": 4.0},
                 "splits": 0, "moves": 6, "merges": 1, "replicas_copied": 4,
                 "bytes_to_move": 4 << 20, "bytes_stored": 15 << 20, "notes": ["moves are paused"],
                 "bytes_without_space": null, "shortages": [], "nodes": [],

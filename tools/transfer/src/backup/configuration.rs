@@ -80,6 +80,19 @@ pub struct Settings {
     pub max_group_bytes: Option<u64>,
     /// 0 if merging is off. `None` if the cluster's release cannot merge groups.
     pub merge_after_ms: Option<u64>,
+    /// `None` if the cluster's release balances only shards. So is `balance_after_ms`.
+    pub balance: Option<Balance>,
+    pub balance_after_ms: Option<u64>,
+}
+
+/// The value of the setting `balance`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Balance {
+    Shards,
+    Size,
+    Load,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,6 +189,13 @@ impl Settings {
             status => Some(status?),
         };
         let merge_after_ms = status.as_ref().and_then(|it| it.merge_after_ms);
+        let balancing = status.as_ref().and_then(|status| status.balance.as_ref());
+        let balance_after_ms = balancing.map(|balancing| balancing.after_ms);
+        let balance = balancing.map(|balancing| match balancing.mode() {
+            v1::BalanceMode::Shards => Balance::Shards,
+            v1::BalanceMode::Size => Balance::Size,
+            v1::BalanceMode::Load => Balance::Load,
+        });
         let (growth, max_group_bytes) = status.map(|it| (it.enabled, it.max_group_bytes)).unzip();
         Ok(Self {
             down_after_ms,
@@ -184,6 +204,8 @@ impl Settings {
             growth,
             max_group_bytes,
             merge_after_ms,
+            balance,
+            balance_after_ms,
         })
     }
 }

@@ -20,7 +20,7 @@ use super::access::{self, Stages};
 use super::job::{Job, Options};
 use super::pace::retry;
 use super::quotas;
-use crate::backup::configuration::{Configuration, Policy, Quota, Settings, read_policy};
+use crate::backup::configuration::{Balance, Configuration, Policy, Quota, Settings, read_policy};
 use crate::backup::reader;
 use crate::errors::{nothing_applied, partly_applied};
 use crate::quotas::{list as list_quotas, named};
@@ -295,7 +295,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Adds a change whose dry run has this result. A cluster that cannot merge yet gets a note instead of the setting.
+    /// Adds a change whose dry run has this result. A cluster that cannot merge or balance gets a note instead.
     fn add_setting(&mut self, change: Setting, dry_run: Result<(), Error>) -> Result<(), Error> {
         match (change, dry_run) {
             (_, Ok(())) => {
@@ -303,7 +303,7 @@ impl Setup {
                 self.steps.push(change.text());
             }
             (
-                Setting::MergeAfterMs(_),
+                Setting::MergeAfterMs(_) | Setting::Balance(_) | Setting::BalanceAfterMs(_),
                 Err(Error { kind: ErrorKind::BadRequest { message, .. }, .. }),
             ) => self.notes.push(format!("note: cannot {}: {message}", change.text())),
             (_, Err(error)) => return Err(error),
@@ -389,6 +389,8 @@ enum Setting {
     RebalanceManual(bool),
     MaxGroupBytes(u64),
     MergeAfterMs(u64),
+    Balance(Balance),
+    BalanceAfterMs(u64),
     Growth(bool),
 }
 
@@ -402,6 +404,19 @@ impl Setting {
             Self::MaxGroupBytes(bytes) => growth.max_group_bytes = Some(bytes),
             Self::MergeAfterMs(ms) => {
                 return admin.set_merge_after(Duration::from_millis(ms), dry_run).await;
+            }
+            Self::Balance(balance) => {
+                let mode = match balance {
+                    Balance::Shards => v1::BalanceMode::Shards,
+                    Balance::Size => v1::BalanceMode::Size,
+                    Balance::Load => v1::BalanceMode::Load,
+                };
+                let change = v1::BalanceChange { mode: Some(mode.into()), after_ms: None };
+                return admin.change_balance(change, dry_run).await;
+            }
+            Self::BalanceAfterMs(ms) => {
+                let change = v1::BalanceChange { mode: None, after_ms: Some(ms) };
+                return admin.change_balance(change, dry_run).await;
             }
             Self::Growth(enabled) => growth.enabled = Some(enabled),
         }
@@ -422,6 +437,12 @@ impl Setting {
             Self::MergeAfterMs(ms) => {
                 format!("set merge_after to {}", annulus_text::units::Duration::from_millis(ms))
             }
+            Self::Balance(Balance::Shards) => "set balance to shards".to_owned(),
+            Self::Balance(Balance::Size) => "set balance to size".to_owned(),
+            Self::Balance(Balance::Load) => "set balance to load".to_owned(),
+            Self::BalanceAfterMs(ms) => {
+                format!("set balance_after to {}", annulus_text::units::Duration::from_millis(ms))
+            }
             Self::Growth(true) => "set growth to on".to_owned(),
             Self::Growth(false) => "set growth to off".to_owned(),
         }
@@ -436,6 +457,8 @@ fn setting_changes(wanted: Settings, current: Settings) -> Vec<Setting> {
             Some(Setting::RebalanceManual(it.rebalance_manual)),
             it.max_group_bytes.map(Setting::MaxGroupBytes),
             it.merge_after_ms.map(Setting::MergeAfterMs),
+            it.balance.map(Setting::Balance),
+            it.balance_after_ms.map(Setting::BalanceAfterMs),
             it.growth.map(Setting::Growth),
         ]
     });
@@ -468,6 +491,8 @@ mod tests {
             growth: None,
             max_group_bytes: None,
             merge_after_ms,
+            balance: None,
+            balance_after_ms: None,
         };
         let changes = |wanted, current| -> Vec<String> {
             setting_changes(of(wanted), of(current)).into_iter().map(Setting::text).collect()
@@ -479,7 +504,29 @@ mod tests {
     }
 
     #[test]
-    fn only_a_refused_merge_after_is_skipped_with_a_note() {
+    fn balance_is_restored_if_the_backup_has_it_and_noted_if_the_cluster_refuses_it() {
+        let settings = |more: &str| -> Settings {
+            let text =
+                format!(r#"{{"down_after_ms":1,"rebalance_manual":false,"paused":false{more}}}"#);
+            serde_json::from_str(&text).unwrap()
+        };
+        let older = settings("");
+        let newer = settings(r#","balance":"size","balance_after_ms":5000"#);
+        assert!(setting_changes(older, newer).is_empty());
+        let mut setup = Setup::default();
+        for change in setting_changes(newer, older) {
+            setup.add_setting(change, Err(Error::bad_request("balance", "upgrade"))).unwrap();
+        }
+        let expected = [
+            "note: cannot set balance to size: upgrade",
+            "note: cannot set balance_after to 5s: upgrade",
+        ];
+        assert_eq!(setup.notes, expected);
+        assert!(setup.is_empty());
+    }
+
+    #[test]
+    fn refused_merge_after_is_skipped_with_a_note_but_other_errors_fail() {
         let refusal = || Err(Error::bad_request("growth", "finish the upgrade"));
         let mut setup = Setup::default();
         setup.add_setting(Setting::MergeAfterMs(0), refusal()).unwrap();

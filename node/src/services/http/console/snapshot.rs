@@ -85,6 +85,9 @@ impl Snapshot {
         view["quotas"] =
             assessment.sample.diagnostics.quotas.iter().filter_map(describe_quota).collect();
         view["traffic"] = json!(Traffic::between(before, &measurements));
+        let balance = plans.as_ref().and_then(|(_, growth)| growth.balance.as_ref());
+        view["layout"]["balance"] =
+            balance.iter().flat_map(|balance| &balance.nodes).map(describe_balance).collect();
         view["plans"] = json!(plans.map(|(moves, growth)| describe_plans(&moves, &growth)));
         let rate =
             |it: &v1::HotShard| json!([it.shard, it.reads_per_second + it.writes_per_second]);
@@ -96,6 +99,16 @@ impl Snapshot {
         hot.keys.truncate(HOT_KEYS);
         Self { json: view.to_string(), hot_keys: hot.keys, finished_us, measurements }
     }
+}
+
+fn describe_balance(node: &v1::NodeBalance) -> Value {
+    json!({
+        "node": node.node,
+        "bytes": node.bytes,
+        "share_bytes": node.share_bytes,
+        "requests_per_second": node.requests_per_second,
+        "share_requests_per_second": node.share_requests_per_second,
+    })
 }
 
 fn describe_quota(usage: &v1::QuotaUsage) -> Option<Value> {

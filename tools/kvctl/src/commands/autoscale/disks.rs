@@ -1,7 +1,7 @@
 //! Projects the disks of the nodes that would remain after a scale-in.
 //!
 //! The planner places replicas by weight and zone, and not by the size of a disk. The average over all disks therefore
-//! says nothing about a small one. Shards are assumed to be of equal size, which hashing makes likely.
+//! says nothing about a small one. Shards are assumed to be of equal size, unless the manager has stored their sizes.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +23,16 @@ pub fn check_room(view: &View, staying: &[&Member], disk_percent: u32) -> Result
     };
     let bytes = view.nodes.iter().map(|it| Ok(disk(it)?.used)).sum::<Result<u64, String>>()?;
     let shards: u32 = view.nodes.iter().map(|node| node.shards).sum();
+    let has_sizes = view.balance.as_ref().is_some_and(|balance| balance.sizes_age_ms.is_some());
     let mut projected = Vec::new();
     for (node, share) in shares(staying, view.replication) {
         // Shards move whole, which matters most to a node with a low weight. The margin absorbs rounding errors.
         let held = (share * f64::from(shards) - 1e-6).ceil();
-        let gain = (held - f64::from(node.shards)) / f64::from(shards.max(1));
+        let gain = if has_sizes {
+            share - disk(node)?.used as f64 / bytes.max(1) as f64
+        } else {
+            (held - f64::from(node.shards)) / f64::from(shards.max(1))
+        };
         let (Disk { used, free, total }, added) = (disk(node)?, (gain * bytes as f64) as u64);
         if added > 0 {
             let percent = 100.0 * (used + added) as f64 / (used + free).max(1) as f64;
@@ -94,6 +99,8 @@ fn divide(mut whole: f64, claims: impl Iterator<Item = (f64, f64)>) -> Vec<f64> 
 
 #[cfg(test)]
 mod tests {
+    use annulus_proto::v1;
+
     use super::*;
 
     const GIB: u64 = 1 << 30;
@@ -129,6 +136,14 @@ mod tests {
         let why =
             "the disk of node 1 would be 67% full, and disk-percent allows 56% after a scale-in";
         assert_eq!(refusal(view("aaaa"), 30, 70), why);
+    }
+
+    #[test]
+    fn node_with_many_small_shards_gains_data_once_sizes_are_stored() {
+        let mut view = view("aaaa");
+        view.nodes[0].shards = 40;
+        view.balance = Some(v1::BalanceStatus { sizes_age_ms: Some(1), ..Default::default() });
+        assert!(refusal(view, 30, 70).contains("node 1 would be 67% full"));
     }
 
     #[test]

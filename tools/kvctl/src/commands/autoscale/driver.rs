@@ -19,7 +19,8 @@ use super::hook;
 use super::log::Log;
 use super::metrics::Metrics;
 use super::policy::Policy;
-use super::scaler::{Decision, Now, Scaler};
+use super::relief::Relief;
+use super::scaler::{Decision, Load, Now, Scaler};
 use super::step::{Action, Phase, Step, zones_to_add};
 use super::view::{Member, View};
 use crate::context::Context;
@@ -48,6 +49,7 @@ pub struct Driver<'a> {
     by_ordinal: bool,
     clock: Clock,
     scaler: Scaler,
+    relief: Relief,
     /// The sample of the previous round, if that round measured the load.
     previous: Option<Sample>,
     /// When the last hook ended. A hook of the lock's previous holder may have run until this driver started.
@@ -79,6 +81,7 @@ impl<'a> Driver<'a> {
             hook_ended: Duration::from_micros(clock.boot().0),
             clock,
             scaler: Scaler::default(),
+            relief: Relief::default(),
             previous: None,
             last_note: String::new(),
         }
@@ -116,6 +119,7 @@ impl<'a> Driver<'a> {
         let view = Box::pin(View::observe(self.client, self.context.limit, leaving)).await?;
         if let (Some(control), Some(step)) = (control, step) {
             (self.previous, self.scaler) = (None, Scaler::default());
+            self.relief = Relief::default();
             self.metrics.gauges().track(&step, &view, self.elapsed());
             return Box::pin(self.advance(control, step, &view)).await.map(Some);
         }
@@ -128,7 +132,10 @@ impl<'a> Driver<'a> {
             self.scaler.restart_windows();
         }
         let minute = (self.clock.wall_ms() / 60_000 % 1_440) as u32;
-        let (now, load) = (Now { elapsed: self.elapsed(), minute }, view.load_since(&previous));
+        let now = Now { elapsed: self.elapsed(), minute };
+        let mut load = view.load_since(&previous);
+        let objection = Box::pin(self.objection(&view, &load)).await;
+        load.is_traffic_stuck = objection.is_some();
         let Decision { target, needed, mut reason } =
             self.scaler.decide(self.policy, now, nodes, &load);
         self.metrics.gauges().set_needed(needed, view.obstacle.is_none());
@@ -154,6 +161,9 @@ impl<'a> Driver<'a> {
             }
             None => ("hold", nodes),
         };
+        if let Some(objection) = &objection {
+            reason += &format!("; {objection}");
+        }
         let is_read = self.log.print(action, Some((nodes, next)), &reason);
         let Some(control) = control else { return Ok(is_read.then_some(self.policy.interval)) };
         if let Some(step) = step {
@@ -163,8 +173,21 @@ impl<'a> Driver<'a> {
         }
         if target != nodes {
             self.note(&format!("cannot scale from {nodes} to {target} nodes"), &reason).await?;
+        } else if matches!(self.relief, Relief::Futile(_))
+            && let Some(objection) = &objection
+        {
+            self.note("adds no nodes for hot shards", objection).await?;
         }
         Ok(Some(self.policy.interval))
+    }
+
+    /// The reason not to add nodes for CPU use or requests, if there is one.
+    async fn objection(&mut self, view: &View, load: &Load) -> Option<String> {
+        let admin = self.client.admin();
+        let predict = |add_nodes| async move {
+            admin.what_if(v1::WhatIfRequest { add_nodes, ..Default::default() }).await.ok()
+        };
+        self.relief.objection(self.policy, view, load, predict).await
     }
 
     /// Performs the step's next action, and returns the pause before the next round.

@@ -7,6 +7,7 @@
 //! - The count changes only if every reading of a whole window asks for it, and only as far as all of them do.
 //! - The windows restart when the count changes, so two changes are at least a window apart.
 //! - After a scale-in, every signal is at most at [`SCALE_IN_SHARE`] of its target, unless `max-nodes` forced it.
+//! - Traffic that new nodes would not take over causes no scale-out, but still prevents a scale-in.
 //!
 //! A signal that is not measured prevents a scale-in, but the others can still cause a scale-out.
 
@@ -33,6 +34,8 @@ pub struct Load {
     pub connections: Option<f64>,
     /// Whether a repair waits for disk space. The sums do not show this, because a lost node reports nothing.
     pub has_waiting_repair: bool,
+    /// Whether new nodes would not lower the CPU use and the requests of the present ones.
+    pub is_traffic_stuck: bool,
     /// The number of zones, if each holds a copy of all data. Disks then gain space only from a node in every zone.
     pub full_zones: Option<u32>,
     /// The node count and the load of each zone. Empty without leader zones.
@@ -159,7 +162,11 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
                 ((total / (f64::from(target * row) * share)).ceil() as u32).saturating_mul(row)
             })
         };
-        needed = needed.max(nodes_at(1.0));
+        if load.is_traffic_stuck && matches!(name, "CPU" | "requests") {
+            needed = needed.max(nodes_at(1.0).min(nodes));
+        } else {
+            needed = needed.max(nodes_at(1.0));
+        }
         kept = kept.max(nodes_at(SCALE_IN_SHARE).min(most_kept));
         let busiest = zones.iter().map(|(size, total)| total / f64::from(*size)).reduce(f64::max);
         let mean = busiest.unwrap_or(total / f64::from(nodes.max(1)));
@@ -179,6 +186,20 @@ fn read(policy: &Policy, now: Now, nodes: u32, load: &Load) -> (Reading, String)
         facts.push(format!("{source} is {floor}"));
     }
     (Reading { at: now.elapsed, needed, kept }, facts.join(", "))
+}
+
+/// The count at which CPU use and requests would meet their targets if they spread evenly.
+pub fn nodes_for_traffic(policy: &Policy, load: &Load) -> u32 {
+    let nodes_for = |target: Option<u32>, signal: fn(&Load) -> Option<f64>| {
+        let limit = f64::from(target?);
+        let without_zones = (signal(load)? / limit).ceil() as u32;
+        let zones: Vec<(u32, f64)> =
+            load.by_zone.iter().filter_map(|(size, zone)| Some((*size, signal(zone)?))).collect();
+        Some(nodes_for_zones(&zones, limit).unwrap_or(without_zones))
+    };
+    let for_cpu = nodes_for(Some(policy.cpu_percent), |load| load.cpu_percent);
+    let for_requests = nodes_for(policy.requests_per_second, |load| load.requests_per_second);
+    for_cpu.max(for_requests).unwrap_or(0)
 }
 
 /// The count at which each zone, given as its size and total, is at most at `limit` per node. Nodes join the smallest

@@ -8,7 +8,7 @@ use annulus_health::{
     Evidence, Finding, Purpose, Sample, Verdict, diagnose, millicores, placement_of,
 };
 use annulus_proto::v1;
-use annulus_types::features::SURPLUS_VERSION;
+use annulus_types::features::{BALANCE_VERSION, SURPLUS_VERSION};
 
 use super::scaler::Load;
 use crate::commands::growth;
@@ -75,6 +75,10 @@ pub struct View {
     pub obstacle: Option<String>,
     /// Whether nodes may be added despite the obstacle, because moves wait for disk space and would use them.
     pub may_add_space: bool,
+    /// `None` if the manager runs an older release.
+    pub balance: Option<v1::BalanceStatus>,
+    /// Whether every node's release measures its shards, so that a gap in `balance` is brief.
+    pub can_measure_shards: bool,
     pub sample: Sample,
 }
 
@@ -88,10 +92,14 @@ impl View {
             return Err(Error::refused(ErrorKind::NotReady { reason }));
         };
         let admin = client.admin();
-        if let Some(growth) = growth::fetch(&admin).await?.filter(|growth| !growth.settled) {
-            view.is_moving = !is_only_merging(&growth, &admin.moves(true).await?);
+        if let Some(growth) = growth::fetch(&admin).await? {
+            if !growth.settled {
+                view.is_moving = !is_only_merging(&growth, &admin.moves(true).await?);
+            }
+            view.balance = growth.balance;
         }
         let (settings, version) = (admin.settings().await?, admin.upgrade_status().await?.version);
+        view.can_measure_shards = version >= u32::from(BALANCE_VERSION);
         for node in view.nodes.iter().filter(|it| it.replicas == 0 && leaving.contains(&it.id)) {
             forget(&mut evidence, node.id);
         }
@@ -191,6 +199,8 @@ impl View {
             is_partial: obstacle.is_some(),
             obstacle,
             may_add_space: false,
+            balance: None,
+            can_measure_shards: false,
             sample,
         })
     }

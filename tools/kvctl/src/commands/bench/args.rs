@@ -1,12 +1,17 @@
 //! Arguments of `bench`.
 
-use annulus_load::{Distribution, Workload, drive, space};
+use std::collections::BTreeSet;
+
+use annulus_load::{Distribution, Tags, Workload, drive, space};
 use clap::{Args, ValueEnum};
 
 pub const HELP: &str = "\
 The benchmark writes keys named kvctl-bench:RUN:NUMBER, where RUN is a random id of eight hexadecimal digits.
 Every workload writes all --keys before it measures. The keys are deleted at the end unless you pass --keep.
 Ctrl-C stops early and prints the results so far.
+
+With --tags, keys are named kvctl-bench:RUN:NUMBER/{TAG}, so each tag's keys share a shard. A tag's share of the
+keys is also its share of the data and, with a uniform --distribution, of the requests.
 
 All operations go through one client, and --timeout applies to each operation. Resource costs come from the
 nodes' HTTP metrics, so they include the load of other clients.
@@ -15,6 +20,8 @@ Examples:
   kvctl bench
   kvctl bench --workload put --in-flight 256 --seconds 30
   kvctl bench --workload a --rate 2000 -o json
+  kvctl bench --workload get --tags red,green,blue
+  kvctl bench --tags 12 --zipf-tags --keep
   kvctl bench --remove 00c0ffee --keys 10000
 
 Exit codes:
@@ -27,6 +34,9 @@ See `kvctl --help` for the other codes.";
 pub const MAX_KEYS: u64 = 10_000_000;
 /// The limit on `--seconds`. Longer runs yield no further information.
 const MAX_SECONDS: u64 = 3_600;
+/// The limit on `--tags`. More tags would spread over the shards like untagged keys.
+const MAX_TAGS: u64 = 100_000;
+const MAX_TAG_BYTES: usize = 128;
 
 #[derive(Debug, Args)]
 pub struct Bench {
@@ -52,12 +62,48 @@ pub struct Bench {
     /// Key distribution [default: depends on the workload]
     #[arg(long, value_enum, value_name = "NAME")]
     pub distribution: Option<DistributionName>,
+    /// Spread the keys equally over tags: a count up to 100,000 (for tenant0, tenant1 and so on), or names separated
+    /// by commas
+    #[arg(long, value_name = "TAGS", value_parser = tags)]
+    pub tags: Option<TagList>,
+    /// Make the tags unequal: the second gets half as many keys as the first, the third a third, and so on
+    #[arg(long, requires = "tags")]
+    pub zipf_tags: bool,
     /// Keep the benchmark's keys instead of deleting them
     #[arg(long)]
     pub keep: bool,
-    /// Only delete the keys left by the earlier run with this id; --keys gives their number
+    /// Only delete the keys left by the earlier run with this id; --keys gives their number, and --tags and
+    /// --zipf-tags must be the same as in that run
     #[arg(long, value_name = "RUN", value_parser = run, conflicts_with_all = ["keep", "rate"])]
     pub remove: Option<String>,
+}
+
+impl Bench {
+    /// The tags of the run's keys.
+    pub fn key_tags(&self) -> Tags {
+        match &self.tags {
+            Some(list) if self.zipf_tags => Tags::zipfian(list.names.clone()),
+            Some(list) => Tags::uniform(list.names.clone()),
+            None => Tags::default(),
+        }
+    }
+
+    /// The flags that give another run the same tags, each with a leading space.
+    pub fn tag_flags(&self) -> String {
+        match &self.tags {
+            Some(list) if self.zipf_tags => format!(" --tags {} --zipf-tags", list.argument),
+            Some(list) => format!(" --tags {}", list.argument),
+            None => String::new(),
+        }
+    }
+}
+
+/// The value of `--tags`.
+#[derive(Clone, Debug)]
+pub struct TagList {
+    /// The text as it was typed. It needs no quotes in a shell.
+    argument: String,
+    names: Vec<String>,
 }
 
 /// Values of `--workload`.
@@ -137,6 +183,36 @@ fn value_bytes(text: &str) -> Result<usize, String> {
 
 fn keys(text: &str) -> Result<u64, String> {
     parse_in_range(text, 1, MAX_KEYS, "for more data, use larger values (--value-bytes)")
+}
+
+fn tags(text: &str) -> Result<TagList, String> {
+    let has_names = text.contains(|c: char| c == ',' || c.is_alphabetic());
+    let names = if has_names {
+        tag_names(text)?
+    } else {
+        let count = parse_in_range(text, 1, MAX_TAGS, "to name the tags, write red,green,blue")?;
+        (0..count).map(|number| format!("tenant{number}")).collect()
+    };
+    Ok(TagList { argument: text.to_owned(), names })
+}
+
+fn tag_names(text: &str) -> Result<Vec<String>, String> {
+    let mut seen = BTreeSet::new();
+    for name in text.split(',') {
+        let is_valid = name.len() <= MAX_TAG_BYTES
+            && name.starts_with(char::is_alphanumeric)
+            && name.chars().all(|c| c.is_alphanumeric() || "-_.:/@".contains(c));
+        if !is_valid {
+            return Err(format!(
+                "{name:?} is not a valid name; write each tag without braces, start it with a letter or digit, \
+                 and use up to {MAX_TAG_BYTES} bytes of letters, digits and -_.:/@"
+            ));
+        }
+        if !seen.insert(name) {
+            return Err(format!("the tag {name:?} is listed twice"));
+        }
+    }
+    Ok(text.split(',').map(str::to_owned).collect())
 }
 
 fn rate(text: &str) -> Result<f64, String> {

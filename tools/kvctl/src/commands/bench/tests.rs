@@ -21,11 +21,47 @@ fn cleanup(left: u64) -> Cleanup {
 
 #[test]
 fn message_about_leftover_keys_includes_the_command_to_remove_them() {
-    let text = cleanup(9).text("00c0ffee", 9);
+    let text = cleanup(9).text("00c0ffee", 9, "");
     let command = text.split('`').nth(1).unwrap();
     let again = args(command);
     assert_eq!((again.remove.as_deref(), again.keys), (Some("00c0ffee"), 9));
-    assert!(cleanup(0).text("00c0ffee", 9).starts_with("removed all 9 keys"));
+    assert!(cleanup(0).text("00c0ffee", 9, "").starts_with("removed all 9 keys"));
+}
+
+#[test]
+fn suggested_removal_names_the_same_tagged_keys() {
+    let random = annulus_runtime::Random::seeded(1);
+    for (flags, key) in [
+        ("", "1"),
+        ("--tags 12", "1/{tenant7}"),
+        ("--tags 12 --zipf-tags", "1/{tenant3}"),
+        ("--tags red", "1/{red}"),
+        ("--tags 7,8", "1/{8}"),
+    ] {
+        let run = args(&format!("kvctl bench {flags}"));
+        let text = cleanup(9).text("00c0ffee", 9, &run.tag_flags());
+        let removal = args(text.split('`').nth(1).unwrap());
+        for command in [run, removal] {
+            let space = Space::new("", 9, 20, &random).with_tags(command.key_tags());
+            assert_eq!(space.key(1), key, "{command:?}");
+        }
+    }
+}
+
+#[test]
+fn invalid_tags_are_refused_with_the_reason() {
+    for (flag, reason) in [
+        ("--tags=0", "from 1 to 100000"),
+        ("--tags=100001", "from 1 to 100000"),
+        ("--tags=-3", "from 1 to 100000"),
+        ("--tags=a,,b", "\"\" is not a valid name"),
+        ("--tags={a}", "without braces"),
+        ("--tags=a,b,a", "\"a\" is listed twice"),
+        ("--zipf-tags", "--tags <TAGS>"),
+    ] {
+        let error = Cli::try_parse_from(["kvctl", "bench", flag]).unwrap_err().to_string();
+        assert!(error.contains(reason), "{flag}: {error}");
+    }
 }
 
 #[test]

@@ -60,7 +60,13 @@ fn move_json_is_stable() {
 
 #[test]
 fn plan_output_is_stable() {
-    let load = |node, seats| v1::NodeLoad { node, homes: 1, seats, copies: 2 * seats };
+    let load = |node, seats| v1::NodeLoad {
+        node,
+        homes: 1,
+        seats,
+        copies: 2 * seats,
+        ..Default::default()
+    };
     let plan = v1::RebalancePlan {
         plan: 77,
         steps: vec![step()],
@@ -102,6 +108,25 @@ node  homes   seats   copies
 unmet goal: zones: only one
 ";
     assert_eq!(plan_table(&plan, &names()), expected);
+}
+
+#[test]
+fn plan_shows_measured_sizes_and_loads() {
+    let load = |mib: u64, rate| v1::NodeLoad {
+        node: 1,
+        bytes: Some(mib << 20),
+        requests_per_second: Some(rate),
+        ..Default::default()
+    };
+    let plan = v1::RebalancePlan {
+        before: vec![load(9, 3_000)],
+        after: vec![load(6, 1_000)],
+        ..Default::default()
+    };
+    let plan = PlanView::new(&plan, &v1::GrowthStatus::default());
+    let text = plan_table(&plan, &names());
+    assert!(text.ends_with("   1  9.0 MiB -> 6.0 MiB  3000 -> 1000\n"), "{text}");
+    assert_eq!(to_value(&plan).unwrap()["after"]["1"]["requests_per_second"], 1_000);
 }
 
 #[test]

@@ -129,13 +129,27 @@ async fn check_disks(
     client: &Client,
     factor: u32,
 ) -> Result<Vec<String>, Error> {
-    let view = Box::pin(View::observe(client, context.limit, &[])).await?;
+    let mut view = Box::pin(View::observe(client, context.limit, &[])).await?;
     let status = &view.sample.status;
     // The log is left out, because its size does not follow the number of replicas.
     let stored: u64 = status.nodes.iter().map(|node| node.engine_bytes).sum();
     let copies: usize = status.nodes.iter().map(|node| node.shards.len()).sum();
     let shards = status.table.as_ref().map_or(0, |table| table.shards.len());
+    if let Some(balance) = view.balance.as_ref().filter(|balance| balance.sizes_age_ms.is_some()) {
+        count_in_average_shards(&mut view.nodes, balance);
+    }
     check_room(&view.nodes, factor, shards, stored / copies.max(1) as u64)
+}
+
+/// Replaces each node's shard count, which says nothing about its data once replicas follow sizes.
+fn count_in_average_shards(nodes: &mut [Member], balance: &v1::BalanceStatus) {
+    let total_bytes: u64 = balance.shard_bytes.iter().sum();
+    for node in nodes {
+        if let Some(measured) = balance.nodes.iter().find(|measured| measured.node == node.id) {
+            node.shards =
+                (measured.bytes * balance.shard_bytes.len() as u64 / total_bytes.max(1)) as u32;
+        }
+    }
 }
 
 /// Fails if a disk cannot hold its part of `factor` copies of the shards, and otherwise returns warnings. The planner
@@ -208,6 +222,18 @@ mod tests {
         assert_eq!(raise(free(50)).unwrap(), ["the disk of node 2 would be 90% full"]);
         let error = raise(free(40)).unwrap_err().to_string();
         assert!(error.contains("node 2 would store about 40.0 GiB more"), "{error}");
+    }
+
+    #[test]
+    fn many_small_shards_count_by_their_size() {
+        let mut nodes = [Member { id: 1, shards: 3, ..Member::default() }];
+        let balance = v1::BalanceStatus {
+            nodes: vec![v1::NodeBalance { node: 1, bytes: 3, ..Default::default() }],
+            shard_bytes: vec![1, 1, 1, 9],
+            ..Default::default()
+        };
+        count_in_average_shards(&mut nodes, &balance);
+        assert_eq!(nodes[0].shards, 1);
     }
 
     #[test]

@@ -211,3 +211,37 @@ fn repair_that_waits_for_space_needs_one_more_node() {
         assert_eq!(target_at(policy.scale_out_window), expected);
     }
 }
+
+#[test]
+fn stuck_traffic_holds_the_count_while_other_needs_raise_it() {
+    let stuck = Load {
+        is_traffic_stuck: true,
+        cpu_percent: Some(490.0),
+        connections: Some(1.0),
+        ..requests(9_000.0)
+    };
+    let counts_for =
+        |more: &str, load: &Load| counts(&replay(&policy(more), 5, 3, |_| load.clone()));
+    assert!(counts_for("", &stuck).is_empty());
+    assert_eq!(counts_for("", &Load { disk_percent: Some(400.0), ..stuck.clone() }), [6]);
+    assert_eq!(
+        counts_for("connections = 100", &Load { connections: Some(550.0), ..stuck.clone() }),
+        [6]
+    );
+    assert_eq!(counts_for("", &Load { has_waiting_repair: true, ..stuck.clone() })[0], 6);
+    let schedule = "[[schedule]]\nfrom = \"00:00\"\nto = \"01:00\"\nmin-nodes = 6";
+    assert_eq!(counts_for(schedule, &stuck), [6]);
+}
+
+#[test]
+fn changing_verdict_on_hot_shards_never_reverses_the_count() {
+    let counts_for = |period_s: u64| {
+        let load = |second: u64| Load {
+            is_traffic_stuck: (second / period_s).is_multiple_of(2),
+            ..requests(4_500.0)
+        };
+        counts(&replay(&policy(""), 3, 24, load))
+    };
+    assert!(counts_for(30).is_empty(), "no verdict lasts for the window");
+    assert_eq!(counts_for(HOUR_S), [5]);
+}

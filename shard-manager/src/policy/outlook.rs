@@ -11,18 +11,74 @@ use std::collections::{BTreeMap, BTreeSet};
 use annulus_proto::v1;
 use annulus_types::{GroupId, NodeId};
 
+use crate::policy::executor::Now;
+use crate::policy::observed::ObservedState;
+use crate::policy::observed::meter::Measurements;
 use crate::policy::planner::{
     Constraints, Disk, Member, NodeState, PlanNode, Priority, Shortage, StepKind,
 };
 use crate::policy::planner_adapter::{
     WeightSource, groups_of, is_coarse, is_dead, nodes_of, plan_steps,
 };
-use crate::policy::{growth, leader_zones, merging};
+use crate::policy::shares::Owners;
+use crate::policy::{growth, leader_zones, merging, space};
 use crate::stored::command::splits::counts_shards;
-use crate::stored::state::{StateExt, members_on, order_members};
+use crate::stored::state::{StateExt, id_of, is_up, members_on, order_members};
 
 /// Bounds the plans that follow a constrained one.
 const MAX_PLANS: usize = 4;
+
+/// The observed state that a prediction needs in addition to the stored state.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Observations {
+    /// The corrupt replicas.
+    pub corrupt: BTreeSet<u64>,
+    /// The nodes whose storage engine cannot split groups.
+    pub cannot_split: BTreeSet<u32>,
+    /// The observed disk space. Added nodes have no figure, so everything fits there.
+    pub space: Constraints,
+    /// The zones with which the nodes were started. A node is lost with that zone, and with the one in its record.
+    pub own_zones: BTreeMap<u32, String>,
+    pub measured: Option<Measurements>,
+}
+
+impl Observations {
+    pub(crate) fn of(state: &v1::ManagerState, observed: &ObservedState, now: Now) -> Self {
+        let mut cannot_split: BTreeSet<u32> = state.nodes.iter().map(id_of).collect();
+        cannot_split.retain(|id| growth::lacks_checkpoints(state, observed, now, *id));
+        Self {
+            corrupt: observed.corrupt(state),
+            cannot_split,
+            space: space::observe(state, observed),
+            own_zones: observed.own_zones(),
+            measured: observed.meter.measurements(now.mono_ms),
+        }
+    }
+
+    /// A node with data that is up, and whose storage engine prevents splits.
+    pub(crate) fn split_blocker(&self, state: &v1::ManagerState) -> Option<u32> {
+        self.cannot_split.iter().copied().find(|id| {
+            state.node(*id).is_some_and(is_up)
+                && state
+                    .groups
+                    .iter()
+                    .any(|group| members_on(group, *id).any(|member| !member.learner))
+        })
+    }
+
+    /// Gives the groups their measured sizes, if there are any.
+    pub(crate) fn measure(&self, state: &mut v1::ManagerState) {
+        let Some(measured) = &self.measured else { return };
+        let mut sums: BTreeMap<u64, u64> = BTreeMap::new();
+        for (shard, bytes) in state.shards.iter().zip(&measured.bytes) {
+            *sums.entry(shard.group).or_default() += bytes;
+        }
+        for group in &mut state.groups {
+            group.bytes = sums.get(&group.id).copied().unwrap_or(0);
+        }
+    }
+}
 
 /// The splits and moves that bring a state to rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,17 +98,22 @@ pub struct Work {
 
 /// Applies to `state` the splits and moves that the manager would make. `corrupt` holds the corrupt replicas.
 pub fn converge(state: &mut v1::ManagerState, corrupt: &BTreeSet<u64>, now_ms: u64) -> Work {
-    converge_within(state, corrupt, Constraints::default(), now_ms)
+    let seen = Observations { corrupt: corrupt.clone(), ..Observations::default() };
+    let mut work = Work::default();
+    converge_within(state, &seen, &mut Constraints::default(), now_ms, &mut work);
+    work
 }
 
-/// Like [`converge`], but within the observed `space`. No copy ever releases the space that it has claimed.
+/// Like [`converge`], but within `space`, and adds to `work`. No copy ever releases the space that it has claimed.
 pub(crate) fn converge_within(
     state: &mut v1::ManagerState,
-    corrupt: &BTreeSet<u64>,
-    mut space: Constraints,
+    seen: &Observations,
+    space: &mut Constraints,
     now_ms: u64,
-) -> Work {
-    let mut work = Work::default();
+    work: &mut Work,
+) {
+    let corrupt = &seen.corrupt;
+    seen.measure(state);
     if growth::is_enabled(state) && !is_coarse(state, now_ms, WeightSource::Applied) {
         state.growth.iter_mut().for_each(|growth| growth.counts_shards = true);
     }
@@ -60,9 +121,9 @@ pub(crate) fn converge_within(
     let is_zoned = |nodes: Vec<PlanNode>| nodes.iter().any(|node| node.zone != nodes[0].zone);
     let takes_two =
         counts_shards(state) && is_zoned(nodes_of(state, now_ms, WeightSource::Applied));
-    let can_split = growth::is_enabled(state);
+    let can_split = growth::is_enabled(state) && seen.split_blocker(state).is_none();
     if takes_two || (can_split && !growth::needed(state, WeightSource::Applied).is_empty()) {
-        apply_plan(state, corrupt, &mut space, now_ms, Priority::Drain, &mut work);
+        apply_plan(state, corrupt, space, now_ms, Priority::Drain, work);
         // A split needs every voter of its group, so a member that could not be replaced prevents it.
         let is_gone = |member: &v1::MemberRoute| {
             state.node(member.node).is_none_or(|node| is_dead(state, node, now_ms))
@@ -71,45 +132,56 @@ pub(crate) fn converge_within(
             can_split && !state.groups.iter().flat_map(|group| &group.members).any(is_gone);
         while may_split {
             let (split, count) = growth::with_splits(state, WeightSource::Applied);
-            space.sizes = split_sizes(state, &split, &space.sizes);
+            space.sizes = split_sizes(state, &split, seen, &space.sizes);
             (*state, may_split) = (split, count > 0);
+            seen.measure(state);
             work.splits += count as u32;
         }
     }
     for _ in 0..MAX_PLANS {
-        if apply_plan(state, corrupt, &mut space, now_ms, Priority::Rebalance, &mut work) {
+        if apply_plan(state, corrupt, space, now_ms, Priority::Rebalance, work) {
             break;
         }
     }
-    work
 }
 
-/// Divides the `sizes` of the groups `before` some splits by the number of shards.
+/// Divides the `sizes` of the groups `before` some splits by the shards' bytes, or else by their number.
 fn split_sizes(
     before: &v1::ManagerState,
     after: &v1::ManagerState,
+    seen: &Observations,
     sizes: &BTreeMap<GroupId, u64>,
 ) -> BTreeMap<GroupId, u64> {
-    let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
+    let weight = |shard: &v1::ShardRoute| {
+        seen.measured
+            .as_ref()
+            .map_or(1, |measured| 1 + u128::from(measured.bytes[shard.slice as usize]))
+    };
+    let mut totals: BTreeMap<u64, u128> = BTreeMap::new();
     for shard in &before.shards {
-        *counts.entry(shard.group).or_default() += 1;
+        *totals.entry(shard.group).or_default() += weight(shard);
     }
     let mut divided = BTreeMap::new();
     for (old, new) in before.shards.iter().zip(&after.shards) {
         debug_assert_eq!(old.id, new.id);
         let size = sizes.get(&GroupId(old.group)).copied().unwrap_or(0);
-        *divided.entry(GroupId(new.group)).or_default() += size / counts[&old.group];
+        *divided.entry(GroupId(new.group)).or_default() +=
+            (u128::from(size) * weight(old) / totals[&old.group]) as u64;
     }
     divided
 }
 
-/// The sizes of the storage nodes that are not dead `after` a change.
+/// The sizes and loads of the storage nodes that are not dead `after` a change.
 pub(crate) fn node_sizes(
     before: &v1::ManagerState,
     after: &v1::ManagerState,
-    space: &Constraints,
+    seen: &Observations,
     now_ms: u64,
 ) -> Vec<v1::WhatIfNode> {
+    let [old_leaders, new_leaders] = [before, after].map(|state| Owners::leaders(state, now_ms));
+    let rate = |leaders: &Owners, node: NodeId| {
+        Some(leaders.amount(node.0, &seen.measured.as_ref()?.rates))
+    };
     let bytes = |state: &v1::ManagerState, node: NodeId| {
         let is_hosted =
             |group: &&v1::GroupRecord| members_on(group, node.0).any(|member| !member.learner);
@@ -119,7 +191,9 @@ pub(crate) fn node_sizes(
         node: node.id.0,
         bytes_before: bytes(before, node.id),
         bytes_after: bytes(after, node.id),
-        available_bytes: space.disks.get(&node.id).map(Disk::available_bytes),
+        available_bytes: seen.space.disks.get(&node.id).map(Disk::available_bytes),
+        requests_per_second_before: rate(&old_leaders, node.id),
+        requests_per_second_after: rate(&new_leaders, node.id),
     };
     let nodes = nodes_of(after, now_ms, WeightSource::Applied).into_iter();
     nodes.filter(|node| node.state != NodeState::Dead).map(size).collect()
@@ -165,6 +239,9 @@ fn apply_plan(
             kept.copied().unwrap_or(v1::MemberRoute { node, replica: 0, learner: false })
         };
         record.members = after.members.iter().map(route).collect();
+        if record.home != after.home.0 {
+            record.pinned = 0;
+        }
         (record.home, record.lane) = (after.home.0, after.lane);
         order_members(&mut record.members, record.home);
     }
@@ -177,6 +254,15 @@ fn apply_plan(
 /// With leader zones, the leaders are compared only among the nodes of the best zone that has any.
 #[must_use]
 pub fn balance(state: &v1::ManagerState, now_ms: u64) -> v1::WhatIfBalance {
+    measured_balance(state, None, now_ms)
+}
+
+/// Like [`balance`], but also for the measured bytes and load.
+pub(crate) fn measured_balance(
+    state: &v1::ManagerState,
+    measured: Option<&Measurements>,
+    now_ms: u64,
+) -> v1::WhatIfBalance {
     let mut nodes = nodes_of(state, now_ms, WeightSource::Applied);
     nodes.retain(|node| node.state == NodeState::Up);
     let mut copies: BTreeMap<NodeId, f64> = BTreeMap::new();
@@ -198,6 +284,12 @@ pub fn balance(state: &v1::ManagerState, now_ms: u64) -> v1::WhatIfBalance {
             nodes.iter().map(|node| load(node) * total_weight / (weight(node) * total_load));
         ratios.fold(0.0, f64::max)
     };
+    let measured_ratio = |nodes: &[PlanNode], owners: Owners, figures: &[u64]| {
+        let amount = |node: &PlanNode| (node.id, owners.amount(node.id.0, figures) as f64);
+        ratio(nodes, &nodes.iter().map(amount).collect())
+    };
+    let bytes = measured
+        .map(|measured| measured_ratio(&nodes, Owners::replicas(state, now_ms), &measured.bytes));
     let (count, copies) = (nodes.len() as u32, ratio(&nodes, &copies));
     if let Some(zones) = leader_zones::of(state) {
         let best = preferred.values().map(|node| zones.rank(*node)).min();
@@ -208,5 +300,9 @@ pub fn balance(state: &v1::ManagerState, now_ms: u64) -> v1::WhatIfBalance {
         groups: state.groups.len() as u32,
         copies,
         leaders: ratio(&nodes, &leaders),
+        bytes,
+        load: measured.map(|measured| {
+            measured_ratio(&nodes, Owners::leaders(state, now_ms), &measured.rates)
+        }),
     }
 }

@@ -1,0 +1,254 @@
+//! Describes the nodes' sizes and loads to operators, and says why an imbalance remains. Pure.
+
+use annulus_proto::v1;
+use annulus_proto::v1::BalanceMode;
+use annulus_text::units::human_bytes;
+
+use super::gain::{displaced_leader, needs_repair};
+use crate::policy::executor::Now;
+use crate::policy::observed::ObservedState;
+use crate::policy::observed::meter::Measurements;
+use crate::policy::pacing::next_change_ms;
+use crate::policy::schedule::is_manual;
+use crate::policy::shares::{Owners, Portion};
+use crate::stored::command::balance::{after_ms, loads, mode, name_of, sizes};
+use crate::stored::command::merges::is_pinned;
+use crate::stored::state::StateExt;
+
+/// Builds the balance for a reply whose other fields are set. `futile` is the balancer's last result.
+pub(crate) fn status(
+    state: &v1::ManagerState,
+    observed: &ObservedState,
+    now: Now,
+    growth: &v1::GrowthStatus,
+    futile: &[BalanceMode],
+) -> v1::BalanceStatus {
+    let age_ms = |stats: &v1::ShardStats| now.group_ms.saturating_sub(stats.stored_ms);
+    let mut status = v1::BalanceStatus {
+        mode: mode(state).into(),
+        after_ms: after_ms(state),
+        sizes_age_ms: sizes(state).map(age_ms),
+        loads_age_ms: loads(state).map(age_ms),
+        ..Default::default()
+    };
+    let Some(Measurements { bytes, rates }) = observed.meter.measurements(now.mono_ms) else {
+        return status;
+    };
+    let replicas = Owners::replicas(state, now.group_ms);
+    let mut leaders = Owners::leaders(state, now.group_ms);
+    let actual = observed.leaders(state, now.mono_ms);
+    for (shard, owners) in state.shards.iter().zip(&mut leaders.by_shard) {
+        if let Some(leader) = actual.get(&shard.group) {
+            *owners = vec![leader.node];
+        }
+    }
+    let led = leaders.divide(&rates);
+    for Portion { node, amount, share } in replicas.divide(&bytes) {
+        let load = led.iter().find(|portion| portion.node == node);
+        status.nodes.push(v1::NodeBalance {
+            node,
+            bytes: amount,
+            share_bytes: share,
+            requests_per_second: leaders.amount(node, &rates),
+            share_requests_per_second: load.map_or(0, |portion| portion.share),
+        });
+    }
+    status.nodes.sort_by_key(|node| node.node);
+    for (kind, owners, figures, worst) in [
+        (BalanceMode::Size, &replicas, &bytes, replicas.uneven_size(state, &bytes)),
+        (BalanceMode::Load, &leaders, &rates, leaders.uneven_load(&rates)),
+    ] {
+        let Some(worst) = worst else { continue };
+        let case = Case { state, observed, now, growth, kind, worst };
+        status.imbalances.push(case.describe(owners, figures, futile.contains(&kind)));
+    }
+    v1::BalanceStatus { shard_bytes: bytes, shard_requests_per_second: rates, ..status }
+}
+
+/// One imbalance with its circumstances.
+struct Case<'a> {
+    state: &'a v1::ManagerState,
+    observed: &'a ObservedState,
+    now: Now,
+    growth: &'a v1::GrowthStatus,
+    kind: BalanceMode,
+    worst: Portion,
+}
+
+/// A cause and its remedy.
+type Explanation = (String, String);
+
+fn explain(cause: impl Into<String>, remedy: impl Into<String>) -> Explanation {
+    (cause.into(), remedy.into())
+}
+
+impl Case<'_> {
+    fn is_load(&self) -> bool {
+        self.kind == BalanceMode::Load
+    }
+
+    fn format(&self, amount: u64) -> String {
+        if self.is_load() { format!("{amount} requests/s") } else { human_bytes(amount) }
+    }
+
+    fn describe(&self, owners: &Owners, figures: &[u64], is_futile: bool) -> v1::Imbalance {
+        let Portion { node, amount, share } = self.worst;
+        let (subject, verb) = if self.is_load() { ("load", "serves") } else { ("data", "holds") };
+        let measured = format!(
+            "The {subject} is uneven: node {node} {verb} {}, which is {} % of its share of {}.",
+            self.format(amount),
+            self.worst.percent(),
+            self.format(share)
+        );
+        let is_moving = self.state.unfinished().next().is_some()
+            || (!self.growth.planned.is_empty() && self.growth.blocked.is_empty());
+        let obstacle = match self.single_shard(owners, figures).or_else(|| self.suspension()) {
+            None if !is_moving => self.obstacle(is_futile),
+            found => found,
+        };
+        let is_pending = obstacle.is_none();
+        let (cause, remedy) = obstacle.unwrap_or_else(|| self.progress(is_moving));
+        let reasons = vec![measured, cause];
+        v1::Imbalance { kind: self.kind.into(), node, is_pending, reasons, remedy }
+    }
+
+    /// Explains an imbalance that one shard would cause on any node.
+    fn single_shard(&self, owners: &Owners, figures: &[u64]) -> Option<Explanation> {
+        let own = owners.shards_of(self.worst.node, figures);
+        let (shard, amount) = own.max_by_key(|(_, figure)| *figure)?;
+        let share = owners.divide(figures).iter().map(|portion| portion.share).max()?;
+        let alone = Portion { amount, share, ..self.worst };
+        if !alone.is_above() || 5 * amount < 4 * self.worst.amount {
+            return None;
+        }
+        let cause = format!(
+            "Shard {shard} alone has {}. A shard cannot be divided, so neither moves nor more nodes would help.",
+            self.format(amount)
+        );
+        Some(explain(cause, self.spread_keys()))
+    }
+
+    fn spread_keys(&self) -> &'static str {
+        if self.is_load() {
+            "Find the hot keys with `kvctl hot`. Keys with the same `{tag}` share a shard, so use more distinct tags, \
+                or let followers serve the reads with a weaker read mode."
+        } else {
+            "Find the large shards with `kvctl shards`. Keys with the same `{tag}` share a shard, so use more distinct \
+                tags, or size every disk for the largest node."
+        }
+    }
+
+    /// A reason that stops balancing even if moves are due.
+    fn suspension(&self) -> Option<Explanation> {
+        if self.state.settings().paused {
+            return Some(explain("Moves are paused.", "Run `kvctl rebalance resume`."));
+        }
+        needs_repair(self.state, &self.observed.corrupt(self.state)).then(|| {
+            explain(
+                "Balancing waits while a replica is down or corrupt.",
+                "Start or replace its node. `kvctl moves` shows the repairs.",
+            )
+        })
+    }
+
+    fn obstacle(&self, is_futile: bool) -> Option<Explanation> {
+        let Self { state, kind, .. } = *self;
+        let has_pin = |group: &v1::GroupRecord| is_pinned(group) && group.pinned == self.worst.node;
+        let displaced = displaced_leader(state, self.observed, self.now).filter(|_| self.is_load());
+        Some(if !self.is_load() && !self.growth.shortages.is_empty() {
+            explain("Moves wait for disk space.", "Enlarge the disks, or add a node.")
+        } else if self.is_load() && !state.leader_zones.is_empty() {
+            explain(
+                "Leaders do not follow load while `leader_zones` is set.",
+                "Move the busy groups with `kvctl leader transfer`, or clear that setting.",
+            )
+        } else if mode(state) < kind {
+            explain(
+                format!("The manager ignores this, because `balance` is {}.", name_of(mode(state))),
+                format!("Run `kvctl settings set balance {}`.", name_of(kind)),
+            )
+        } else if let Some(node) = displaced {
+            explain(
+                format!("Leaders do not follow load while node {node} is not leading its groups."),
+                "If this lasts, check that node's disk and links, or drain it.",
+            )
+        } else if is_manual(state) {
+            explain(
+                "Rebalancing is manual.",
+                "Run `kvctl rebalance plan` once this has lasted for `balance_after`, and apply any steps that it has.",
+            )
+        } else if !is_futile {
+            return None;
+        } else if self.is_load() && state.groups.iter().any(has_pin) {
+            explain("An operator has pinned leaders to that node.", "Run `kvctl leader balance`.")
+        } else if !self.growth.enabled {
+            explain(
+                "The groups cannot split, because growth is off.",
+                "Run `kvctl settings set growth on`.",
+            )
+        } else if self.is_load() {
+            explain(
+                "No other choice of leaders would steadily relieve it by a fifth. The hot shards are too few, change \
+                    too quickly, or have their replicas on the same nodes, and load never copies data.",
+                self.spread_keys(),
+            )
+        } else {
+            explain(
+                "The manager finds no clearly better placement for shards of these sizes.",
+                self.spread_keys(),
+            )
+        })
+    }
+
+    fn progress(&self, is_moving: bool) -> Explanation {
+        if is_moving {
+            return explain(
+                "Splits or moves are running.",
+                "Wait for them with `kvctl moves --wait`.",
+            );
+        }
+        let stats = if self.is_load() { loads(self.state) } else { sizes(self.state) };
+        let cause = match next_change_ms(self.state, stats).saturating_sub(self.now.group_ms) {
+            0 => format!(
+                "The manager looks for a better placement once this has lasted for {} s.",
+                after_ms(self.state).div_ceil(1_000)
+            ),
+            wait_ms => format!(
+                "The manager has balanced by {} recently, and waits another {} s so that it does not oscillate.",
+                name_of(self.kind),
+                wait_ms.div_ceil(1_000)
+            ),
+        };
+        explain(cause, "Wait, or lower the setting `balance_after`.")
+    }
+}
+
+/// Adds each node's size and load, before and after the steps, to a plan for `state`.
+pub(crate) fn add_figures(
+    plan: &mut v1::RebalancePlan,
+    state: &v1::ManagerState,
+    measured: &Measurements,
+    now_ms: u64,
+) {
+    let mut after = state.clone();
+    for group in &mut after.groups {
+        for step in plan.steps.iter().filter(|step| step.group == group.id) {
+            match (step.kind(), step.to) {
+                (v1::MoveKind::Reseat, to) => {
+                    group.members.retain(|member| Some(*member) != step.from);
+                    group.members.extend(to);
+                }
+                (v1::MoveKind::Rehome, Some(to)) => (group.home, group.pinned) = (to.node, 0),
+                _ => {}
+            }
+        }
+    }
+    for (state, nodes) in [(state, &mut plan.before), (&after, &mut plan.after)] {
+        let replicas = Owners::replicas(state, now_ms);
+        let leaders = Owners::leaders(state, now_ms);
+        for node in nodes {
+            node.bytes = Some(replicas.amount(node.node, &measured.bytes));
+            node.requests_per_second = Some(leaders.amount(node.node, &measured.rates));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Collects the sizes and loads that leaders report for their shards.
+//!
+//! Figures belong to shards, so splits, merges and changes of leader need no special case. A rate is the reported
+//! requests divided by the reported time, so a lost heartbeat distorts nothing. Loads are kept twice: as a moving
+//! average of a few seconds for operators, and as windows that together span `balance_after` for decisions.
+
+use std::collections::VecDeque;
+
+use annulus_proto::v1;
+
+use crate::stored::command::balance::after_ms;
+
+/// The number of windows into which `balance_after` is divided.
+pub(crate) const WINDOWS: usize = 10;
+/// How long a shard's figures stay valid. This outlasts an election or a split.
+const FIGURE_TTL_MS: u64 = 5_000;
+/// The time constant of the moving average.
+const AVERAGE_MS: u64 = 2_000;
+
+/// Each shard's live bytes and requests per second, by shard id.
+#[derive(Clone, Debug, Default)]
+pub struct Measurements {
+    pub bytes: Vec<u64>,
+    pub rates: Vec<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Reading {
+    at_ms: Option<u64>,
+    bytes: u64,
+    /// The moving average, in thousandths of a request per second.
+    milli_rate: u64,
+    /// The requests and the reported time in the open window.
+    requests: u64,
+    interval_ms: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Meter {
+    shards: Vec<Reading>,
+    window_ms: u64,
+    /// When the open window began.
+    pub opened_ms: u64,
+    /// Each shard's requests per second in the last closed windows, oldest first.
+    pub windows: VecDeque<Vec<u64>>,
+}
+
+impl Meter {
+    pub fn record(&mut self, state: &v1::ManagerState, led: &v1::LedShards, now_ms: u64) {
+        self.shards.resize(state.shards.len(), Reading::default());
+        let window_ms = after_ms(state) / WINDOWS as u64;
+        if window_ms != self.window_ms {
+            self.window_ms = window_ms;
+            self.windows.clear();
+            self.open_window(now_ms);
+        }
+        for ((shard, bytes), requests) in led.shards.iter().zip(&led.bytes).zip(&led.requests) {
+            let Some(reading) = self.shards.get_mut(*shard as usize) else { continue };
+            let past_ms = if reading.at_ms.is_some() { AVERAGE_MS } else { 0 };
+            let weighted = reading.milli_rate * past_ms + requests * 1_000_000;
+            reading.milli_rate = weighted.checked_div(past_ms + led.interval_ms).unwrap_or(0);
+            reading.at_ms = Some(now_ms);
+            reading.bytes = *bytes;
+            reading.requests += requests;
+            reading.interval_ms += led.interval_ms;
+        }
+        let is_complete = || self.shards.iter().all(|reading| reading.interval_ms > 0);
+        if now_ms >= self.opened_ms + window_ms && is_complete() {
+            let rate = |reading: &Reading| reading.requests * 1_000 / reading.interval_ms;
+            self.windows.push_back(self.shards.iter().map(rate).collect());
+            if self.windows.len() > WINDOWS {
+                self.windows.pop_front();
+            }
+            self.open_window(now_ms);
+        }
+    }
+
+    fn open_window(&mut self, now_ms: u64) {
+        self.opened_ms = now_ms;
+        for reading in &mut self.shards {
+            reading.requests = 0;
+            reading.interval_ms = 0;
+        }
+    }
+
+    /// The present figures, or `None` unless every shard has a fresh report.
+    pub fn measurements(&self, now_ms: u64) -> Option<Measurements> {
+        let is_fresh =
+            |reading: &Reading| reading.at_ms.is_some_and(|at_ms| now_ms <= at_ms + FIGURE_TTL_MS);
+        if self.shards.is_empty() || !self.shards.iter().all(is_fresh) {
+            return None;
+        }
+        Some(Measurements {
+            bytes: self.shards.iter().map(|reading| reading.bytes).collect(),
+            rates: self.shards.iter().map(|reading| (reading.milli_rate + 500) / 1_000).collect(),
+        })
+    }
+}
