@@ -21,6 +21,7 @@ use std::time::Duration;
 use annulus_client::{Error, ErrorKind, KeyRange};
 use annulus_harness::cluster::{Cluster, Layout};
 use annulus_harness::process::{PortBlock, Process, wait_until};
+use annulus_proto::v1;
 use ruzstd::decoding::StreamingDecoder;
 use serde_json::{Value, json};
 
@@ -233,6 +234,24 @@ async fn merged_group_and_quota_of_0_1_5_survive_and_its_program_works() {
     let lease = result(&cluster, "lease inspect 0d62e7d4-980eede9-7 --keys");
     assert_eq!(lease["keys"], json!([{"key": "fix:leased"}]));
     Box::pin(library_0_1_5::program(cluster.endpoints())).await.unwrap();
+    Box::pin(check_balancing_needs_version_6(&cluster)).await;
+}
+
+/// Finishing the upgrade permits balancing by load, but does not turn it on.
+async fn check_balancing_needs_version_6(cluster: &Cluster) {
+    let client = cluster.client().await.unwrap();
+    let admin = client.admin();
+    let mode = async || admin.growth().await.unwrap().balance.unwrap().mode();
+    let change = v1::BalanceChange { mode: Some(v1::BalanceMode::Load.into()), after_ms: None };
+    let refused = admin.change_balance(change, false).await.unwrap_err();
+    assert!(refused.to_string().contains("kvctl upgrade finish"), "{refused}");
+
+    assert_eq!(result(cluster, "upgrade finish --yes")["version"], 6);
+    assert_eq!(mode().await, v1::BalanceMode::Shards);
+    admin.change_balance(change, false).await.unwrap();
+    assert_eq!(mode().await, v1::BalanceMode::Load);
+    assert_eq!(result(cluster, "incr fix:count 1")["value"], COUNT + 1);
+    result(cluster, "verify");
 }
 
 /// Restores an archive with a full backup and an incremental one, and compares the result with the file `want`.
