@@ -62,6 +62,8 @@ class Node:
 
 
 class Cluster:
+    node_type = Node
+
     def __init__(self, annulus: str, first_nodes: int, cleanup: ExitStack) -> None:
         self.annulus = annulus
         self.cleanup = cleanup
@@ -82,7 +84,7 @@ class Cluster:
         args = [program or self.annulus, "start", f"--node-id={node}", f"--join={self.peers}", *flags.split()]
         for flag, kind in [("listen", CLIENT), ("peer-listen", PEER), ("http-listen", HTTP)]:
             args.append(f"--{flag}=127.0.0.1:{self.port(node, kind)}")
-        self.nodes[node] = Node(f"node{node}", size_mib, args, self.cleanup)
+        self.nodes[node] = self.node_type(f"node{node}", size_mib, args, self.cleanup)
         self.wait(f"node {node} to listen", lambda: fetch(self.port(node, HTTP), "metrics") is not None)
         if self.prefixes:
             self.wait(f"node {node} to join", lambda: any(row["id"] == node for row in self.kvctl("nodes")))
@@ -422,18 +424,22 @@ PARTS: dict[str, Part] = {
 MIXED_PARTS: dict[str, Part] = {"old-manager": partial(mixed, 1), "new-manager": partial(mixed, 2)}
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def parse_options(
+    parser: argparse.ArgumentParser, parts: dict[str, Part], old_parts: dict[str, Part]
+) -> tuple[argparse.Namespace, dict[str, Part]]:
+    """Returns the options and the available parts, which include `old_parts` only with --old."""
     parser.add_argument("annulus", type=os.path.abspath, help="path of the binary")
-    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
-    parser.add_argument("--old", type=os.path.abspath, help=f"an earlier release; adds {' and '.join(MIXED_PARTS)}")
-    parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(parts)}; default: all")
+    parser.add_argument("--old", type=os.path.abspath, help=f"an earlier release; adds {' and '.join(old_parts)}")
     options = parser.parse_intermixed_args()
-    parts = PARTS | MIXED_PARTS if options.old else PARTS
+    if options.old:
+        parts = parts | old_parts
     if unknown := set(options.parts) - set(parts):
         parser.error(f"these parts are unknown or need --old: {', '.join(sorted(unknown))}")
-    if not options.unshared:
-        os.execvp("unshare", ["unshare", "-rm", sys.executable, "-Bu", *sys.argv, "--unshared"])
+    return options, parts
+
+
+def run_parts(options: argparse.Namespace, parts: dict[str, Part]) -> None:
     failed = []
     for name in options.parts or parts:
         print(name)
@@ -444,6 +450,15 @@ def main() -> None:
     if failed:
         sys.exit(f"failed: {', '.join(failed)}")
     print("all checks passed")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
+    options, parts = parse_options(parser, PARTS, MIXED_PARTS)
+    if not options.unshared:
+        os.execvp("unshare", ["unshare", "-rm", sys.executable, "-Bu", *sys.argv, "--unshared"])
+    run_parts(options, parts)
 
 
 if __name__ == "__main__":

@@ -191,7 +191,7 @@ fn install(root: &Path, name: &str, source: &[&str]) -> Result<()> {
 fn script(name: &str) -> Vec<Check> {
     let check = format!("interop-{name}");
     let mut line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
-    if name == "tight_disks" {
+    if ["balance", "tight_disks"].contains(&name) {
         line.push_str(" --old OLD");
     }
     let Some((_, parts)) = PARTS.iter().find(|(script, _)| *script == name) else {

@@ -85,7 +85,7 @@ async fn check_key(client: &Client, key: &str, has_txns: bool) -> Result<()> {
             ensure!(has_txns, "{call} succeeded before `{COMMAND}`");
             continue;
         };
-        ensure!(!has_txns, "{call} failed after `{COMMAND}`: {error}");
+        ensure!(!has_txns, "{call} failed although the cluster supports it: {error}");
         ensure!(
             error.may_have_applied == MayHaveApplied::No && error.to_string().contains(COMMAND),
             "{call} should be refused with an error that names `{COMMAND}`, got: {error}"
