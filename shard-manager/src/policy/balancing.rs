@@ -7,8 +7,8 @@
 //! 2. a prediction shows a clear gain (`gain`), and
 //! 3. the wait after the last change has passed (`pacing`).
 //!
-//! If data is about to be copied anyway, the imbalance of the resulting table counts, so that a join copies once. Sizes
-//! then need only the second condition.
+//! If data is about to be copied anyway, the present measurements need only show a gain. A join then copies once, and
+//! gives the new nodes replicas of hot groups. Loads get this exception once per change of the nodes.
 //!
 //! Nothing is stored while a repair is pending. `status` explains a remaining imbalance to operators.
 
@@ -30,7 +30,7 @@ use crate::policy::growth::{Turn, proposal};
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::meter::WINDOWS;
 use crate::policy::outlook::Observations;
-use crate::policy::pacing::next_change_ms;
+use crate::policy::pacing::{follows_nodes, next_change_ms};
 use crate::policy::planner::PlanNode;
 use crate::policy::planner_adapter::{WeightSource, nodes_of};
 use crate::policy::schedule::is_unblocked;
@@ -159,23 +159,23 @@ impl Balancer {
         review: &Review,
         now: Now,
     ) -> Option<v1::SetShardStats> {
-        let latest = review.windows.last()?;
-        let is_uneven = Owners::leaders(state, now.group_ms).uneven_load(latest).is_some();
-        let is_due = self.load.has_lasted(is_uneven, state, now) && !review.is_busy;
-        if review.windows.len() < WINDOWS
-            || review.has_displaced_leader
-            || now.group_ms < next_change_ms(state, loads(state))
-        {
-            return None;
-        }
-        let judge = || gain::of_loads(state, &review.seen, &review.windows, now.group_ms, !is_due);
+        let leaders = Owners::leaders(state, now.group_ms);
+        let is_uneven =
+            review.windows.last().is_some_and(|rates| leaders.uneven_load(rates).is_some());
+        let is_due = self.load.has_lasted(is_uneven, state, now)
+            && review.windows.len() == WINDOWS
+            && !review.is_busy
+            && !review.has_displaced_leader
+            && now.group_ms >= next_change_ms(state, loads(state));
         if is_due {
-            return self.load.conclude(judge(), now);
+            let verdict = gain::of_loads(state, &review.seen, &review.windows, now.group_ms, false);
+            return self.load.conclude(verdict, now);
         }
-        if !review.may_copy_soon || !is_unblocked(state, now.group_ms) {
+        if !review.may_copy_soon || follows_nodes(state, loads(state)) {
             return None;
         }
-        judge().into_command()
+        let present = std::slice::from_ref(&review.seen.measured.as_ref()?.rates);
+        gain::of_loads(state, &review.seen, present, now.group_ms, true).into_command()
     }
 
     /// The kinds of imbalance for which the last prediction showed too little gain.

@@ -84,6 +84,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 pub use constraints::{Constraints, Disk, Margin};
+pub(crate) use limits::MAX_PERCENT;
 pub use limits::{Limit, Limits};
 pub use model::{
     Measure, Member, NodeState, Plan, PlanGroup, PlanNode, PlannedGroup, Priority, Rules, Share,

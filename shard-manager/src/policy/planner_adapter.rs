@@ -205,7 +205,7 @@ pub(crate) fn limits_for(
         planner::limits_of(nodes, total, state.replication)
     };
     let measured = |limits: Vec<Limit>| {
-        limits.into_iter().map(|limit| Limit { is_measured: true, least: 0, ..limit }).collect()
+        limits.into_iter().map(|limit| Limit { is_measured: true, ..limit }).collect()
     };
     let mut limits = in_units_of(None);
     if let Some(sizes) = sizes(state) {
@@ -216,8 +216,7 @@ pub(crate) fn limits_for(
         limits.requests_per_second = Some(loads.total);
     }
     // Splits for load make smaller groups, with which the planner would even out the last differences in size.
-    let stored_hash = balance::stored(state).and_then(|balance| balance.settled_hash);
-    limits.is_settled = stored_hash.is_some_and(|hash| hash == settled_hash(state, nodes, groups));
+    limits.is_settled = is_settled(state, nodes, groups);
     if limits.is_settled {
         let all = groups.iter().map(|group| Measure::Size.of(group)).sum();
         for limit in &mut limits.copies {
@@ -225,6 +224,16 @@ pub(crate) fn limits_for(
         }
     }
     limits
+}
+
+/// Whether the replicas were balanced when the loads were stored, and nothing has changed their balance since.
+pub(crate) fn is_settled(
+    state: &v1::ManagerState,
+    nodes: &[PlanNode],
+    groups: &[PlanGroup],
+) -> bool {
+    let stored_hash = balance::stored(state).and_then(|balance| balance.settled_hash);
+    stored_hash.is_some_and(|hash| hash == settled_hash(state, nodes, groups))
 }
 
 /// A hash of everything that the balance of the replicas depends on, except for the division into groups.
@@ -239,7 +248,7 @@ pub(crate) fn settled_hash(
             *held.entry(member.node).or_default() += Measure::Size.of(group);
         }
     }
-    let mut parts = vec![format!("{} {}", state.replication, is_enabled(state))];
+    let mut parts = vec![state.replication.to_string()];
     for PlanNode { id, weight, zone, .. } in nodes.iter().filter(|node| node.state == NodeState::Up)
     {
         parts.push(format!("{} {weight} {zone} {}", id.0, held.get(id).unwrap_or(&0)));

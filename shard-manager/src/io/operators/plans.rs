@@ -13,7 +13,9 @@ use annulus_types::{Error, MayHaveApplied};
 use super::{check_plannable, growth_command};
 use crate::io::manager::Manager;
 use crate::policy::planner::{Priority, Step};
-use crate::policy::planner_adapter::{WeightSource, has_unapplied_weights, is_coarse, plan_where};
+use crate::policy::planner_adapter::{
+    WeightSource, has_unapplied_weights, is_coarse, plan_id, plan_where,
+};
 use crate::policy::what_if::{Observations, converge, missing_headroom};
 use crate::policy::{balancing, growth, merging};
 use crate::stored::command::splits::counts_shards;
@@ -53,6 +55,12 @@ impl Manager {
         let mut planned = in_place(|| {
             plan_where(&state, &corrupt, &space, now.group_ms, WeightSource::Wanted, keep)
         });
+        if shard_stats.is_some() {
+            // The rules quote sizes that change with every write, and the id must last until the plan is applied.
+            let bare = |step: &v1::Move| v1::Move { rule: String::new(), ..step.clone() };
+            planned.plan =
+                plan_id(state.table_version, &Vec::from_iter(planned.steps.iter().map(bare)));
+        }
         if let Some(measured) = &measured {
             balancing::add_figures(&mut planned, &state, measured, now.group_ms);
         }

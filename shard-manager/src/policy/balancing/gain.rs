@@ -13,7 +13,7 @@ use crate::policy::executor::Now;
 use crate::policy::observed::ObservedState;
 use crate::policy::outlook::{Observations, Work, converge_within};
 use crate::policy::pacing::next_streak;
-use crate::policy::planner::Constraints;
+use crate::policy::planner::{Constraints, MAX_PERCENT};
 use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, settled_hash};
 use crate::policy::shares::{MIN_REQUESTS_PER_SECOND, Owners, Portion};
 use crate::stored::command::balance::{loads, mode, sizes, store};
@@ -120,14 +120,14 @@ pub(super) fn of_sizes(
     }
     let (before, work) = predict(state, None, seen, Constraints::default(), now_ms);
     let before = Owners::replicas(&before, now_ms);
-    let Some(worst) = before.uneven_size(state, bytes) else { return Verdict::Needless };
-    if only_before_copies && work.replicas_copied == 0 {
+    if before.uneven_size(state, bytes).is_none()
+        || (only_before_copies && work.replicas_copied == 0)
+    {
         return Verdict::Needless;
     }
     let mut command = v1::SetShardStats {
         kind: BalanceMode::Size.into(),
         stats: Some(stats),
-        node: worst.node,
         ..Default::default()
     };
     let (after, _) = predict(state, Some(&command), seen, Constraints::default(), now_ms);
@@ -143,6 +143,8 @@ pub(super) fn of_sizes(
     if !relieves && !fills {
         return Verdict::Futile;
     }
+    let worst = if relieves { old_high } else { old_low };
+    command.node = worst.node;
     command.why = format!(
         "node {} would otherwise hold {}, which is {} % of its share; with these sizes, the nodes hold {} to {} %",
         worst.node,
@@ -154,7 +156,8 @@ pub(super) fn of_sizes(
     Verdict::Store(command)
 }
 
-/// Judges the mean load of the `windows`. In each of them, it must relieve the busiest node by a fifth.
+/// Judges the mean load of the `windows`. In each of them, it must relieve the busiest node by a fifth, or bring it
+/// within the planner's limit.
 pub(super) fn of_loads(
     state: &v1::ManagerState,
     seen: &Observations,
@@ -197,11 +200,11 @@ pub(super) fn of_loads(
     };
     let (after, new_work) = predict(state, Some(&command), seen, seen.space.clone(), now_ms);
     let after = Owners::leaders(&after, now_ms);
-    let gains_a_fifth = |rates: &Vec<u64>| {
-        5 * after.highest(rates).percent() <= 4 * before.highest(rates).percent()
+    let gains = |rates: &Vec<u64>| {
+        after.highest(rates).percent() <= MAX_PERCENT.max(before.highest(rates).percent() * 4 / 5)
     };
     // Load may change which replicas a rebalance copies, but must not add much to it.
-    if new_work.bytes > work.bytes + work.bytes / 5 || !windows.iter().all(gains_a_fifth) {
+    if new_work.bytes > work.bytes + work.bytes / 5 || !windows.iter().all(gains) {
         return Verdict::Futile;
     }
     command.why = format!(

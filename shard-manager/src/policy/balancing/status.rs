@@ -8,6 +8,7 @@ use super::gain::{displaced_leader, needs_repair};
 use crate::policy::executor::Now;
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::meter::Measurements;
+use crate::policy::outlook::Observations;
 use crate::policy::pacing::next_change_ms;
 use crate::policy::schedule::is_manual;
 use crate::policy::shares::{Owners, Portion};
@@ -160,7 +161,7 @@ impl Case<'_> {
         } else if self.is_load() && !state.leader_zones.is_empty() {
             explain(
                 "Leaders do not follow load while `leader_zones` is set.",
-                "Move the busy groups with `kvctl leader transfer`, or clear that setting.",
+                "Move the busy groups with `kvctl leader move`, or clear that setting.",
             )
         } else if mode(state) < kind {
             explain(
@@ -172,10 +173,10 @@ impl Case<'_> {
                 format!("Leaders do not follow load while node {node} is not leading its groups."),
                 "If this lasts, check that node's disk and links, or drain it.",
             )
-        } else if is_manual(state) {
+        } else if is_manual(state) && !is_futile {
             explain(
                 "Rebalancing is manual.",
-                "Run `kvctl rebalance plan` once this has lasted for `balance_after`, and apply any steps that it has.",
+                "Run `kvctl rebalance plan` once this has lasted for `balance_after`, and apply the plan.",
             )
         } else if !is_futile {
             return None;
@@ -186,10 +187,17 @@ impl Case<'_> {
                 "The groups cannot split, because growth is off.",
                 "Run `kvctl settings set growth on`.",
             )
+        } else if let Some(node) =
+            Observations::of(state, self.observed, self.now).split_blocker(state)
+        {
+            explain(
+                format!("The storage engine of node {node} cannot split groups."),
+                "Replace it with a node that uses fjall.",
+            )
         } else if self.is_load() {
             explain(
-                "No other choice of leaders would steadily relieve it by a fifth. The hot shards are too few, change \
-                    too quickly, or have their replicas on the same nodes, and load never copies data.",
+                "The manager finds no clearly better choice of leaders. The hot shards are too few, change too \
+                    quickly, or have their replicas on the same nodes, and load never copies data.",
                 self.spread_keys(),
             )
         } else {

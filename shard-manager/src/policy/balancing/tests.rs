@@ -9,10 +9,11 @@ use annulus_proto::v1::manager_command::Command as Change;
 
 use self::world::{Changes, SHARDS, World};
 use super::*;
+use crate::policy::pacing::merges_from_ms;
 use crate::policy::what_if::predict;
 use crate::stored::command::moves::apply_weights;
 use crate::stored::state::from_plan;
-use crate::testing::{plan_of, put};
+use crate::testing::{node_of, plan_of, put};
 
 /// Adds twelve tenants with Zipf sizes. The largest has 28 % of the data, and exceeds `max_group_bytes`.
 fn add_tenants(world: &mut World) {
@@ -50,7 +51,7 @@ fn new_nodes_take_over_hot_shards() {
     for seed in 0..8 {
         let mut world = World::new(3, seed);
         heat(&mut world, 6);
-        world.run(45);
+        world.run(if seed % 2 == 0 { 1 } else { 12 });
         world.grow(6);
         let copied = world.run(1).copied_bytes;
         assert!(world.busiest() <= 115, "seed {seed}: {}", world.busiest());
@@ -97,8 +98,8 @@ fn load_never_copies_data_and_comes_to_rest() {
         let changes = world.run(12);
         assert!(changes.copies == 0 && world.busiest() <= before, "{nodes} nodes: {changes:?}");
         assert_eq!(world.run(40), Changes::default(), "{nodes} nodes");
-        // Merges resume once the backoff has reset.
-        world.now_ms += 6 * 3_600_000;
+        // Merges resume after 25 hours.
+        world.now_ms += 25 * 3_600_000;
         let later = world.run(20);
         assert_eq!(
             later,
@@ -139,11 +140,38 @@ fn any_cluster_comes_to_rest_and_copies_nothing_for_load() {
         let change = Some(v1::node_change::Change::Draining(true));
         world.put(Change::ChangeNode(v1::NodeChange { node, change }));
         world.run(45);
-        world.now_ms += 12 * 3_600_000;
+        world.now_ms += 25 * 3_600_000;
         world.run(12);
         let later = world.run(12);
         assert_eq!((later.figures, later.splits, later.copies), (0, 0, 0), "seed {seed}");
     }
+}
+
+#[test]
+fn idle_node_does_not_collect_the_cold_shards() {
+    let mut world = hot_group(2);
+    let changes = world.run(12);
+    assert_eq!((changes.splits, changes.homes), (1, 1), "only one hot shard changes its leader");
+}
+
+#[test]
+fn restart_shortens_no_wait() {
+    let mut world = hot_group(3);
+    world.run(12);
+    let due_ms = merges_from_ms(&world.state);
+    world.put(Change::Silent(v1::NodeSilent { node: 3, incarnation: 7 }));
+    world.put(Change::Admit(v1::AdmitNode {
+        info: Some(node_of(3)),
+        incarnation: 7,
+        ..Default::default()
+    }));
+    for shard in world.led_by(2) {
+        world.rates[shard] = 2_000;
+    }
+    assert_eq!(world.run(25), Changes::default());
+    world.assert_explains("so that it does not oscillate", true);
+    assert_eq!(merges_from_ms(&world.state), due_ms);
+    assert_eq!(world.run(5).figures, 1);
 }
 
 #[test]

@@ -37,8 +37,11 @@ pub(super) fn relieve(
     let planned = plan(&draft.groups);
     let room = max_groups.saturating_sub(planned.len());
     for measure in [Measure::Size, Measure::Load] {
-        let before = misses(measure, &planned, &up, &limits);
-        if before.iter().all(|(miss, _)| *miss == 0) {
+        // While hot shards keep one node above its limit, others must stay below theirs.
+        let is_met = |misses: &[Miss]| misses.iter().all(|(miss, _)| *miss == 0);
+        let counts_lack = is_met(&misses(measure, &planned, &up, &limits, false));
+        let before = misses(measure, &planned, &up, &limits, counts_lack);
+        if is_met(&before) {
             continue;
         }
         let highest = limits.of(measure).iter().map(|limit| limit.high).max().unwrap_or(0);
@@ -54,7 +57,7 @@ pub(super) fn relieve(
             }
         }
         let result = plan(&trial.groups);
-        let after = misses(measure, &result, &up, &limits);
+        let after = misses(measure, &result, &up, &limits, counts_lack);
         let Some(relieved) = first_gain(&before, &after) else { continue };
 
         let mut useful = Vec::new();
@@ -78,8 +81,14 @@ pub(super) fn relieve(
     }
 }
 
-/// Every node's miss with its index, largest first.
-fn misses(measure: Measure, groups: &[PlanGroup], up: &[NodeId], limits: &Limits) -> Vec<Miss> {
+/// Every node's miss with its index, largest first. With `counts_lack`, far too little to lead is a miss too.
+fn misses(
+    measure: Measure,
+    groups: &[PlanGroup],
+    up: &[NodeId],
+    limits: &Limits,
+    counts_lack: bool,
+) -> Vec<Miss> {
     let mut amounts = vec![0; up.len()];
     for group in groups {
         for at in measure.owners(group).iter().filter_map(|node| up.binary_search(node).ok()) {
@@ -88,7 +97,8 @@ fn misses(measure: Measure, groups: &[PlanGroup], up: &[NodeId], limits: &Limits
     }
     let mut misses = Vec::new();
     for (at, (limit, amount)) in limits.of(measure).iter().zip(amounts).enumerate() {
-        let distance = amount.saturating_sub(limit.high) + limit.least.saturating_sub(amount);
+        let lack = if counts_lack { limit.least.saturating_sub(amount) } else { 0 };
+        let distance = amount.saturating_sub(limit.high) + lack;
         misses.push((limit.usage(distance), at));
     }
     misses.sort_by_key(|(miss, _)| Reverse(*miss));

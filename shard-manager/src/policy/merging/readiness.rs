@@ -121,7 +121,10 @@ fn would_overload(
         rate += measured.rates[shard.slice as usize];
     }
     let portion = leaders.divide(&measured.rates).into_iter().find(|portion| portion.node == home);
-    portion.is_some_and(|portion| portion.is_overloaded() && rate > portion.amount / 20)
+    // No split helps if the group has hardly any of that load, or nearly all.
+    portion.is_some_and(|portion| {
+        portion.is_overloaded() && (portion.amount / 20..portion.amount * 4 / 5).contains(&rate)
+    })
 }
 
 /// A lasting reason that applies to every merge. `now_ms` is on the replicated clock.

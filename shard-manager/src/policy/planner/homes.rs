@@ -156,6 +156,7 @@ impl<'a> Homes<'a> {
                             || !self.spread.is_fit(to)
                             || chain.has_reached(to)
                             || seen.contains(&(group, to))
+                            || self.piles_up_cold_shards(group, chain.last(), to)
                         {
                             continue;
                         }
@@ -176,6 +177,18 @@ impl<'a> Homes<'a> {
             }
         }
         None
+    }
+
+    /// Whether the group has hardly any stored load, and passing it would make the led shards less even. The idle
+    /// nodes would otherwise collect all such groups, and be overloaded as soon as the load is even again.
+    fn piles_up_cold_shards(&self, group: usize, from: usize, to: usize) -> bool {
+        let groups = &self.spread.cluster.groups;
+        let shards = |group: &usize| u64::from(groups[*group].group.shards);
+        let usage = |node: usize, added: u64| {
+            self.limits[node].usage(self.led[node].iter().map(shards).sum::<u64>() + added)
+        };
+        let is_cold = groups[group].group.load.is_some_and(|load| load < 2 * shards(&group));
+        is_cold && usage(to, shards(&group)) > usage(from, 0)
     }
 
     /// The best way to end a chain by giving `group` to a node that has room for it but is not a member.

@@ -13,7 +13,7 @@ use super::node_quotas::{Quotas, Zone};
 use super::rule::Rule;
 
 /// The most that a node should have, as a percentage of its share. It may always have its share rounded up.
-const MAX_PERCENT: u64 = 115;
+pub(crate) const MAX_PERCENT: u64 = 115;
 /// A node below this percentage of its share receives more.
 const MIN_PERCENT: u64 = 87;
 /// A node that leads less than this percentage of its share, less one shard, is worth a copy or a split.

@@ -79,7 +79,10 @@ impl fmt::Display for Rule {
                 )
             }
             Self::Load { node, rate, percent } => {
-                write!(f, "node {node} serves {rate} requests/s, about {percent} % of its share")
+                write!(
+                    f,
+                    "node {node} has a stored load of {rate} requests/s, about {percent} % of its share"
+                )
             }
             Self::Exchange => {
                 f.write_str("this is the cheapest way for other nodes to reach their quotas")

@@ -175,6 +175,10 @@ fn settings(change: &mut Change, wanted: &v1::GrowthChange) -> Result<(), Reject
     let growth = change.state.growth.get_or_insert_default();
     if let Some(enabled) = wanted.enabled.filter(|enabled| *enabled != growth.enabled) {
         growth.enabled = enabled;
+        // Splits may now allow a better balance of the replicas.
+        if enabled && let Some(balance) = &mut growth.balance {
+            balance.settled_hash = None;
+        }
         changed.push(format!("growth is {}", if enabled { "on" } else { "off" }));
     }
     if let Some(bytes) = wanted.max_group_bytes.filter(|bytes| *bytes != limit) {

@@ -92,12 +92,18 @@ impl Relief {
         if helps {
             return Self::Expected;
         }
+        if let Some(imbalance) = imbalance {
+            let reasons = imbalance.reasons.join(" ");
+            return Self::Futile(format!(
+                "new nodes would not take over the load. {reasons} {}",
+                imbalance.remedy
+            ));
+        }
         Self::Futile(format!(
             "new nodes would not take over the load, because it is on too few shards: the busiest has {} of {} \
-                requests/s. {}",
+                requests/s. {REMEDY}",
             loads.highest(),
             loads.total(),
-            imbalance.map_or(REMEDY, |imbalance| &imbalance.remedy)
         ))
     }
 }
