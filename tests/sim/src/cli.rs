@@ -19,8 +19,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::routes::Size;
 use crate::scenario::Scenario;
 use crate::{
-    BackupCounts, Counts, MergeCounts, Options, QuotaCounts, SplitCounts, Via, Violation, lasting,
-    merge_cases, run, tight_disks,
+    BackupCounts, BalanceCounts, Counts, MergeCounts, Options, QuotaCounts, SplitCounts, Via,
+    Violation, lasting, merge_cases, run, tight_disks,
 };
 
 const USAGE: &str = "\
@@ -254,7 +254,7 @@ fn run_merge_cases(which: &str) -> Option<ExitCode> {
     Some(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Sums up the splits, merges, backups and quotas of several runs.
+/// Sums up the splits, merges, backups, quotas and balancing of several runs.
 fn coverage(runs: &[Counts]) -> String {
     let sum = |count: fn(&Counts) -> u64| runs.iter().map(count).sum::<u64>();
     let splits = SplitCounts {
@@ -278,9 +278,16 @@ fn coverage(runs: &[Counts]) -> String {
         kept: sum(|run| run.quotas.kept),
         evicted: sum(|run| run.quotas.evicted),
     };
+    let balance = BalanceCounts {
+        sizes: sum(|run| run.balance.sizes),
+        loads: sum(|run| run.balance.loads),
+        under_faults: sum(|run| run.balance.under_faults),
+    };
     let with_splits = sum(|run| u64::from(run.splits.total > 0));
     let with_merges = sum(|run| u64::from(run.merges.total > 0));
-    format!("{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}, {quotas}")
+    format!(
+        "{splits} in {with_splits} seeds, {merges} in {with_merges} seeds, {backups}, {quotas}, {balance}"
+    )
 }
 
 fn print_scenario(scenario: Scenario) -> ExitCode {

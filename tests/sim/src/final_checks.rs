@@ -11,6 +11,7 @@ use std::time::Duration;
 use annulus_engine::EngineError;
 use annulus_engine::key::{self, Prefix};
 use annulus_harness::history::Call;
+use annulus_proto::v1;
 use annulus_raft::GroupStatus;
 use annulus_runtime::Random;
 use annulus_server::stored::ShardHead;
@@ -100,14 +101,14 @@ async fn await_idle(world: &Arc<World>) {
     world.trace.line("world", "the cluster is idle");
     world.count_moves(&state);
     let leaders = idle::leaders(&world.processes());
-    let loads = |size: &dyn Fn(u64) -> u64| {
+    let loads = |size: &dyn Fn(u64) -> Load| {
         let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
         for record in &state.groups {
-            loads.entry(NodeId(record.home)).or_default().homes += size(record.id);
+            loads.entry(NodeId(record.home)).or_default().homes += size(record.id).homes;
         }
         for (group, leader) in leaders.iter().filter(|(group, _)| **group != GroupId::MANAGER) {
             for member in &leader.members {
-                loads.entry(member.node).or_default().replicas += size(group.0);
+                loads.entry(member.node).or_default().replicas += size(group.0).replicas;
             }
         }
         loads
@@ -116,20 +117,55 @@ async fn await_idle(world: &Arc<World>) {
     let active_nodes: Vec<NodeId> = taking.map(|node| NodeId(id_of(node))).collect();
     let groups = u64::try_from(state.groups.len()).unwrap_or(u64::MAX);
     let voters = u64::from(world.plan.size.voters);
-    let mut violation = quotas::check(&loads(&|_| 1), &active_nodes, groups, voters);
+    let mut violation =
+        quotas::check(&loads(&|_| Load { homes: 1, replicas: 1 }), &active_nodes, groups, voters);
     // A cluster that has not stored the change may still keep its quotas.
     if state
         .growth
         .as_ref()
         .is_some_and(|it| it.counts_shards || (it.enabled && violation.is_some()))
     {
-        let shards = |group| state.shards.iter().filter(|it| it.group == group).count() as u64;
-        violation =
-            quotas::check_shares(&loads(&shards), &active_nodes, state.shards_total.into(), voters);
+        let (total, slack) = total_and_slack(&state);
+        let loads = loads(&|group| weight_of(&state, group));
+        violation = quotas::check_shares(&loads, &active_nodes, total, slack, voters);
     }
     if let Some(violation) = violation {
         world.violation(violation);
     }
+}
+
+/// The stored load and size of a group. A shard without a stored figure counts as 1.
+fn weight_of(state: &v1::ManagerState, group: u64) -> Load {
+    let balance = state.growth.as_ref().and_then(|growth| growth.balance.as_ref());
+    let sum = |stats: Option<&v1::ShardStats>| {
+        let shards = state.shards.iter().filter(|shard| shard.group == group);
+        shards
+            .map(|shard| stats.map_or(1, |stats| u64::from(stats.relative[shard.id as usize])))
+            .sum()
+    };
+    Load {
+        homes: sum(balance.and_then(|balance| balance.loads.as_ref())),
+        replicas: sum(balance.and_then(|balance| balance.sizes.as_ref())),
+    }
+}
+
+/// The weight of all groups, and that of the heaviest if the manager has stored any figures.
+fn total_and_slack(state: &v1::ManagerState) -> (Load, Load) {
+    let balance = state.growth.as_ref().and_then(|growth| growth.balance.as_ref());
+    let has_figures =
+        balance.is_some_and(|balance| balance.sizes.is_some() || balance.loads.is_some());
+    let mut total = Load::default();
+    let mut slack = Load::default();
+    for group in &state.groups {
+        let weight = weight_of(state, group.id);
+        total.homes += weight.homes;
+        total.replicas += weight.replicas;
+        if has_figures {
+            slack.homes = slack.homes.max(weight.homes);
+            slack.replicas = slack.replicas.max(weight.replicas);
+        }
+    }
+    (total, slack)
 }
 
 /// Reads the final value of every key. These reads are the last operations in the checked history.

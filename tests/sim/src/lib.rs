@@ -6,7 +6,8 @@
 //! after the drain. Meanwhile clients, scans, backups, watches, leases, locks and transactions run, processes are
 //! killed or paused, power and syncs fail, and links are partitioned or delayed. Disks fill up and wall clocks jump.
 //! Half of the seeds corrupt engines or logs instead of wiping a node. Half of the clients route their calls, and the
-//! others let any node forward them. Three of four seeds also change quotas and run a cache.
+//! others let any node forward them. Three of four seeds also change quotas and run a cache. One in six has
+//! large and hot tags, which the manager balances.
 //! Invariants are checked every 20 simulated milliseconds and at the end. One command replays a failing seed exactly.
 //! With `--voters N` above 3, the cluster starts with N nodes and N replicas per group, and one node joins.
 //!
@@ -54,7 +55,7 @@
 //! 1. [`cli`], `plan` (derived from the seed) and `phases` (the sequence of a run).
 //! 2. `world`, `machine` and `process`: the simulated cluster.
 //! 3. `operator`, `faults`, `split_faults`, `merges` and `corruption`: the disruptions. `clients`, `requests`, `scans`,
-//!    `backups`, `coordination` and `usage`: the workload.
+//!    `backups`, `coordination`, `usage` and `skew`: the workload.
 //! 4. `observer`, `idle`, `final_checks` and `leftovers`, which run the checks in `invariants`.
 //! 5. [`scenario`] and `wire`, which produce message traces for the documentation.
 //! 6. `directed` and `merge_cases`: runs that follow a script instead of a seed.
@@ -88,6 +89,7 @@ mod requests;
 mod routes;
 mod scans;
 pub mod scenario;
+mod skew;
 mod split_faults;
 mod tight_disks;
 mod trace;
@@ -208,6 +210,16 @@ pub struct Counts {
     pub merges: MergeCounts,
     pub backups: BackupCounts,
     pub quotas: QuotaCounts,
+    pub balance: BalanceCounts,
+}
+
+/// How often the manager stored the shards' sizes and loads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BalanceCounts {
+    pub sizes: u64,
+    pub loads: u64,
+    /// Changes of either kind before the fault phase ended.
+    pub under_faults: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -290,6 +302,7 @@ impl fmt::Display for Report {
             merges,
             backups,
             quotas,
+            balance,
         } = self.counts;
         let ScanCounts { completed, during_kills, during_moves, retried_pages } = scans;
         let verdict = if self.violations.is_empty() { "ok" } else { "FAILED" };
@@ -299,7 +312,7 @@ impl fmt::Display for Report {
              {faults} faults, {corruptions} corruptions, {fenced_commits} fenced commits, \
              {moves} moves, {completed} scans \
              ({during_kills} during kills, {during_moves} during moves, {retried_pages} pages retried), \
-             {splits}, {merges}, {backups}, {quotas}, {} simulated ms",
+             {splits}, {merges}, {backups}, {quotas}, {balance}, {} simulated ms",
             self.options.seed,
             self.simulated.as_millis()
         )
@@ -334,6 +347,16 @@ impl fmt::Display for QuotaCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { changes, kept, evicted } = self;
         write!(f, "{changes} quota changes ({kept} quotas kept, {evicted} keys evicted)")
+    }
+}
+
+impl fmt::Display for BalanceCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { sizes, loads, under_faults } = self;
+        write!(
+            f,
+            "sizes stored {sizes} times and loads {loads} times ({under_faults} before the faults ended)"
+        )
     }
 }
 

@@ -216,6 +216,13 @@ fn trace_decisions(
     let known = state.history.iter().rposition(|decision| Some(decision) == last_traced.as_ref());
     for v1::Decision { what, why, .. } in state.history.iter().skip(known.map_or(0, |at| at + 1)) {
         world.trace.line("manager", format_args!("{what} ({why})"));
+        let counts = &mut world.seen.lock().counts.balance;
+        match what.as_str() {
+            "the manager stores the shards' sizes" => counts.sizes += 1,
+            "the manager stores the shards' loads" => counts.loads += 1,
+            _ => continue,
+        }
+        counts.under_faults += u64::from(!world.faults_stopped());
     }
     *last_traced = state.history.last().cloned();
 }

@@ -30,7 +30,7 @@ use crate::plan::{Growth, Step};
 use crate::process::Process;
 use crate::routes::client_addr;
 use crate::world::{Exit, World};
-use crate::{corruption, idle};
+use crate::{corruption, idle, skew};
 
 /// Timeout of one step. Faults can block a step for the whole fault phase.
 const STEP_TIMEOUT: Duration = Duration::from_secs(200);
@@ -79,8 +79,13 @@ pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) 
                 if let Some(time) = merge_after {
                     manager.set_merge_after(time.as_millis() as u64, false).await?;
                 }
-                let change = v1::GrowthChange { enabled: Some(true), max_group_bytes: None };
-                manager.change_growth(change, false).await
+                let max_group_bytes = world.plan.is_skewed.then_some(skew::MAX_GROUP_BYTES);
+                let change = v1::GrowthChange { enabled: Some(true), max_group_bytes };
+                let reply = manager.change_growth(change, false).await?;
+                if world.plan.is_skewed {
+                    return manager.change_balance(skew::BALANCE, false).await;
+                }
+                Ok(reply)
             });
             if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, pending).await {
                 return;

@@ -30,7 +30,7 @@ use crate::usage::Usage;
 use crate::world::{CLEANUP_TIMEOUT, Exit, World};
 use crate::{
     Bug, Options, Report, Via, backups, coordination, faults, final_checks, idle, merges, observer,
-    operator, split_faults,
+    operator, skew, split_faults,
 };
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,6 +43,7 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
     let world = World::new(options.seed, trace, |random| {
         let mut plan = Plan::draw(random, size, growth, active);
         merges::add_to(&mut plan, options.active);
+        skew::add_to(&mut plan, options.seed);
         for machine in &mut plan.machines {
             // Some bugs are in the simulated engine, which only machines that keep their engine use.
             machine.keeps_engine |= options.bug.is_some();
@@ -71,11 +72,14 @@ pub(crate) async fn simulate(options: &Options, trace: Trace) -> Report {
             None => Box::pin(Usage::prepare(&world, options.seed)).await,
             Some(_) => None,
         };
-        tokio::join!(
-            Box::pin(world.run_fault_phase(scans, tokio::time::sleep(active))),
-            Box::pin(coordination::run(&world, active, options.bug)),
-            OptionFuture::from(usage.as_ref().map(|usage| Box::pin(usage.run(active)))),
-        );
+        let fault_phase = async {
+            tokio::join!(
+                Box::pin(world.run_fault_phase(scans, tokio::time::sleep(active))),
+                Box::pin(coordination::run(&world, active, options.bug)),
+                OptionFuture::from(usage.as_ref().map(|usage| Box::pin(usage.run(active)))),
+            );
+        };
+        skew::around(&world, Box::pin(fault_phase)).await;
         Box::pin(final_checks::check(&world)).await;
         if let Some(usage) = &usage {
             Box::pin(usage.check()).await;

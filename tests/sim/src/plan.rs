@@ -198,7 +198,7 @@ impl fmt::Display for Fault {
 pub(crate) enum Step {
     /// Adds a node to the cluster.
     Join { node: NodeId },
-    /// Lets the manager split groups, and sets the plan's `merge_after`.
+    /// Lets the manager split groups, and sets the plan's `merge_after` and the settings for skew.
     EnableGrowth,
     /// Moves all replicas off a node.
     Drain { node: NodeId },
@@ -231,6 +231,8 @@ pub(crate) struct Plan {
     pub(crate) merge_after: Option<Duration>,
     /// How many groups are split off before the clients start, so that the manager has something to merge.
     pub(crate) spare_groups: u32,
+    /// Whether some tags are large or hot, and the manager balances them at once.
+    pub(crate) is_skewed: bool,
     pub(crate) shards: u32,
     pub(crate) latency_ms: Span,
     /// The settings of each machine, in node id order.
@@ -319,6 +321,7 @@ impl Plan {
             growth,
             merge_after: None,
             spare_groups: 0,
+            is_skewed: false,
             shards,
             latency_ms,
             machines,
@@ -360,6 +363,7 @@ impl Plan {
             growth,
             merge_after: None,
             spare_groups: 0,
+            is_skewed: false,
             shards: 8,
             latency_ms: one,
             machines: size.machine_ids().map(machine).collect(),
@@ -395,6 +399,9 @@ impl fmt::Display for Plan {
         write!(f, "; even and odd clients forward: {:?}", self.forwards)?;
         if let Some(time) = self.merge_after {
             write!(f, "; {} spare groups, merges after {time:?}", self.spare_groups)?;
+        }
+        if self.is_skewed {
+            f.write_str("; skewed sizes and loads")?;
         }
         if self.upgrades_version {
             f.write_str("; upgrades to the newest state machine version")?;

@@ -1,6 +1,7 @@
 //! Placement rule 3: in an idle cluster, each node has exactly its quota of replicas and of preferred leaders (homes).
 //!
-//! A cluster with growth keeps every node within the limits for its share of shards instead.
+//! A cluster with growth keeps every node within the limits for its share of shards instead. Stored sizes and
+//! loads take the place of the shard counts. They cannot always be divided evenly, so the limits then rise by one group.
 //!
 //! Simulated nodes have equal weights and no zones. A drained node has a quota of zero.
 
@@ -53,16 +54,20 @@ pub(crate) fn check(
         .then(|| Violation::new(RULE, format!("loads are {loads:?}, but quotas are {expected:?}")))
 }
 
-/// Checks `loads` that count shards, of which the cluster has `shards`.
+/// Checks `loads` against even shares of `total`, which counts each shard once. A node may exceed its limit by `slack`.
 pub(crate) fn check_shares(
     loads: &BTreeMap<NodeId, Load>,
     active_nodes: &[NodeId],
-    shards: u64,
+    total: Load,
+    slack: Load,
     replication: u64,
 ) -> Option<Violation> {
     let count = active_nodes.len() as u64;
     let limit = |total: u64| (total * 115 / (100 * count)).max(total.div_ceil(count));
-    let most = Load { homes: limit(shards), replicas: limit(shards * replication.min(count)) };
+    let most = Load {
+        homes: limit(total.homes) + slack.homes,
+        replicas: limit(total.replicas * replication.min(count)) + slack.replicas,
+    };
     let is_within = |(node, load): (&NodeId, &Load)| {
         active_nodes.contains(node) && load.homes <= most.homes && load.replicas <= most.replicas
     };
@@ -85,7 +90,8 @@ mod tests {
     fn load_above_the_limit_or_on_a_drained_node_is_a_violation() {
         let is_violation = |homes, replicas, node| {
             let loads = [(NodeId(node), Load { homes, replicas })].into();
-            check_shares(&loads, &[1, 2, 3, 4].map(NodeId), 128, 3).is_some()
+            let total = Load { homes: 128, replicas: 128 };
+            check_shares(&loads, &[1, 2, 3, 4].map(NodeId), total, Load::default(), 3).is_some()
         };
         assert!(!is_violation(36, 110, 1));
         assert!(is_violation(37, 110, 1) && is_violation(36, 111, 1) && is_violation(0, 1, 5));
