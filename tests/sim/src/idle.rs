@@ -19,8 +19,8 @@ use crate::process::Process;
 use crate::world::World;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Stored loads postpone merges for minutes. A run does not wait for a merge that is due after its final checks.
-const MAX_MERGE_WAIT_MS: u64 = 90_000;
+/// Stored loads postpone merges by at least 150 s. While the loads are this recent, the final checks end before that.
+const RECENT_LOADS_MS: u64 = 60_000;
 
 /// Returns the manager group's leader, as its process and manager, if it holds a valid lease.
 pub(crate) fn manager(world: &World) -> Option<(Arc<Process>, Arc<Manager>)> {
@@ -99,8 +99,9 @@ pub(crate) async fn pending_splits_or_work(world: &World) -> Option<String> {
     }
     let is_running = status.merges.iter().any(|merge| merge.state() == v1::MergeState::Running);
     let is_on = status.merge_after_ms == Some(MERGE_AFTER.as_millis() as u64);
-    let is_near = status.merges_due_in_ms <= MAX_MERGE_WAIT_MS;
-    if is_running || (is_on && is_near && !status.planned_merges.is_empty()) {
+    let loads_age_ms = status.balance.as_ref().and_then(|balance| balance.loads_age_ms);
+    let is_postponed = loads_age_ms.is_some_and(|age_ms| age_ms < RECENT_LOADS_MS);
+    if is_running || (is_on && !is_postponed && !status.planned_merges.is_empty()) {
         return Some(format!("groups still have to merge; {}", status.merges_blocked));
     }
     // The cluster may have changed during the call.
