@@ -24,8 +24,8 @@ from tight_disks import LIMIT_S, MIB, parse_options, run_parts
 BALANCE_AFTER_S = 5
 # A second change can follow the first after three periods.
 QUIET_S = 6 * BALANCE_AFTER_S
-# Merges resume 35 periods after a single change of the loads.
-MERGES_RESUME_S = 40 * BALANCE_AFTER_S
+# Merges resume 150 periods after a change of the loads. This allows for them with a period of 1 s.
+MERGES_RESUME_S = 170
 SAMPLE_S = 4
 # The manager ignores the load of a node that serves no more requests per second than this.
 MIN_RATE = 1000
@@ -195,6 +195,7 @@ def three_tags(options: argparse.Namespace, cleanup: ExitStack) -> None:
         last = cluster.last_move()
         time.sleep(2 * QUIET_S)
         assert not cluster.moves(last), f"the manager has not come to rest: {cluster.moves(last)}"
+        cluster.change(balance_after="1s")
         time.sleep(MERGES_RESUME_S - 2 * QUIET_S)
         later = list(cluster.moves(last).values())
         print(f"  changes after merges have resumed: {later}")
