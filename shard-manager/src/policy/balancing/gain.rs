@@ -115,8 +115,8 @@ pub(super) fn of_sizes(
     {
         return Verdict::Needless;
     }
-    if is_similar(sizes(state), &stats) {
-        return Verdict::Futile;
+    if only_before_copies && is_similar(sizes(state), &stats) {
+        return Verdict::Needless;
     }
     let (before, work) = predict(state, None, seen, Constraints::default(), now_ms);
     let before = Owners::replicas(&before, now_ms);
@@ -124,6 +124,9 @@ pub(super) fn of_sizes(
         || (only_before_copies && work.replicas_copied == 0)
     {
         return Verdict::Needless;
+    }
+    if is_similar(sizes(state), &stats) {
+        return Verdict::Futile;
     }
     let mut command = v1::SetShardStats {
         kind: BalanceMode::Size.into(),
@@ -235,15 +238,19 @@ pub(crate) fn settle(state: &mut v1::ManagerState, seen: &Observations, now_ms: 
     let mut work = Work::default();
     let mut space = seen.space.clone();
     let windows = Vec::from_iter(seen.measured.as_ref().map(|measured| measured.rates.clone()));
-    // Figures that wait for a repair are stored in the second pass.
+    let mut has_loads = false;
+    // The first pass stores the figures that precede the copies, and the second those that wait for `balance_after`.
     for is_first in [true, false] {
         let mut has_work = is_first;
-        if let Verdict::Store(command) = of_sizes(state, seen, now_ms, false) {
+        if let Verdict::Store(command) = of_sizes(state, seen, now_ms, is_first) {
             store(state, &command, now_ms);
             has_work = true;
         }
-        if let Verdict::Store(command) = of_loads(state, seen, &windows, now_ms, is_first) {
+        if !has_loads
+            && let Verdict::Store(command) = of_loads(state, seen, &windows, now_ms, is_first)
+        {
             store(state, &command, now_ms);
+            has_loads = true;
             has_work = true;
         }
         if has_work {

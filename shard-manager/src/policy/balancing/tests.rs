@@ -220,6 +220,21 @@ fn obstacles_stop_the_moves_and_are_explained() {
 }
 
 #[test]
+fn manual_rebalancing_offers_the_moves_for_size_until_they_are_approved() {
+    let mut world = World::new(6, 1);
+    world.put(Change::Settings(v1::SettingsChange {
+        rebalance_manual: Some(true),
+        ..Default::default()
+    }));
+    add_tenants(&mut world);
+    assert_eq!(world.run(60), Changes { figures: 1, ..Changes::default() });
+    world.assert_explains("rebalance plan", false);
+    world.put_growth(Growth::Approve(true));
+    world.run(1);
+    assert!(world.size_range().1 <= 115, "{:?}", world.size_range());
+}
+
+#[test]
 fn leader_zones_turn_load_balancing_off() {
     let mut world = hot_group(3);
     Arc::make_mut(&mut world.state).leader_zones = vec!["a".to_owned()];

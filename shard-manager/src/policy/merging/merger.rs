@@ -17,6 +17,7 @@ use crate::policy::executor::{Action, Now};
 use crate::policy::growth::{Turn, proposal, send_if_due};
 use crate::policy::observed::ObservedState;
 use crate::policy::observed::merge_reports::{Parties, sealed_groups};
+use crate::policy::pacing::merges_from_ms;
 use crate::policy::planner_adapter::REBALANCE;
 use crate::policy::planner_adapter::plan_id;
 use crate::stored::command::merges::{merge_after_ms, running, stored};
@@ -143,7 +144,8 @@ pub(crate) fn add_status(
     let is_splitting = !status.planned.is_empty() || splits::running(state).is_some();
     status.planned_merges = if is_splitting { Vec::new() } else { planned(state) };
     status.merge_after_ms = Some(merge_after_ms(state));
-    status.merges_due_in_ms = due_at_ms(state).saturating_sub(now.group_ms);
+    status.merges_due_in_ms =
+        due_at_ms(state).max(merges_from_ms(state)).saturating_sub(now.group_ms);
     if running(state).is_some() {
         status.settled = false;
         // The table does not show the running merge yet, so the policy still asks for it.

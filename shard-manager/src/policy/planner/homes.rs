@@ -3,7 +3,7 @@
 //! A group keeps its home if it can. While a node is outside its limits, homes are passed along the shortest chain
 //! that reduces the penalty: one node gives a group to another member, which may give one of its own to a third, and
 //! so on, possibly back to the first. Nothing is copied for that. If a serious penalty remains, the last node of a
-//! chain may join the group that it is given. With stored loads it may not, because load never copies data.
+//! chain may join the group that it is given. With stored figures it may not, so that only size copies data.
 //!
 //! Invariant: every change reduces the penalty of the copies, or else that of the homes without raising the first.
 //! Whether a change is found depends only on the table, so the search finds none in its own result.
@@ -134,7 +134,8 @@ impl<'a> Homes<'a> {
             |may_join| self.search(over(), may_join).or_else(|| self.search(nodes(), may_join));
         let free = (worst > Penalty::NONE).then(|| search(false))?;
         let limits = self.spread.cluster.limits?;
-        let may_copy = limits.requests_per_second.is_none() && !limits.is_settled;
+        let may_copy =
+            !(limits.leads[0].is_measured || limits.copies[0].is_measured || limits.is_settled);
         let (_, chain, exchange) = free
             .or_else(|| (may_copy && worst.serious() > Penalty::NONE).then(|| search(true))?)?;
         chain.passes.into_iter().for_each(|(group, to)| self.assign(group, to));
