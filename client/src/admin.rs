@@ -351,7 +351,8 @@ impl Admin {
     ) -> Result<v1::ChangeReply, Error> {
         // An older manager would only report that `settings` is missing.
         if self.growth().await?.balance.is_none() {
-            let message = "a node runs a release that balances only shards; upgrade all nodes first";
+            let message =
+                "a node runs a release that balances only shards; upgrade all nodes first";
             return Err(Error::bad_request("balance", message));
         }
         let message =
