@@ -30,7 +30,12 @@ use crate::plan::{Growth, Step};
 use crate::process::Process;
 use crate::routes::client_addr;
 use crate::world::{Exit, World};
-use crate::{corruption, idle, skew};
+use crate::{corruption, idle};
+
+/// The settings of a run with skew, which are the lowest that the manager accepts.
+const MAX_GROUP_BYTES: u64 = 1 << 20;
+pub(crate) const BALANCE: v1::BalanceChange =
+    v1::BalanceChange { mode: Some(v1::BalanceMode::Load as i32), after_ms: Some(1_000) };
 
 /// Timeout of one step. Faults can block a step for the whole fault phase.
 const STEP_TIMEOUT: Duration = Duration::from_secs(200);
@@ -79,11 +84,11 @@ pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) 
                 if let Some(time) = merge_after {
                     manager.set_merge_after(time.as_millis() as u64, false).await?;
                 }
-                let max_group_bytes = world.plan.is_skewed.then_some(skew::MAX_GROUP_BYTES);
+                let max_group_bytes = world.plan.is_skewed.then_some(MAX_GROUP_BYTES);
                 let change = v1::GrowthChange { enabled: Some(true), max_group_bytes };
                 let reply = manager.change_growth(change, false).await?;
                 if world.plan.is_skewed {
-                    return manager.change_balance(skew::BALANCE, false).await;
+                    return manager.change_balance(BALANCE, false).await;
                 }
                 Ok(reply)
             });

@@ -23,16 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::clients::{OP_TIMEOUT, find_cluster, workload_client};
 use crate::idle;
 use crate::invariants::Violation;
+use crate::operator::BALANCE;
 use crate::plan::Plan;
 use crate::requests::{body_of, classify_error};
 use crate::world::World;
 
-/// The lowest values that the manager accepts.
-pub(crate) const MAX_GROUP_BYTES: u64 = 1 << 20;
-pub(crate) const BALANCE: v1::BalanceChange =
-    v1::BalanceChange { mode: Some(v1::BalanceMode::Load as i32), after_ms: Some(1_000) };
-
-/// The number of values under each large tag. Together they exceed [`MAX_GROUP_BYTES`].
+/// The number of values under each large tag. Together they exceed `max_group_bytes`.
 const LARGE_KEYS: [u64; 3] = [14, 8, 4];
 const VALUE_BYTES: u64 = 48 << 10;
 /// At the usual rate, a copy of the large values would outlast the faults.
