@@ -21,7 +21,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::BalanceMode;
 use annulus_proto::v1::growth_command::Command as Growth;
 
-pub(crate) use gain::{assume_sizes, settle};
+pub(crate) use gain::{assume_sizes, forecast, settle};
 pub(crate) use status::{add_figures, status};
 
 use self::gain::{Verdict, displaced_leader, needs_repair};

@@ -43,17 +43,18 @@ impl Manager {
         let seen = Observations::of(&state, &observed, now);
         // In all other cases the driver has already stored the sizes that a rebalance needs.
         let mut shard_stats = None;
-        if state.settings().paused || has_unapplied_weights(&state) {
+        let is_held = state.settings().paused || has_unapplied_weights(&state);
+        if is_held {
             shard_stats = in_place(|| {
                 balancing::assume_sizes(Arc::make_mut(&mut state), &seen, now.group_ms)
             });
         }
-        let Observations { corrupt, space, measured, .. } = seen;
+        let Observations { corrupt, space, measured, .. } = &seen;
         let version = self.group.machine_version();
         let splits = in_place(|| growth::leading_splits(&state, &observed, now, version));
         let keep = |step: &Step| splits == 0 || step.priority != Priority::Rebalance;
         let mut planned = in_place(|| {
-            plan_where(&state, &corrupt, &space, now.group_ms, WeightSource::Wanted, keep)
+            plan_where(&state, corrupt, space, now.group_ms, WeightSource::Wanted, keep)
         });
         if shard_stats.is_some() {
             // The rules quote sizes that change with every write, and the id must last until the plan is applied.
@@ -61,12 +62,12 @@ impl Manager {
             planned.plan =
                 plan_id(state.table_version, &Vec::from_iter(planned.steps.iter().map(bare)));
         }
-        if let Some(measured) = &measured {
+        if let Some(measured) = measured {
             balancing::add_figures(&mut planned, &state, measured, now.group_ms);
         }
         // A repair that already waits would show up in every prediction.
         if planned.shortages.iter().all(|shortage| shortage.priority > 0) {
-            planned.missing_headroom = in_place(|| missing_headroom(&state, &space, now.group_ms));
+            planned.missing_headroom = in_place(|| missing_headroom(&state, space, now.group_ms));
         }
         if splits > 0 {
             // `kvctl` recognizes this line by the text before the colon.
@@ -74,6 +75,9 @@ impl Manager {
                 "splits come first: {splits} due, followed by a rebalance; plan {} includes them",
                 planned.plan
             ));
+        }
+        if splits > 0 && (is_held || state.settings().rebalance_manual) {
+            planned.unmet.extend(in_place(|| balancing::forecast(&state, &seen, now.group_ms)));
         }
         if planned.steps.is_empty() && splits == 0 && has_unapplied_weights(&state) {
             // `kvctl` recognizes this line by the text before the colon.

@@ -233,6 +233,28 @@ pub(crate) fn assume_sizes(
     Some(command)
 }
 
+/// Describes the work and the result of an operator's plan that begins with splits, if figures are stored.
+pub(crate) fn forecast(
+    state: &v1::ManagerState,
+    seen: &Observations,
+    now_ms: u64,
+) -> Option<String> {
+    sizes(state).or(loads(state))?;
+    let measured = seen.measured.as_ref()?;
+    let mut applied = state.clone();
+    apply_weights(&mut applied);
+    let (after, work) = predict(&applied, None, seen, seen.space.clone(), now_ms);
+    Some(format!(
+        "the whole rebalance takes about {} splits and {} moves that copy {}; a node then has at most {} % of its \
+            share of the data and {} % of its share of the load",
+        work.splits,
+        work.moves,
+        human_bytes(work.bytes),
+        Owners::replicas(&after, now_ms).highest(&measured.bytes).percent(),
+        Owners::leaders(&after, now_ms).highest(&measured.rates).percent()
+    ))
+}
+
 /// Brings `state` to rest, and stores the figures that the manager would store if the measurements stayed as they are.
 pub(crate) fn settle(state: &mut v1::ManagerState, seen: &Observations, now_ms: u64) -> Work {
     let mut work = Work::default();

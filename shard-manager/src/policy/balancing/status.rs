@@ -176,7 +176,7 @@ impl Case<'_> {
         } else if is_manual(state) && !is_futile {
             explain(
                 "Rebalancing is manual.",
-                "Run `kvctl rebalance plan` once this has lasted for `balance_after`, and apply the plan.",
+                "Run `kvctl rebalance plan`, and apply the plan. It is empty until this has lasted for `balance_after`.",
             )
         } else if !is_futile {
             return None;

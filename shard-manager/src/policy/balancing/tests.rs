@@ -85,6 +85,7 @@ fn three_hot_shards_of_one_group_get_three_leaders() {
     world.assert_explains("once this has lasted for 600 s", true);
     let changes = world.run(2);
     assert_eq!((changes.figures, changes.splits, changes.copies), (1, 2, 0));
+    assert!(world.led_by(1).len() >= 10, "idle shards stay spread: {:?}", world.led_by(1));
     assert_eq!(world.busiest(), 100);
     assert!(world.state.moves[0].rule.contains("requests/s"), "{:?}", world.state.moves);
 }
@@ -152,6 +153,20 @@ fn idle_node_does_not_collect_the_cold_shards() {
     let mut world = hot_group(2);
     let changes = world.run(12);
     assert_eq!((changes.splits, changes.homes), (1, 1), "only one hot shard changes its leader");
+}
+
+#[test]
+fn lowering_the_replication_factor_keeps_the_load_even() {
+    for seed in 0..6 {
+        let mut world = World::new(6, seed);
+        Arc::make_mut(&mut world.state).replication = 5;
+        world.run(1);
+        heat(&mut world, 6);
+        world.run(12);
+        Arc::make_mut(&mut world.state).replication = 3;
+        world.run(1);
+        assert!(world.busiest() <= 115, "seed {seed}: {}", world.busiest());
+    }
 }
 
 #[test]
@@ -229,8 +244,15 @@ fn manual_rebalancing_offers_the_moves_for_size_until_they_are_approved() {
     add_tenants(&mut world);
     assert_eq!(world.run(60), Changes { figures: 1, ..Changes::default() });
     world.assert_explains("rebalance plan", false);
+    let seen = Observations::of(&world.state, &world.observed, world.now());
+    let text = forecast(&world.state, &seen, world.now().group_ms).unwrap();
     world.put_growth(Growth::Approve(true));
     world.run(1);
+    assert!(
+        text.contains(&format!("at most {} %", world.size_range().1)),
+        "{text}: {:?}",
+        world.size_range()
+    );
     assert!(world.size_range().1 <= 115, "{:?}", world.size_range());
 }
 

@@ -64,8 +64,11 @@ impl<'a> Draft<'a> {
         heaviest_first.sort_by_key(|shard| Reverse(weight(stats, shard)));
         let mut give = BTreeSet::new();
         let (mut kept, mut given) = (0, 0);
-        for shard in heaviest_first {
-            if given < kept {
+        for (placed, shard) in heaviest_first.into_iter().enumerate() {
+            // Idle shards are divided by number, so that the leaders are still even when the hot ones cool down.
+            let is_idle = measure == Measure::Load && weight(stats, shard) == 1;
+            let is_child_smaller = if is_idle { 2 * give.len() < placed } else { given < kept };
+            if is_child_smaller {
                 given += weight(stats, shard);
                 give.insert(shard.id);
             } else {

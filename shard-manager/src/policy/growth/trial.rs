@@ -73,7 +73,7 @@ pub(super) fn relieve(
         useful.truncate(useful.len().div_ceil(USEFUL_PER_SPLIT).min(room.max(1)));
         let rule = limits.describe(measure, planned.iter(), relieved, up[relieved]);
         for (.., parent) in useful {
-            draft.halve(parent, measure, format!("without smaller groups, {rule}"));
+            draft.halve(parent, measure, format!("in the best plan without a split, {rule}"));
         }
         if !draft.splits.is_empty() {
             return;

@@ -15,7 +15,7 @@ use crate::policy::pacing::merges_from_ms;
 use crate::policy::planner_adapter::has_unapplied_weights;
 use crate::policy::schedule::is_manual;
 use crate::policy::shares::Owners;
-use crate::stored::command::balance::mode;
+use crate::stored::command::balance::{loads, mode, weight};
 use crate::stored::command::merges::{merge_after_ms, recent_failures};
 use crate::stored::command::splits::shards_of;
 use crate::stored::state::{StateExt, id_of, is_recovering, is_settled, is_up};
@@ -116,9 +116,16 @@ fn would_overload(
     let Some(measured) = observed.meter.measurements(now.mono_ms) else { return false };
     let mut leaders = Owners::leaders(state, now.group_ms);
     let mut rate = 0;
+    let mut stored = 0;
     for shard in state.shards.iter().filter(|shard| shard.group == group) {
         leaders.by_shard[shard.slice as usize] = vec![home];
         rate += measured.rates[shard.slice as usize];
+        stored += weight(loads(state), shard);
+    }
+    // The merge policy has already allowed for a load that the stored figures show.
+    let stored_total: u64 = state.shards.iter().map(|shard| weight(loads(state), shard)).sum();
+    if 2 * rate * stored_total <= 3 * stored * measured.rates.iter().sum::<u64>() {
+        return false;
     }
     let portion = leaders.divide(&measured.rates).into_iter().find(|portion| portion.node == home);
     // No split helps if the group has hardly any of that load, or nearly all.

@@ -149,9 +149,19 @@ impl<'a> Spread<'a> {
     fn remove(&mut self, group: usize, is_eligible: impl Fn(&Self, usize) -> bool) -> bool {
         let eligible = self.members[group].iter().copied().filter(|node| is_eligible(self, *node));
         let key = |node: &usize| {
-            (self.cost(group, *node).0, self.limits[*node].usage(self.copies[*node]))
+            (
+                self.cost(group, *node).0,
+                !self.carries_load(group, *node),
+                self.limits[*node].usage(self.copies[*node]),
+            )
         };
         eligible.max_by_key(key).map(|node| self.leave(group, node)).is_some()
+    }
+
+    /// Whether the node is the home of a group with a stored load. Such a replica is dropped last.
+    fn carries_load(&self, group: usize, node: usize) -> bool {
+        let record = self.cluster.groups[group].group;
+        record.load.is_some() && record.home == self.id(node)
     }
 
     /// Adds the eligible node that is least busy, if there is one.
@@ -250,7 +260,9 @@ impl<'a> Spread<'a> {
         let rate = |exchange: Exchange| {
             let (copies, drift, ring) = self.rank(exchange, Penalty::lt)?;
             let is_wasteful = self.limits[0].is_measured && copies > 0 && drift > -MIN_DRIFT;
-            let for_leaders = (self.moved_replicas(exchange), self.load_drift(exchange));
+            let drops_home = copies <= 0 && self.carries_load(exchange.0.group, exchange.0.from);
+            let for_leaders =
+                (drops_home, self.moved_replicas(exchange), self.load_drift(exchange));
             (!is_wasteful).then_some(((copies, for_leaders, drift, ring), exchange))
         };
         exchanges.filter_map(rate).min().map(|(_, exchange)| exchange)
