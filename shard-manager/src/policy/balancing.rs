@@ -161,7 +161,7 @@ impl Balancer {
     ) -> Option<v1::SetShardStats> {
         let leaders = Owners::leaders(state, now.group_ms);
         let is_uneven =
-            review.windows.last().is_some_and(|rates| leaders.uneven_load(rates).is_some());
+            review.windows.last().is_some_and(|rates| leaders.uneven_load(state, rates).is_some());
         let is_due = self.load.has_lasted(is_uneven, state, now)
             && review.windows.len() == WINDOWS
             && !review.is_busy

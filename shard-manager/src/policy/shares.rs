@@ -7,13 +7,18 @@ use annulus_proto::v1;
 use crate::policy::leader_zones;
 use crate::policy::planner::{NodeState, PlanNode, limits_of};
 use crate::policy::planner_adapter::{WeightSource, nodes_of};
+use crate::stored::command::balance::loads;
 use crate::stored::command::merges::is_pinned;
 use crate::stored::command::splits::max_group_bytes;
 
 /// A node is uneven beyond this percentage of its share. The planner aims for 115, which leaves a margin for drift.
 const UNEVEN_PERCENT: u64 = 130;
-/// A node with no more requests per second than this needs no relief.
-pub(crate) const MIN_REQUESTS_PER_SECOND: u64 = 1_000;
+
+/// A node with no more requests per second than this needs no relief. The limit is lower once loads are stored, because
+/// outdated ones can cause an imbalance themselves.
+pub(crate) fn min_rate(state: &v1::ManagerState) -> u64 {
+    if loads(state).is_some() { 100 } else { 1_000 }
+}
 
 /// A node's bytes or requests per second, and its share of all nodes' total.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,8 +41,8 @@ impl Portion {
         self.share * 100 > self.amount * UNEVEN_PERCENT
     }
 
-    pub fn is_overloaded(&self) -> bool {
-        self.is_above() && self.amount > MIN_REQUESTS_PER_SECOND
+    pub fn is_overloaded(&self, state: &v1::ManagerState) -> bool {
+        self.is_above() && self.amount > min_rate(state)
     }
 }
 
@@ -133,8 +138,8 @@ impl Owners {
     }
 
     /// If the load is uneven, the node that is furthest above its share.
-    pub fn uneven_load(&self, rates: &[u64]) -> Option<Portion> {
-        self.divide(rates).into_iter().rfind(Portion::is_overloaded)
+    pub fn uneven_load(&self, state: &v1::ManagerState, rates: &[u64]) -> Option<Portion> {
+        self.divide(rates).into_iter().rfind(|portion| portion.is_overloaded(state))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::policy::outlook::{Observations, Work, converge_within};
 use crate::policy::pacing::next_streak;
 use crate::policy::planner::{Constraints, MAX_PERCENT};
 use crate::policy::planner_adapter::{WeightSource, groups_of, nodes_of, settled_hash};
-use crate::policy::shares::{MIN_REQUESTS_PER_SECOND, Owners, Portion};
+use crate::policy::shares::{Owners, Portion, min_rate};
 use crate::stored::command::balance::{loads, mode, sizes, store};
 use crate::stored::command::merges::is_pinned;
 use crate::stored::command::moves::apply_weights;
@@ -171,7 +171,7 @@ pub(super) fn of_loads(
     if mode(state) < BalanceMode::Load
         || !state.leader_zones.is_empty()
         || windows.is_empty()
-        || windows.iter().any(|rates| rates.iter().sum::<u64>() <= MIN_REQUESTS_PER_SECOND)
+        || windows.iter().any(|rates| rates.iter().sum::<u64>() <= min_rate(state))
         || needs_repair(state, &seen.corrupt)
     {
         return Verdict::Needless;
@@ -186,7 +186,7 @@ pub(super) fn of_loads(
     let before = Owners::leaders(&before, now_ms);
     let will_copy = work.replicas_copied > 0;
     if (only_before_copies && !will_copy)
-        || windows.iter().any(|rates| before.uneven_load(rates).is_none())
+        || windows.iter().any(|rates| before.uneven_load(state, rates).is_none())
     {
         return Verdict::Needless;
     }

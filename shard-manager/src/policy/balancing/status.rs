@@ -57,7 +57,7 @@ pub(crate) fn status(
     status.nodes.sort_by_key(|node| node.node);
     for (kind, owners, figures, worst) in [
         (BalanceMode::Size, &replicas, &bytes, replicas.uneven_size(state, &bytes)),
-        (BalanceMode::Load, &leaders, &rates, leaders.uneven_load(&rates)),
+        (BalanceMode::Load, &leaders, &rates, leaders.uneven_load(state, &rates)),
     ] {
         let Some(worst) = worst else { continue };
         let case = Case { state, observed, now, growth, kind, worst };

@@ -170,6 +170,17 @@ fn lowering_the_replication_factor_keeps_the_load_even() {
 }
 
 #[test]
+fn outdated_loads_are_replaced_even_under_a_light_load() {
+    let mut world = hot_group(3);
+    world.run(12);
+    world.rates = vec![5; SHARDS];
+    assert!(world.busiest() > 130, "{}", world.busiest());
+    let changes = world.run(60);
+    assert_eq!((changes.figures, changes.copies), (1, 0));
+    assert!(world.busiest() <= 115, "{}", world.busiest());
+}
+
+#[test]
 fn restart_shortens_no_wait() {
     let mut world = hot_group(3);
     world.run(12);

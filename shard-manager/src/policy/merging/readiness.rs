@@ -130,7 +130,8 @@ fn would_overload(
     let portion = leaders.divide(&measured.rates).into_iter().find(|portion| portion.node == home);
     // No split helps if the group has hardly any of that load, or nearly all.
     portion.is_some_and(|portion| {
-        portion.is_overloaded() && (portion.amount / 20..portion.amount * 4 / 5).contains(&rate)
+        portion.is_overloaded(state)
+            && (portion.amount / 20..portion.amount * 4 / 5).contains(&rate)
     })
 }
 

@@ -100,8 +100,8 @@ impl Relief {
             ));
         }
         Self::Futile(format!(
-            "new nodes would not take over the load, because it is on too few shards: the busiest has {} of {} \
-                requests/s. {REMEDY}",
+            "new nodes would not take over the load, because it is on too few shards or too light for leaders to \
+                follow it: the busiest shard has {} of {} requests/s. {REMEDY}",
             loads.highest(),
             loads.total(),
         ))
