@@ -491,13 +491,13 @@ def passes(part: Part, options: argparse.Namespace) -> bool:
 
 
 def run_parts(parts: dict[str, Part], parser: argparse.ArgumentParser) -> None:
-    """Runs the parts that the command line names. `parser` has the options --rate and --seconds."""
+    """Runs the parts that the command line names. `parser` may have the options --rate and --seconds."""
     parser.add_argument("annulus", type=lambda path: str(Path(path).resolve()), help="path of the binary")
     parser.add_argument("parts", nargs="*", help=f"any of {', '.join(parts)}; default: all")
     options = parser.parse_intermixed_args()
     if unknown := set(options.parts) - set(parts):
         parser.error(f"unknown parts: {', '.join(sorted(unknown))}")
-    if options.seconds < 1 or (options.rate is not None and options.rate < 1):
+    if any(value is not None and value < 1 for value in map(vars(options).get, ["rate", "seconds"])):
         parser.error("--rate and --seconds must be at least 1")
     with tempfile.TemporaryDirectory(prefix="annulus-interop-") as packages:
         install = ["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--target", packages, str(CLIENT)]

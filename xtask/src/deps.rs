@@ -122,6 +122,7 @@ const EDGES: &[(&str, Allowed)] = &[
             "annulus-load",
             "annulus-proto",
             "annulus-runtime",
+            "annulus-text",
             "annulus-types",
         ]),
     ),

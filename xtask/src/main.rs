@@ -28,6 +28,7 @@ usage: cargo xtask COMMAND
 
   bench   benchmark a dist build: compare [--rounds N] [--seconds S] [--in-flight N,...]
           [--keys N,...] [--value-bytes N] [--systems NAME,...] [--workloads put,get] [--idle-seconds S]
+          [--memory-limit SIZE] [--read-delay DURATION] [--old PATH]
           [--json FILE] [--etcd PATH] [--redis PATH]: against baselines, etcd and a Redis cluster;
           scan [--keys N] [--rounds N] [--etcd PATH]: full scans against etcd, and short listings;
           watch [--watchers N] [--burst N] [--rate N] [--etcd PATH]: fan-out of events against etcd;

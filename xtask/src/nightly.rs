@@ -83,7 +83,8 @@ const OTHERS: &[(&str, &str)] = &[
 ];
 
 /// The scripts that could exceed the time limit as a whole, with all their parts. Each part is a check.
-const PARTS: [(&str, &[&str]); 1] = [("standby", &["cost", "faults"])];
+const PARTS: [(&str, &[&str]); 2] =
+    [("large_data", &["overlap", "survive"]), ("standby", &["cost", "faults"])];
 
 /// The programs besides the release artifacts: the word for one, its path in the target directory, and the arguments
 /// that build it. The benchmark has the `dist` profile, because it must send several times more than the nodes apply.
@@ -191,16 +192,21 @@ fn install(root: &Path, name: &str, source: &[&str]) -> Result<()> {
 fn script(name: &str) -> Vec<Check> {
     let check = format!("interop-{name}");
     let mut line = format!("PYTHON -Bu tests/interop/{name}.py NEW");
-    if ["balance", "tight_disks"].contains(&name) {
+    if ["balance", "tight_disks", "upgrade_history"].contains(&name) {
         line.push_str(" --old OLD");
     }
     let Some((_, parts)) = PARTS.iter().find(|(script, _)| *script == name) else {
         return vec![Check::new(&check, &line)];
     };
-    parts
-        .iter()
-        .map(|part| Check::new(&format!("{check}-{part}"), &format!("{line} {part}")))
-        .collect()
+    let of_part = |part: &&str| {
+        let mut check = Check::new(&format!("{check}-{part}"), &format!("{line} {part}"));
+        // The static artifacts ignore the library that delays reads.
+        if check.name == "interop-large_data-overlap" {
+            check.fill("NEW", "DYNAMIC");
+        }
+        check
+    };
+    parts.iter().map(of_part).collect()
 }
 
 /// Finds the commit in the output of `annulus version`.

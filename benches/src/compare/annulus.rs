@@ -33,10 +33,19 @@ impl Annulus {
         Cluster { client: self.client.clone(), deadline: MAX_DEADLINE }
     }
 
-    pub async fn measure(&self, round: &mut Round<'_>, space: &Arc<Space>) -> Result<()> {
+    /// Measures the shared client as `subject`. The old build has no rows for unary calls.
+    pub async fn measure(
+        &self,
+        subject: Subject,
+        round: &mut Round<'_>,
+        space: &Arc<Space>,
+    ) -> Result<()> {
         let meter = meter(&self.nodes);
         let cluster = Cluster { client: self.client.clone(), deadline: DEFAULT_DEADLINE };
-        round.measure_all(Subject::Annulus, &cluster, space, &meter).await?;
+        round.measure_all(subject, &cluster, space, &meter).await?;
+        if subject == Subject::AnnulusOld {
+            return Ok(());
+        }
         if round.args.includes(Subject::AnnulusUnary)
             || round.args.includes(Subject::AnnulusForwarded)
         {

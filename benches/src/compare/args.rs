@@ -8,13 +8,18 @@ use std::time::Duration;
 use annulus_load::Workload;
 use annulus_load::drive::MAX_IN_FLIGHT;
 use annulus_load::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
+use annulus_text::units::{ByteSize, parse_duration};
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand, value_parser};
 
 use crate::round::{Subject, VALUE_BYTES};
 
 /// The load generator needs 24 bytes of memory per key and store to validate reads.
-const MAX_KEYS: u64 = 100_000_000;
+pub const MAX_KEYS: u64 = 100_000_000;
+const DEFAULT_KEYS: u64 = 10_000;
+/// Under a memory limit, the values are by default this many times as large as the limit.
+const DATA_PER_LIMIT: u64 = 5;
+const LIMITED_VALUE_BYTES: usize = 1_024;
 
 /// Benchmark Annulus against baselines and other stores on this machine
 #[derive(Debug, Parser)]
@@ -27,7 +32,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Action {
     /// Measure Annulus, etcd, Redis and the baselines in turn, and print medians and ratios
-    Compare(Compare),
+    Compare(Box<Compare>),
     /// Compare full scans with paging through etcd, and measure the latency of listing 100 keys
     Scan(Scan),
     /// Compare the event rate and latency of many watchers with etcd's
@@ -56,8 +61,17 @@ pub enum Action {
 #[derive(Debug, Args)]
 pub struct Compare {
     /// Path to a release build of `annulus`
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = program)]
     pub program: PathBuf,
+    /// Path to a second build of `annulus`, which is measured as the system `annulus-old`
+    #[arg(long, value_name = "PATH", value_parser = program)]
+    pub old: Option<PathBuf>,
+    /// Limit each server's memory, including its page cache, with a cgroup, as in 256MiB
+    #[arg(long, value_name = "SIZE", value_parser = memory_limit)]
+    pub memory_limit: Option<ByteSize>,
+    /// Model a slow volume: after the preload, delay each table read and each read of `disk`, as in 1ms
+    #[arg(long, value_name = "DURATION", value_parser = read_delay)]
+    pub read_delay: Option<Duration>,
     /// Number of rounds; the table shows the median across rounds
     #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
     pub rounds: u32,
@@ -68,13 +82,14 @@ pub struct Compare {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64,256,1000", value_parser = in_flight)]
     pub in_flight: Vec<usize>,
     /// Number of keys to preload; with several numbers, the stores grow and all rounds run at each
-    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "10000")]
+    /// [default: 10000, or values of five times --memory-limit]
+    #[arg(long, value_name = "N,…", value_delimiter = ',')]
     #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
     keys: Vec<u64>,
-    /// Size of each value
-    #[arg(long, value_name = "N", default_value_t = VALUE_BYTES, value_parser = value_bytes())]
-    pub value_bytes: usize,
-    /// Systems to measure [default: all that are installed]
+    /// Size of each value [default: 100, or 1024 with --memory-limit]
+    #[arg(long, value_name = "N", value_parser = value_bytes())]
+    value_bytes: Option<usize>,
+    /// Systems to measure [default: all that are installed; `disk` only with --memory-limit or --read-delay]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub systems: Vec<Subject>,
     /// Operations to measure: put, get or both
@@ -105,17 +120,35 @@ impl Compare {
 
     /// The numbers of keys in ascending order, because a store only grows.
     pub fn key_counts(&self) -> BTreeSet<u64> {
-        self.keys.iter().copied().collect()
+        if !self.keys.is_empty() {
+            return self.keys.iter().copied().collect();
+        }
+        let Some(limit) = self.memory_limit else { return [DEFAULT_KEYS].into() };
+        [limit.0.saturating_mul(DATA_PER_LIMIT).div_ceil(self.value_bytes() as u64)].into()
+    }
+
+    pub fn value_bytes(&self) -> usize {
+        let default = if self.memory_limit.is_some() { LIMITED_VALUE_BYTES } else { VALUE_BYTES };
+        self.value_bytes.unwrap_or(default)
+    }
+
+    pub fn is_beyond_memory(&self) -> bool {
+        self.memory_limit.is_some() || self.read_delay.is_some()
     }
 
     pub fn includes(&self, subject: Subject) -> bool {
-        self.systems.is_empty() || self.systems.contains(&subject)
+        let is_implied = match subject {
+            Subject::AnnulusOld => self.old.is_some(),
+            Subject::Disk => self.systems.is_empty() && self.is_beyond_memory(),
+            _ => self.systems.is_empty(),
+        };
+        is_implied || self.systems.contains(&subject)
     }
 
     /// Whether this row was chosen and exists. Each baseline has only one workload.
     pub fn measures(&self, subject: Subject, workload: Workload) -> bool {
         let exists = match subject {
-            Subject::Echo | Subject::Stream => workload == Workload::Get,
+            Subject::Echo | Subject::Stream | Subject::Disk => workload == Workload::Get,
             Subject::Sync => workload == Workload::Put,
             _ => true,
         };
@@ -258,6 +291,16 @@ fn program(text: &str) -> std::io::Result<PathBuf> {
     std::path::Path::new(text).canonicalize()
 }
 
+fn memory_limit(text: &str) -> Result<ByteSize, String> {
+    let limit: ByteSize = text.parse()?;
+    if limit.0 < 16 << 20 { Err("must be at least 16MiB".to_owned()) } else { Ok(limit) }
+}
+
+fn read_delay(text: &str) -> Result<Duration, String> {
+    let delay = parse_duration(text)?;
+    if delay > Duration::from_secs(1) { Err("must be at most 1s".to_owned()) } else { Ok(delay) }
+}
+
 fn in_flight(text: &str) -> Result<usize, String> {
     let number = text.parse::<usize>().ok().filter(|number| (1..=MAX_IN_FLIGHT).contains(number));
     number.ok_or_else(|| format!("expected comma-separated integers from 1 to {MAX_IN_FLIGHT}"))
@@ -280,12 +323,12 @@ mod tests {
     use super::*;
 
     fn parse(flags: &str) -> Result<Compare, String> {
-        let line = format!("annulus-bench compare --program annulus {flags}");
+        let line = format!("annulus-bench compare --program . {flags}");
         match Cli::try_parse_from(line.split_whitespace())
             .map_err(|error| error.to_string())?
             .action
         {
-            Action::Compare(args) => Ok(args),
+            Action::Compare(args) => Ok(*args),
             other => panic!("{other:?}"),
         }
     }
@@ -293,9 +336,13 @@ mod tests {
     #[test]
     fn flags_choose_rows_and_sizes() {
         let all = parse("").unwrap();
-        assert_eq!((all.key_counts(), all.value_bytes), ([10_000].into(), 100));
+        assert_eq!((all.key_counts(), all.value_bytes()), ([10_000].into(), 100));
         assert!(all.measures(Subject::RedisPipelined, Workload::Get));
         assert!(!all.measures(Subject::Sync, Workload::Get));
+
+        let limited = parse("--memory-limit 256MiB").unwrap();
+        assert_eq!((limited.key_counts(), limited.value_bytes()), ([1_310_720].into(), 1_024));
+        assert!(limited.measures(Subject::Disk, Workload::Get));
 
         let some = parse("--systems annulus-unary,etcd --workloads put --keys 30,10,30").unwrap();
         assert_eq!(Vec::from_iter(some.key_counts()), [10, 30]);
@@ -309,6 +356,8 @@ mod tests {
         for (flags, valid) in [
             ("--keys 5,0", "1..=100000000"),
             ("--value-bytes 19", "20..=1048576"),
+            ("--memory-limit 0B", "at least 16MiB"),
+            ("--read-delay 1m", "at most 1s"),
             ("--systems mysql", "redis-pipelined"),
             ("--workloads scan", "put, get"),
         ] {

@@ -1,6 +1,7 @@
 //! Baselines: the minimum work that any store must do on this machine. A result close to its baseline is limited by the
 //! machine or the transport, not by the store.
 
+pub mod disk;
 pub mod echo;
 mod sync;
 
@@ -22,13 +23,15 @@ fn needs_echo_server(args: &Compare) -> bool {
 }
 
 pub fn any_chosen(args: &Compare) -> bool {
-    needs_echo_server(args) || args.measures(Subject::Sync, Workload::Put)
+    needs_echo_server(args)
+        || args.measures(Subject::Disk, Workload::Get)
+        || args.measures(Subject::Sync, Workload::Put)
 }
 
-/// Starts and measures the chosen baselines.
+/// Starts and measures the chosen baselines, except for `disk`, whose file lasts for all rounds.
 pub async fn run(round: &mut Round<'_>) -> Result<()> {
     let (args, dir) = (round.args, WorkDir::new("baselines")?);
-    let space = Arc::new(Space::new(PREFIX, round.keys, args.value_bytes, &round.env.random));
+    let space = Arc::new(Space::new(PREFIX, round.keys, args.value_bytes(), &round.env.random));
     if needs_echo_server(args) {
         let ports = PortBlock::reserve(1)?;
         let addr = format!("127.0.0.1:{}", ports.client(1));
@@ -36,7 +39,7 @@ pub async fn run(round: &mut Round<'_>) -> Result<()> {
         let server = Process::spawn(
             "echo",
             &program,
-            ["echo", &addr, &args.value_bytes.to_string()],
+            ["echo", &addr, &args.value_bytes().to_string()],
             dir.path(),
         )?;
         let meter = Meter { pages: Vec::new(), processes: vec![server.id()] };

@@ -37,6 +37,7 @@ pub fn print_version(version: Option<&str>) {
 }
 
 const MEMBERS: u16 = 3;
+const PUTS_IN_FLIGHT_PER_CHUNK: usize = 8;
 /// etcd keeps every revision and rejects writes above its quota, which is 2 GiB by default.
 const QUOTA_BYTES: u64 = 64 << 30;
 /// The `target` of a [`Compare`] of `mod_revision`.
@@ -202,6 +203,8 @@ where
 pub struct Leader {
     channels: Arc<Vec<Channel>>,
     turn: Arc<AtomicUsize>,
+    /// etcd keeps thousands of log entries in memory, so large transactions alone would exceed a memory limit.
+    pub preloads_single_puts: bool,
 }
 
 impl Leader {
@@ -314,6 +317,13 @@ impl Target for Leader {
 
 impl Preload for Leader {
     async fn write_chunk(&self, rows: Vec<(Bytes, Bytes)>) -> Result<(), Failure> {
+        if self.preloads_single_puts {
+            let put = |(key, value)| async move { self.write(key, value).await.map(drop) };
+            return stream::iter(rows)
+                .map(Ok)
+                .try_for_each_concurrent(PUTS_IN_FLIGHT_PER_CHUNK, put)
+                .await;
+        }
         let puts = rows.into_iter().map(RequestOp::put).collect();
         self.txn(Vec::new(), puts).await.map_err(failure)?;
         Ok(())
@@ -366,7 +376,11 @@ impl Etcd {
         for _ in 0..CONNECTIONS {
             channels.push(connect(leader).await?);
         }
-        Ok(Leader { channels: Arc::new(channels), turn: Arc::default() })
+        Ok(Leader {
+            channels: Arc::new(channels),
+            turn: Arc::default(),
+            preloads_single_puts: false,
+        })
     }
 
     pub async fn measure(&self, round: &mut Round<'_>, space: &Arc<Space>) -> Result<()> {

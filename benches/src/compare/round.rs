@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use annulus_load::{Distribution, Meter, Plan, Report, Space, Target, Workload, drive};
+use annulus_load::{Distribution, Meter, Outcome, Plan, Report, Space, Target, Workload, drive};
 use annulus_runtime::Env;
 use anyhow::Result;
 use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::args::Compare;
+use crate::masked::Masked;
 
 pub const PREFIX: &str = "bench:";
 /// The value size, unless a flag sets it.
@@ -29,6 +30,8 @@ pub enum Subject {
     AnnulusUnary,
     /// One gRPC call per operation, sent to a node that must forward it.
     AnnulusForwarded,
+    /// One shared client of the build that --old names.
+    AnnulusOld,
     /// Three etcd members.
     Etcd,
     /// One connection per operation in flight.
@@ -41,6 +44,8 @@ pub enum Subject {
     Stream,
     /// Baseline: a synced append to a log.
     Sync,
+    /// Baseline: a random read of 4 KiB that bypasses the page cache.
+    Disk,
 }
 
 impl Subject {
@@ -49,12 +54,14 @@ impl Subject {
             Self::Annulus => "Annulus, one client",
             Self::AnnulusUnary => "Annulus, unary calls",
             Self::AnnulusForwarded => "Annulus, forwarded",
+            Self::AnnulusOld => "old Annulus",
             Self::Etcd => "etcd",
             Self::Redis => "Redis",
             Self::RedisPipelined => "Redis, pipelined",
             Self::Echo => "baseline: echo",
             Self::Stream => "baseline: stream",
             Self::Sync => "baseline: sync",
+            Self::Disk => "baseline: disk",
         }
     }
 }
@@ -108,32 +115,43 @@ impl Round<'_> {
         meter: &Meter,
     ) -> Result<()> {
         for in_flight in self.args.in_flight.clone() {
-            let plan = Plan {
-                workload,
-                distribution: Distribution::Uniform,
-                in_flight,
-                rate: None,
-                warm_up: WARM_UP,
-                length: self.args.length(),
-                // With a repeated seed, gets would read only the keys that were just written, which are cached.
-                seed: self.samples.len() as u64,
-            };
+            let plan = self.plan(workload, in_flight);
+            let target = Masked::new(target.clone(), self.args);
             // This run needs no interrupt signal, because an interrupt cancels the whole comparison.
             let never = std::future::pending();
-            let driven = drive(&self.env, target.clone(), space, &plan, meter, never, |_| {});
-            let report = Report::new(&plan, &Box::pin(driven).await?);
-            eprintln!(
-                "round {} of {}: {}, {}, {in_flight} in flight: {:.0} operations/s, p50 {} µs, p99 {} µs",
-                self.number,
-                self.args.rounds,
-                subject.name(),
-                verb(workload),
-                report.throughput,
-                report.latency.p50_us,
-                report.latency.p99_us
-            );
-            self.samples.push(Sample { round: self.number, subject, keys: self.keys, report });
+            let driven = drive(&self.env, target, space, &plan, meter, never, |_| {});
+            let outcome = Box::pin(driven).await?;
+            self.record(subject, &plan, &outcome);
         }
         Ok(())
+    }
+
+    pub fn plan(&self, workload: Workload, in_flight: usize) -> Plan {
+        Plan {
+            workload,
+            distribution: Distribution::Uniform,
+            in_flight,
+            rate: None,
+            warm_up: WARM_UP,
+            length: self.args.length(),
+            // With a repeated seed, gets would read only the keys that were just written, which are cached.
+            seed: self.samples.len() as u64,
+        }
+    }
+
+    pub fn record(&mut self, subject: Subject, plan: &Plan, outcome: &Outcome) {
+        let report = Report::new(plan, outcome);
+        eprintln!(
+            "round {} of {}: {}, {}, {} in flight: {:.0} operations/s, p50 {} µs, p99 {} µs",
+            self.number,
+            self.args.rounds,
+            subject.name(),
+            verb(plan.workload),
+            plan.in_flight,
+            report.throughput,
+            report.latency.p50_us,
+            report.latency.p99_us
+        );
+        self.samples.push(Sample { round: self.number, subject, keys: self.keys, report });
     }
 }

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 
 use annulus_load::cost::Count;
 use annulus_load::{Report, Workload};
+use annulus_text::units::ByteSize;
 use indicatif::HumanCount;
 use tabled::builder::Builder;
 use tabled::settings::object::Columns;
@@ -23,6 +24,8 @@ impl Subject {
             Self::Echo => "echo",
             Self::Stream => "stream",
             Self::Sync => "sync",
+            Self::Disk => "disk",
+            Self::AnnulusOld => "old",
             other => other.name(),
         }
     }
@@ -38,6 +41,7 @@ get: linearizable; Redis: read from the master.
 unary calls: the generated gRPC stubs without the client library, as in echo; forwarded: sent to a non-leader.
 Redis: one connection per operation in flight; pipelined: three connections, like all other systems.
 echo: an empty gRPC call; stream: an empty message over a gRPC stream; sync: a synced append to one log file.
+disk: a random read of 4 KiB that bypasses the page cache, in a file as large as one copy of the values.
 MiB and idle CPU: per server after the rounds; memory of the largest server, and its peak since the start.
 ";
 
@@ -52,6 +56,16 @@ pub fn show(results: &Results) -> String {
         "{}-byte values, everything on one machine, medians across rounds: {rounds}",
         results.value_bytes
     );
+    if let Some(limit) = results.memory_limit_bytes.map(ByteSize) {
+        let settings = results.memory_settings.join(", ");
+        let _ = writeln!(text, "{limit} per server, including the page cache ({settings})");
+    }
+    if let Some(delay_ms) = results.read_delay_ms {
+        let _ = writeln!(
+            text,
+            "each read of a table or of the disk baseline is delayed by {delay_ms} ms"
+        );
+    }
     for keys in results.samples.iter().map(|sample| sample.keys).collect::<BTreeSet<u64>>() {
         let _ = writeln!(text, "\n{} keys", thousands(keys as f64));
         for workload in [Workload::Put, Workload::Get] {
@@ -66,7 +80,7 @@ pub fn show(results: &Results) -> String {
     }
     text.push('\n');
     text.push_str(NOTES);
-    for line in &results.missing {
+    for line in results.missing.iter().chain(&results.failures) {
         let _ = writeln!(text, "{line}");
     }
     for sample in &results.samples {
@@ -153,12 +167,17 @@ fn table(samples: &[&Sample], workload: Workload) -> String {
     };
     let throughput = |subject, in_flight| of(subject, in_flight, |report| Some(report.throughput));
     let p50 = |subject, in_flight| of(subject, in_flight, |r| Some(r.latency.p50_us as f64));
+    let cpu = |subject, in_flight| {
+        of(subject, in_flight, |report| report.per_operation.get(&Count::CpuUs).copied())
+    };
+    let has_old = subjects.contains(&Subject::AnnulusOld);
     let has_etcd = subjects.contains(&Subject::Etcd);
 
     let mut head = vec![format!("{}, in flight", verb(workload)), "system".to_owned()];
     head.extend(["operations/s", "p50 ms", "p99 ms", "node CPU µs"].map(str::to_owned));
     head.extend(others.iter().map(|other| format!("× {}", other.short())));
     head.extend(has_etcd.then(|| "p50 × etcd".to_owned()));
+    head.extend(has_old.then(|| "CPU × old".to_owned()));
     let mut rows = vec![head];
     for in_flight in numbers {
         for subject in &subjects {
@@ -168,8 +187,7 @@ fn table(samples: &[&Sample], workload: Workload) -> String {
                 [
                     ms(p50(*subject, in_flight)),
                     ms(of(*subject, in_flight, |report| Some(report.latency.p99_us as f64))),
-                    of(*subject, in_flight, |r| r.per_operation.get(&Count::CpuUs).copied())
-                        .map(|us| format!("{us:.0}")),
+                    cpu(*subject, in_flight).map(|us| format!("{us:.0}")),
                 ]
                 .map(Option::unwrap_or_default),
             );
@@ -180,6 +198,10 @@ fn table(samples: &[&Sample], workload: Workload) -> String {
             row.extend(others.iter().map(|other| ratio(Some(own), throughput(*other, in_flight))));
             row.extend(
                 has_etcd.then(|| ratio(p50(*subject, in_flight), p50(Subject::Etcd, in_flight))),
+            );
+            row.extend(
+                has_old
+                    .then(|| ratio(cpu(*subject, in_flight), cpu(Subject::AnnulusOld, in_flight))),
             );
             rows.push(row);
         }

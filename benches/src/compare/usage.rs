@@ -18,7 +18,7 @@ use crate::round::Subject;
 /// Servers count as quiet if together they use less than this share of a core for [`QUIET_PERIOD`].
 const QUIET_CORES: f64 = 0.4;
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The resources that a store uses per server, after the rounds at one number of keys.
 #[derive(Debug, Serialize)]
@@ -63,10 +63,19 @@ impl Usage {
 /// Waits until the servers have finished background work such as compaction, which would slow down the next system's
 /// measurement. Gives up with a warning after [`SETTLE_TIMEOUT`].
 pub async fn settle(env: &Env, name: &str, processes: &[u32]) -> Result<()> {
+    settle_within(env, name, processes, SETTLE_TIMEOUT).await
+}
+
+pub async fn settle_within(
+    env: &Env,
+    name: &str,
+    processes: &[u32],
+    timeout: Duration,
+) -> Result<()> {
     let started = Instant::now();
     while busy_cores(env, processes, QUIET_PERIOD).await? >= QUIET_CORES {
-        if started.elapsed() >= SETTLE_TIMEOUT {
-            eprintln!("{name}: still busy after {SETTLE_TIMEOUT:?} without requests; continuing");
+        if started.elapsed() >= timeout {
+            eprintln!("{name}: still busy after {timeout:?} without requests; continuing");
             break;
         }
     }
