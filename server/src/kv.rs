@@ -66,6 +66,8 @@ pub struct KvService {
     readers: Arc<Readers>,
     /// Separate from `readers`, because a scan over deleted keys can take long and must not delay gets.
     scanners: Arc<Readers>,
+    /// For scans within a tag, which must not queue behind the many calls of a listing without one.
+    tag_scanners: Arc<Readers>,
     observer: Arc<Observer>,
 }
 
@@ -81,7 +83,8 @@ impl KvService {
     ) -> Self {
         let readers = Arc::new(Readers::new(blocking, reply_bytes));
         let scanners = Arc::new(Readers::for_scans(blocking));
-        Self { serving, readers, scanners, observer }
+        let tag_scanners = Arc::new(Readers::for_scans(blocking));
+        Self { serving, readers, scanners, tag_scanners, observer }
     }
 
     async fn unary<R: Pipelined>(&self, request: Request<R>) -> Result<Response<R::Reply>, Status> {

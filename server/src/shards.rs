@@ -1,4 +1,4 @@
-//! The shards of this node: the replicated state machine that changes them, and local reads.
+//! The shards of this node: the replicated state machine that changes them, and local reads (`read`).
 //!
 //! Each group has one [`ShardMachine`]. All of them share one [`Shards`], in which readers look up a shard by token.
 //! `apply` applies log entries to each shard's `state`, with the keys that `load` fetches. `records` stores shard
@@ -36,6 +36,7 @@ mod load;
 mod merge;
 mod phantoms;
 mod prefix_keys;
+mod read;
 mod records;
 mod requests;
 mod scan;
@@ -54,7 +55,7 @@ use annulus_engine::{Batch, Engine, EngineError, Row};
 use annulus_raft::machine::{HintLookup, group_time_of, state_key};
 use annulus_raft::{ApplyContext, FileSpec, Import, Machine, Operation};
 use annulus_types::limits::MAX_EXPIRIES_PER_ENTRY;
-use annulus_types::{Epoch, GroupId, NamespaceId, Revision, ShardId, Token, token_of};
+use annulus_types::{Epoch, GroupId, Revision, ShardId, Token};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
@@ -66,6 +67,7 @@ pub use self::live::HistoryFeed;
 use self::live::LiveShards;
 use self::merge::Parts;
 pub use self::prefix_keys::{Sample, SampledKey};
+pub use self::read::{KeyRead, KeysRead, ReadFrom, ReadResult};
 pub use self::requests::LeaderRequests;
 pub(crate) use self::scan::Scanned;
 use self::scan_pacer::ScanPacer;
@@ -109,51 +111,6 @@ impl Shard {
     }
 }
 
-/// The result of reading one key, with the shard's metadata from the same state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRead {
-    pub head: ShardHead,
-    /// `None` if the key does not exist.
-    pub value: Option<Value>,
-}
-
-/// The result of reading several keys of a shard from one state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeysRead {
-    pub head: ShardHead,
-    pub shard_time_ms: u64,
-    /// The values of the first keys, up to the size limit. `None` for a key that does not exist.
-    pub values: Vec<Option<Value>>,
-}
-
-impl KeysRead {
-    /// The total size of the values.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.values.iter().flatten().map(|value| value.value.len()).sum()
-    }
-}
-
-/// Where a read may get its data from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadFrom {
-    /// Only from cached rows.
-    Memory,
-    /// Also from disk, which blocks the thread.
-    Disk,
-}
-
-/// The result of [`Shards::read_keys`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReadResult {
-    /// The keys were read, up to the size limit.
-    Found(KeysRead),
-    /// The shard was replaced or does not own all of the keys. Look them up again.
-    Replaced,
-    /// Some rows are not cached.
-    NotCached,
-}
-
 /// All shards of this node, indexed by the start of their hash range.
 pub struct Shards {
     engine: Arc<dyn Engine>,
@@ -175,14 +132,6 @@ pub struct Shards {
 }
 
 const NEXT_PREFIX: &str = "next-prefix";
-
-/// A shard's metadata and encoded values, all from one state.
-struct RawRead {
-    /// The shard's metadata, or `None` if the shard does not exist.
-    head: Option<ShardHead>,
-    group_time_ms: u64,
-    found: Vec<Option<Bytes>>,
-}
 
 impl Shards {
     /// Opens the node-wide state. Shards are added later, as their groups are opened. Data that a crash left
@@ -250,103 +199,6 @@ impl Shards {
         let head_key = records::head_key(shard.group, shard.id);
         let found = self.engine.get(&[&head_key])?.into_iter().next().flatten();
         found.map(ShardHead::decode).transpose().map_err(unreadable)
-    }
-
-    /// Reads one key. Returns `None` if the shard was replaced or does not own the key; look it up again then.
-    ///
-    /// # Errors
-    /// See [`Shards::read_keys`].
-    pub fn read(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        user_key: &[u8],
-    ) -> Result<Option<KeyRead>, EngineError> {
-        Ok(match self.read_keys(shard, namespace, &[user_key], usize::MAX, ReadFrom::Disk)? {
-            ReadResult::Found(KeysRead { head, values, .. }) => {
-                Some(KeyRead { head, value: values.into_iter().next().flatten() })
-            }
-            ReadResult::Replaced | ReadResult::NotCached => None,
-        })
-    }
-
-    /// Reads keys of a shard in order until the stored values reach `max_bytes`. The first key is always read.
-    ///
-    /// # Errors
-    /// An engine error, a corrupt row or a checksum mismatch. The replica's state must not be trusted afterwards.
-    pub fn read_keys(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        user_keys: &[&[u8]],
-        max_bytes: usize,
-        source: ReadFrom,
-    ) -> Result<ReadResult, EngineError> {
-        if !user_keys.is_empty() {
-            self.scan_pacer.note_request();
-        }
-        let tokens: Vec<Token> = user_keys.iter().map(|user_key| token_of(user_key)).collect();
-        let data: Vec<Bytes> = user_keys
-            .iter()
-            .zip(&tokens)
-            .map(|(user_key, token)| key::data(shard.prefix, namespace, *token, user_key))
-            .collect();
-        let data: Vec<&[u8]> = data.iter().map(AsRef::as_ref).collect();
-        let Some(state) = self.read_raw(shard, &data, max_bytes, source)? else {
-            return Ok(ReadResult::NotCached);
-        };
-        let RawRead { head: Some(head), group_time_ms, found } = state else {
-            return Ok(ReadResult::Replaced);
-        };
-        if head.prefix != shard.prefix || !tokens.iter().all(|token| head.owns(*token)) {
-            return Ok(ReadResult::Replaced);
-        }
-        let shard_time_ms = head.shard_time_ms(group_time_ms);
-        let mut values = found.into_iter().map(decode_value).collect::<Result<Vec<_>, _>>()?;
-        if self.weakened.is(Weaken::ReadsCheckTime) {
-            let is_expired = |value: &Value| (1..=shard_time_ms).contains(&value.deadline_ms);
-            for value in &mut values {
-                if value.as_ref().is_some_and(is_expired) {
-                    *value = None;
-                }
-            }
-        }
-        Ok(ReadResult::Found(KeysRead { head, shard_time_ms, values }))
-    }
-
-    /// Reads a shard's metadata, the group's replicated clock and the encoded values from one state. Returns `None` if
-    /// the read is limited to memory and a row is not cached.
-    fn read_raw(
-        &self,
-        shard: &Shard,
-        data: &[&[u8]],
-        max_bytes: usize,
-        source: ReadFrom,
-    ) -> Result<Option<RawRead>, EngineError> {
-        let get = |always: &[&[u8]]| match source {
-            ReadFrom::Memory => self.engine.get_cached(always, data, max_bytes),
-            ReadFrom::Disk => self.engine.get_within(always, data, max_bytes).map(Some),
-        };
-        let cache = self.cache.read().get(&shard.group).cloned();
-        if let Some(cache) = cache
-            && let Some(cached) = cache.get(shard.id)
-        {
-            let Some(found) = get(&[])? else { return Ok(None) };
-            if cache.is_current(&cached) {
-                let (head, group_time_ms) = (Some(cached.head), cached.group_time_ms);
-                return Ok(Some(RawRead { head, group_time_ms, found }));
-            }
-        }
-        let head_key = records::head_key(shard.group, shard.id);
-        let state_key = state_key(shard.group);
-        let Some(mut found) = get(&[&head_key, &state_key])? else { return Ok(None) };
-        let data = found.split_off(2);
-        let [Some(head), state] = &found[..] else {
-            return Ok(Some(RawRead { head: None, group_time_ms: 0, found: Vec::new() }));
-        };
-        let head = Some(ShardHead::decode(head.clone()).map_err(unreadable)?);
-        let group_time_ms = group_time_of(state.as_deref())?;
-        Ok(Some(RawRead { head, group_time_ms, found: data }))
     }
 
     /// Allocates an engine key prefix that was never used on this node. The counter is written first, in its own batch,

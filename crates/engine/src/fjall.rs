@@ -11,7 +11,7 @@
 //! fjall's journal, then syncs the journal.
 //!
 //! Consistent reads (R3): a reader captures the buffer and the matching tree snapshot under one lock. Rows that are
-//! only on disk are read afterwards from that snapshot.
+//! only on disk are read afterwards from that snapshot (`lookup`), several at a time (`overlap`).
 //!
 //! fjall cannot report whether a row is in memory, so the engine caches hot rows itself (`row_cache.rs`), and searches
 //! fjall's memtables and filters directly (`resident`). `layout` chooses the options of the tables. Flushes and
@@ -37,7 +37,10 @@ mod gaps;
 mod garbage;
 mod journal;
 mod layout;
+mod lookup;
 mod numbers;
+mod overlap;
+mod partitions;
 mod reader;
 mod reclaim;
 mod resident;
@@ -66,6 +69,8 @@ pub use self::check::mark_suspect;
 use self::control::WriterControl;
 use self::damage::Findings;
 use self::numbers::BatchNumbers;
+use self::overlap::Overlap;
+use self::partitions::Partitions;
 use self::reader::FjallReader;
 use self::reclaim::{Activity, Reclaimer};
 use self::shrink::Shrinker;
@@ -129,7 +134,7 @@ impl Default for FjallOptions {
 
 impl FjallOptions {
     /// Derives the sizes from a memory budget: 3/16 for the block cache, 1/16 per memtable, and the rest, which is
-    /// usually half, for the row cache.
+    /// usually half, for the row cache, which large indexes and filters borrow from (`partitions`).
     ///
     /// With fjall's defaults (64 MiB memtable, 512 MiB of journals), a running node holds three times its live data on
     /// disk and a restart replays up to 512 MiB.
@@ -229,6 +234,9 @@ impl FjallEngine {
                     resident: None,
                 }),
                 rows: RowCache::new(options.row_cache_bytes),
+                partitions: Partitions::new(options.row_cache_bytes),
+                lookups: Overlap::default(),
+                seeks: Overlap::default(),
                 control: Arc::new(WriterControl::default()),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
@@ -254,57 +262,6 @@ impl FjallEngine {
             closing.threads.push(reclaiming.spawn(|| reclaimer.run()).map_err(unusable)?);
             Ok(Self { shared, _close_guard: closing })
         })
-    }
-
-    /// Like [`Engine::get_within`]. Rows read from the tree are cached if `should_cache` returns true.
-    fn read(
-        &self,
-        always: &[&[u8]],
-        keys: &[&[u8]],
-        max_bytes: usize,
-        should_cache: impl Fn(&Option<Bytes>) -> bool,
-    ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        let (tree, known) = {
-            let latest = self.shared.latest.read();
-            // Misses count as empty here, so the pass below stops no later than this one.
-            let mut known = Vec::with_capacity(always.len() + keys.len());
-            read_within(always, keys, max_bytes, |key| {
-                let value = self.cached(&latest, key);
-                known.push(value.clone());
-                Ok(value.flatten())
-            })?;
-            (Arc::clone(&latest.tree), known)
-        };
-        let (mut known, mut read) = (known.into_iter(), Vec::new());
-        let values = read_within(always, keys, max_bytes, |key| {
-            if let Some(value) = known.next().flatten() {
-                return Ok(value);
-            }
-            let value = value_of(&self.shared, &tree, key)?;
-            if should_cache(&value) {
-                read.push((Bytes::copy_from_slice(key), value.clone()));
-            }
-            Ok(value)
-        })?;
-        self.cache_rows(&tree, read);
-        Ok(values)
-    }
-
-    /// Looks up a key in the write buffer and the row cache. Returns `None` on a miss.
-    fn cached(&self, latest: &Latest, key: &[u8]) -> Option<Option<Bytes>> {
-        latest.buffer.get(key).cloned().or_else(|| self.shared.rows.get(key))
-    }
-
-    /// Caches rows read from `tree`, unless that snapshot is outdated or a newer value of the row is being written.
-    fn cache_rows(&self, tree: &Arc<Snapshot>, read: Vec<(Bytes, Option<Bytes>)>) {
-        if read.is_empty() {
-            return;
-        }
-        let latest = self.shared.latest.read();
-        if Arc::ptr_eq(&latest.tree, tree) {
-            let cacheable = read.into_iter().filter(|(key, _)| !latest.buffer.is_closing(key));
-            cacheable.for_each(|(key, value)| self.shared.rows.cache_row(&key, value.as_deref()));
-        }
     }
 }
 
@@ -353,7 +310,15 @@ impl Engine for FjallEngine {
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
         // Callers look up keys that they are about to create. Caching those misses would evict hot rows.
-        self.read(keys, &[], 0, Option::is_some)
+        self.read(keys, &[], usize::MAX, Option::is_some)
+    }
+
+    fn get_once(
+        &self,
+        keys: &[&[u8]],
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.read(&[], keys, max_bytes, |_| false)
     }
 
     fn get_within(

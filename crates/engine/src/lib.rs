@@ -122,7 +122,8 @@ impl Damage {
 pub type OnFailure = Box<dyn FnOnce(&str) + Send>;
 
 /// An ordered map with atomic batches. All methods except [`Engine::get_cached`], [`Engine::peek`] and
-/// [`Engine::backlog`] may block on disk I/O. The engine serialises writers.
+/// [`Engine::backlog`] may block on disk I/O. The engine serialises writers. It may overlap the disk reads of one
+/// call, so pass all keys together.
 pub trait Engine: Send + Sync + Debug {
     /// Applies a batch atomically. The batch is visible on return, and durable only after [`Engine::make_durable`].
     /// Keys must be 1 to 65,535 bytes long and values smaller than 4 GiB. An empty batch does nothing.
@@ -149,6 +150,15 @@ pub trait Engine: Send + Sync + Debug {
         let all: Vec<&[u8]> = always.iter().chain(keys).copied().collect();
         let mut values = self.get(&all)?.into_iter();
         common::read_within(always, keys, max_bytes, |_| Ok(values.next().flatten()))
+    }
+
+    /// Like [`Engine::get_within`], for rows that are not worth caching, such as those that a write replaces.
+    fn get_once(
+        &self,
+        keys: &[&[u8]],
+        max_bytes: usize,
+    ) -> Result<Vec<Option<Bytes>>, EngineError> {
+        self.get_within(&[], keys, max_bytes)
     }
 
     /// Like [`Engine::get_within`], but reads only from memory and never waits for the disk. Returns `None` on any

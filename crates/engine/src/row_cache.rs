@@ -7,6 +7,7 @@
 //! A row is one allocation, stored under the hash of its key. Keys with the same hash evict each other.
 
 use bytes::{Buf as _, Bytes};
+use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,8 +25,14 @@ const TYPICAL_ROW_BYTES: u64 = 400;
 const SHARD_BYTES: u64 = 4 << 20;
 /// Writes leave this much of the cache to reads, so that a small cache holds only rows that are in demand.
 const READ_RESERVE_BYTES: u64 = 128 << 20;
+/// The cache lends its memory in this many steps, because a change locks every shard.
+const LENDING_STEPS: u64 = 64;
 
-pub(crate) struct RowCache(Cache<u64, CachedRow, RowWeighter>);
+pub(crate) struct RowCache {
+    cache: Cache<u64, CachedRow, RowWeighter>,
+    max_bytes: u64,
+    lent_bytes: Mutex<u64>,
+}
 
 /// Whether the key exists (u8), its length (u16), the key and the value.
 #[derive(Clone)]
@@ -72,40 +79,51 @@ impl RowCache {
             .build()
             .expect("both capacities are set");
         let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
-        Self(Cache::with_options(options, RowWeighter, hasher, lifecycle))
+        let cache = Cache::with_options(options, RowWeighter, hasher, lifecycle);
+        Self { cache, max_bytes: bytes, lent_bytes: Mutex::new(0) }
+    }
+
+    /// Leaves about `bytes` of this cache's memory to another, in place of the previous amount.
+    pub(crate) fn lend(&self, bytes: u64) {
+        let mut lent_bytes = self.lent_bytes.lock();
+        if lent_bytes.abs_diff(bytes) > self.max_bytes / LENDING_STEPS {
+            *lent_bytes = bytes;
+            self.cache.set_capacity(self.max_bytes.saturating_sub(bytes));
+        }
     }
 
     /// Returns `None` on a cache miss, and `Some(None)` if the key is known not to exist.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        self.0.get(&xxh3_64(key))?.into_value(key)
+        self.cache.get(&xxh3_64(key))?.into_value(key)
     }
 
     /// Caches a row that was just read, unless it is too large.
     pub(crate) fn cache_row(&self, key: &[u8], value: Option<&[u8]>) {
         if let Some(row) = CachedRow::new(key, value) {
-            self.0.insert(xxh3_64(key), row);
+            self.cache.insert(xxh3_64(key), row);
         }
     }
 
     /// Updates the cached rows and drops the deleted ones. Adds other rows while there is room, except those that are
     /// read by range.
     pub(crate) fn update(&self, changes: &LastChanges) {
-        let mut room = self.0.capacity().saturating_sub(READ_RESERVE_BYTES + self.0.weight());
+        let mut room =
+            self.cache.capacity().saturating_sub(READ_RESERVE_BYTES + self.cache.weight());
         for (key, value) in changes {
             let hash = xxh3_64(key);
             let row = || CachedRow::new(key, Some(value.as_deref()?));
-            if self.0.contains_key(&hash) {
+            if self.cache.contains_key(&hash) {
                 match row() {
                     // If the new value does not fit, the replace fails and also evicts the old row.
-                    Some(row) => drop(self.0.replace(hash, row, true)),
-                    None => drop(self.0.remove(&hash)),
+                    Some(row) => drop(self.cache.replace(hash, row, true)),
+                    None => drop(self.cache.remove(&hash)),
                 }
             } else if room > 0
                 && !key::is_reserved(key)
                 && let Some(row) = row()
             {
                 room = room.saturating_sub(row.weight());
-                self.0.insert(hash, row);
+                self.cache.insert(hash, row);
             }
         }
     }
@@ -155,7 +173,7 @@ mod tests {
     #[test]
     fn row_of_another_key_with_the_same_hash_is_a_miss() {
         let cache = RowCache::new(1024 * 1024);
-        cache.0.insert(xxh3_64(b"ab"), CachedRow::new(b"a", Some(b"b")).unwrap());
+        cache.cache.insert(xxh3_64(b"ab"), CachedRow::new(b"a", Some(b"b")).unwrap());
         assert_eq!(cache.get(b"ab"), None);
     }
 }

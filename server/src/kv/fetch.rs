@@ -46,14 +46,26 @@ impl ShardKeys {
     ) -> Result<ReadResult, EngineError> {
         let keys: Vec<&[u8]> = self.keys.iter().map(AsRef::as_ref).collect();
         let keys: &[&[u8]] = if room == 0 { &[] } else { &keys[..] };
-        let mut fetched = shards.read_keys(&self.shard, namespace, keys, room, source)?;
-        if let ReadResult::Found(found) = &mut fetched
-            && !freshness::satisfies_session(found.head.revision, self.seen, Weakened::default())
-        {
-            // The state is too old for the session, so drop its values to leave room in the reply.
-            found.values.clear();
+        shards.read_keys(&self.shard, namespace, keys, room, source)
+    }
+
+    /// Keeps the values for which the reply has room, and subtracts their size from it.
+    fn fit(&self, mut fetched: ReadResult, room: &mut usize) -> ReadResult {
+        if let ReadResult::Found(found) = &mut fetched {
+            if !freshness::satisfies_session(found.head.revision, self.seen, Weakened::default()) {
+                // The state is too old for the session, so drop its values to leave room in the reply.
+                found.values.clear();
+            }
+            let mut kept = 0;
+            while *room > 0
+                && let Some(value) = found.values.get(kept)
+            {
+                *room = room.saturating_sub(value.as_ref().map_or(0, |value| value.value.len()));
+                kept += 1;
+            }
+            found.values.truncate(kept);
         }
-        Ok(fetched)
+        fetched
     }
 }
 
@@ -65,12 +77,18 @@ fn read_shards(
     room: &mut usize,
     source: ReadFrom,
 ) -> Vec<Result<ReadResult, EngineError>> {
-    let read = |shard_keys: &Arc<ShardKeys>| {
-        let fetched = shard_keys.read(shards, namespace, *room, source);
-        if let Ok(ReadResult::Found(seen)) = &fetched {
-            *room = room.saturating_sub(seen.bytes());
+    if source == ReadFrom::Disk && *room > 0 {
+        let keys: Vec<_> =
+            requests.iter().map(|request| (&*request.shard, &request.keys[..])).collect();
+        // After an error, each shard is read by itself, so that only a corrupt replica is distrusted (E7).
+        if let Ok(fetched) = shards.read_together(&keys, namespace, *room) {
+            let fetched = requests.iter().zip(fetched);
+            return fetched.map(|(request, fetched)| Ok(request.fit(fetched, room))).collect();
         }
-        fetched
+    }
+    let read = |request: &Arc<ShardKeys>| {
+        let fetched = request.read(shards, namespace, *room, source)?;
+        Ok(request.fit(fetched, room))
     };
     requests.iter().map(read).collect()
 }

@@ -12,11 +12,12 @@
 //!
 //! A read that misses its deadline fails with `DeadlineExceeded`. A panic is propagated to the calling task.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use annulus_runtime::Blocking;
 use annulus_types::limits::{MULTI_GET_BYTES, NODE_QUEUED_READS, VALUE_BYTES};
 use annulus_types::{Error, ErrorKind, Limit};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
@@ -30,6 +31,13 @@ const MAX_RUNNING_SCANS: usize = 4;
 const SLOT_BYTES: usize = 2 * VALUE_BYTES;
 /// The minimum number of concurrency slots: enough for two of the largest reads.
 const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
+
+/// Reads have their own pool of blocking threads. Those of the node's runtime take turns as its workers, so a burst of
+/// reads would leave dozens of threads that never exit, each with a worker's share of the allocator's free pages.
+static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
+    let pool = Builder::new_current_thread().thread_name("reader").build();
+    pool.expect("a runtime without drivers needs no resources")
+});
 
 /// Limits the concurrency of disk reads.
 pub(crate) struct Readers {
@@ -75,12 +83,16 @@ impl Readers {
         let job = async move {
             let Ok(running) = running.await else { return Err(stopping()) };
             let permits = (admitted, running);
-            let done = blocking.run(move || {
+            let work = move || {
                 let found = read();
                 drop(permits);
                 found
-            });
-            match done.await {
+            };
+            let done = match blocking {
+                Blocking::Aside => THREADS.spawn_blocking(work).await,
+                Blocking::Inline => blocking.run(work).await,
+            };
+            match done {
                 Ok(found) => Ok(found),
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => std::panic::resume_unwind(panic),

@@ -92,9 +92,11 @@ impl KvService {
         // The count of a whole shard includes keys outside the range that the caller was permitted.
         let hides_count = scan.slices == 0 && !scan.range.is_all() && context.caller.is_enforced();
         let shards = Arc::clone(&serving.shards);
+        let scanners =
+            if scan.range.token().is_some() { &self.tag_scanners } else { &self.scanners };
         let job = move || shards.scan(&shard, &scan);
         let job_started = Instant::now();
-        let scanned = self.scanners.run(context.deadline, 0, job).await?.map_err(|error| {
+        let scanned = scanners.run(context.deadline, 0, job).await?.map_err(|error| {
             group.distrust(&error.to_string());
             serving.internal_error("scan failed", &error)
         })?;

@@ -210,7 +210,29 @@ impl ShardMachine {
             }
             misses.record(key_states.source(key) != Some(StateSource::Cache));
         }
+        self.prefetch_rewritten(steps, &keys, &key_states)?;
         Ok((keys, key_states))
+    }
+
+    /// Reads the values whose TTLs change together, so that each operation finds its value in the engine's caches.
+    fn prefetch_rewritten(
+        &self,
+        steps: &[DecodedOp],
+        keys: &[RowKey],
+        key_states: &KeyStates,
+    ) -> Result<(), EngineError> {
+        let (mut unread, mut bytes) = (Vec::new(), 0);
+        for step in steps {
+            if let Some(Op::Expire(_)) = step.op.as_ref().map(Op::unfenced)
+                && let Some(key) = keys[step.keys.clone()].last()
+                && key_states.source(key) == Some(StateSource::Cache)
+                && bytes < MAX_REWRITTEN_BYTES_PER_ENTRY
+            {
+                bytes += key_states.get(key).map_or(0, |state| state.value_bytes);
+                unread.push(key);
+            }
+        }
+        if unread.len() > 1 { self.shards.load_rows(&unread, |_, _| Ok(())) } else { Ok(()) }
     }
 
     /// Adds the changed shard metadata, counters and writer rows to the engine batch.

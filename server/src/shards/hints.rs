@@ -43,8 +43,8 @@ const WITH_LEASE: u8 = 4;
 
 /// The most keys that are looked up in the engine's memory on a runtime thread.
 const MAX_PEEKED_KEYS: usize = 256;
-/// A lookup checks its time after this many reads. It is small because a slow disk takes milliseconds for each.
-const KEYS_PER_READ: usize = 4;
+/// A lookup checks its time after this many reads, which the engine performs together.
+const KEYS_PER_READ: usize = 32;
 /// The miss rate covers about this many puts.
 const RECENT_PUTS: u32 = 256;
 

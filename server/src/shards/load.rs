@@ -15,8 +15,10 @@ use crate::intents::Part;
 use crate::operation::{Op, Scope};
 use crate::stored::{Value, unreadable};
 
-/// How many existing values are read from the engine at a time. It is small because each may have the maximum size.
-const VALUES_PER_READ: usize = 32;
+/// How much of the existing values is read from the engine at a time.
+const BYTES_PER_READ: usize = 4 * 1024 * 1024;
+/// Also bounds the time for which a read holds the engine's lock and snapshot.
+const KEYS_PER_READ: usize = 512;
 
 impl Shards {
     /// Adds the stored state of `keys` to `key_states`, unless it has more than a hint already. The values of the
@@ -41,20 +43,27 @@ impl Shards {
         missing.sort_unstable_by(|one, other| one.bytes.cmp(&other.bytes));
         missing.dedup_by_key(|key| key.fingerprint);
         // Only metadata is kept, so few values are in memory at a time.
-        let mut keep = |key: &&RowKey, stored: Option<Bytes>| -> Result<(), EngineError> {
+        let keep = |key: &&RowKey, stored: Option<Bytes>| -> Result<(), EngineError> {
             let state = key_state_of(stored, numeric.contains(&key.fingerprint))?;
             key_states.set(key, state, StateSource::Engine);
             Ok(())
         };
+        self.load_rows(&missing, keep)
+    }
+
+    /// Passes the rows of `keys` to `keep`, from memory if possible.
+    pub(super) fn load_rows<K: AsRef<[u8]>>(
+        &self,
+        keys: &[K],
+        mut keep: impl FnMut(&K, Option<Bytes>) -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
         let engine = self.engine.as_ref();
-        let unknown = &missing[peek_rows(engine, &missing, &mut keep)?..];
+        let unknown = &keys[peek_rows(engine, keys, &mut keep)?..];
         if unknown.is_empty() {
             return Ok(());
         }
         // A disk read may block while the engine syncs, so tell the runtime. Peeking would then only repeat work.
-        in_place(|| {
-            unknown.chunks(VALUES_PER_READ).try_for_each(|keys| read_rows(engine, keys, &mut keep))
-        })
+        in_place(|| read_rows(engine, unknown, keep))
     }
 
     /// The state from the key cache, exactly as the engine would give it, because the caches of replicas differ.
@@ -108,8 +117,16 @@ pub(super) fn read_rows<K: AsRef<[u8]>>(
     keys: &[K],
     mut keep: impl FnMut(&K, Option<Bytes>) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    let borrowed: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-    keys.iter().zip(engine.get(&borrowed)?).try_for_each(|(key, stored)| keep(key, stored))
+    let mut rest = keys;
+    while !rest.is_empty() {
+        let borrowed: Vec<&[u8]> = rest.iter().take(KEYS_PER_READ).map(AsRef::as_ref).collect();
+        let rows = engine.get_once(&borrowed, BYTES_PER_READ)?;
+        assert!(!rows.is_empty(), "the first key is always read");
+        let (read, unread) = rest.split_at(rows.len());
+        read.iter().zip(rows).try_for_each(|(key, stored)| keep(key, stored))?;
+        rest = unread;
+    }
+    Ok(())
 }
 
 /// Extracts the metadata of a stored value. A value that will be incremented is verified first, because the sum would

@@ -21,7 +21,7 @@ mod ttl_changes;
 mod usage;
 
 use annulus_engine::MemoryEngine;
-use annulus_types::{Epoch, Owner, ReplicaId, Revision};
+use annulus_types::{Epoch, NamespaceId, Owner, ReplicaId, Revision, token_of};
 
 use super::*;
 use crate::operation::{self as op, Expect, Op};

@@ -1,23 +1,38 @@
 //! Short reads of several ranges from one state: a tree snapshot plus a copy of the buffered changes in those ranges.
+//!
+//! fjall starts an iterator by seeking in each sorted run, one after another. While seeks are slow, a reader first
+//! performs them together, for several of its ranges, so that fjall finds their blocks cached.
 
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
-use ::fjall::Snapshot;
+use ::fjall::{AbstractTree as _, Snapshot};
 use bytes::Bytes;
+use lsm_tree::{Slice, Table};
 
 use super::buffer::merge;
+use super::export::overlapping;
 use super::gaps::{Gaps, SLOW_STEP};
 use super::writer::Shared;
 use super::{stored, value_of};
 use crate::common::{LastChanges, directed, ordered};
 use crate::{EngineError, Reader, Rows};
 
+/// A scan merges this many ranges.
+const PREFETCHED_RANGES: usize = 8;
+/// Tables with larger blocks are not prefetched, because the blocks would not stay cached until they are used.
+const MAX_PREFETCHED_BLOCK_BYTES: u64 = 64 * 1024;
+
 pub(super) struct FjallReader<'a> {
     shared: &'a Shared,
     tree: Arc<Snapshot>,
     gaps: Arc<Gaps>,
     changes: LastChanges,
+    ranges: Vec<Range<Bytes>>,
+    /// The ranges before this position need no prefetching.
+    prefetched: Cell<usize>,
 }
 
 impl<'a> FjallReader<'a> {
@@ -27,8 +42,48 @@ impl<'a> FjallReader<'a> {
             latest.buffer.overlay(&ordered(range.clone()), usize::MAX).changes
         };
         let changes = ranges.iter().flat_map(overlay).collect();
-        Self { shared, tree: Arc::clone(&latest.tree), gaps: Arc::clone(&latest.gaps), changes }
+        Self {
+            shared,
+            tree: Arc::clone(&latest.tree),
+            gaps: Arc::clone(&latest.gaps),
+            changes,
+            ranges: ranges.to_vec(),
+            prefetched: Cell::new(0),
+        }
     }
+
+    /// Loads the first blocks of `range`, and of the reader's next ranges if it is one of them.
+    fn prefetch(&self, range: &Range<Bytes>, reverse: bool) {
+        let ranges = match self.ranges.iter().position(|own| own == range) {
+            Some(position) if position < self.prefetched.get() => return,
+            Some(position) => {
+                self.prefetched.set(self.ranges.len().min(position + PREFETCHED_RANGES));
+                &self.ranges[position..self.prefetched.get()]
+            }
+            None => std::slice::from_ref(range),
+        };
+        let version = self.shared.keyspace.tree.current_version();
+        let mut seeks = Vec::new();
+        for range in ranges.iter().filter(|range| !range.is_empty()) {
+            let keys = Slice::from(&range.start[..])..Slice::from(&range.end[..]);
+            for run in version.iter_levels().flat_map(|level| level.iter()) {
+                let first = directed(overlapping(run, range).iter(), reverse).next();
+                if let Some(table) = first.filter(|table| has_small_blocks(table)) {
+                    seeks.push((table.clone(), keys.clone()));
+                }
+            }
+        }
+        self.shared.seeks.run(seeks.len(), usize::MAX, move |position| {
+            let (table, keys) = &seeks[position];
+            // The read that needs a bad block reports the error.
+            let _ = directed(table.range(keys.clone()), reverse).next();
+            Ok(None)
+        });
+    }
+}
+
+fn has_small_blocks(table: &Table) -> bool {
+    table.metadata.file_size <= table.metadata.data_block_count * MAX_PREFETCHED_BLOCK_BYTES
 }
 
 impl Reader for FjallReader<'_> {
@@ -39,12 +94,21 @@ impl Reader for FjallReader<'_> {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the time decides only what is prefetched")]
     fn rows(&self, range: Range<Bytes>, reverse: bool) -> Rows<'_> {
         let range = ordered(range);
+        if self.shared.seeks.is_slow() {
+            self.prefetch(&range, reverse);
+        }
         let changes = self.changes.range::<Bytes, _>(range.clone());
         let changes = changes.map(|(key, value)| (key.clone(), value.clone()));
         let open = |part| stored(self.shared, &self.tree, part);
-        let stored = Arc::clone(&self.gaps).rows(range, reverse, SLOW_STEP, open);
+        let mut stored = Arc::clone(&self.gaps).rows(range, reverse, SLOW_STEP, open).peekable();
+        let started = Instant::now();
+        stored.peek();
+        if started.elapsed() >= SLOW_STEP {
+            self.shared.seeks.note_slow();
+        }
         Box::new(merge(stored, directed(changes, reverse), reverse))
     }
 }

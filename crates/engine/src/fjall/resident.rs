@@ -10,17 +10,19 @@
 //!   compactions during the capture merely move them. Views rely on this too.
 //! - A `Resident` holds no table, so it neither delays nor performs the deletion of a file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use lsm_tree::table::filter::block::FilterBlock;
 use lsm_tree::table::filter::standard_bloom::Builder;
-use lsm_tree::table::{Block, IndexBlock};
+use lsm_tree::table::{Block, BlockHandle, BlockOffset, IndexBlock};
 use lsm_tree::{
     AbstractTree as _, AnyTree, Cache, GlobalTableId, KeyRange, Memtable, SeqNo, Table, TableId,
 };
+
+use super::partitions::PartitionId;
 
 /// The active memtable before a batch. After taking the mark, the writer must wait until all sealed memtables are
 /// flushed, so that every older row is in this memtable or in a table.
@@ -54,10 +56,14 @@ pub(super) struct Resident {
     pub(super) memtables: Vec<Arc<Memtable>>,
     /// The sorted runs of all levels. The tables of a run are disjoint and in key order.
     runs: Vec<Vec<Arc<TableFilter>>>,
+    /// The id of the tree's list of tables.
+    pub(super) version: u64,
+    /// The total size of the partitioned filters and indexes.
+    pub(super) partition_bytes: u64,
 }
 
 impl Resident {
-    /// Captures the current tables. Reads the filter index of each table that `previous` does not have.
+    /// Captures the current tables. Reads the partition lists of each table that `previous` does not have.
     pub(super) fn new(
         tree: &AnyTree,
         seqno: SeqNo,
@@ -75,12 +81,40 @@ impl Resident {
                 id: (tree.id(), table.id()).into(),
                 keys: table.metadata.key_range.clone(),
                 filter: Filter::load(table),
+                index: table.regions.index.and_then(|_| read_index(table, table.regions.tli)),
             }),
         };
         let version = tree.current_version();
         let runs = version.iter_levels().flat_map(|level| level.iter());
         let runs = runs.map(|run| run.iter().map(filter_of).collect()).collect();
-        Self { seqno, memtables, runs }
+        let partition_bytes = version.iter_tables().map(partition_bytes).sum();
+        Self { seqno, memtables, runs, version: version.id(), partition_bytes }
+    }
+
+    pub(super) fn table_ids(&self) -> BTreeSet<GlobalTableId> {
+        self.runs.iter().flatten().map(|table| table.id).collect()
+    }
+
+    /// The partitions of filters and indexes that a lookup of `key` may need.
+    pub(super) fn partitions_of(&self, key: &[u8]) -> Vec<PartitionId> {
+        let mut partitions = Vec::new();
+        for table in self.tables_of(key) {
+            if let Some(Filter::Partitioned { index, .. }) = &table.filter {
+                partitions.extend(partition_of(index, key).map(|offset| (table.id, offset)));
+            }
+            if let Some(index) = &table.index {
+                partitions.extend(partition_of(index, key).map(|offset| (table.id, offset)));
+            }
+        }
+        partitions
+    }
+
+    /// The tables whose key range contains `key`.
+    fn tables_of(&self, key: &[u8]) -> impl Iterator<Item = &Arc<TableFilter>> {
+        let tables = (self.runs.iter()).filter_map(move |run| {
+            run.get(run.partition_point(|table| &table.keys.max()[..] < key))
+        });
+        tables.filter(move |table| table.keys.contains_key(key))
     }
 
     /// Returns `None` if a table may have the key, and `Some(None)` if the key does not exist.
@@ -90,10 +124,7 @@ impl Resident {
             return Some((!row.is_tombstone()).then(|| Bytes::copy_from_slice(&row.value)));
         }
         let hash = Builder::get_hash(key);
-        let is_absent = self.runs.iter().all(|run| {
-            let table = run.get(run.partition_point(|table| &table.keys.max()[..] < key));
-            table.is_none_or(|table| table.excludes(key, hash))
-        });
+        let is_absent = self.tables_of(key).all(|table| table.excludes(key, hash));
         is_absent.then_some(None)
     }
 }
@@ -103,6 +134,8 @@ struct TableFilter {
     keys: KeyRange,
     /// `None` if the filter is neither pinned nor partitioned, or its index could not be read.
     filter: Option<Filter>,
+    /// The top level of a partitioned index.
+    index: Option<IndexBlock>,
 }
 
 impl TableFilter {
@@ -110,17 +143,11 @@ impl TableFilter {
     fn excludes(&self, key: &[u8], hash: u64) -> bool {
         let rejects = |block: &FilterBlock| matches!(block.maybe_contains_hash(hash), Ok(false));
         match &self.filter {
-            _ if !self.keys.contains_key(key) => true,
             None => false,
             Some(Filter::Pinned(block)) => rejects(block),
-            Some(Filter::Partitioned { index, cache }) => {
-                let mut partitions = index.iter();
-                let partition =
-                    partitions.seek(key, SeqNo::MAX).then(|| partitions.next()).flatten();
-                partition
-                    .and_then(|partition| cache.get_block(self.id, partition.offset))
-                    .is_some_and(|block| rejects(&FilterBlock::new(block)))
-            }
+            Some(Filter::Partitioned { index, cache }) => partition_of(index, key)
+                .and_then(|offset| cache.get_block(self.id, offset))
+                .is_some_and(|block| rejects(&FilterBlock::new(block))),
         }
     }
 }
@@ -136,12 +163,26 @@ impl Filter {
         if let Some(block) = &table.pinned_filter_block {
             return Some(Self::Pinned(block.clone()));
         }
-        // The table has this index in memory, but does not expose it.
-        let handle = table.regions.filter_tli?;
-        let file = OpenOptions::new().read(true).open(&*table.path).ok()?;
-        let block = Block::from_file(&file, handle, table.metadata.index_block_compression).ok()?;
-        Some(Self::Partitioned { index: IndexBlock::new(block), cache: Arc::clone(&table.cache) })
+        let index = read_index(table, table.regions.filter_tli?)?;
+        Some(Self::Partitioned { index, cache: Arc::clone(&table.cache) })
     }
+}
+
+/// Reads a list of partitions, which the table has in memory but does not expose.
+fn read_index(table: &Table, handle: BlockHandle) -> Option<IndexBlock> {
+    let file = OpenOptions::new().read(true).open(&*table.path).ok()?;
+    let block = Block::from_file(&file, handle, table.metadata.index_block_compression).ok()?;
+    Some(IndexBlock::new(block))
+}
+
+fn partition_of(index: &IndexBlock, key: &[u8]) -> Option<BlockOffset> {
+    let mut partitions = index.iter();
+    if partitions.seek(key, SeqNo::MAX) { Some(partitions.next()?.offset) } else { None }
+}
+
+fn partition_bytes(table: &Table) -> u64 {
+    let filter = table.regions.filter_tli.and(table.regions.filter);
+    [filter, table.regions.index].iter().flatten().map(|region| u64::from(region.size())).sum()
 }
 
 #[cfg(test)]

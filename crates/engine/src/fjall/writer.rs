@@ -29,6 +29,8 @@ use super::export::ExportTables;
 use super::flush::flush_in_steps;
 use super::gaps::Gaps;
 use super::numbers::{self, BatchNumbers};
+use super::overlap::Overlap;
+use super::partitions::Partitions;
 use super::reclaim::Activity;
 use super::resident::{MemtableMark, Resident};
 use super::shrink::Shrinker;
@@ -57,6 +59,9 @@ pub(super) struct Shared {
     pub(super) latest: RwLock<Latest>,
     /// Caches rows of `latest.tree`. A row may be newer only while the write buffer still overrides it.
     pub(super) rows: RowCache,
+    pub(super) partitions: Partitions,
+    pub(super) lookups: Overlap,
+    pub(super) seeks: Overlap,
     pub(super) control: Arc<WriterControl>,
     pub(super) activity: Activity,
     /// Size of the tables and memtables, as last sampled by the writer.
@@ -267,6 +272,12 @@ impl Writer {
                 known.as_deref(),
             ))
         });
+        if let Some(resident) = &resident
+            && known.is_none_or(|known| known.version != resident.version)
+        {
+            shared.partitions.retain(&resident.table_ids());
+            shared.rows.lend(shared.partitions.bytes());
+        }
         // The cache may be updated before the snapshot, because the write buffer still overrides these rows.
         shared.rows.update(closing.changes());
         let gaps = Arc::clone(&shared.latest.read().gaps);

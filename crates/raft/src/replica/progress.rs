@@ -38,6 +38,8 @@ pub(crate) struct Progress {
     caught_up_at: AtomicU64,
     /// When the last entry that this replica proposed reached the state machine, on the monotonic clock.
     pub(crate) committed_us: AtomicU64,
+    /// The last entry whose operations the state machine has begun to execute.
+    pub(crate) begun_index: AtomicU64,
 }
 
 impl Default for Progress {
@@ -49,6 +51,7 @@ impl Default for Progress {
             is_caught_up: AtomicBool::new(false),
             caught_up_at: AtomicU64::new(u64::MAX),
             committed_us: AtomicU64::new(0),
+            begun_index: AtomicU64::new(0),
         }
     }
 }
@@ -77,6 +80,11 @@ impl Progress {
 
     pub(crate) fn applied(&self) -> AppliedAt {
         *self.applied.borrow()
+    }
+
+    /// Whether the operations of entry `index` are being executed, which takes long if they read from disk.
+    pub(crate) fn is_executing(&self, index: u64) -> bool {
+        self.begun_index.load(Ordering::Relaxed) == index && self.applied().id.index < index
     }
 
     /// Records a poll reply (R4): `index` covers every write acknowledged before `sent_at`, the poll's send time.

@@ -229,6 +229,7 @@ impl StateMachine {
             needs_replies,
             hints: body.hints.and_then(|hints| hints.valid_at(id.index)),
         };
+        self.replica.progress.begun_index.store(id.index, Ordering::Relaxed);
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }
 

@@ -15,6 +15,8 @@
 //! - Entries that a follower got with its initial snapshot are trimmed from its frames (`seed`).
 //! - A request without entries, which only carries the commit index, waits up to [`COMMIT_DELAY`] for the next request.
 //!   That request supersedes it, and its reply covers both.
+//! - Neither that request nor a heartbeat announces an entry that the leader is still executing. Otherwise R2 would make
+//!   even cached reads wait for the entry's disk reads.
 //! - Every call has a timeout, because openraft waits for a reply without limit.
 //! - A broken link is reported as `Unreachable`, so that openraft backs off instead of spinning.
 
@@ -187,6 +189,11 @@ impl RpcSender {
         // Followers of 0.1.3 and older do not check this (L10).
         if has_later_commit(&request) && !self.weaken.is(Weaken::AnyCommit) {
             return Err(unreachable(LinkError::Undeliverable));
+        }
+        if self.heartbeat {
+            request
+                .leader_commit
+                .take_if(|commit| self.replica.progress.is_executing(commit.index));
         }
         if let Some(commit) = &request.leader_commit {
             self.replica.lease.publish(commit.index);
@@ -401,9 +408,13 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
                 match &self.delayed {
                     Some(DelayedCommit { request, until }) => {
                         let commit = request.leader_commit.as_ref().map_or(0, |id| id.index);
-                        let wanted = self.client.replica.progress.commit_is_wanted(commit);
+                        let progress = &self.client.replica.progress;
+                        let wanted = progress.commit_is_wanted(commit);
                         // Send when a reader needs the commit index or the delay expires.
                         let _ = tokio::time::timeout_at(*until, wanted).await;
+                        if progress.is_executing(commit) {
+                            progress.wait_applied(commit).await;
+                        }
                     }
                     None => std::future::pending().await,
                 }

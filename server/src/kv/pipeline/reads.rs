@@ -1,8 +1,9 @@
 //! The reads of one stream. Reads that arrive together are batched: one job reads all groups whose leader lease is
 //! valid, and every other group gets its own job, so waiting for one group delays no other.
 //!
-//! At most [`MAX_RUNNING`] jobs run at once. A job stops after [`MAX_JOB_BYTES`] of values, and its remaining keys are
-//! queued again. A get that waits for a transaction is a job outside that limit, so that it delays no other.
+//! Gets that need the disk have their own jobs and queue, so that cached gets do not wait for them. Each queue runs at
+//! most [`MAX_RUNNING`] jobs at once. A job stops after [`MAX_JOB_BYTES`] of values, and its remaining keys are queued
+//! again. A get that waits for a transaction is a job outside that limit, so that it delays no other.
 //!
 //! A job that has to wait becomes a task. The stream is not polled while its client is not reading, and an unpolled job
 //! would keep its disk reader from every other client. Each scan is a task too.
@@ -27,11 +28,14 @@ use crate::kv::read::{ReadScope, get_reply};
 use crate::kv::readers::Readers;
 use crate::operation::Scan;
 use crate::serving::Serving;
+use crate::shards::ReadFrom;
 
 const MAX_RUNNING: usize = 32;
 /// Atomic reads mostly wait for other nodes, so they have a higher limit, and do not count against that of scans.
 const MAX_ATOMIC_READS: usize = 256;
 const MAX_JOB_BYTES: usize = 1024 * 1024;
+/// Choosing the queue costs a lookup, so it is done only for this many gets after a job has had to wait.
+const SORTED_GETS: usize = 10_000;
 
 /// The results of some reads, each with the stream's handle for the call.
 pub(super) type Results<T> = Vec<(T, Result<Answer, Error>)>;
@@ -53,13 +57,20 @@ struct Tasks<T> {
     max_running: usize,
 }
 
+/// A queue of jobs for gets.
+struct Jobs<T> {
+    waiting: VecDeque<(Arc<Batch<T>>, Part)>,
+    running: JoinSet<JobOutput<T>>,
+}
+
 pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
     scans: Tasks<T>,
     atomic_reads: Tasks<T>,
-    waiting: VecDeque<(Arc<Batch<T>>, Part)>,
-    running: JoinSet<JobOutput<T>>,
+    cached: Jobs<T>,
+    uncached: Jobs<T>,
+    gets_to_sort: usize,
     locked: JoinSet<JobOutput<T>>,
 }
 
@@ -68,8 +79,17 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         let tasks =
             |max_running| Tasks { waiting: VecDeque::new(), running: JoinSet::new(), max_running };
         let (scans, atomic_reads) = (tasks(MAX_RUNNING), tasks(MAX_ATOMIC_READS));
-        let (running, waiting) = (JoinSet::new(), VecDeque::new());
-        Self { service, budget, scans, atomic_reads, waiting, running, locked: JoinSet::new() }
+        let jobs = || Jobs { waiting: VecDeque::new(), running: JoinSet::new() };
+        Self {
+            service,
+            budget,
+            scans,
+            atomic_reads,
+            cached: jobs(),
+            uncached: jobs(),
+            gets_to_sort: SORTED_GETS,
+            locked: JoinSet::new(),
+        }
     }
 
     pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
@@ -85,8 +105,29 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         context: Context,
         (calls, keys): (Vec<T>, Vec<Bytes>),
     ) -> Results<T> {
-        let (parts, unroutable) = plan(&serving, &context.header, &keys, Unit::Key);
-        let batch = Arc::new(Batch { serving, context, calls, keys });
+        if self.gets_to_sort == 0 {
+            return self.queue(Batch { serving, context, calls, keys }, ReadFrom::Memory);
+        }
+        self.gets_to_sort = self.gets_to_sort.saturating_sub(keys.len());
+        let needs_disk =
+            |(_, key): &(T, Bytes)| serving.shards.needs_disk(context.header.namespace, key);
+        let (uncached, cached): ((Vec<T>, Vec<Bytes>), _) =
+            calls.into_iter().zip(keys).partition(needs_disk);
+        let mut rejected = Vec::new();
+        for ((calls, keys), source) in [(cached, ReadFrom::Memory), (uncached, ReadFrom::Disk)] {
+            if !keys.is_empty() {
+                let (serving, context) = (Arc::clone(&serving), context.clone());
+                rejected.extend(self.queue(Batch { serving, context, calls, keys }, source));
+            }
+        }
+        rejected
+    }
+
+    fn queue(&mut self, batch: Batch<T>, source: ReadFrom) -> Results<T> {
+        let (parts, unroutable) =
+            plan(&batch.serving, &batch.context.header, &batch.keys, Unit::Key);
+        let jobs = if source == ReadFrom::Disk { &mut self.uncached } else { &mut self.cached };
+        let batch = Arc::new(batch);
         for part in parts {
             let batch = Arc::clone(&batch);
             if matches!(part, Part::Locked(_)) {
@@ -97,7 +138,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                     part,
                 ));
             } else {
-                self.waiting.push_back((batch, part));
+                jobs.waiting.push_back((batch, part));
             }
         }
         let rejected = unroutable.iter().flat_map(|(positions, error)| {
@@ -147,23 +188,30 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         if let Poll::Ready(Some(output)) = poll_task(&mut self.locked, cx) {
             return Poll::Ready(Some(output));
         }
-        loop {
-            // Finished jobs come first: they hold reply memory.
-            match poll_task(&mut self.running, cx) {
-                Poll::Ready(Some(output)) => return Poll::Ready(Some(output)),
-                Poll::Pending if self.running.len() >= MAX_RUNNING => return Poll::Pending,
-                _ => {}
+        // Disk reads start first, so that a steady stream of cached gets cannot starve them.
+        for jobs in [&mut self.uncached, &mut self.cached] {
+            loop {
+                // Finished jobs come first: they hold reply memory.
+                match poll_task(&mut jobs.running, cx) {
+                    Poll::Ready(Some(output)) => return Poll::Ready(Some(output)),
+                    Poll::Pending if jobs.running.len() >= MAX_RUNNING => break,
+                    _ => {}
+                }
+                let Some((batch, part)) = jobs.waiting.pop_front() else { break };
+                let mut job = Box::pin(read(
+                    Arc::clone(&self.service.readers),
+                    self.budget.clone(),
+                    batch,
+                    part,
+                ));
+                if let Some(output) = job.as_mut().now_or_never() {
+                    return Poll::Ready(Some(output));
+                }
+                jobs.running.spawn(job);
+                self.gets_to_sort = SORTED_GETS;
             }
-            let Some((batch, part)) = self.waiting.pop_front() else {
-                return if self.running.is_empty() { Poll::Ready(None) } else { Poll::Pending };
-            };
-            let mut job =
-                Box::pin(read(Arc::clone(&self.service.readers), self.budget.clone(), batch, part));
-            if let Some(output) = job.as_mut().now_or_never() {
-                return Poll::Ready(Some(output));
-            }
-            self.running.spawn(job);
         }
+        Poll::Pending
     }
 
     fn results(&mut self, batch: &Batch<T>, shards: Vec<ShardResult>) -> Results<T> {
