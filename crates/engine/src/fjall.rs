@@ -104,6 +104,7 @@ const MAX_GENERATION_BYTES: u64 = 4 * 1024 * 1024;
 const WORKERS: usize = 5;
 /// One concurrent compaction is allowed per this many bytes of cache, and always at least one.
 const CACHE_PER_COMPACTION: u64 = 84 * 1024 * 1024;
+const CACHE_PER_HELPER: u64 = 768 * 1024;
 /// The node reserves enough disk space for this many concurrent compactions.
 const MAX_COMPACTIONS: u64 = 2;
 /// Limits open table files, to leave file descriptors for the rest of the node.
@@ -149,6 +150,11 @@ impl FjallOptions {
             memtable_bytes,
             max_journal_bytes: (8 * memtable_bytes).max(MIN_JOURNAL_BYTES),
         }
+    }
+
+    /// The threads that overlap each kind of read: 64 with a node's default budget. Each may hold a large value.
+    fn max_helpers(self) -> usize {
+        (self.cache_bytes / CACHE_PER_HELPER).clamp(32, 256) as usize
     }
 
     fn table_bytes(self) -> u64 {
@@ -235,8 +241,9 @@ impl FjallEngine {
                 }),
                 rows: RowCache::new(options.row_cache_bytes),
                 partitions: Partitions::new(options.row_cache_bytes),
-                lookups: Overlap::default(),
-                seeks: Overlap::default(),
+                lookups: Overlap::new(options.max_helpers()),
+                write_lookups: Overlap::new(options.max_helpers()),
+                seeks: Overlap::new(options.max_helpers()),
                 control: Arc::new(WriterControl::default()),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
@@ -309,8 +316,7 @@ impl Engine for FjallEngine {
     }
 
     fn get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, EngineError> {
-        // Callers look up keys that they are about to create. Caching those misses would evict hot rows.
-        self.read(keys, &[], usize::MAX, Option::is_some)
+        self.read(&self.shared.lookups, keys, &[], usize::MAX, Option::is_some)
     }
 
     fn get_once(
@@ -318,7 +324,7 @@ impl Engine for FjallEngine {
         keys: &[&[u8]],
         max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.read(&[], keys, max_bytes, |_| false)
+        self.read(&self.shared.write_lookups, &[], keys, max_bytes, |_| false)
     }
 
     fn get_within(
@@ -327,7 +333,7 @@ impl Engine for FjallEngine {
         keys: &[&[u8]],
         max_bytes: usize,
     ) -> Result<Vec<Option<Bytes>>, EngineError> {
-        self.read(always, keys, max_bytes, |_| true)
+        self.read(&self.shared.lookups, always, keys, max_bytes, |_| true)
     }
 
     fn get_cached(

@@ -80,10 +80,13 @@ fn read_shards(
     if source == ReadFrom::Disk && *room > 0 {
         let keys: Vec<_> =
             requests.iter().map(|request| (&*request.shard, &request.keys[..])).collect();
-        // After an error, each shard is read by itself, so that only a corrupt replica is distrusted (E7).
-        if let Ok(fetched) = shards.read_together(&keys, namespace, *room) {
-            let fetched = requests.iter().zip(fetched);
-            return fetched.map(|(request, fetched)| Ok(request.fit(fetched, room))).collect();
+        match shards.read_together(&keys, namespace, *room) {
+            Ok(fetched) => {
+                let fetched = requests.iter().zip(fetched);
+                return fetched.map(|(request, fetched)| Ok(request.fit(fetched, room))).collect();
+            }
+            // Only the replica that is corrupt must be distrusted (E7).
+            Err(error) => tracing::warn!(%error, "a read failed; reading each of its shards again"),
         }
     }
     let read = |request: &Arc<ShardKeys>| {

@@ -1,7 +1,7 @@
 //! Runs disk reads on blocking threads, so that they never stall the runtime (R3).
 //!
 //! The thread handoff costs several times as much as a cached read. Callers therefore read cached rows in their own
-//! task, and batch the disk reads of a request.
+//! task, and batch the disk reads of a request into one read, whose lookups the engine overlaps.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! fjall's block cache has four shards per CPU and rejects a block that nearly fills a shard. On a machine with many
 //! cores, the whole filter or index of a large table would be reread for every lookup. Tables below level 0 therefore
-//! split both into partitions of 4 KiB, which the cache holds and bounds. Unpartitioned filters and indexes are pinned.
+//! split both into partitions of 4 KiB, which are cached (`partitions`). Unpartitioned filters and indexes are pinned.
 //! Only level 0 has those, and tables that were written with fjall's default options until a compaction replaces them.
 //!
 //! fjall stores the options when it creates a keyspace and cannot change them, so [`update_stored`] edits its metadata

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ::fjall::{AbstractTree as _, Snapshot};
 use bytes::Bytes;
 
+use super::overlap::Overlap;
 use super::resident::Resident;
 use super::writer::{Latest, Shared};
 use super::{FjallEngine, value_of};
@@ -44,6 +45,7 @@ impl FjallEngine {
     /// Like [`crate::Engine::get_within`]. Rows read from the tree are cached if `should_cache` returns true.
     pub(super) fn read(
         &self,
+        overlap: &Overlap,
         always: &[&[u8]],
         keys: &[&[u8]],
         max_bytes: usize,
@@ -66,7 +68,7 @@ impl FjallEngine {
         let mut fetched = Vec::new();
         if misses.len() > 1 {
             let (stored, count) = (stored.clone(), misses.len());
-            fetched = self.shared.lookups.run(count, max_bytes, move |at| stored.get(&misses[at]));
+            fetched = overlap.run(count, max_bytes, move |at| stored.get(&misses[at]));
         }
         let (mut known, mut fetched, mut read) =
             (known.into_iter(), fetched.into_iter(), Vec::new());

@@ -9,13 +9,13 @@
 //! - Timing decides only which thread reads, and how far the call reads beyond its size limit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 
 use crate::EngineError;
@@ -27,32 +27,37 @@ const MAX_THREADS_PER_CALL: usize = 32;
 const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// A slow read earns its call this many helpers. Each thread wakes at most as many before its next read.
 const HELPERS_PER_READ: usize = 2;
-const MAX_HELPERS: usize = 64;
-
-/// Only the pool of blocking threads is used.
-static HELPERS: LazyLock<Runtime> = LazyLock::new(|| {
-    let mut builder = Builder::new_current_thread();
-    builder.thread_name("engine read").max_blocking_threads(MAX_HELPERS);
-    builder.build().expect("a runtime without drivers needs no resources")
-});
 /// Bounds the pool's queue.
-static PLACES: Semaphore = Semaphore::const_new(16 * MAX_HELPERS);
+const MAX_RECRUITS: usize = 1_024;
 
 type Outcome = Result<Option<Bytes>, EngineError>;
 
-/// Runs one kind of call, and predicts the reads of each from those before.
-#[derive(Default)]
-pub(super) struct Overlap(Mutex<Forecast>);
+/// Runs one kind of call, and predicts the reads of each from those before. Each kind has its own helpers, so that a
+/// flood of reads cannot slow down the writes.
+pub(super) struct Overlap {
+    forecast: Mutex<Forecast>,
+    helpers: Helpers,
+    /// Only its pool of blocking threads is used, whose threads exit when they are idle.
+    runtime: Option<Runtime>,
+}
+
+#[derive(Clone)]
+struct Helpers {
+    pool: Handle,
+    places: Arc<Semaphore>,
+}
 
 #[derive(Clone, Copy, Default)]
 struct Forecast {
     is_slow: bool,
+    /// The size of the largest recent value. It fades with each read within a call, and with each call.
     value_bytes: usize,
 }
 
 struct Call {
     state: Mutex<State>,
     all_finished: Condvar,
+    helpers: Helpers,
 }
 
 #[derive(Default)]
@@ -65,19 +70,37 @@ struct State {
     outcomes: Vec<Option<thread::Result<Outcome>>>,
     finished: usize,
     slow_reads: usize,
-    largest_value: Option<usize>,
+    largest_value: usize,
     forecast: Forecast,
     /// Includes the helpers that have yet to start.
     helpers: usize,
 }
 
+impl Drop for Overlap {
+    fn drop(&mut self) {
+        // Dropping a runtime would panic in an async task.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 impl Overlap {
+    pub(super) fn new(max_helpers: usize) -> Self {
+        let mut builder = Builder::new_current_thread();
+        builder.thread_name("engine read").max_blocking_threads(max_helpers);
+        let runtime = builder.build().expect("a runtime without drivers needs no resources");
+        let places = Arc::new(Semaphore::new(MAX_RECRUITS));
+        let helpers = Helpers { pool: runtime.handle().clone(), places };
+        Self { forecast: Mutex::default(), helpers, runtime: Some(runtime) }
+    }
+
     pub(super) fn is_slow(&self) -> bool {
-        self.0.lock().is_slow
+        self.forecast.lock().is_slow
     }
 
     pub(super) fn note_slow(&self) {
-        self.0.lock().is_slow = true;
+        self.forecast.lock().is_slow = true;
     }
 
     /// Returns the outcomes of `read` for the positions `0..count`, in order. No read begins after one has failed, or
@@ -88,23 +111,28 @@ impl Overlap {
         max_bytes: usize,
         read: impl Fn(usize) -> Outcome + Send + Sync + 'static,
     ) -> Vec<Outcome> {
+        let forecast = *self.forecast.lock();
         let state = State {
             read: Some(Arc::new(read)),
             count,
             bytes_left: max_bytes,
             outcomes: Vec::with_capacity(count),
-            forecast: *self.0.lock(),
+            forecast,
             ..State::default()
         };
-        let call = Arc::new(Call { state: Mutex::new(state), all_finished: Condvar::new() });
+        let call = Arc::new(Call {
+            state: Mutex::new(state),
+            all_finished: Condvar::new(),
+            helpers: self.helpers.clone(),
+        });
         let mut state = call.state.lock();
         while call.read_next(&mut state) {}
         call.all_finished.wait_while(&mut state, |state| state.finished < state.outcomes.len());
         state.read = None;
-        *self.0.lock() = Forecast {
+        *self.forecast.lock() = Forecast {
             // A single slow read may have been preempted.
             is_slow: state.slow_reads >= 2 && 4 * state.slow_reads >= state.finished,
-            value_bytes: state.largest_value.unwrap_or(0).max(state.forecast.value_bytes / 8 * 7),
+            value_bytes: state.largest_value.max(forecast.value_bytes / 8 * 7),
         };
         let outcomes = std::mem::take(&mut state.outcomes).into_iter();
         outcomes
@@ -116,7 +144,7 @@ impl Overlap {
 
 impl State {
     fn max_helpers(&self) -> usize {
-        let value_bytes = self.largest_value.unwrap_or(self.forecast.value_bytes).max(1);
+        let value_bytes = self.forecast.value_bytes.max(1);
         let helpers = (MAX_BYTES_IN_FLIGHT / value_bytes).clamp(2, MAX_THREADS_PER_CALL) - 1;
         if self.forecast.is_slow {
             helpers
@@ -127,11 +155,12 @@ impl State {
 
     fn finish(&mut self, position: usize, outcome: thread::Result<Outcome>, took: Duration) {
         match &outcome {
-            Ok(Ok(Some(value))) => {
-                self.largest_value = self.largest_value.max(Some(value.len()));
-                self.bytes_left = self.bytes_left.saturating_sub(value.len());
+            Ok(Ok(value)) => {
+                let bytes = value.as_ref().map_or(0, Bytes::len);
+                self.largest_value = self.largest_value.max(bytes);
+                self.forecast.value_bytes = bytes.max(self.forecast.value_bytes / 8 * 7);
+                self.bytes_left = self.bytes_left.saturating_sub(bytes);
             }
-            Ok(Ok(None)) => {}
             Ok(Err(_)) | Err(_) => self.bytes_left = 0,
         }
         if self.bytes_left == 0 {
@@ -171,12 +200,12 @@ impl Call {
     }
 
     fn recruit(self: &Arc<Self>) {
-        let Ok(place) = PLACES.try_acquire() else {
+        let Ok(place) = Arc::clone(&self.helpers.places).try_acquire_owned() else {
             self.state.lock().helpers -= 1;
             return;
         };
         let call = Arc::clone(self);
-        HELPERS.spawn_blocking(move || {
+        self.helpers.pool.spawn_blocking(move || {
             let _place = place;
             let mut state = call.state.lock();
             while state.helpers <= state.max_helpers() && call.read_next(&mut state) {}
@@ -190,7 +219,9 @@ mod tests {
     use super::*;
 
     fn expecting_slow_reads(value_bytes: usize) -> Overlap {
-        Overlap(Mutex::new(Forecast { is_slow: true, value_bytes }))
+        let overlap = Overlap::new(64);
+        *overlap.forecast.lock() = Forecast { is_slow: true, value_bytes };
+        overlap
     }
 
     #[test]
@@ -215,7 +246,7 @@ mod tests {
         let mut state = State { outcomes: vec![None], ..State::default() };
         let slow = SLOW_READ;
         for (took, bytes, helpers) in
-            [(slow / 2, 9, 0), (slow, 9, 2), (slow, 9, 4), (slow, 1 << 20, 1)]
+            [(slow / 2, 9, 0), (slow, 9, 2), (slow, 9, 4), (slow, 1 << 20, 1), (slow, 9, 1)]
         {
             state.finish(0, Ok(Ok(Some(vec![0; bytes].into()))), took);
             assert_eq!(state.max_helpers(), helpers);

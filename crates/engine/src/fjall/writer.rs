@@ -61,6 +61,7 @@ pub(super) struct Shared {
     pub(super) rows: RowCache,
     pub(super) partitions: Partitions,
     pub(super) lookups: Overlap,
+    pub(super) write_lookups: Overlap,
     pub(super) seeks: Overlap,
     pub(super) control: Arc<WriterControl>,
     pub(super) activity: Activity,

@@ -38,7 +38,7 @@ pub(crate) struct Progress {
     caught_up_at: AtomicU64,
     /// When the last entry that this replica proposed reached the state machine, on the monotonic clock.
     pub(crate) committed_us: AtomicU64,
-    /// The last entry whose operations the state machine has begun to execute.
+    /// The last entry that the state machine has begun to apply.
     pub(crate) begun_index: AtomicU64,
 }
 
@@ -82,8 +82,8 @@ impl Progress {
         *self.applied.borrow()
     }
 
-    /// Whether the operations of entry `index` are being executed, which takes long if they read from disk.
-    pub(crate) fn is_executing(&self, index: u64) -> bool {
+    /// Whether entry `index` is being applied, which takes long if it waits for the disk.
+    pub(crate) fn is_applying(&self, index: u64) -> bool {
         self.begun_index.load(Ordering::Relaxed) == index && self.applied().id.index < index
     }
 

@@ -229,7 +229,6 @@ impl StateMachine {
             needs_replies,
             hints: body.hints.and_then(|hints| hints.valid_at(id.index)),
         };
-        self.replica.progress.begun_index.store(id.index, Ordering::Relaxed);
         self.machine.apply(&at, body.operations, batch).map_err(io::Error::other)
     }
 
@@ -378,6 +377,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 bytes_since_yield = 0;
                 tokio::task::yield_now().await;
             }
+            self.replica.progress.begun_index.store(entry.log_id().index, Ordering::Relaxed);
             self.make_room().await?;
             let (id, payload) = (entry.log_id(), self.log.payload_of(entry)?);
             if let Payload::Normal(command) = &payload {

@@ -15,8 +15,8 @@
 //! - Entries that a follower got with its initial snapshot are trimmed from its frames (`seed`).
 //! - A request without entries, which only carries the commit index, waits up to [`COMMIT_DELAY`] for the next request.
 //!   That request supersedes it, and its reply covers both.
-//! - Neither that request nor a heartbeat announces an entry that the leader is still executing. Otherwise R2 would make
-//!   even cached reads wait for the entry's disk reads.
+//! - While the leader is applying an entry, that request waits longer, and heartbeats omit the entry's commit index.
+//!   Otherwise R2 would make even cached reads wait for the entry's disk reads.
 //! - Every call has a timeout, because openraft waits for a reply without limit.
 //! - A broken link is reported as `Unreachable`, so that openraft backs off instead of spinning.
 
@@ -191,9 +191,7 @@ impl RpcSender {
             return Err(unreachable(LinkError::Undeliverable));
         }
         if self.heartbeat {
-            request
-                .leader_commit
-                .take_if(|commit| self.replica.progress.is_executing(commit.index));
+            request.leader_commit.take_if(|commit| self.replica.progress.is_applying(commit.index));
         }
         if let Some(commit) = &request.leader_commit {
             self.replica.lease.publish(commit.index);
@@ -412,7 +410,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Replication<S> {
                         let wanted = progress.commit_is_wanted(commit);
                         // Send when a reader needs the commit index or the delay expires.
                         let _ = tokio::time::timeout_at(*until, wanted).await;
-                        if progress.is_executing(commit) {
+                        if progress.is_applying(commit) {
                             progress.wait_applied(commit).await;
                         }
                     }

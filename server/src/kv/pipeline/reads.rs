@@ -154,10 +154,10 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
         // Gets come first, so that they do not wait behind the large replies of scans.
         match self.poll_job(cx) {
-            Poll::Ready(Some((batch, shards, held))) => {
+            Poll::Ready((batch, shards, held)) => {
                 Poll::Ready(Some((self.results(&batch, shards), held)))
             }
-            Poll::Ready(None) | Poll::Pending => self.poll_scan(cx),
+            Poll::Pending => self.poll_scan(cx),
         }
     }
 
@@ -184,16 +184,16 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         Poll::Pending
     }
 
-    fn poll_job(&mut self, cx: &mut task::Context<'_>) -> Poll<Option<JobOutput<T>>> {
+    fn poll_job(&mut self, cx: &mut task::Context<'_>) -> Poll<JobOutput<T>> {
         if let Poll::Ready(Some(output)) = poll_task(&mut self.locked, cx) {
-            return Poll::Ready(Some(output));
+            return Poll::Ready(output);
         }
         // Disk reads start first, so that a steady stream of cached gets cannot starve them.
         for jobs in [&mut self.uncached, &mut self.cached] {
             loop {
                 // Finished jobs come first: they hold reply memory.
                 match poll_task(&mut jobs.running, cx) {
-                    Poll::Ready(Some(output)) => return Poll::Ready(Some(output)),
+                    Poll::Ready(Some(output)) => return Poll::Ready(output),
                     Poll::Pending if jobs.running.len() >= MAX_RUNNING => break,
                     _ => {}
                 }
@@ -205,7 +205,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                     part,
                 ));
                 if let Some(output) = job.as_mut().now_or_never() {
-                    return Poll::Ready(Some(output));
+                    return Poll::Ready(output);
                 }
                 jobs.running.spawn(job);
                 self.gets_to_sort = SORTED_GETS;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use annulus_runtime::Random;
 
 use super::*;
+use crate::fjall::partitions::Partitions;
 use crate::{Batch, Engine as _, FjallEngine, FjallOptions};
 
 fn key(number: u64) -> Bytes {
@@ -120,4 +121,48 @@ fn batch_in_a_memtable_that_was_never_seen_active_is_not_captured() {
     assert_eq!(captured(false, false), Some(1));
     assert_eq!((captured(true, false), captured(false, true)), (Some(2), Some(2)));
     assert_eq!(captured(true, true), None);
+}
+
+#[test]
+fn partitions_beyond_the_block_cache_stay_in_memory_until_their_table_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir, 16 << 20);
+    write(&engine, 0..10_000, Some("value"));
+    engine.reclaim_space().unwrap();
+    let resident = engine.shared.latest.read().resident.clone().unwrap();
+    let (blocks, partitions) =
+        (&engine.shared.keyspace.tree.tree_config().cache, Partitions::new(1 << 30));
+    let needed = resident.partitions_of(&key(5_000));
+    assert_eq!(needed.len(), 2, "one of the filter and one of the index");
+    engine.get(&[&key(5_000)]).unwrap();
+    assert!(needed.iter().all(|partition| partitions.keep(*partition, blocks)));
+
+    partitions.retain(&resident.table_ids());
+    let emptied = Cache::with_capacity_bytes(1 << 30);
+    assert!(needed.iter().all(|partition| partitions.restore(*partition, &emptied)));
+    assert!(needed.iter().all(|(table, offset)| emptied.get_block(*table, *offset).is_some()));
+
+    engine.reclaim_space().unwrap();
+    partitions.retain(&engine.shared.latest.read().resident.as_ref().unwrap().table_ids());
+    assert_eq!(partitions.bytes(), 0);
+}
+
+#[test]
+fn overlapping_lookups_see_one_state_while_batches_and_flushes_continue() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(&dir, 64 << 10);
+    let keys: Vec<Bytes> = (0..300).map(key).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for value in [Some("a"), None, Some("b")].repeat(20) {
+                write(&engine, 0..300, value);
+            }
+        });
+        while !writer.is_finished() {
+            engine.shared.write_lookups.note_slow();
+            let values = engine.get_once(&keys, usize::MAX).unwrap();
+            assert_eq!(values, vec![values[0].clone(); 300]);
+        }
+    });
 }

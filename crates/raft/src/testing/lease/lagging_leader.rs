@@ -1,7 +1,9 @@
 //! Tests that a leader whose apply lags behind its followers does not serve stale reads (R2).
 //!
-//! A leader sends the commit index to followers before it has applied it. A client that sees a write on a follower must
-//! then also see it on the leader.
+//! A leader may send the commit index to followers before it has applied it. A client that sees a write on a follower
+//! must then also see it on the leader.
+
+use std::sync::atomic::Ordering;
 
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, until};
 use crate::weaken::Weaken;
@@ -37,4 +39,21 @@ async fn read_on_the_leader_waits_for_the_commit_index_sent_to_followers() {
         [Some(1), Some(2)],
         "without the rule the leader returns 1 after a follower returned 2"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn entry_that_the_leader_is_applying_is_not_announced_and_delays_no_read() {
+    let cluster = TestCluster::new(3, 65, Weakened::default()).await;
+    cluster.propose(1, "x", 1, TIMEOUT).await.expect("the cluster works");
+    let (apply_guard, leader) = (cluster.hold_apply(1).await, cluster.group(1));
+    leader.replica.progress.begun_index.store(leader.applied_index() + 1, Ordering::Relaxed);
+
+    assert!(cluster.propose(1, "x", 2, ms(2_000)).await.is_err(), "the write waits for its apply");
+    assert_eq!(cluster.register(2, "x"), Some(1));
+    for strict in [false, true] {
+        assert_eq!(cluster.read(1, "x", strict, ms(200)).await, Ok(Some(1)));
+    }
+    drop(apply_guard);
+    until("a follower has applied the write", || cluster.register(2, "x") == Some(2)).await;
+    assert_eq!(cluster.read(1, "x", false, TIMEOUT).await, Ok(Some(2)));
 }
