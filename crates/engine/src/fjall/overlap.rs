@@ -22,6 +22,7 @@ use crate::EngineError;
 
 /// A read that takes this long has probably waited for the disk.
 const SLOW_READ: Duration = Duration::from_micros(100);
+const READS_PER_PREEMPTION: usize = 16;
 /// The limits on one call's reads in flight.
 const MAX_THREADS_PER_CALL: usize = 32;
 const MAX_BYTES_IN_FLIGHT: usize = 2 << 20;
@@ -130,8 +131,7 @@ impl Overlap {
         call.all_finished.wait_while(&mut state, |state| state.finished < state.outcomes.len());
         state.read = None;
         *self.forecast.lock() = Forecast {
-            // A single slow read may have been preempted.
-            is_slow: state.slow_reads >= 2 && 4 * state.slow_reads >= state.finished,
+            is_slow: 4 * state.disk_reads() > state.finished,
             value_bytes: state.largest_value.max(forecast.value_bytes / 8 * 7),
         };
         let outcomes = std::mem::take(&mut state.outcomes).into_iter();
@@ -146,11 +146,13 @@ impl State {
     fn max_helpers(&self) -> usize {
         let value_bytes = self.forecast.value_bytes.max(1);
         let helpers = (MAX_BYTES_IN_FLIGHT / value_bytes).clamp(2, MAX_THREADS_PER_CALL) - 1;
-        if self.forecast.is_slow {
-            helpers
-        } else {
-            helpers.min(HELPERS_PER_READ * self.slow_reads)
-        }
+        let earned = HELPERS_PER_READ * self.disk_reads();
+        if self.forecast.is_slow { helpers } else { helpers.min(earned) }
+    }
+
+    /// The slow reads beyond those that a busy CPU explains.
+    fn disk_reads(&self) -> usize {
+        self.slow_reads.saturating_sub(1 + self.finished / READS_PER_PREEMPTION)
     }
 
     fn finish(&mut self, position: usize, outcome: thread::Result<Outcome>, took: Duration) {
@@ -245,9 +247,14 @@ mod tests {
     fn helpers_are_earned_by_slow_reads_and_limited_by_large_values() {
         let mut state = State { outcomes: vec![None], ..State::default() };
         let slow = SLOW_READ;
-        for (took, bytes, helpers) in
-            [(slow / 2, 9, 0), (slow, 9, 2), (slow, 9, 4), (slow, 1 << 20, 1), (slow, 9, 1)]
-        {
+        for (took, bytes, helpers) in [
+            (slow / 2, 9, 0),
+            (slow, 9, 0),
+            (slow, 9, 2),
+            (slow, 9, 4),
+            (slow, 1 << 20, 1),
+            (slow, 9, 1),
+        ] {
             state.finish(0, Ok(Ok(Some(vec![0; bytes].into()))), took);
             assert_eq!(state.max_helpers(), helpers);
         }
