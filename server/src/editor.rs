@@ -195,7 +195,7 @@ impl ShardEditor<'_> {
     pub(crate) fn finish(&mut self) {
         let Some(row) = self.history.take_pending() else { return };
         if !(self.weakened.is(Weaken::SkipHistoryRow) && self.head.revision.0.is_multiple_of(7)) {
-            self.history.append(self.head, self.shard_time_ms, row, self.batch);
+            self.history.append(self.head, self.shard_time_ms, self.version, row, self.batch);
         }
     }
 

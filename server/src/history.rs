@@ -1,8 +1,8 @@
 //! A shard's history of changes, from which watches are served.
 //!
 //! The log does not say which conditions held or which keys expired, so apply records the changes themselves, in the
-//! entry's batch. It records only keys under a *subscribed* prefix, with one row per revision. `commit` defines these
-//! rows, and `subscriptions` the prefixes. One more row describes the history as a whole:
+//! entry's batch. It records only keys under a *subscribed* prefix. `commit` encodes the changes of a revision,
+//! `pack` puts small commits into one row, and `subscriptions` has the prefixes. One more row describes the whole:
 //!
 //! ```text
 //! history head   version u8 = 1 | trimmed u64 | first revision u64 (0: no rows) | its time ms u64 | bytes u64
@@ -15,12 +15,14 @@
 //!
 //! # Invariants
 //!
-//! - Every change under a subscribed prefix has a row if its revision is above both `trimmed` and the subscription's
+//! - Every change under a subscribed prefix is stored if its revision is above both `trimmed` and the subscription's
 //!   `since`.
+//! - If the last row is a pack, it is open. The head does not count its bytes, and so changes only once per row.
 //! - The rows depend only on the log. All limits are fixed for a state machine version (W8).
 //! - A shard that never had a subscription has none of these rows.
 
 mod commit;
+mod pack;
 mod subscriptions;
 
 use std::ops::Range;
@@ -29,9 +31,11 @@ use std::sync::Arc;
 use annulus_engine::key::{self, Prefix, Table};
 use annulus_engine::{Batch, Engine, EngineError, Reader};
 use annulus_types::Revision;
+use annulus_types::features::PACKED_HISTORY_VERSION;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 pub use self::commit::{Change, Commit, Event};
+use self::pack::Pack;
 pub use self::subscriptions::{SUBSCRIPTION_MS, Subscription, Subscriptions};
 use crate::stored::{ShardHead, unreadable};
 
@@ -119,6 +123,32 @@ pub(crate) fn rows_from(prefix: Prefix, first: Revision) -> Range<Bytes> {
     commit::row_key(prefix, first)..key::table_range(prefix, Table::History, &[]).end
 }
 
+/// The stored commits from revision `next` on. The oldest row begins at `first`.
+pub(crate) fn commits_from(
+    reader: &dyn Reader,
+    prefix: Prefix,
+    first: Revision,
+    next: Revision,
+) -> impl Iterator<Item = Result<Arc<Commit>, EngineError>> {
+    let later = rows_from(prefix, next.max(first));
+    let earlier = commit::row_key(prefix, first)..later.start.clone();
+    let mut rows = reader.rows(later, false).peekable();
+    let begins_row = matches!(rows.peek(), Some(Ok((name, _))) if *name == earlier.end);
+    // The row before `next` may be a pack that reaches beyond it.
+    let before = if begins_row { None } else { reader.rows(earlier, true).next() };
+    let rows = before.into_iter().chain(rows);
+    rows.flat_map(move |row| {
+        match row.and_then(|(name, row)| pack::unpack(&name, row).map_err(unreadable)) {
+            Ok(commits) => (commits.into_iter().filter(|(revision, _)| *revision >= next))
+                .map(|(revision, row)| {
+                    Commit::read(revision, row).map(Arc::new).map_err(unreadable)
+                })
+                .collect(),
+            Err(error) => vec![Err(error)],
+        }
+    })
+}
+
 /// The cleanup work that one log entry may still do.
 pub(crate) struct Allowance {
     pub(crate) rows: usize,
@@ -130,10 +160,12 @@ pub(crate) struct Allowance {
 pub(crate) struct History {
     head: HistoryHead,
     is_head_changed: bool,
+    open_pack: Option<Pack>,
+    is_pack_changed: bool,
     subscriptions: Arc<Subscriptions>,
-    /// The row of the current revision.
+    /// The encoded commit of the current revision.
     pending: BytesMut,
-    /// The rows since [`History::take_news`]; `None` if nothing has happened that concerns a watcher.
+    /// The commits since [`History::take_news`]; `None` if nothing has happened that concerns a watcher.
     news: Option<Vec<(Revision, Bytes)>>,
 }
 
@@ -141,7 +173,15 @@ impl History {
     pub(crate) fn load(engine: &dyn Engine, prefix: Prefix) -> Result<Self, EngineError> {
         let (head, subscriptions) =
             read_metadata(&*engine.reader(&metadata_ranges(prefix)), prefix)?;
-        Ok(Self { head, subscriptions: Arc::new(subscriptions), ..Self::default() })
+        let mut open_pack = None;
+        if let Some((first, _)) = head.first {
+            let range = rows_from(prefix, first);
+            let last = engine.reader(std::slice::from_ref(&range)).rows(range, true).next();
+            if let Some((name, row)) = last.transpose()? {
+                open_pack = Pack::reopen(&name, &row).map_err(unreadable)?;
+            }
+        }
+        Ok(Self { head, open_pack, subscriptions: Arc::new(subscriptions), ..Self::default() })
     }
 
     pub(crate) fn trimmed(&self) -> Revision {
@@ -175,17 +215,40 @@ impl History {
         }
     }
 
-    /// Removes and returns the row of the current revision, if it has any recorded changes.
+    /// Removes and returns the commit of the current revision, if it has any recorded changes.
     pub(crate) fn take_pending(&mut self) -> Option<Bytes> {
         (!self.pending.is_empty()).then(|| std::mem::take(&mut self.pending).freeze())
     }
 
-    /// Writes the row of the shard's current revision.
-    pub(crate) fn append(&mut self, shard: &ShardHead, now_ms: u64, row: Bytes, batch: &mut Batch) {
-        self.head.first.get_or_insert((shard.revision, now_ms));
-        self.head.bytes += row.len() as u64 + ROW_OVERHEAD_BYTES;
-        self.is_head_changed = true;
-        batch.put(commit::row_key(shard.prefix, shard.revision), row.clone());
+    /// Adds the commit of the shard's current revision. `version` is the state machine version of the log entry.
+    pub(crate) fn append(
+        &mut self,
+        shard: &ShardHead,
+        now_ms: u64,
+        version: u16,
+        row: Bytes,
+        batch: &mut Batch,
+    ) {
+        let is_packed = version >= PACKED_HISTORY_VERSION && row.len() <= pack::MAX_COMMIT_BYTES;
+        if let Some(closed) =
+            self.open_pack.take_if(|pack| !is_packed || !pack.accepts(&row, now_ms))
+        {
+            self.head.bytes += closed.row.len() as u64 + ROW_OVERHEAD_BYTES;
+            if std::mem::take(&mut self.is_pack_changed) {
+                batch.put(commit::row_key(shard.prefix, closed.first), closed.row);
+            }
+        }
+        self.is_head_changed |= self.open_pack.is_none();
+        if is_packed {
+            let pack = self.open_pack.get_or_insert_with(|| Pack::new(shard.revision, now_ms));
+            pack.push(shard.revision, &row);
+            self.is_pack_changed = true;
+            self.head.first.get_or_insert((pack.first, pack.closing_ms));
+        } else {
+            self.head.first.get_or_insert((shard.revision, now_ms));
+            self.head.bytes += row.len() as u64 + ROW_OVERHEAD_BYTES;
+            batch.put(commit::row_key(shard.prefix, shard.revision), row.clone());
+        }
         self.news.get_or_insert_default().push((shard.revision, row));
     }
 
@@ -199,8 +262,13 @@ impl History {
         }
     }
 
-    /// Adds the history head to the engine batch if it has changed.
+    /// Adds the open pack and the history head to the engine batch if they have changed.
     pub(crate) fn store(&mut self, prefix: Prefix, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_pack_changed)
+            && let Some(pack) = &self.open_pack
+        {
+            batch.put(commit::row_key(prefix, pack.first), pack.row.clone());
+        }
         if std::mem::take(&mut self.is_head_changed) {
             batch.put(HistoryHead::key(prefix), self.head.encode());
         }
@@ -258,7 +326,7 @@ impl History {
         for row in reader.rows(range, false) {
             let (name, row) = row?;
             let revision = commit::revision_of(&name).map_err(unreadable)?;
-            let time_ms = commit::take_time_ms(&mut &row[..]).map_err(unreadable)?;
+            let time_ms = pack::time_ms_of(&row).map_err(unreadable)?;
             if allowance.is_used_up() || time_ms.saturating_add(self.keep_ms(target_bytes)) > now_ms
             {
                 self.head.first = Some((revision, time_ms));
@@ -266,8 +334,13 @@ impl History {
             }
             allowance.rows -= 1;
             allowance.bytes = allowance.bytes.saturating_sub(row.len());
-            self.head.bytes = self.head.bytes.saturating_sub(row.len() as u64 + ROW_OVERHEAD_BYTES);
-            self.head.trimmed = self.head.trimmed.max(revision);
+            if self.open_pack.take_if(|pack| pack.first == revision).is_none() {
+                self.head.bytes =
+                    self.head.bytes.saturating_sub(row.len() as u64 + ROW_OVERHEAD_BYTES);
+            }
+            if let Some((last, _)) = pack::unpack(&name, row).map_err(unreadable)?.pop() {
+                self.head.trimmed = self.head.trimmed.max(last);
+            }
             // The name may share a buffer with the value, which the batch would then keep in memory.
             batch.delete(commit::row_key(shard.prefix, revision));
         }

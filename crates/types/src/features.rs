@@ -64,3 +64,5 @@ pub const COUNTING_VERSION: u16 = 5;
 
 /// The manager stores the settings `balance` and `balance_after`, and the shards' sizes and loads.
 pub const BALANCE_VERSION: u16 = 6;
+/// A history row holds several small commits.
+pub const PACKED_HISTORY_VERSION: u16 = 6;

@@ -1,4 +1,4 @@
-//! The history row of one revision. Its key is the revision, and integers are big-endian. Pure.
+//! The changes of one revision, as a row under that revision or as an item of a pack. Integers are big-endian. Pure.
 //!
 //! ```text
 //! row     version u8 = 1 | shard time ms u64 | event...
@@ -68,9 +68,9 @@ impl Commit {
         size_of::<Self>() + self.events.iter().map(size).sum::<usize>()
     }
 
-    /// Decodes an engine row and verifies the checksums of its values.
-    pub(crate) fn read(name: &[u8], row: Bytes) -> Result<Self, Undecodable> {
-        let commit = Self::decode(revision_of(name)?, row)?;
+    /// Decodes a stored commit and verifies the checksums of its values.
+    pub(crate) fn read(revision: Revision, row: Bytes) -> Result<Self, Undecodable> {
+        let commit = Self::decode(revision, row)?;
         let is_corrupt = |event: &Event| match &event.change {
             Change::Put { value, crc, .. } => crc32fast::hash(value) != *crc,
             Change::Delete | Change::Expire => false,
@@ -105,7 +105,7 @@ impl Commit {
     }
 }
 
-fn take(row: &mut Bytes, length: usize) -> Result<Bytes, Undecodable> {
+pub(super) fn take(row: &mut Bytes, length: usize) -> Result<Bytes, Undecodable> {
     if row.len() < length { Err(Undecodable("history row")) } else { Ok(row.split_to(length)) }
 }
 

@@ -54,7 +54,8 @@ impl Subscriptions {
     }
 
     pub(super) fn matches(&self, user_key: &[u8]) -> bool {
-        !self.is_empty() && self.covering(user_key).next().is_some()
+        let Some((lowest, _)) = self.by_prefix.first_key_value() else { return false };
+        lowest.is_empty() || self.covering(user_key).next().is_some()
     }
 
     pub(super) fn next_expiry_ms(&self) -> Option<u64> {

@@ -19,8 +19,6 @@ pub(super) struct Agenda {
     /// When something next expires in each shard, on the group's replicated clock.
     expiries: BTreeMap<ShardId, u64>,
     by_expiry: BTreeSet<(u64, ShardId)>,
-    /// The shards with subscriptions, whose watchers learn the time from every entry.
-    watched: BTreeSet<ShardId>,
     /// The shards that were visited since [`Self::take_news`].
     visited: Vec<ShardId>,
 }
@@ -59,18 +57,12 @@ impl Agenda {
                 }
                 self.by_expiry.extend(new.map(|new| (new, shard)));
             }
-            if state.history.subscriptions().is_empty() {
-                self.watched.remove(&shard);
-            } else {
-                self.watched.insert(shard);
-            }
         }
         self.visited.extend(visited);
     }
 
     /// The shards that may have something to tell their readers.
     pub(super) fn take_news(&mut self) -> impl Iterator<Item = ShardId> {
-        let unwatched = self.visited.drain(..).filter(|shard| !self.watched.contains(shard));
-        unwatched.chain(self.watched.iter().copied())
+        self.visited.drain(..)
     }
 }

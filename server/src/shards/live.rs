@@ -1,7 +1,7 @@
 //! Lets watches, leases, transactions and quotas follow the shards as entries are applied.
 //!
-//! A shard with subscriptions publishes its metadata after every entry. While it has a [`HistoryFeed`], it also keeps
-//! its newest commits in memory, so that a watcher that has caught up never reads the engine.
+//! A shard with subscriptions publishes its metadata after every entry that visits it. While it has a [`HistoryFeed`],
+//! it also keeps its newest commits in memory, so that a watcher that has caught up never reads the engine.
 //!
 //! # Invariants
 //!
@@ -225,8 +225,9 @@ impl Shards {
         // The engine is briefly ahead of the tail, so only the engine can prove that a cursor is too high.
         let tail =
             tail.as_ref().filter(|tail| (tail.after..=tail.latest.through).contains(&after))?;
-        let first = tail.commits.partition_point(|commit| commit.revision <= after);
-        let commits = tail.commits.range(first..).cloned().map(Ok);
+        // Most readers lack only the newest commits, and a binary search would touch cold memory.
+        let unread = tail.commits.iter().rev().take_while(|commit| commit.revision > after).count();
+        let commits = tail.commits.range(tail.commits.len() - unread..).cloned().map(Ok);
         fill(tail.latest.clone(), after, max_bytes, commits).ok()
     }
 
@@ -245,7 +246,7 @@ impl Shards {
         let metadata = [records::head_key(shard.group, shard.id), state_key(shard.group)];
         let mut ranges = history::metadata_ranges(shard.prefix).to_vec();
         ranges.extend(metadata.iter().map(|row| row.clone()..key::after(row)));
-        ranges.extend((max_bytes > 0).then(|| history::rows_from(shard.prefix, next)));
+        ranges.extend((max_bytes > 0).then(|| history::rows_from(shard.prefix, Revision(0))));
         let reader: &dyn Reader = &*self.engine.reader(&ranges);
 
         let head =
@@ -260,13 +261,8 @@ impl Shards {
             commits: Vec::new(),
             through: head.revision,
         };
-        let rows = stored.first.into_iter().flat_map(|(first, _)| {
-            reader.rows(history::rows_from(shard.prefix, next.max(first)), false)
-        });
-        let commits = rows.map(|row| {
-            let (name, row) = row?;
-            Commit::read(&name, row).map(Arc::new).map_err(unreadable)
-        });
+        let commits = (stored.first.into_iter())
+            .flat_map(|(first, _)| history::commits_from(reader, shard.prefix, first, next));
         fill(read, after, max_bytes, commits).map(Some)
     }
 }

@@ -2,6 +2,7 @@
 
 use annulus_engine::key::Table;
 use annulus_proto::v1;
+use annulus_types::features::PACKED_HISTORY_VERSION;
 use futures_util::FutureExt as _;
 
 use super::split::CHILD;
@@ -103,12 +104,12 @@ fn history_rows_are_stable_and_checked() {
     let head = b"=\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x14\0\0\0\0\0\0\0\x6b";
     assert_eq!(fixture.table(Table::HistoryHead), [head]);
 
-    let (name, row) = (key::table_row(Prefix(0), Table::History, &[0; 8]), &rows[0][9..]);
+    let row = &rows[0][9..];
     for length in (0..row.len()).filter(|length| *length != 9) {
-        assert!(Commit::read(&name, Bytes::from_static(&row[..length])).is_err(), "{length}");
+        assert!(Commit::read(Revision(1), Bytes::from_static(&row[..length])).is_err(), "{length}");
     }
     let corrupt = [&row[..row.len() - 1], b"w"].concat();
-    assert!(Commit::read(&name, corrupt.into()).is_err());
+    assert!(Commit::read(Revision(1), corrupt.into()).is_err());
 }
 
 #[test]
@@ -204,4 +205,71 @@ fn advance_and_recovery_invalidate_all_cursors() {
     fixture.machine.recover_into(CHILD, &wanted, &mut batch).unwrap();
     fixture.engine.apply(batch).unwrap();
     assert_eq!(fixture.child().history(0, 0).trimmed, Revision(50 + (1 << 40)));
+}
+
+#[test]
+fn small_commits_share_a_row_from_version_6() {
+    let mut fixture = Fixture::new();
+    fixture.all([subscribe("k"), put("k", "old")]);
+    fixture.version = PACKED_HISTORY_VERSION;
+    fixture.one(put_with_ttl("k", 5));
+    let head = fixture.table(Table::HistoryHead);
+    fixture.idle_for(0);
+    let pack = [
+        &b"\0\0\0\0\0\0\0\x02=\x02\0\0\0\0\0\0\x04\x06"[..],
+        b"\0\0\0\0\0\0\0\x02\0\x1e",
+        b"\x01\0\0\0\0\0\0\0\x1e\0\x01k\x01\0\0\0\0\0\0\0\x24\x6b\x64\x3b\x84\0\0\0\x01v",
+        b"\0\0\0\0\0\0\0\x03\0\x0d\x01\0\0\0\0\0\0\0\x28\0\x01k\x03",
+    ];
+    assert_eq!(fixture.table(Table::History)[1..], [pack.concat()]);
+    assert_eq!(fixture.table(Table::HistoryHead), head);
+    assert_eq!(fixture.events(0), ["1: k=old", "2: k=v", "3: expire k"]);
+    assert_eq!(fixture.events(2), ["3: expire k"]);
+
+    fixture.idle_for(1_000);
+    for _ in 0..140 {
+        fixture.one(put("k", &"v".repeat(100)));
+    }
+    assert_eq!(fixture.table(Table::History).len(), 2 + 10, "14 puts fill a row");
+}
+
+#[test]
+fn packed_history_reads_like_single_rows_and_is_equal_after_restarts_and_snapshots() {
+    for seed in 0..8 {
+        let random = annulus_runtime::Random::seeded(seed);
+        let [mut single, mut steady, mut restless] = [(); 3].map(|()| Fixture::new());
+        for step in 0..120 {
+            let mut ops = vec![subscribe("w")];
+            for _ in 0..random.below(6) {
+                let key = ["w1", "w2", "other"][random.below(3) as usize];
+                ops.push(put(key, &"v".repeat(random.below(550) as usize)));
+            }
+            let pause_ms = [0, 0, 0, 400, 400, SUBSCRIPTION_MS / 5][random.below(6) as usize];
+            if step >= 10 {
+                (steady.version, restless.version) =
+                    (PACKED_HISTORY_VERSION, PACKED_HISTORY_VERSION);
+            }
+            for replica in [&mut single, &mut steady, &mut restless] {
+                replica.later_ms += pause_ms;
+                replica.all(ops.clone());
+            }
+            assert!(files_of(&steady) == files_of(&restless), "seed {seed}, step {step}");
+            let trimmed = single.history(0, 0).trimmed.max(steady.history(0, 0).trimmed).0;
+            for after in [trimmed, trimmed + random.below(steady.revision() - trimmed + 1)] {
+                assert_eq!(steady.events(after), single.events(after), "seed {seed}, step {step}");
+            }
+            if step % 2 == 0 {
+                restless = restless.restarted();
+            } else {
+                install(&restless, files_of(&steady));
+            }
+        }
+        steady.one(put("w1", "last"));
+        steady.idle_for(SUBSCRIPTION_MS - 10);
+        assert_eq!(steady.events(steady.revision() - 1).len(), 1, "it is kept for a full hour");
+        steady.idle_for(2_000);
+        assert_eq!(steady.history(0, 0).trimmed.0, steady.revision());
+        assert!(steady.table(Table::History).is_empty());
+        assert!(steady.table(Table::HistoryHead)[0].ends_with(&[0; 24]), "no bytes are counted");
+    }
 }
