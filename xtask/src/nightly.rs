@@ -204,6 +204,10 @@ fn script(name: &str) -> Vec<Check> {
         if check.name == "interop-large_data-overlap" {
             check.fill("NEW", "DYNAMIC");
         }
+        // The chart's default size would exceed the time limit.
+        if check.name == "interop-large_data-survive" {
+            check.command.push("--memory-mib=64".into());
+        }
         check
     };
     parts.iter().map(of_part).collect()
