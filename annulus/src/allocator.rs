@@ -3,9 +3,6 @@
 //! By default mimalloc keeps free memory for four seconds, in which a node with large values frees far more than a
 //! small budget. A short delay causes page faults instead, which cost a quarter of the put rate at 40 ms. Transparent
 //! huge pages are turned off by a cargo feature, because one live allocation keeps 2 MiB resident.
-//!
-//! Each thread also keeps some full pages of every size class, whose space no other thread can use once it is freed. A
-//! node that reads from disk has over a hundred threads, so they keep none.
 
 use std::env;
 use std::ffi::c_long;
@@ -14,11 +11,8 @@ use std::ffi::c_long;
 const MIN_PURGE_DELAY_MS: u64 = 10;
 const MAX_PURGE_DELAY_MS: u64 = 250;
 
-/// Sets the options for a node with this memory budget, except those that the operator has chosen.
+/// Sets the purge delay for a node with this memory budget, unless the operator has chosen one.
 pub fn tune(memory_bytes: u64) {
-    if env::var_os("MIMALLOC_PAGE_FULL_RETAIN").is_none() {
-        mimalloc::option_set(mimalloc::sys::mi_option_page_full_retain, 0);
-    }
     if env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
         let spare_mib = (memory_bytes >> 20).saturating_sub(64);
         let delay_ms = spare_mib.clamp(MIN_PURGE_DELAY_MS, MAX_PURGE_DELAY_MS);
