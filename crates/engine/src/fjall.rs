@@ -35,6 +35,7 @@ mod export;
 mod flush;
 mod gaps;
 mod garbage;
+mod hung_reads;
 mod journal;
 mod layout;
 mod lookup;
@@ -68,6 +69,7 @@ use self::buffer::{Buffer, Overlay, merged};
 pub use self::check::mark_suspect;
 use self::control::WriterControl;
 use self::damage::Findings;
+use self::hung_reads::HungReads;
 use self::numbers::BatchNumbers;
 use self::overlap::Overlap;
 use self::partitions::Partitions;
@@ -244,6 +246,7 @@ impl FjallEngine {
                 lookups: Overlap::new(options.max_helpers()),
                 write_lookups: Overlap::new(options.max_helpers()),
                 seeks: Overlap::new(options.max_helpers()),
+                hung_reads: HungReads::default(),
                 control: Arc::new(WriterControl::default()),
                 activity: Activity::default(),
                 disk_bytes: AtomicU64::new(writer::bytes_held(&database, &keyspace)),
@@ -343,7 +346,9 @@ impl Engine for FjallEngine {
         max_bytes: usize,
     ) -> Result<Option<Vec<Option<Bytes>>>, EngineError> {
         let latest = self.shared.latest.read();
-        let cached = |key: &[u8]| self.cached(&latest, key).ok_or(());
+        let cached = |key: &[u8]| {
+            self.cached(&latest, key).or_else(|| self.unflushed(&latest, key)).ok_or(())
+        };
         Ok(read_within(always, keys, max_bytes, cached).ok())
     }
 
@@ -505,6 +510,7 @@ fn read_failed(shared: &Shared, bounds: Bounds<'_>, error: ::fjall::Error) -> En
 }
 
 fn value_of(shared: &Shared, tree: &Snapshot, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let _running = shared.hung_reads.begin();
     let value = tree.get(&shared.keyspace, key);
     let value =
         value.map_err(|error| read_failed(shared, (Included(key), Included(key)), error))?;

@@ -177,7 +177,7 @@ pub trait Engine: Send + Sync + Debug {
     /// Looks up each key without waiting for the disk. The result for a key is `None` if only [`Engine::get`] can tell,
     /// and `Some(None)` if the key does not exist. All known results come from the same state.
     ///
-    /// This may search more than [`Engine::get_cached`], such as memtables and filters, and it caches nothing.
+    /// This may search more than [`Engine::get_cached`], such as filters, and it caches nothing.
     fn peek(&self, keys: &[&[u8]]) -> Result<Vec<Option<Option<Bytes>>>, EngineError> {
         Ok(match self.get_cached(&[], keys, usize::MAX)? {
             Some(values) => values.into_iter().map(Some).collect(),

@@ -16,7 +16,7 @@ use crate::common::LastChanges;
 use crate::key;
 
 /// Larger rows are not cached, because they would evict too many others.
-const MAX_ROW_BYTES: usize = 32 * 1024;
+pub(crate) const MAX_ROW_BYTES: usize = 32 * 1024;
 /// Memory overhead per row: map and list entries, and those of evicted rows that the cache still tracks.
 const ROW_OVERHEAD_BYTES: usize = 80;
 /// Estimated row size, from which the cache derives how many evicted keys it tracks.

@@ -11,6 +11,7 @@ use super::writer::{Latest, Shared};
 use super::{FjallEngine, value_of};
 use crate::EngineError;
 use crate::common::read_within;
+use crate::row_cache::MAX_ROW_BYTES;
 
 /// The tree of one state.
 #[derive(Clone)]
@@ -89,6 +90,16 @@ impl FjallEngine {
     /// Looks up a key in the write buffer and the row cache. Returns `None` on a miss.
     pub(super) fn cached(&self, latest: &Latest, key: &[u8]) -> Option<Option<Bytes>> {
         latest.buffer.get(key).cloned().or_else(|| self.shared.rows.get(key))
+    }
+
+    /// Finds a small row in the memtables, and caches it. The key must not be in the write buffer.
+    pub(super) fn unflushed(&self, latest: &Latest, key: &[u8]) -> Option<Option<Bytes>> {
+        let value = latest.resident.as_ref()?.in_memtables(key)?;
+        if value.as_ref().is_some_and(|value| value.len() > MAX_ROW_BYTES) {
+            return None;
+        }
+        self.shared.rows.cache_row(key, value.as_deref());
+        Some(value.as_deref().map(Bytes::copy_from_slice))
     }
 
     /// Caches rows read from `tree`, unless that snapshot is outdated or a newer value of the row is being written.

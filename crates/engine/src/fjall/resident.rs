@@ -19,7 +19,8 @@ use lsm_tree::table::filter::block::FilterBlock;
 use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::table::{Block, BlockHandle, BlockOffset, IndexBlock};
 use lsm_tree::{
-    AbstractTree as _, AnyTree, Cache, GlobalTableId, KeyRange, Memtable, SeqNo, Table, TableId,
+    AbstractTree as _, AnyTree, Cache, GlobalTableId, KeyRange, Memtable, SeqNo, Slice, Table,
+    TableId,
 };
 
 use super::partitions::PartitionId;
@@ -117,11 +118,16 @@ impl Resident {
         tables.filter(move |table| table.keys.contains_key(key))
     }
 
+    /// Returns `None` if no memtable has the key, and `Some(None)` for a tombstone.
+    pub(super) fn in_memtables(&self, key: &[u8]) -> Option<Option<Slice>> {
+        let row = self.memtables.iter().find_map(|memtable| memtable.get(key, self.seqno))?;
+        Some((!row.is_tombstone()).then_some(row.value))
+    }
+
     /// Returns `None` if a table may have the key, and `Some(None)` if the key does not exist.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        if let Some(row) = self.memtables.iter().find_map(|memtable| memtable.get(key, self.seqno))
-        {
-            return Some((!row.is_tombstone()).then(|| Bytes::copy_from_slice(&row.value)));
+        if let Some(value) = self.in_memtables(key) {
+            return Some(value.as_deref().map(Bytes::copy_from_slice));
         }
         let hash = Builder::get_hash(key);
         let is_absent = self.tables_of(key).all(|table| table.excludes(key, hash));

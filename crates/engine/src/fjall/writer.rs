@@ -28,6 +28,7 @@ use super::damage::Findings;
 use super::export::ExportTables;
 use super::flush::flush_in_steps;
 use super::gaps::Gaps;
+use super::hung_reads::HungReads;
 use super::numbers::{self, BatchNumbers};
 use super::overlap::Overlap;
 use super::partitions::Partitions;
@@ -63,6 +64,7 @@ pub(super) struct Shared {
     pub(super) lookups: Overlap,
     pub(super) write_lookups: Overlap,
     pub(super) seeks: Overlap,
+    pub(super) hung_reads: HungReads,
     pub(super) control: Arc<WriterControl>,
     pub(super) activity: Activity,
     /// Size of the tables and memtables, as last sampled by the writer.
@@ -323,11 +325,13 @@ impl Watchdog {
     }
 }
 
-/// Fails the engine if the writer is stuck.
+/// Fails the engine if the writer or a lookup is stuck.
 fn watch(shared: &Arc<Shared>) {
     let mut watchdog = Watchdog::default();
     while let Some(iteration) = shared.control.poll_iteration(WATCHDOG_INTERVAL) {
-        if watchdog.tick(iteration, &shared.throttle) {
+        if shared.hung_reads.tick() >= STALL_TIMEOUT_S {
+            shared.control.fail(&format!("a read from disk has hung for {STALL_TIMEOUT_S} s"));
+        } else if watchdog.tick(iteration, &shared.throttle) {
             shared
                 .control
                 .fail(&format!("writing a batch made no progress for {} s", watchdog.stalled_s));

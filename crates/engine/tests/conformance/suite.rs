@@ -100,7 +100,7 @@ pub fn read_from_the_cache_matches_a_normal_read(variant: Variant) {
     assert_eq!(
         cached().is_some(),
         variant == Variant::Memory,
-        "rows are not cached before they are read"
+        "missing keys are not cached before they are read"
     );
     assert_eq!(engine.get(&[b"new"]).expect("get"), [None]);
     let kept = engine.get_cached(&[], &[b"new"], 1).expect("cached read");

@@ -67,6 +67,7 @@ pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
     scans: Tasks<T>,
+    tag_scans: Tasks<T>,
     atomic_reads: Tasks<T>,
     cached: Jobs<T>,
     uncached: Jobs<T>,
@@ -84,6 +85,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             service,
             budget,
             scans,
+            tag_scans: tasks(MAX_RUNNING),
             atomic_reads,
             cached: jobs(),
             uncached: jobs(),
@@ -93,8 +95,11 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
     }
 
     pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
-        let tasks =
-            if matches!(scan, Scan::Atomic(_)) { &mut self.atomic_reads } else { &mut self.scans };
+        let tasks = match &scan {
+            Scan::Atomic(_) => &mut self.atomic_reads,
+            Scan::Slices(scan) if scan.range.token().is_some() => &mut self.tag_scans,
+            Scan::Slices(_) | Scan::Leases(_) => &mut self.scans,
+        };
         tasks.waiting.push_back((call, context, scan));
     }
 
@@ -165,7 +170,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
-        for tasks in [&mut self.atomic_reads, &mut self.scans] {
+        for tasks in [&mut self.atomic_reads, &mut self.scans, &mut self.tag_scans] {
             while tasks.running.len() < tasks.max_running
                 && let Some((call, context, scan)) = tasks.waiting.pop_front()
             {

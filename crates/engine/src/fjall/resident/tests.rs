@@ -46,6 +46,7 @@ fn memtables_and_filters_answer_for_recent_and_missing_keys() {
 
     write(&engine, stored(), Some("old"));
     assert_eq!((peek(&engine, 2), unknown()), (Some(Some("old".into())), 0));
+    assert_eq!(engine.get_cached(&[&key(2)], &[], 0).unwrap(), Some(vec![Some("old".into())]));
 
     engine.shared.flush().unwrap();
     write(&engine, 0..1, None);
