@@ -78,6 +78,7 @@ pub(crate) async fn join(world: &Arc<World>, node: NodeId) {
 
 /// Retries until the manager has a leader and the newest state machine version.
 pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) {
+    let began = Instant::now();
     loop {
         if let Some((_, manager)) = idle::manager(world) {
             let pending = Box::pin(async {
@@ -88,6 +89,10 @@ pub(crate) async fn enable_growth(world: &World, merge_after: Option<Duration>) 
                 let change = v1::GrowthChange { enabled: Some(true), max_group_bytes };
                 let reply = manager.change_growth(change, false).await?;
                 if world.plan.is_skewed {
+                    // An adopted cluster may count groups, and refuse this setting, until an operator applies a plan.
+                    if began.elapsed() > STEP_TIMEOUT / 4 {
+                        manager.apply_plan(manager.plan().await?.plan, false).await?;
+                    }
                     return manager.change_balance(BALANCE, false).await;
                 }
                 Ok(reply)
