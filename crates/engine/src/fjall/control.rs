@@ -131,13 +131,7 @@ impl WriterControl {
 
     /// Sleeps for `pause`, then returns the writer thread's loop iteration, or `None` if the engine has stopped.
     pub(super) fn poll_iteration(&self, pause: Duration) -> Option<Option<u64>> {
-        let mut state = self.state.lock();
-        while !state.is_stopped() {
-            if self.progress.wait_for(&mut state, pause).timed_out() {
-                return (!state.is_stopped()).then_some(state.current_iteration);
-            }
-        }
-        None
+        self.sleep(pause).then(|| self.state.lock().current_iteration)
     }
 
     /// Sleeps for `pause`. Returns false as soon as the engine closes or fails.
@@ -177,5 +171,27 @@ impl State {
 
     fn is_stopped(&self) -> bool {
         self.is_closed || self.has_exited || self.failed.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn watchdog_wakes_although_batches_keep_finishing() {
+        let control = WriterControl::default();
+        let (woke, has_woken) = mpsc::sync_channel(1);
+        thread::scope(|scope| {
+            scope.spawn(|| woke.send(control.poll_iteration(Duration::from_millis(200))));
+            let polled = (1..30_000).find_map(|generation| {
+                control.written(generation);
+                has_woken.recv_timeout(Duration::from_millis(1)).ok()
+            });
+            assert_eq!(polled, Some(Some(None)), "the writes kept the watchdog asleep");
+        });
     }
 }
