@@ -12,6 +12,7 @@
 //!
 //! A read that misses its deadline fails with `DeadlineExceeded`. A panic is propagated to the calling task.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use annulus_runtime::Blocking;
@@ -44,6 +45,7 @@ pub(crate) struct Readers {
     blocking: Blocking,
     running: Arc<Semaphore>,
     admitted: Arc<Semaphore>,
+    started: AtomicU64,
 }
 
 impl Readers {
@@ -60,8 +62,17 @@ impl Readers {
     }
 
     pub(super) fn bounded(blocking: Blocking, running: usize, admitted: usize) -> Self {
-        let (running, admitted) = (Semaphore::new(running), Semaphore::new(admitted));
-        Self { blocking, running: Arc::new(running), admitted: Arc::new(admitted) }
+        Self {
+            blocking,
+            running: Arc::new(Semaphore::new(running)),
+            admitted: Arc::new(Semaphore::new(admitted)),
+            started: AtomicU64::new(0),
+        }
+    }
+
+    /// The number of reads that have been admitted so far.
+    pub(super) fn started(&self) -> u64 {
+        self.started.load(Ordering::Relaxed)
     }
 
     /// Runs `read`, which returns up to `max_bytes`. Dropping the future does not cancel a running read.
@@ -77,6 +88,7 @@ impl Readers {
         let Ok(admitted) = Arc::clone(&self.admitted).try_acquire_owned() else {
             return Err(Error::overloaded(Limit::ReadQueue, RETRY_AFTER_MS));
         };
+        self.started.fetch_add(1, Ordering::Relaxed);
         let slots = (max_bytes / SLOT_BYTES).clamp(1, MIN_SLOTS) as u32;
         let running = Arc::clone(&self.running).acquire_many_owned(slots);
         let blocking = self.blocking;

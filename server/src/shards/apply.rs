@@ -45,6 +45,8 @@ const MAX_LEASED_KEYS_PER_ENTRY: usize = 4 * PURGE_KEYS;
 const MAX_TRIMMED_BYTES_PER_ENTRY: usize = 16 * 1024 * 1024;
 /// An entry defers further TTL changes once it has rewritten values of this size.
 const MAX_REWRITTEN_BYTES_PER_ENTRY: u64 = 4 * 1024 * 1024;
+/// Larger values are not prefetched, because they would not stay in the engine's block cache.
+const MAX_PREFETCHED_VALUE_BYTES: u64 = 64 * 1024;
 const LIGHT_MIN_EXPIRIES: usize = 32;
 
 struct DecodedOp {
@@ -228,8 +230,11 @@ impl ShardMachine {
                 && key_states.source(key) == Some(StateSource::Cache)
                 && bytes < MAX_REWRITTEN_BYTES_PER_ENTRY
             {
-                bytes += key_states.get(key).map_or(0, |state| state.value_bytes);
-                unread.push(key);
+                let value_bytes = key_states.get(key).map_or(0, |state| state.value_bytes);
+                bytes += value_bytes;
+                if value_bytes <= MAX_PREFETCHED_VALUE_BYTES {
+                    unread.push(key);
+                }
             }
         }
         if unread.len() > 1 { self.shards.load_rows(&unread, |_, _| Ok(())) } else { Ok(()) }

@@ -34,7 +34,7 @@ const MAX_RUNNING: usize = 32;
 /// Atomic reads mostly wait for other nodes, so they have a higher limit, and do not count against that of scans.
 const MAX_ATOMIC_READS: usize = 256;
 const MAX_JOB_BYTES: usize = 1024 * 1024;
-/// Choosing the queue costs a lookup, so it is done only for this many gets after a job has had to wait.
+/// Choosing the queue costs a lookup, so it is done only for this many gets after a job may have waited for the disk.
 const SORTED_GETS: usize = 10_000;
 
 /// The results of some reads, each with the stream's handle for the call.
@@ -72,6 +72,8 @@ pub(super) struct Reads<T> {
     cached: Jobs<T>,
     uncached: Jobs<T>,
     gets_to_sort: usize,
+    /// The node's count of disk reads when a job last had to wait.
+    seen_disk_reads: u64,
     locked: JoinSet<JobOutput<T>>,
 }
 
@@ -90,6 +92,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             cached: jobs(),
             uncached: jobs(),
             gets_to_sort: SORTED_GETS,
+            seen_disk_reads: 0,
             locked: JoinSet::new(),
         }
     }
@@ -170,7 +173,8 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
-        for tasks in [&mut self.atomic_reads, &mut self.scans, &mut self.tag_scans] {
+        // Scans without a tag come last, because a listing has one finished at every poll.
+        for tasks in [&mut self.atomic_reads, &mut self.tag_scans, &mut self.scans] {
             while tasks.running.len() < tasks.max_running
                 && let Some((call, context, scan)) = tasks.waiting.pop_front()
             {
@@ -213,7 +217,12 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
                     return Poll::Ready(output);
                 }
                 jobs.running.spawn(job);
-                self.gets_to_sort = SORTED_GETS;
+                // Jobs also wait for entries to be applied, which is no reason to sort.
+                let disk_reads = self.service.readers.started();
+                if disk_reads != self.seen_disk_reads {
+                    self.seen_disk_reads = disk_reads;
+                    self.gets_to_sort = SORTED_GETS;
+                }
             }
         }
         Poll::Pending
