@@ -322,6 +322,7 @@ def compare_sources(options: argparse.Namespace, cleanup: ExitStack) -> Service:
     plain.kill(*plain.nodes)
     for what, figure in [
         ("writes/s at full load", lambda full, _: full["throughput"]),
+        ("us of the nodes' CPU per write at full load", lambda full, _: full["per_operation"]["cpu_us"]),
         (f"writes/s of {rate}", lambda _, paced: paced["throughput"]),
         (f"p99 in ms at {rate} writes/s", lambda _, paced: paced["latency"]["p99_us"] / 1000),
     ]:
