@@ -1,4 +1,4 @@
-//! Prints the table of balance and data movement in `docs/performance.md`, and the planning times.
+//! Prints the table of balance and data movement in `docs/reference/scaling.md`, and the planning times.
 //!
 //! Run it with `cargo run --release -p annulus-shard-manager --example scale`. It resizes clusters in memory with the
 //! manager's split policy and planner. No server runs.
