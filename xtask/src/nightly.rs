@@ -53,7 +53,7 @@ const RUNS: &[(&str, &str)] = &[
         "run --via redis --seconds 12 --workload register,counter,bank \
          --think-ms 20 --clients 4 --nemesis kill,isolate",
     ),
-    // One pause of a shared disk exceeds the bound on the p99; see docs/performance.md#node-catch-up.
+    // One pause of a shared disk exceeds the bound on the p99; see docs/reference/scaling.md#node-catch-up.
     ("refill", "refill --puts 7000 --keys 500 --allow-slow"),
     // With its defaults, the scenario reverses only a change between three and five voters.
     ("replication-1-3", "replication --factors 1,3"),
