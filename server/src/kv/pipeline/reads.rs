@@ -69,6 +69,8 @@ pub(super) struct Reads<T> {
     scans: Tasks<T>,
     tag_scans: Tasks<T>,
     atomic_reads: Tasks<T>,
+    /// Which of those three queues was polled first the last time.
+    first_queue: usize,
     cached: Jobs<T>,
     uncached: Jobs<T>,
     gets_to_sort: usize,
@@ -89,6 +91,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             scans,
             tag_scans: tasks(MAX_RUNNING),
             atomic_reads,
+            first_queue: 0,
             cached: jobs(),
             uncached: jobs(),
             gets_to_sort: SORTED_GETS,
@@ -173,8 +176,11 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         &mut self,
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
-        // Scans without a tag come last, because a listing has one finished at every poll.
-        for tasks in [&mut self.atomic_reads, &mut self.tag_scans, &mut self.scans] {
+        // The queues take turns to go first, because a busy one can have a finished task at every poll.
+        let mut queues = [&mut self.atomic_reads, &mut self.tag_scans, &mut self.scans];
+        self.first_queue = (self.first_queue + 1) % queues.len();
+        queues.rotate_left(self.first_queue);
+        for tasks in queues {
             while tasks.running.len() < tasks.max_running
                 && let Some((call, context, scan)) = tasks.waiting.pop_front()
             {
