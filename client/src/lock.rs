@@ -1,4 +1,4 @@
-//! Locks with fencing tokens. `docs/leases.md` specifies the recipe for other languages, and this module must follow it.
+//! Locks with fencing tokens. This module must follow the recipe for other languages in `docs/reference/locks.md`.
 //!
 //! A lock is a leased key that is created by a compare-and-swap, and its version is the fencing token. Waiters put
 //! leased *tickets* next to it, and take turns in the order of their versions. Each watches only the ticket before its

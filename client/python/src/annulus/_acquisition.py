@@ -1,4 +1,4 @@
-"""The wait for a lock, following the recipe in `docs/leases.md`.
+"""The wait for a lock, following the recipe in `docs/reference/locks.md`.
 
 Invariant: every attempt has its own lease, and ends by revoking it unless it succeeds. No cancellation or unknown
 outcome can therefore leave a lock that is renewed but has no holder.
