@@ -173,7 +173,7 @@ fn run(cli: Cli) -> ExitCode {
         Command::Init(args) => block_on(init::run(args)),
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Redis(args) => {
-            logs::init(args.log_format, None);
+            logs::init(args.log_format, args.log_level, None);
             let open_files = raise_file_limit();
             let code = block_on(redis::run(args, open_files));
             stderr::flush();
@@ -206,7 +206,7 @@ fn run_node(flags: Flags) -> ExitCode {
         Err(code) => return code,
     };
     allocator::tune(config.memory.budget().0);
-    logs::init(config.log_format, Some(NodeId(config.node_id)));
+    logs::init(config.log_format, config.log_level, Some(NodeId(config.node_id)));
     let code = traces::during(config.node_id, || block_on(start(config, flags)));
     stderr::flush();
     code

@@ -36,7 +36,7 @@ Examples:
 
 Node K serves clients on port base + 10 * (K - 1), peers on the next port, and HTTP on the one after.
 Reusing a directory resumes its cluster, even with a different --port-base.
-ANNULUS_* settings such as ANNULUS_MEMORY apply to every node; those that cannot are reported at the start.
+ANNULUS_* settings such as ANNULUS_LOG_LEVEL apply to every node; those that cannot are reported at the start.
 ANNULUS_MEMORY=auto divides the memory among the nodes.";
 
 // No doc comment here: clap would use it as the help of the enclosing command.

@@ -1,14 +1,17 @@
 //! A server's log: text or JSON lines on a non-blocking stderr. A node adds its id to each.
 //!
-//! It includes panics, and the warnings and errors that the storage engines report through the `log` crate.
+//! It includes panics, and the warnings and errors that the storage engines report through the `log` crate. Control
+//! characters are escaped, so that a key or other text from a user cannot forge a line.
+
+mod filter;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
 use std::panic::PanicHookInfo;
 
+use annulus_runtime::logging::LogLevel;
 use annulus_types::NodeId;
-use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::filter::Targets;
+use tracing::{Event, Subscriber};
 use tracing_subscriber::fmt::format::{Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -18,17 +21,10 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use crate::config::LogFormat;
 use crate::stderr;
 
-/// Initialises logging. Later calls have no effect.
-pub fn init(format: LogFormat, node: Option<NodeId>) {
-    // Filter openraft, which logs each chunk of replayed log entries and each lost heartbeat.
-    let targets = Targets::new()
-        .with_default(Level::INFO)
-        .with_target("openraft", Level::ERROR)
-        .with_target("fjall", Level::WARN)
-        .with_target("lsm_tree", Level::WARN)
-        .with_target("sled", Level::WARN)
-        .with_target("h2", Level::WARN);
-    let registry = tracing_subscriber::registry().with(targets);
+/// Initialises logging. Later calls change only the level.
+pub fn init(format: LogFormat, level: LogLevel, node: Option<NodeId>) {
+    level.set();
+    let registry = tracing_subscriber::registry().with(filter::Filter);
     let layer = tracing_subscriber::fmt::layer().with_writer(stderr::queue).with_ansi(false);
     let installed = match format {
         LogFormat::Text => {
@@ -79,6 +75,19 @@ fn with_node(line: &str, node: NodeId) -> String {
     }
 }
 
+/// Escapes the ASCII control characters before the final newline. A JSON line has none.
+fn one_line(line: &str) -> String {
+    let mut escaped = String::with_capacity(line.len());
+    for character in line.strip_suffix('\n').unwrap_or(line).chars() {
+        if character < ' ' {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped + "\n"
+}
+
 impl<S, N, F> FormatEvent<S, N> for WithNodeId<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -91,10 +100,16 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let Some(node) = self.node else { return self.lines.format_event(context, writer, event) };
         let mut line = String::new();
         self.lines.format_event(context, Writer::new(&mut line), event)?;
-        writer.write_str(&with_node(&line, node))
+        // A panic's backtrace keeps its lines.
+        if event.metadata().target() != module_path!() {
+            line = one_line(&line);
+        }
+        match self.node {
+            Some(node) => writer.write_str(&with_node(&line, node)),
+            None => writer.write_str(&line),
+        }
     }
 }
 
@@ -109,7 +124,7 @@ mod tests {
         const CHILD: &str = "LOGS_TEST_CHILD";
         const LINES: usize = 1_000;
         if std::env::var_os(CHILD).is_some() {
-            init(LogFormat::Json, Some(NodeId(3)));
+            init(LogFormat::Json, LogLevel::Info, Some(NodeId(3)));
             let blocked = std::io::stderr().lock();
             (0..LINES).for_each(|line| tracing::info!(line));
             drop(blocked);
@@ -126,6 +141,11 @@ mod tests {
         let last: serde_json::Value = serde_json::from_str(log.lines().last().unwrap()).unwrap();
         assert_eq!(last["fields"]["message"], "panicked: on purpose");
         assert!(last["fields"]["location"].as_str().unwrap().starts_with(file!()));
+    }
+
+    #[test]
+    fn text_from_a_user_cannot_start_a_line() {
+        assert_eq!(one_line("key=é\r\nERROR forged\n"), "key=é\\r\\nERROR forged\n");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use annulus_client::ClientTls;
 use annulus_redis::{Options, Server, StartError};
 use annulus_runtime::Env;
+use annulus_runtime::logging::LogLevel;
 use annulus_tls::ServerTls;
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,7 +39,7 @@ pub struct RedisArgs {
     /// Allow an address beyond loopback without TLS
     #[arg(long)]
     insecure: bool,
-    /// Serve /healthz, /readyz and /metrics here
+    /// Serve /healthz, /readyz, /metrics and /log-level here
     #[arg(long, value_name = "ADDR")]
     http_listen: Option<ListenAddr>,
     /// Refuse clients beyond this number
@@ -51,6 +52,9 @@ pub struct RedisArgs {
     /// The log format: text or json
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
+    /// The least severe messages that are logged: error, warn, info or debug
+    #[arg(long, value_name = "LEVEL", env = "ANNULUS_LOG_LEVEL", default_value = "info")]
+    pub log_level: LogLevel,
 }
 
 impl RedisArgs {

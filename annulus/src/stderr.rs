@@ -82,6 +82,11 @@ impl LineQueue {
         self.sender.error_counter().dropped_lines() as u64
     }
 
+    pub(crate) fn is_half_full(&self) -> bool {
+        let counts = self.progress.counts.lock();
+        counts.offered - self.overflowed() >= counts.finished + MAX_QUEUED_LINES as u64 / 2
+    }
+
     /// Lines lost to a full queue or a failed write.
     pub(crate) fn dropped_lines(&self) -> u64 {
         self.overflowed() + self.progress.counts.lock().failed
@@ -164,8 +169,10 @@ mod tests {
         for number in 0..offered {
             queue.push(format!("{number}\n").as_bytes());
         }
+        assert!(queue.is_half_full());
         drop(blocked);
         queue.drain(LONG);
+        assert!(!queue.is_half_full());
 
         let text = String::from_utf8(output.0.lock().clone()).unwrap();
         let written: Vec<u64> = text.lines().map(|line| line.parse().unwrap()).collect();

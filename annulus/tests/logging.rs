@@ -2,6 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "the tests observe a real process from outside")]
 
+mod levels;
+
 use std::io::Write as _;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;

@@ -17,7 +17,7 @@ mod ordering;
 pub struct Gateway {
     process: Process,
     addr: String,
-    http: String,
+    pub http: String,
     _ports: PortBlock,
 }
 

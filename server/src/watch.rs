@@ -261,9 +261,12 @@ impl Watch for WatchService {
         request: Request<Streaming<v1::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let caller = caller_of(&request);
-        let status = |error: Error| match self.serving.peek() {
-            Some(serving) => standard_status_with(&error, serving.describe_error(&error, None)),
-            None => standard_status_of(&error),
+        let status = |error: Error| {
+            annulus_runtime::logging::log_failure("watch", &error);
+            match self.serving.peek() {
+                Some(serving) => standard_status_with(&error, serving.describe_error(&error, None)),
+                None => standard_status_of(&error),
+            }
         };
         let replies =
             self.forward(&caller, Messages::of(&request).decoded()).await.map_err(status)?;

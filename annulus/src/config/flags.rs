@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
+use annulus_runtime::logging::LogLevel;
 use annulus_tls::TlsMode;
 
 use super::listen::ListenAddr;
@@ -64,6 +65,9 @@ pub struct Flags {
     /// Format of the log on standard error
     #[arg(long, value_name = "FORMAT", value_enum)]
     pub log_format: Option<LogFormat>,
+    /// Least severe messages that are logged: error, warn, info or debug
+    #[arg(long, value_name = "LEVEL")]
+    pub log_level: Option<LogLevel>,
     /// Log requests that take this long, such as 100ms; 0ms disables it
     #[arg(long, value_name = "TIME")]
     pub slow_request: Option<Duration>,
@@ -73,6 +77,9 @@ pub struct Flags {
     /// Whether the console has its key browser
     #[arg(long, value_name = "WHEN", value_enum)]
     pub console_keys: Option<ConsoleKeys>,
+    /// Serve keys at /v1/kv on the HTTP port
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub http_kv: Option<bool>,
     /// This node's certificate; turns TLS on
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
@@ -149,9 +156,11 @@ impl Flags {
             verify_every,
             snapshot_rate,
             log_format,
+            log_level,
             slow_request,
             request_metrics,
             console_keys,
+            http_kv,
             tls_cert,
             tls_key,
             tls_ca,

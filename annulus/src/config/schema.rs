@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
+use annulus_runtime::logging::LogLevel;
 use annulus_tls::TlsMode;
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +109,10 @@ settings! {
         snapshot_rate: ByteSize = ByteSize(64 << 20),
         /// Format of the log on standard error: `text` or `json`.
         log_format: LogFormat = LogFormat::Text,
+        /// Least severe messages that are logged: `error`, `warn`, `info` or `debug`, which also explains elections,
+        /// moves and refused requests. `PUT /log-level` on the HTTP port changes it until the next restart.
+        #[serde(with = "units::text")]
+        log_level: LogLevel = LogLevel::Info,
         /// Requests that take this long are logged, at most one per second. A duration in ms, s or m; 0ms disables the
         /// log.
         #[serde(with = "units::text")]
@@ -117,6 +122,9 @@ settings! {
         /// Whether the console has its key browser: `on`, `off`, or `auto`, which is on only with access control.
         /// Without access control, `on` lets anyone who reaches the HTTP port read all data.
         console_keys: ConsoleKeys = ConsoleKeys::Auto,
+        /// Whether the HTTP port serves keys at `/v1/kv`. Without access control, anyone who reaches that port can then
+        /// read and write all data.
+        http_kv: bool = false,
         /// PEM file with the node's certificate, followed by any intermediates. Setting it turns TLS on. The TLS files
         /// are reloaded when they change.
         #[serde(serialize_with = "units::lossy_path")]

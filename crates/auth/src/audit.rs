@@ -193,6 +193,7 @@ fn shorten(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
+/// The log's filter knows this module by its name, so that no log level hides a record.
 fn log(record: &str) {
     tracing::info!(%record, "audit");
 }

@@ -89,6 +89,12 @@ impl Caller {
         Self(Arc::new(Inner { authority, identity, remote, membership }))
     }
 
+    /// The address of the other end of the caller's connection.
+    #[must_use]
+    pub fn remote(&self) -> Option<SocketAddr> {
+        self.0.remote
+    }
+
     /// Whether key checks can fail.
     #[inline]
     #[must_use]

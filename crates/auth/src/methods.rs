@@ -57,6 +57,8 @@ pub fn requirement(path: &str) -> Option<Requirement> {
         ("", "") | ("console", _) => Public,
         ("", "metrics") | ("api", "cluster" | "locate" | "history") => Monitor,
         ("api", "keys" | "key") => Keys,
+        // This is for a change. The handler lets monitors read the level.
+        ("", "log-level") => Admin,
         (
             "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
             "ServerReflectionInfo",

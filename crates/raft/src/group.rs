@@ -222,6 +222,7 @@ impl Group {
             let reason = format!("no link to node {to}");
             return Err(Error::not_ready(reason));
         }
+        tracing::debug!(group = %self.id(), %to, term = vote.term, "starting a leadership transfer");
         let pause_guard = self.batcher.pause();
         let ready = tokio::time::timeout(limit, async {
             self.batcher.idle().await;
@@ -242,6 +243,7 @@ impl Group {
         let mut view = self.replica.lease.watch();
         let over = view.wait_for(|view| view.leading != Some(vote));
         if tokio::time::timeout(SUCCESSOR_TIMEOUT, over).await.is_err() {
+            tracing::debug!(group = %self.id(), %to, "resigning, because the target has not taken over");
             self.announce_resignation(vote);
         }
         Ok(())

@@ -196,6 +196,13 @@ impl ReplicaState {
         if self.promises.saved_term().is_some_and(|term| term < vote.term) {
             self.meter.work.entered_term();
         }
+        let (group, term) = (self.group, vote.term);
+        if self.lease.view().leading.is_some_and(|own| own != vote) {
+            tracing::debug!(%group, term, candidate = %vote.leader, "stepping down for a later election");
+        }
+        if vote.committed && vote.leader != self.me {
+            tracing::debug!(%group, term, leader = %vote.leader, "following a leader");
+        }
         self.promises.vote_saved(vote, now);
         self.lease.change(|state| state.vote_saved(vote, now));
     }

@@ -9,6 +9,7 @@ pub mod blocking;
 pub mod clock;
 mod dial;
 pub mod disk;
+pub mod logging;
 pub mod network;
 pub mod random;
 mod round;

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use annulus_auth::{Authority, Caller, Connection, MAX_TOKEN_BYTES, Requirement, requirement};
 use annulus_proto::convert::standard_status_of;
+use annulus_runtime::logging::log_failure;
 use annulus_server::intake::{Intake, Kind, Messages};
 use annulus_tls::Port;
 use futures_util::future::BoxFuture;
@@ -67,13 +68,17 @@ impl<S> Guard<S> {
         // The client port has no `Peer` service, and its "unimplemented" tells a node that it has the wrong port.
         if !(matches!(self.port, Port::Client) && path.starts_with(PEER_SERVICE)) {
             caller.check_method(path).map_err(|error| {
+                log_failure(path, &error);
                 let status = standard_status_of(&error);
                 let details = status.details().to_vec().into();
                 Status::with_details(status.code(), caller.explain(path, &error), details)
             })?;
         }
         if THROTTLED.iter().any(|service| path.starts_with(service)) {
-            caller.throttle(path, 1).map_err(|error| standard_status_of(&error))?;
+            caller.throttle(path, 1).map_err(|error| {
+                log_failure(path, &error);
+                standard_status_of(&error)
+            })?;
         }
         // A call that waits for its message must not keep a large token in memory.
         request.headers_mut().remove(AUTHORIZATION);

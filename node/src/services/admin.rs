@@ -48,6 +48,7 @@ pub(crate) struct AdminService {
 }
 
 fn to_status(error: Error) -> Status {
+    annulus_runtime::logging::log_failure("admin", &error);
     status_of(&error)
 }
 

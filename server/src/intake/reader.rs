@@ -195,7 +195,9 @@ fn cost(frame_bytes: usize) -> usize {
 }
 
 fn exhausted() -> Status {
-    standard_status_of(&RequestMemory::exhausted())
+    let error = RequestMemory::exhausted();
+    annulus_runtime::logging::log_failure("unread request", &error);
+    standard_status_of(&error)
 }
 
 fn check_length(length: [u8; 4]) -> Result<usize, Status> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use annulus_proto::calls::CallSpec;
 use annulus_proto::convert::Header;
 use annulus_proto::v1;
+use annulus_runtime::logging::log_failure;
 use annulus_types::{Consistency, Error, Role, Token, token_of};
 use prometheus::Registry;
 use tokio::time::Instant;
@@ -100,6 +101,9 @@ impl Observer {
         let took = now - timer.started;
         if self.options.has_metrics {
             self.metrics.finish(timer, error, took);
+        }
+        if let Some(error) = error {
+            log_failure(timer.labels()[0], error);
         }
         if self.options.slow_request.is_some_and(|threshold| took >= threshold) {
             let sync = || self.serving.peek().map(|it| it.host.sync_latency()).unwrap_or_default();

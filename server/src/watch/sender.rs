@@ -56,6 +56,7 @@ pub(super) fn respond<T: Send + 'static>(
             _ = node.stop_requested() => stopping(),
             Err(error) = send_all(&memory, messages, &chunks) => error,
         };
+        annulus_runtime::logging::log_failure("watch", &error);
         // The caller may have gone just now.
         let _ = end.send(error);
     });

@@ -79,6 +79,7 @@ impl Dispatcher {
             }
             leader_state.observations.sent(key, now.mono_ms);
         }
+        tracing::debug!(to = request.node, group = request.group, act = ?key.kind, "sending a command to a node");
         let this = Arc::clone(self);
         self.manager.env.tasks.spawn("manager command", OnEnd::Ignore, async move {
             let extension = || match this.manager.leader_state(by.term) {

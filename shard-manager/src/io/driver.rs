@@ -38,6 +38,8 @@ use crate::stored::machine::ManagerMachine;
 use crate::stored::state::{StateExt, id_of, is_up};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the debug log repeats what plans and moves are waiting for.
+const EXPLAIN_INTERVAL_MS: u64 = 5_000;
 /// How long a new leader waits to confirm that its state is current before it retries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -62,6 +64,8 @@ struct Policies {
     splitter: Splitter,
     merger: Merger,
     balancer: Balancer,
+    /// When the debug log next says what plans and moves are waiting for, on the monotonic clock.
+    explain_at_ms: u64,
 }
 
 /// The proposals and node commands that one iteration of the loop must carry out.
@@ -137,6 +141,12 @@ impl Driver {
 
     async fn round(&self, state: &Arc<v1::ManagerState>, term: u64, policies: &mut Policies) {
         let Ok(round_work) = self.evaluate(state, term, policies) else { return };
+        if tracing::enabled!(tracing::Level::DEBUG)
+            && round_work.now.mono_ms >= policies.explain_at_ms
+        {
+            policies.explain_at_ms = round_work.now.mono_ms + EXPLAIN_INTERVAL_MS;
+            explain_waits(state, &policies.splitter, round_work.now);
+        }
         self.dispatcher.push_table(state, term, &round_work.reported, round_work.now.mono_ms);
         let by =
             Issuer { epoch: ManagerEpoch { era: state.era, incarnation: state.incarnation }, term };
@@ -168,7 +178,7 @@ impl Driver {
         &self,
         state: &Arc<v1::ManagerState>,
         term: u64,
-        Policies { splitter, merger, balancer }: &mut Policies,
+        Policies { splitter, merger, balancer, .. }: &mut Policies,
     ) -> Result<RoundWork, Error> {
         let version = self.manager.group.machine_version();
         let now_ms = self.manager.leader_state(term)?.1.group_ms;
@@ -236,10 +246,44 @@ impl Driver {
 
     async fn propose(&self, command: v1::ManagerCommand) -> Result<(), Error> {
         let Some(command) = command.command else { return Ok(()) };
+        if let Command::Advance(step) = &command
+            && !step.waiting.is_empty()
+        {
+            tracing::debug!(id = step.id, waits_for = step.waiting, "a move is waiting");
+        }
         let proposed = self.manager.propose(command).await;
         proposed.map(drop).inspect_err(|error| {
             tracing::info!(%error, "a proposed cluster change failed");
         })
+    }
+}
+
+/// Logs why planning is held back, and the state of the unfinished moves.
+fn explain_waits(state: &v1::ManagerState, splitter: &Splitter, now: Now) {
+    if let Some(waits_for) = splitter.schedule.waits_for(state, now.group_ms) {
+        tracing::debug!(waits_for, "planning is held back");
+    }
+    let mut queued = 0;
+    for step in state.unfinished() {
+        if step.state() == v1::MoveState::Planned && step.waiting.is_empty() {
+            queued += 1;
+            continue;
+        }
+        tracing::debug!(
+            id = step.id,
+            group = step.group,
+            state = step.state().as_str_name(),
+            waits_for = (!step.waiting.is_empty()).then_some(step.waiting.as_str()),
+            "a move is unfinished"
+        );
+    }
+    if queued > 0 {
+        tracing::debug!(
+            queued,
+            max_per_group = 1,
+            max_per_node = executor::MAX_REPLACEMENTS_PER_NODE,
+            "moves are waiting for their turn"
+        );
     }
 }
 

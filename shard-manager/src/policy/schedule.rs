@@ -220,11 +220,37 @@ impl Schedule {
             steps.retain(|step| waiting.contains(&step.group) || !was_cancelled(step.group));
         }
         self.left_out = moving;
+        let needed = steps.len();
         backoff.remove_delayed(&mut steps, now_ms);
         if inputs.is_manual || self.is_splitting {
             steps.retain(|step| step.priority < REBALANCE);
         }
+        tracing::debug!(
+            needed,
+            added = steps.len(),
+            space_shortages = self.shortages.len(),
+            is_manual = inputs.is_manual,
+            is_splitting = self.is_splitting,
+            "planned moves; those that are not added wait for a retry, an operator or splits"
+        );
         add_moves(state, planned.plan, steps)
+    }
+
+    /// The reason why a plan or a part of it is held back, for the log.
+    pub(crate) fn waits_for(&self, state: &v1::ManagerState, now_ms: u64) -> Option<&'static str> {
+        if state.settings().paused {
+            Some("an operator to resume moves")
+        } else if self.is_due && !is_unblocked(state, now_ms) {
+            Some("the unfinished moves")
+        } else if self.is_splitting {
+            Some("splits to finish")
+        } else if !self.shortages.is_empty() {
+            Some("disk space")
+        } else if Backoff::of(state).has_expired_since(now_ms, u64::MAX) {
+            Some("the retry delay of a failed move")
+        } else {
+            None
+        }
     }
 
     /// Runs the planner, and remembers which automatic moves wait for space.

@@ -151,8 +151,15 @@ impl ManagerMachine {
 
     fn apply_one(&self, body: &Bytes, at: &ApplyContext) -> Bytes {
         let result = self.try_one(body, at);
-        if let Err(rejection) = &result {
-            tracing::debug!(refusal = %rejection, "a manager command was rejected");
+        match &result {
+            // The reason may quote a token that was typed in place of a name.
+            Err(Rejection::Auth(_)) => {
+                tracing::debug!("a change of the access policy or a quota was rejected")
+            }
+            Err(rejection) => {
+                tracing::debug!(refusal = %rejection, "a manager command was rejected")
+            }
+            Ok(_) => {}
         }
         reply_of(&result)
     }

@@ -1,4 +1,4 @@
-//! The gateway's metrics. No label has text that a client chose.
+//! The gateway's metrics, and the debug lines of its refusals. Neither has text that a client chose.
 
 use prometheus::core::Collector;
 use prometheus::{
@@ -61,16 +61,14 @@ impl Metrics {
         let codes =
             ["ERR", "TRYAGAIN", "NOAUTH", "NOPERM", "OOM", "WRONGPASS", "NOSCRIPT", "EXECABORT"];
         let code = codes.into_iter().find(|code| text.starts_with(code)).unwrap_or("other");
-        self.errors
-            .with_label_values(&[if text.starts_with(UNKNOWN_OUTCOME) {
-                "unknown_outcome"
-            } else {
-                code
-            }])
-            .inc();
+        let kind = if text.starts_with(UNKNOWN_OUTCOME) { "unknown_outcome" } else { code };
+        // The text may quote an argument, a password, or anything that a script has read.
+        tracing::debug!(kind, "sent an error reply");
+        self.errors.with_label_values(&[kind]).inc();
     }
 
     pub fn count_closed(&self, reason: &'static str) {
+        tracing::debug!(kind = reason, "refused or closed a connection");
         self.closed.with_label_values(&[reason]).inc();
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use annulus_client::{Error, ErrorKind, MayHaveApplied};
+use annulus_runtime::logging::log_failure;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 pub const UNKNOWN_OUTCOME: &str = "ERR outcome unknown";
@@ -109,6 +110,8 @@ pub fn quota_refusal(error: &Error) -> Option<&str> {
 /// Translates the error of a call. Clients repeat a command after `TRYAGAIN`, so it must not have been applied.
 pub fn failure(error: impl Into<Error>) -> String {
     let error = error.into();
+    let Error { kind, may_have_applied, retry_after_ms, .. } = error.clone();
+    log_failure("cluster", &annulus_types::Error { kind, may_have_applied, retry_after_ms });
     if let Some(message) = quota_refusal(&error) {
         return format!("OOM {message}");
     }

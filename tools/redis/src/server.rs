@@ -104,7 +104,8 @@ impl Server {
         let [slots, refusals] =
             [max_connections, MAX_BRIEF_CONNECTIONS].map(|count| Arc::new(Semaphore::new(count)));
         for id in 1.. {
-            let (stream, server) = (accept(&*listener).await, self.clone());
+            let (stream, _) = accept(&*listener).await;
+            let server = self.clone();
             let slot = Arc::clone(&slots).try_acquire_owned();
             let is_admitted = slot.is_ok();
             if !is_admitted {
@@ -136,12 +137,13 @@ impl Server {
         let slots = Arc::new(Semaphore::new(MAX_BRIEF_CONNECTIONS));
         loop {
             let permit = Arc::clone(&slots).acquire_owned().await;
-            let (stream, server) = (accept(&*listener).await, self.clone());
+            let (stream, remote) = accept(&*listener).await;
+            let server = self.clone();
             self.gateway.env.tasks.spawn("redis http connection", OnEnd::Ignore, async move {
                 let (_permit, refusal) =
                     (permit, b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires TLS\n");
                 if let Some(stream) = server.secure(stream, refusal).await {
-                    http::serve(stream, &server.gateway.metrics).await;
+                    http::serve(stream, remote, &server.gateway.metrics).await;
                 }
             });
         }
@@ -167,10 +169,10 @@ fn report(result: Result<(), annulus_client::Error>, last: Option<&str>) -> Opti
     problem
 }
 
-async fn accept(listener: &dyn Listener) -> Stream {
+async fn accept(listener: &dyn Listener) -> (Stream, SocketAddr) {
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => return stream,
+            Ok(accepted) => return accepted,
             Err(error) => tracing::debug!(%error, "failed to accept a connection"),
         }
         sleep(ACCEPT_RETRY_DELAY).await;

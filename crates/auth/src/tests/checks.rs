@@ -34,6 +34,7 @@ fn each_role_reaches_only_its_methods() {
         ("/metrics", "monitor operator root rescue"),
         ("/annulus.v1.Admin/ChangeNode", "operator root rescue"),
         ("/annulus.v1.Admin/ExportManager", "root rescue"),
+        ("/log-level", "root rescue"),
         (INIT, "root rescue"),
         ("/annulus.v1.Peer/Survey", ""),
         ("/annulus.v1.Kv/Unknown", ""),

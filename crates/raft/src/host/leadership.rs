@@ -94,7 +94,10 @@ impl Leadership {
                 })
             }
         };
-        let Some(target) = target else { return };
+        let Some(target) = target else {
+            tracing::debug!(group = %group.id(), "no other voter is reachable and has the disk space to lead");
+            return;
+        };
         let target = target.node;
         match group.transfer(target, limit).await {
             Ok(()) => {

@@ -85,13 +85,21 @@ impl Ticker {
                 || group.replica.disk_limits.rejects_entries()
                 || self.is_only_own_disk_hung(group));
         if is_unfit && view.leading.is_some() && !view.revoked {
+            tracing::debug!(
+                group = %group.id(),
+                is_corrupt = group.replica.health.distrusted().is_some(),
+                is_disk_full = group.replica.disk_limits.rejects_entries(),
+                is_disk_hung = self.syncs.is_hung(),
+                "this replica is unfit to lead"
+            );
             let (leadership, group) = (Arc::clone(&self.leadership), Arc::clone(group));
             let limit = self.links.options().timing.lease;
             self.env.tasks.spawn("leadership transfer", OnEnd::Ignore, async move {
                 leadership.transfer(&group, limit).await;
             });
         }
-        if self.must_campaign(group) {
+        if let Some(reason) = self.reason_to_campaign(group) {
+            tracing::debug!(group = %group.id(), reason, "campaigning before the election timeout");
             // If the Raft core has stopped, the next tick detects it.
             let _ = group.raft.trigger().elect(true).await;
         }
@@ -127,11 +135,11 @@ impl Ticker {
         }
     }
 
-    fn must_campaign(&self, group: &Group) -> bool {
+    fn reason_to_campaign(&self, group: &Group) -> Option<&'static str> {
         let replica = &group.replica;
         let now = self.env.clock.boot();
         if replica.promises.is_quarantined() || replica.lease.view().leading.is_some() {
-            return false;
+            return None;
         }
         let election = self.links.round_trip() * 2;
         let voting = replica
@@ -140,20 +148,26 @@ impl Ticker {
             .is_some_and(|at| now.since(at) < VOTE_PAUSE.max(election));
         let Some(last_contact) = replica.promises.last_contact() else {
             // Once the replica has led, it has applied an entry of a real term.
-            return replica.campaigns_first && replica.progress.applied().id.term == 0 && !voting;
+            let is_first = replica.campaigns_first && replica.progress.applied().id.term == 0;
+            return (is_first && !voting).then_some("the group is new");
         };
         let members = replica.members.all();
-        let Some(leader) = members.get(&last_contact.vote.leader) else { return false };
+        let leader = members.get(&last_contact.vote.leader)?;
         let has_resigned =
             replica.promises.has_resigned(last_contact) && replica.lease.honors_resignation();
         if !has_resigned && !self.links.is_suspected(*leader, now) {
-            return false;
+            return None;
         }
         let rivals = members.keys().filter(|id| **id != last_contact.vote.leader);
         let rank = rivals.take_while(|id| **id != replica.me).count();
         let campaign_delay = self.links.options().timing.lease
             + CAMPAIGN_STAGGER.max(election) * u32::try_from(rank).unwrap_or(u32::MAX);
-        now.since(last_contact.at) >= campaign_delay && !voting
+        let reason = if has_resigned {
+            "the leader has resigned"
+        } else {
+            "the link to the leader's node is broken, or its pings are missing"
+        };
+        (now.since(last_contact.at) >= campaign_delay && !voting).then_some(reason)
     }
 
     fn ask_read_index(&self, group: &Arc<Group>) {

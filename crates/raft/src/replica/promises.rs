@@ -98,6 +98,11 @@ impl Promises {
         *self.last_contact.lock()
     }
 
+    /// The time since the last accepted message from a leader.
+    pub(crate) fn leader_silence_ms(&self) -> Option<u64> {
+        Some(self.clock.boot().since(self.last_contact()?.at).as_millis() as u64)
+    }
+
     pub(crate) fn vote_saved(&self, vote: Vote, now: BootTime) {
         let mut votes = self.votes.lock();
         votes.saved = Some(vote);

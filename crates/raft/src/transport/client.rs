@@ -310,6 +310,15 @@ impl PeerClient {
         if caller.replica.promises.is_quarantined() && !transfer {
             return Err(unreachable(LinkError::Down));
         }
+        tracing::debug!(
+            group = %caller.replica.group,
+            peer = %self.node,
+            term = wal_vote(&rpc.vote).term,
+            pre_vote = pre,
+            reason = if transfer { "the leader is handing over" } else { "no leader is heard" },
+            leader_silence_ms = caller.replica.promises.leader_silence_ms(),
+            "requesting a vote"
+        );
         let body = Body::Vote(v1::VoteRequest {
             vote: Some(vote_to_wire(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(log_id_to_wire),

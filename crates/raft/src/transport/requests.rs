@@ -175,8 +175,10 @@ async fn is_renewed(
 }
 
 pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) -> Body {
-    let refused =
-        |why: &str| Body::VoteReply(v1::VoteReply { failed: why.to_owned(), ..Default::default() });
+    let refused = |why: &str| {
+        log_vote(group, &request, Some(why));
+        Body::VoteReply(v1::VoteReply { failed: why.to_owned(), ..Default::default() })
+    };
     if group.replica.promises.is_quarantined() && !request.transfer {
         return refused("the replica has just restarted and does not vote yet");
     }
@@ -199,19 +201,49 @@ pub(crate) async fn answer_vote(group: &Arc<Group>, request: v1::VoteRequest) ->
     let answered =
         if request.pre { group.raft.pre_vote(rpc).await } else { group.raft.vote(rpc).await };
     match answered {
-        Ok(response) => Body::VoteReply(v1::VoteReply {
-            vote: Some(vote_to_wire(&response.vote)),
-            last: response.last_log_id.as_ref().map(log_id_to_wire),
-            granted: response.vote_granted,
-            failed: String::new(),
-        }),
+        Ok(response) => {
+            // openraft gives no reason, so it is inferred from the reply.
+            let refusal = if response.vote_granted {
+                None
+            } else if response.last_log_id > request.last.map(log_id_from_wire) {
+                Some("the candidate's log is behind this replica's")
+            } else if wal_vote(&response.vote).term >= wal_vote(&vote).term {
+                Some("the replica has already voted in this term or a later one")
+            } else {
+                Some("the replica leads, or has recently heard from its leader")
+            };
+            log_vote(group, &request, refusal);
+            Body::VoteReply(v1::VoteReply {
+                vote: Some(vote_to_wire(&response.vote)),
+                last: response.last_log_id.as_ref().map(log_id_to_wire),
+                granted: response.vote_granted,
+                failed: String::new(),
+            })
+        }
         Err(error) => refused(&error.to_string()),
     }
 }
 
+fn log_vote(group: &Group, request: &v1::VoteRequest, refusal: Option<&str>) {
+    let vote = vote_from_wire(request.vote).ok().map(|vote| wal_vote(&vote));
+    tracing::debug!(
+        group = %group.id(),
+        candidate = vote.map(|vote| vote.leader.0),
+        term = vote.map(|vote| vote.term),
+        pre_vote = request.pre,
+        transfer = request.transfer,
+        leader_silence_ms = group.replica.promises.leader_silence_ms(),
+        reason = refusal.unwrap_or("the candidate's term and log are up to date"),
+        "vote {}",
+        if refusal.is_some() { "refused" } else { "granted" }
+    );
+}
+
 async fn answer_transfer(group: &Arc<Group>, request: v1::TransferRequest) -> Body {
-    let refused =
-        |reason: String| Body::TransferReply(v1::TransferReply { accepted: false, reason });
+    let refused = |reason: String| {
+        tracing::debug!(group = %group.id(), reason, "leadership transfer refused");
+        Body::TransferReply(v1::TransferReply { accepted: false, reason })
+    };
     let Ok(vote) = vote_from_wire(request.from_leader) else {
         return refused("malformed vote".to_owned());
     };

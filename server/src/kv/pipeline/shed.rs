@@ -22,6 +22,7 @@ impl Shed {
     }
 
     pub(super) fn add(&mut self, error: &Error, mut ids: Vec<u64>) {
+        annulus_runtime::logging::log_failure("pipeline", error);
         self.count += ids.len();
         match self.runs.iter_mut().find(|(known, _)| known == error) {
             Some((_, known)) => known.append(&mut ids),
