@@ -1,6 +1,7 @@
 """Checks the Helm chart: lint, validation by a real API server, and the life of two releases.
 
 Usage: python3 tests/interop/helm.py PATH_TO_ANNULUS
+       python3 tests/interop/helm.py --values-only    (needs only helm)
 
 Needs root on Linux and the programs in TOOLS, with Kubernetes 1.33 or later. Helm talks to a real control plane on
 loopback, and podman runs the pods. A failed check raises an exception and prints the end of each log.
@@ -24,6 +25,7 @@ from typing import Any
 from kube.control_plane import TIMEOUT_S, ControlPlane, attempt, run, wait_until
 from kube.kubelet import Kubelet
 from kube.manifests import CHART, DEPLOY, HELM, KUBECTL, NAMESPACE, check_manifests, expect
+from kube.values import check_values
 
 TOOLS = "helm kubectl kube-apiserver kube-controller-manager kube-scheduler etcd podman openssl ldd strip"
 DOMAIN = f"annulus-peers.{NAMESPACE}.svc.cluster.local"
@@ -184,9 +186,12 @@ class Release:
 def check_plain_release(release: Release, released_chart: Path) -> None:
     release.install("settings.log-format=xml", chart=released_chart)
     wait_until("a node rejects its settings", lambda: "log-format" in release.log("0"))
-    release.upgrade("settings.log-format=text,redis.enabled=true")
+    # The drain job runs before the new account exists.
+    release.upgrade("settings.log-format=text,redis.enabled=true,serviceAccount.create=true,podLabels.cost=7")
     expect("hooks let an upgrade repair a broken installation", True, "skipped" in release.log("drain"))
     release.kvctl("put user:1 Ada")
+    renaming = attempt(*HELM, "upgrade", "annulus", CHART, "--reuse-values", "--set=fullnameOverride=other")
+    expect("an upgrade cannot rename the cluster", True, "set fullnameOverride=annulus" in renaming.stderr)
     release.expect_nodes("plain text", [1, 2, 3], [])
     for mode in ("accept", "dial", "require"):
         release.upgrade(f"tls.enabled=true,tls.mode={mode}")
@@ -350,6 +355,12 @@ def check_tls_release(release: Release) -> None:
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
+    if not shutil.which("helm"):
+        sys.exit("not on PATH: helm")
+    with tempfile.TemporaryDirectory() as directory:
+        check_values(with_released_values(Path(directory)))
+    if sys.argv[1] == "--values-only":
+        return
     if missing := [tool for tool in TOOLS.split() if not shutil.which(tool)]:
         sys.exit(f"not on PATH: {', '.join(missing)}")
     if os.geteuid() != 0:

@@ -1,14 +1,22 @@
 # See docs/operations/kubernetes.md.
 
+# NAME below: the name of the StatefulSet and the client Service, and the prefix of all other names. It has at most 45
+# characters, and defaults to RELEASE-annulus, or to RELEASE if that contains "annulus". Set it only at the first
+# install: another name means an empty cluster on new volumes. `helm upgrade` refuses that, but Argo CD cannot.
+fullnameOverride: ""
+
 # There is no published image. Build one as deploy/README.md describes, and push it to your registry.
 image:
   repository: annulus
   # Defaults to the chart's appVersion.
   tag: ""
+  # Such as sha256:…. It replaces the tag, so change it for every upgrade.
+  digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The number of nodes. Lower it only with `helm upgrade`, which drains the surplus nodes first.
+# The number of nodes. Lower it only with `helm upgrade`, which drains the surplus nodes first. Its two jobs run on
+# every upgrade. If the cluster is unreachable and DNS shows no surplus pod, they skip their work after 15 s.
 # With autoscale.enabled, it is only the number at the first install.
 replicas: 3
 
@@ -24,7 +32,7 @@ init:
   auth: false
 
 # The node's `memory` setting. A pod requests, and is limited to, twice this amount plus 128 MiB.
-# It must be a size; `auto` would derive the same size from that limit.
+# It must be a size, such as 2Gi or 10GB; `auto` would derive the same size from that limit.
 memory: 512MiB
 # Merged over the computed memory request and limit.
 resources:
@@ -37,7 +45,8 @@ storage:
   # Empty selects the default class.
   className: ""
 
-# Further settings from `annulus config docs`, such as `log-format: json` or `wal.budget: 1GiB`.
+# Further settings from `annulus config docs`, such as `log-format: json` or `wal.budget: 1GiB`. Changing them restarts
+# the nodes one by one. `http-kv: true` also adds port 7402, with its console and metrics, to the client Service.
 settings: {}
 
 # Without TLS, every pod that can reach the nodes has full access.
@@ -62,7 +71,7 @@ backup:
   # log.enabled, every moment of that age stays restorable, so the last backup before it stays too.
   keep: 0
   keepWithin: ""
-  # Also deletes an old backup from before a mass deletion of keys, which is otherwise protected.
+  # Also deletes an old backup from before a mass deletion of keys, which is otherwise protected. Set it for one run.
   acceptDeletions: false
   # The destination is either an existing PersistentVolumeClaim or an S3 URL.
   claim: ""
@@ -86,7 +95,7 @@ backup:
     # The time between restorable moments, from 100ms to 1h, with one unit. Defaults to 10s.
     interval: ""
     # The log and the job must mount backup.claim at once, so the chart looks for the access mode ReadWriteMany.
-    # Set this to skip the check, if Helm cannot see the claim or all pods run on one machine.
+    # Set this to skip the check, if Helm cannot see the claim, as in Argo CD, or all pods run on one machine.
     claimIsShared: false
     # Serves the metrics without TLS on port 7402, behind the Service NAME-backup-log. Use "[::]" for IPv6.
     listenHost: 0.0.0.0
@@ -133,12 +142,33 @@ service:
   type: ClusterIP
   annotations: {}
 
+# For all pods except the autoscaler, which has its own, and those that use backup.s3.serviceAccount. It needs no
+# rights, and its token is not mounted.
+serviceAccount:
+  # The job NAME-drain runs before Helm creates this account, so it then gets a temporary one without annotations.
+  create: false
+  # Defaults to NAME with `create`, and otherwise to the namespace's default account.
+  name: ""
+  annotations: {}
+
+# ServiceMonitors of the Prometheus Operator, for the nodes, the Redis gateways, the backup log and, with
+# autoscale.httpListen, the autoscaler. With TLS, they trust the ca.crt in the Secret of the pods that they scrape.
+serviceMonitor:
+  enabled: false
+  # Labels by which your Prometheus selects monitors, such as `release: kube-prometheus-stack`.
+  labels: {}
+  # The alert rules need 30s or less.
+  interval: 15s
+  # With access control: a Secret whose key `token` holds the API token of a user with the role monitor.
+  tokenSecret: ""
+
 # Restricts incoming connections to the nodes, the Redis gateways and the backup log. The chart's own pods can always
-# reach the nodes.
+# reach the nodes. It needs a network plugin that enforces it, and does not restrict outgoing connections.
 networkPolicy:
   enabled: false
   # Further sources, as entries of a NetworkPolicy's `from`, such as `podSelector: {matchLabels: {app: shop}}`.
   # An empty list allows none. Clients may reach port 7400, and monitoring may reach the metrics and console on 7402.
+  # With the setting `http-kv`, both may reach 7402, and thus the keys.
   # On the gateways, clients may reach port 6379, and monitoring 7402. On the log, monitoring may reach 7402.
   clients: []
   monitoring: []
@@ -150,6 +180,7 @@ spread:
 
 # Peers cannot reach a new pod until cached DNS records of its old address expire, after 30 s with CoreDNS.
 # The pod stays unready for this long, so that neither an update nor an eviction stops the next pod too early.
+# Match it to your DNS cache time.
 readinessDelaySeconds: 30
 # Also makes a pod unready while it is cut off from the leaders, so that the client Service sends it no new connections.
 # A lost majority then makes every pod unready, which stops even `any` reads through that Service, and stalls updates.
@@ -169,11 +200,15 @@ podSecurityContext:
 # For all pods, including those of jobs and Redis gateways.
 nodeSelector: {}
 tolerations: []
+podLabels: {}
+# podAnnotations and redis.podAnnotations override these.
+commonPodAnnotations: {}
 
 # For the pods of nodes.
 affinity: {}
 priorityClassName: ""
 podAnnotations: {}
+# For IPv6, set ANNULUS_LISTEN, ANNULUS_PEER_LISTEN and ANNULUS_HTTP_LISTEN here.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

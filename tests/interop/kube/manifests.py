@@ -1,4 +1,4 @@
-"""Checks the chart's manifests without running pods: lint, API validation, refused values and the NetworkPolicy."""
+"""Checks the chart's manifests without running pods: lint, API validation and the NetworkPolicy."""
 
 import json
 import re
@@ -39,6 +39,9 @@ VALID = {
     "Redis gateways": "redis.enabled=true,networkPolicy.enabled=true",
     "Redis gateways with TLS": f"redis.enabled=true,tls.enabled=true,networkPolicy.enabled=true,{SOURCES},"
     "redis.replicas=3,redis.tlsSecret=s,redis.listenHost=[::],redis.extraArgs={--log-format=json}",
+    "names and accounts": f"fullnameOverride={'n' * 45},image.digest=sha256:{'0' * 64},serviceAccount.create=true,"
+    "serviceAccount.annotations.id=7,podLabels.cost=7,commonPodAnnotations.audited=true,redis.enabled=true",
+    "keys over HTTP": f"settings.http-kv=true,memory=1.5 GiB,storage.size=10gb,networkPolicy.enabled=true,{SOURCES}",
     "autoscaler": AUTOSCALE,
     "autoscaler with TLS": f"{AUTOSCALE},tls.enabled=true,autoscale.tlsSecret=s,networkPolicy.enabled=true",
 }
@@ -50,9 +53,30 @@ INVALID = {
     "init.auth=true,tls.enabled=true,tls.mode=dial": "init.auth: needs",
     "init.auth=true,tls.enabled=true,init.enabled=false": "init.auth: needs",
     "readinessNeedsLeader=no": "readinessNeedsLeader",
-    "memory=1Gi": "memory",
+    "memory=1G": "memory: expected a size",
+    "memory=auto": "memory: expected a size",
+    "storage.size=big": "storage.size: expected a size",
     "memory=32MiB": "at least 64MiB",
     "settings.node-id=1": "the chart controls",
+    "settings.log-fromat=json": "settings.log-fromat: unknown setting",
+    "settings.wal.budgt=1GiB": "settings.wal.budgt: unknown setting",
+    "settings.timings.lease=1s": "settings.timings.lease: unknown setting",
+    r"settings.wal.budget=1GiB,settings.wal\.budget=2GiB": "given twice",
+    "settings.http-kv=on": "http-kv",
+    "settings.log-level=trace": "log-level",
+    "image.digest=abc": "digest",
+    f"fullnameOverride={'n' * 46}": "at most 45",
+    "fullnameOverride=db-": "fullnameOverride",
+    r"podLabels.app\.kubernetes\.io/name=db": "the chart depends on the label",
+    "podLabels.team=a b": "team",
+    "podAnnotations.checksum/settings=a": "use another key",
+    f"{AUTOSCALE},commonPodAnnotations.checksum/policy=a": "use another key",
+    "serviceAccount.annotations.a=b": "needs serviceAccount.create",
+    "serviceAccount.name=release-name-annulus-autoscale": "the chart reserves",
+    "serviceMonitor.enable=true": "enable",
+    "serviceMonitor.enabled=true,tls.enabled=true,init.auth=true": "tokenSecret: is required",
+    "serviceMonitor.enabled=true,serviceMonitor.tokenSecret=s": "needs tls.enabled",
+    "serviceMonitor.enabled=true,networkPolicy.enabled=true": "networkPolicy.monitoring",
     "backup.keepWithin=30": "keepWithin",
     "backup.enabled=true,backup.claim=b,backup.acceptDeletions=true": "needs backup.keep",
     "backup.enabled=true": "exactly one",
@@ -159,8 +183,6 @@ def check_manifests(released_chart: Path) -> None:
             result = attempt(*KUBECTL, "create", *flags, stdin=manifests)
             what = f"{name}, with the {defaults} defaults: valid, without Pod Security warnings"
             expect(what, (0, ""), (result.returncode, result.stderr))
-    for values, message in INVALID.items():
-        expect(f"{values} is refused", True, message in attempt("helm", "template", CHART, f"--set={values}").stderr)
     check_readiness_probe()
     check_network_policy()
     check_gateway_isolation()

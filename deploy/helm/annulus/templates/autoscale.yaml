@@ -16,13 +16,13 @@
 {{- $_ := set $pod "tlsSecret" $autoscale.tlsSecret }}
 {{- $_ := set $pod "volumes" $volumes }}
 {{- $_ := set $pod "mounts" $mounts }}
+{{- /* The policy is read only at the start. */}}
+{{- $_ := set $pod "checksums" (dict "checksum/policy" (sha256sum $policy)) }}
 {{- $template := include "annulus.jobPod" $pod | fromYaml }}
 {{- with $autoscale.httpListen }}
 {{- $port := dict "name" "http" "containerPort" (regexFind "[0-9]+$" . | atoi) }}
 {{- $_ := set (first $template.spec.containers) "ports" (list $port) }}
-{{- end }}
-{{- /* The policy is read only at the start. */}}
-{{- $_ := set $template.metadata "annotations" (dict "checksum/policy" (sha256sum $policy)) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -75,4 +75,20 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}
+{{- if and $autoscale.httpListen (.Values.serviceMonitor | default dict).enabled }}
+---
+# Only for metrics. A pod that keeps failing stays a target.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- $labels | nindent 4 }}
+  ports:
+    - {name: http, port: {{ regexFind "[0-9]+$" $autoscale.httpListen | atoi }}}
+{{- end }}
 {{- end }}

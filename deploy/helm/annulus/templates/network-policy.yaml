@@ -35,6 +35,10 @@ spec:
     - ports: [{port: 7402}]
       from: {{- toYaml . | nindent 8 }}
     {{- end }}
+    {{- if and $policy.clients (get (.Values.settings | default dict) "http-kv") }}
+    - ports: [{port: 7402}]
+      from: {{- toYaml $policy.clients | nindent 8 }}
+    {{- end }}
 {{- if $hasRedis }}
 ---
 apiVersion: networking.k8s.io/v1

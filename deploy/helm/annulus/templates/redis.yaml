@@ -29,11 +29,12 @@ spec:
   selector:
     matchLabels: {{- $labels | nindent 6 }}
   template:
-    metadata:
-      labels: {{- $labels | nindent 8 }}
-      annotations: {{ toJson ($redis.podAnnotations | default dict) }}
+    metadata: {{- include "annulus.podMetadata" (dict "root" . "component" "redis" "annotations" $redis.podAnnotations) | nindent 6 }}
     spec:
       {{- include "annulus.pod" . | nindent 6 }}
+      {{- with include "annulus.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       containers:
         - name: redis
           {{- include "annulus.container" . | nindent 10 }}

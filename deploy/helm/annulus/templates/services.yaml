@@ -28,3 +28,7 @@ spec:
   selector: {{- include "annulus.labels" (list . "node") | nindent 4 }}
   ports:
     - {name: client, port: 7400}
+    {{- if get (.Values.settings | default dict) "http-kv" }}
+    {{- /* Not named http, which monitors would scrape as a second target for each node. */}}
+    - {name: http-kv, port: 7402}
+    {{- end }}

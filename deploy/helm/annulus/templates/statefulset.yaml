@@ -1,6 +1,17 @@
 {{- $name := include "annulus.name" . }}
 {{- $host := printf "$(POD_NAME).%s" (include "annulus.domain" .) }}
 {{- $labels := include "annulus.labels" (list . "node") }}
+{{- /* Under a new name, Helm would delete the nodes and start others on empty volumes. */}}
+{{- if and .Release.IsUpgrade (not (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+{{- if deepEqual (dig "spec" "selector" "matchLabels" dict .) (fromYaml $labels) }}
+{{- fail (printf "fullnameOverride: renaming %s to %s would replace the cluster with an empty one; set fullnameOverride=%s" .metadata.name $name .metadata.name) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- /* Leaves out the join list, so that scaling restarts no pod. */}}
+{{- $checksums := dict "checksum/settings" (include "annulus.settings" . | sha256sum) }}
+{{- $pod := dict "root" . "component" "node" "checksums" $checksums "annotations" .Values.podAnnotations }}
 {{- $scheme := .Values.tls.enabled | ternary "HTTPS" "HTTP" -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -16,14 +27,12 @@ spec:
   selector:
     matchLabels: {{- $labels | nindent 6 }}
   template:
-    metadata:
-      labels: {{- $labels | nindent 8 }}
-      annotations:
-        # Leaves out the join list, so that scaling restarts no pod.
-        checksum/settings: {{ include "annulus.settings" . | sha256sum | quote }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    metadata: {{- include "annulus.podMetadata" $pod | nindent 6 }}
     spec:
       {{- include "annulus.pod" . | nindent 6 }}
+      {{- with include "annulus.serviceAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       affinity: {{ toJson .Values.affinity }}
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
@@ -104,4 +113,4 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ include "annulus.storageSize" . }}
