@@ -37,6 +37,7 @@ const RUNS: &[(&str, &str)] = &[
     ("freshness", "freshness --reads 20000"),
     ("growth-24", "growth --steps 3,24,3 --clients 4 --merge-after 2s"),
     ("growth-merges", "growth --steps 3,10,3 --merge-after 2s"),
+    ("http", "run --via http --seconds 60 --think-ms 20 --nemesis kill,partition"),
     ("kills", "kills --times 3"),
     ("lasting", "lasting --program DYNAMIC"),
     ("managerless", "managerless --seconds 10"),

@@ -22,6 +22,9 @@ use serde::Serialize;
 
 use crate::event_log::EventLog;
 
+/// The `from` of a [`Call::Cas`] that needs an absent key. No write uses this number.
+pub const NO_VALUE: u64 = u64::MAX - 1;
+
 /// An operation on one key. Values are numbers, which makes it easy to keep writes unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -93,6 +96,7 @@ impl Operation {
         let call = match self.call {
             Call::Write(value) => format!("write {value}"),
             Call::Read => "read".to_owned(),
+            Call::Cas { from: NO_VALUE, to } => format!("cas absent to {to}"),
             Call::Cas { from, to } => format!("cas {from} to {to}"),
             Call::Delete => "delete".to_owned(),
         };

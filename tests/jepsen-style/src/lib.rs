@@ -30,6 +30,7 @@ mod event_log;
 mod faults;
 mod gateways;
 pub mod history;
+mod http;
 pub mod journal;
 pub mod load;
 mod metrics;

@@ -30,7 +30,7 @@ const DRIVER: &str = include_str!("python/driver.py");
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 const QUEUE_CALLS: usize = 256;
 
-/// Receives the failures of the Python processes and the Redis gateways. Only the first one matters.
+/// Receives the failures of the Python processes, Redis gateways and HTTP clients. Only the first one matters.
 pub(crate) type Failures = mpsc::Sender<anyhow::Error>;
 
 /// A Python interpreter that has the package.

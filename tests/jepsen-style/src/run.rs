@@ -2,7 +2,7 @@
 //!
 //! The cluster is either started here, with nemeses that inject the faults (`run/local.rs`), or belongs to the user,
 //! who injects the faults (`run/external.rs`). Both drive the same clients (`run/session.rs`), which use the Rust or
-//! the Python library, or Redis gateways (`run/via.rs`).
+//! the Python library, Redis gateways, or HTTP (`run/via.rs`).
 //!
 //! Invariants:
 //! - Every run writes a report, even if it never reached the cluster.

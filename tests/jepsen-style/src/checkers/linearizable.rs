@@ -31,7 +31,7 @@ use std::fmt;
 use anyhow::{Result, bail};
 
 use self::search::{Feasibility, SearchOp, Step, search};
-use crate::history::{Call, History, Operation, Outcome, Value};
+use crate::history::{Call, History, NO_VALUE, Operation, Outcome, Value};
 
 /// Enough steps for 100,000 operations on one key, at 10 to 30 steps each. A search that reaches the limit has run for
 /// a few seconds and uses up to a few hundred megabytes.
@@ -184,13 +184,14 @@ fn check_key(operations: &[&Operation], step_limit: u64) -> KeyVerdict {
 /// Converts an operation for the search. Returns `None` if it had no effect and observed nothing.
 fn as_search_op(operation: &Operation) -> Option<SearchOp> {
     let invoked_us = operation.invoked_us;
+    let expected = |from| (from != NO_VALUE).then_some(from);
     let (step, returned_us) = match operation.outcome {
         Outcome::Failed => return None,
         Outcome::Unknown => {
             let step = match operation.call {
                 Call::Write(value) => Step::Set(Some(value)),
                 Call::Delete => Step::Set(None),
-                Call::Cas { from, to } => Step::Swap { from: Some(from), to: Some(to) },
+                Call::Cas { from, to } => Step::Swap { from: expected(from), to: Some(to) },
                 Call::Read => return None,
             };
             (step, None)
@@ -201,9 +202,9 @@ fn as_search_op(operation: &Operation) -> Option<SearchOp> {
                 (Call::Delete, Value::Done) => Step::Set(None),
                 (Call::Read, Value::Read(value)) => Step::Expect(value),
                 (Call::Cas { from, to }, Value::Swapped(true)) => {
-                    Step::Swap { from: Some(from), to: Some(to) }
+                    Step::Swap { from: expected(from), to: Some(to) }
                 }
-                (Call::Cas { from, .. }, Value::Swapped(false)) => Step::Differ(Some(from)),
+                (Call::Cas { from, .. }, Value::Swapped(false)) => Step::Differ(expected(from)),
                 _ => Step::Never,
             };
             // A history loaded from a file may lack the completion time. Assume the latest possible time.

@@ -74,6 +74,14 @@ fn redis_runs_the_workloads_that_it_supports() {
 }
 
 #[test]
+fn http_runs_only_the_register_workload() {
+    for line in ["run", "campaign", "run --workload all", "run --workload register"] {
+        let options = options(&format!("{line} --via http --program BINARY"));
+        assert_eq!(options.workloads, [Kind::Register], "{line}");
+    }
+}
+
+#[test]
 fn scenarios_accept_all_their_flags() {
     for line in [
         "load --nodes 1 --seconds 1 --clients 1 --reads 0 --value-bytes 1",
@@ -122,6 +130,8 @@ fn errors_name_the_flag_and_the_remedy() {
         ("run --via python --clients 65", "at most 64"),
         ("run --via redis --workload bank,lock", "bank and transfer; got lock"),
         ("run --via redis --endpoints a:1", "local cluster"),
+        ("run --via http --workload register,bank", "only the workload register; got bank"),
+        ("run --via http --endpoints a:1", "local cluster"),
         ("run --secnds 1", "--secnds"),
         ("run --prefix a/", "--endpoints"),
         ("run --endpoints db", "host:port"),

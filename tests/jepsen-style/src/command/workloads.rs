@@ -48,6 +48,7 @@ Examples:
   annulus-harness run --workload bank,lock --nemesis kill,partition --seconds 30
   annulus-harness campaign --via python --python .venv/bin/python
   annulus-harness run --via redis --workload register,counter,bank
+  annulus-harness run --via http --nemesis kill,partition
   annulus-harness run --endpoints db-1:7400,db-2:7400 --prefix test/ --ca ca.pem --token-file test.token";
 
 /// The node is added early, so that later faults have replicas to move.
@@ -76,6 +77,8 @@ enum ViaName {
     Python,
     /// Two Redis gateways, for register, counter and transfer; bank runs transfer
     Redis,
+    /// The nodes' HTTP key API, for register
+    Http,
 }
 
 #[derive(Debug, Args)]
@@ -167,6 +170,9 @@ impl RunArgs {
         if self.via == ViaName::Redis {
             workloads = redis_workloads(&workloads).map_err(usage)?;
         }
+        if self.via == ViaName::Http {
+            workloads = http_workloads(&workloads).map_err(usage)?;
+        }
         let target = if self.endpoints.is_empty() {
             let faults = Nemesis::parse_list(if is_campaign { CAMPAIGN_FAULTS } else { "kill" });
             let mut faults = faults.unwrap_or_default();
@@ -227,6 +233,13 @@ impl RunArgs {
                 );
                 Ok(Via::Redis)
             }
+            (ViaName::Http, None) => {
+                ensure!(
+                    self.endpoints.is_empty(),
+                    "--via http needs a local cluster, and cannot be used with --endpoints"
+                );
+                Ok(Via::Http)
+            }
         }
     }
 
@@ -281,6 +294,16 @@ fn redis_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
         }
     }
     Ok(kinds)
+}
+
+/// Returns the workloads to run over HTTP, which has only calls on single keys.
+fn http_workloads(requested: &[Kind]) -> Result<Vec<Kind>> {
+    if requested != all_workloads()
+        && let Some(other) = requested.iter().find(|kind| **kind != Kind::Register)
+    {
+        bail!("--via http supports only the workload register; got {}", other.name());
+    }
+    Ok(vec![Kind::Register])
 }
 
 fn workloads(list: &str) -> Result<Box<[Kind]>, String> {

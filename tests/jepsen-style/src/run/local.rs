@@ -15,6 +15,7 @@ use super::session::Session;
 use super::via::{Callers, Credentials, Via};
 use crate::cluster::{Cluster, Layout};
 use crate::gateways;
+use crate::http::HttpClient;
 use crate::nemesis::{self, Nemesis, Step, StepContext};
 use crate::report::{Fault, Report};
 
@@ -36,7 +37,12 @@ impl Local {
         eprintln!("starting {description}");
         report.settings.push(("Cluster", description));
         let proxied = self.nemeses.iter().any(|nemesis| nemesis.needs_proxy());
-        let layout = Layout { nodes, proxied, engine: self.engine.clone(), ..Layout::default() };
+        let mut layout =
+            Layout { nodes, proxied, engine: self.engine.clone(), ..Layout::default() };
+        // Earlier releases do not have this flag.
+        if matches!(options.via, Via::Http) {
+            layout.flags.push("--http-kv".to_owned());
+        }
         let starting = Box::pin(Cluster::start_with_layout(&self.program, "jepsen", &layout));
         let mut cluster = interrupts.guard(starting).await.context("cannot start the cluster")?;
         let (own, endpoints) = (cluster.client().await?, cluster.endpoints());
@@ -73,6 +79,13 @@ impl Local {
             _ => Default::default(),
         };
         session.own.run.gateways.get_or_init(|| gateways);
+        if matches!(options.via, Via::Http) {
+            let client = |number| {
+                HttpClient::new(cluster, number, options.shape.deadline, &callers.failures)
+            };
+            let clients = (0..callers.clients.len()).map(client).collect();
+            session.own.run.http_clients.get_or_init(|| clients);
+        }
         session.start(callers).await?;
         let missing =
             Box::pin(self.inject_faults(options.length, cluster, session, report)).await?;

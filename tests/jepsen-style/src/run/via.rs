@@ -29,6 +29,8 @@ pub enum Via {
     Python(Interpreter),
     /// The `redis` crate. Even clients call one gateway, and odd ones another. Only for a local cluster.
     Redis,
+    /// The nodes' HTTP key API. Only for a local cluster.
+    Http,
 }
 
 impl fmt::Display for Via {
@@ -40,6 +42,7 @@ impl fmt::Display for Via {
                 write!(f, "python: annulus {version} in {}", program.display())
             }
             Self::Redis => f.write_str("redis: two gateways"),
+            Self::Http => f.write_str("http: the HTTP key API"),
         }
     }
 }
@@ -90,7 +93,7 @@ impl Callers {
             let builder = match &options.via {
                 Via::Routed => builder,
                 Via::Forwarded => builder.forwarding(),
-                Via::Redis => return Ok((own.clone(), None)),
+                Via::Redis | Via::Http => return Ok((own.clone(), None)),
                 Via::Python(python) => {
                     let mut arguments = Value::Object(credentials.python.clone());
                     arguments["endpoints"] = json!(endpoints);
@@ -110,7 +113,7 @@ impl Callers {
         Ok(callers)
     }
 
-    /// Runs `work`, unless a Python process or a gateway fails first.
+    /// Runs `work`, unless a Python process, a gateway or an HTTP client fails first.
     pub(super) async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             result = work => result,

@@ -77,6 +77,12 @@ impl ClientContext {
             let value: Option<Vec<u8>> = gateway.command(&self.random, "GET", &key, None).await?;
             return Ok(Stored::unversioned(value.as_deref()));
         }
+        if let Some(http) = self.http() {
+            let Some((value, version)) = http.get(&key).await? else {
+                return Ok(Stored::default());
+            };
+            return Ok(Stored::new(Some(&value), Revision(version)));
+        }
         if let Some(python) = &self.python {
             return get_in_python(python, key, python::consistency(&Consistency::Linearizable))
                 .await;
@@ -102,6 +108,9 @@ impl ClientContext {
         if let Some(gateway) = self.gateway() {
             let key = self.run.key(name);
             return gateway.command(&self.random, "SET", &key, Some(value)).await.map(|()| 0);
+        }
+        if let Some(http) = self.http() {
+            return http.put(&self.run.key(name), value).await;
         }
         self.put_under(name, value, None, None).await
     }
@@ -142,6 +151,9 @@ impl ClientContext {
         lease: Option<LeaseId>,
     ) -> Result<u64, Error> {
         let key = self.run.key(name);
+        if let (Some(http), None) = (self.http(), lease) {
+            return http.cas(&key, version, value).await;
+        }
         if let Some(python) = &self.python {
             let lease = lease.map(|lease| lease.to_string());
             let arguments = json!({"key": key, "value": value, "version": version, "lease": lease});
@@ -156,6 +168,9 @@ impl ClientContext {
         let key = self.run.key(name);
         if let (Some(gateway), None) = (self.gateway(), version) {
             return gateway.command(&self.random, "DEL", &key, None).await;
+        }
+        if let (Some(http), None) = (self.http(), version) {
+            return http.delete(&key).await;
         }
         if let Some(python) = &self.python {
             return python.call("delete", json!({"key": key, "version": version})).await;

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use futures_util::future::BoxFuture;
 
 use crate::gateways::Gateway;
+use crate::http::HttpClient;
 use crate::journal::{Completion, Timing};
 use crate::python::Object;
 
@@ -99,6 +100,11 @@ impl ClientContext {
         gateways.get((self.process as usize).checked_rem(gateways.len())?)
     }
 
+    /// The HTTP client that makes the workload's calls instead of `client`.
+    pub(super) fn http(&self) -> Option<&HttpClient> {
+        self.run.http_clients.get()?.get(self.process as usize)
+    }
+
     /// Pauses for the run's think time, and returns whether to send another operation.
     pub(super) async fn proceeds(&self) -> bool {
         if !self.run.think.is_zero() {
@@ -112,6 +118,8 @@ impl ClientContext {
 pub struct Run {
     /// The Redis gateways, if any. They are set before the clients start.
     pub(crate) gateways: OnceLock<Vec<Gateway>>,
+    /// With `--via http`, one for each client. They are set before the clients start.
+    pub(crate) http_clients: OnceLock<Vec<HttpClient>>,
     prefix: String,
     think: Duration,
     stop: AtomicBool,
@@ -138,6 +146,7 @@ impl Run {
     pub fn under(prefix: &str, think: Duration) -> Self {
         Self {
             gateways: OnceLock::new(),
+            http_clients: OnceLock::new(),
             prefix: prefix.to_owned(),
             think,
             stop: AtomicBool::new(false),

@@ -3,6 +3,7 @@
 //! Most reads go to the leader. Some are strict reads at a random node, which a follower serves from its own state
 //! after getting a read index from the leader (R1 d). Both kinds must fit the same order. Each value is written once,
 //! so a version identifies a value. Redis has no versions, so a swap through a gateway compares the value itself.
+//! Over HTTP, a client that knows no version of a key swaps on the condition that the key is absent.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use super::calls::{Stored, get_in_python};
 use super::context::{ClientContext, NO_NUMBER, Workload, completion_of};
 use crate::checkers::Violations;
 use crate::checkers::linearizable::{self, STEP_LIMIT};
-use crate::history::{Call, Operation, Outcome, Recorder, Value};
+use crate::history::{Call, NO_VALUE, Operation, Outcome, Recorder, Value};
 use crate::journal::{Completion, Timing};
 
 /// Deadline for a read sent to one specific node. It is short, because that node may be down.
@@ -112,7 +113,10 @@ impl Worker {
                     let one = nodes.get(random.below(nodes.len() as u64) as usize);
                     self.read(key, index, one.copied()).await
                 }
-                (8..12, Some((from, version))) => self.swap(key, index, from, version).await,
+                (8..12, Some((from, version))) => self.swap(key, index, from, Some(version)).await,
+                (8..12, None) if self.ctx.http().is_some() => {
+                    self.swap(key, index, NO_VALUE, None).await
+                }
                 (12..14, _) => self.delete(key).await,
                 _ => self.write(key).await,
             };
@@ -139,12 +143,15 @@ impl Worker {
     }
 
     /// Reads at `node`. A client without a routing table reads at its endpoint instead, and one of a Redis gateway
-    /// reads the key together with another.
+    /// reads the key together with another. HTTP has no strict reads.
     async fn read_strictly(&self, name: &str, node: NodeId) -> Result<Stored, Error> {
         let key = self.ctx.run.key(name);
         if self.ctx.gateway().is_some() {
             let other = self.ctx.run.key(key_of(self.ctx.random.below(self.ctx.shape.keys)));
             return Ok(self.ctx.txn_get(vec![other, key]).await?.pop().unwrap_or_default());
+        }
+        if self.ctx.http().is_some() {
+            return self.ctx.get(name).await;
         }
         if let Some(python) = &self.ctx.python {
             return get_in_python(python, key, "strict".into()).await;
@@ -158,14 +165,20 @@ impl Worker {
         Ok(Stored::from(&found))
     }
 
-    async fn swap(&mut self, key: String, index: usize, from: u64, version: u64) -> Outcome {
+    async fn swap(
+        &mut self,
+        key: String,
+        index: usize,
+        from: u64,
+        version: Option<u64>,
+    ) -> Outcome {
         let to = self.ctx.run.fresh_value();
         let operation = self.recorder.invoke(self.ctx.process, &key, Call::Cas { from, to });
         let swapped = if let Some(gateway) = self.ctx.gateway() {
             let swapped = gateway.swap(&self.ctx.random, &self.ctx.run.key(&key), from, to).await;
             swapped.map(|has_swapped| has_swapped.then_some(0))
         } else {
-            self.ctx.cas(&key, Some(version), to.to_string(), None).await.map(Some)
+            self.ctx.cas(&key, version, to.to_string(), None).await.map(Some)
         };
         let outcome = match swapped {
             Ok(Some(version)) => {

@@ -219,6 +219,13 @@ fn cas_must_succeed_exactly_when_the_expected_value_matches() {
 }
 
 #[test]
+fn cas_from_no_value_must_succeed_exactly_when_the_key_is_absent() {
+    assert_good(vec![cas(NO_VALUE, 1, SWAPPED, 0, 1), cas(NO_VALUE, 2, MISMATCH, 2, 3)]);
+    assert_bad(vec![cas(NO_VALUE, 1, MISMATCH, 0, 1)], &[0]);
+    assert_bad(vec![cas(NO_VALUE, 1, SWAPPED, 0, 9), cas(NO_VALUE, 2, SWAPPED, 0, 9)], &[0, 1]);
+}
+
+#[test]
 fn indeterminate_write_can_explain_a_cas_mismatch() {
     let mismatch = cas(1, 2, MISMATCH, 10, 11);
     let first = write(1, DONE, 0, 1);
@@ -322,7 +329,7 @@ fn has_order(operations: &[Operation]) -> bool {
                     state
                 }
                 (Call::Cas { from, to }, outcome) => {
-                    let matches = state == Some(from);
+                    let matches = state.unwrap_or(NO_VALUE) == from;
                     if outcome != Outcome::Unknown
                         && outcome != Outcome::Ok(Value::Swapped(matches))
                     {
@@ -347,7 +354,8 @@ fn random_operation(rng: &mut fastrand::Rng, values: u64) -> Operation {
             (Call::Read, Outcome::Ok(Value::Read((value < values).then_some(value))))
         }
         6 => {
-            let call = Call::Cas { from: rng.u64(..values), to: rng.u64(..values) };
+            let from = if rng.u8(..4) == 0 { NO_VALUE } else { rng.u64(..values) };
+            let call = Call::Cas { from, to: rng.u64(..values) };
             (call, Outcome::Ok(Value::Swapped(rng.bool())))
         }
         _ => (Call::Delete, DONE),

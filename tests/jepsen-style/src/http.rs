@@ -1,0 +1,200 @@
+//! Makes the calls of the `register` workload through the nodes' HTTP key API.
+//!
+//! Each call has its own connection, as with `curl`, and is never resent. A client stays with one node, and moves to
+//! the next after a failure.
+//!
+//! Invariant (W4): a call is "not applied" only if its connection was never made, or if the error's JSON has
+//! `"may_have_applied":"no"`. Any other failure is unknown. A reply that no fault explains ends the run.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use annulus_client::{Error, ErrorKind};
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::header::{ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::python::Failures;
+
+/// Added to the deadline, so that the node's own verdict on a call is what gets checked.
+const REPLY_MARGIN: Duration = Duration::from_secs(2);
+/// Keeps a client from filling the history while all nodes are down.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
+
+/// One client. Its calls take keys that have the run's prefix, and need no percent-encoding.
+pub(crate) struct HttpClient {
+    addresses: Vec<String>,
+    /// The index of the current node, modulo the number of nodes.
+    current: AtomicUsize,
+    deadline: Duration,
+    failures: Failures,
+}
+
+impl HttpClient {
+    pub(crate) fn new(
+        cluster: &Cluster,
+        number: usize,
+        deadline: Duration,
+        failures: &Failures,
+    ) -> Self {
+        let addresses = cluster.nodes().map(|node| cluster.http(node)).collect();
+        Self { addresses, current: AtomicUsize::new(number), deadline, failures: failures.clone() }
+    }
+
+    /// Returns the value and its version, or `None` if the key is absent.
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<(Bytes, u64)>, Error> {
+        self.call(Method::GET, key, None, String::new()).await
+    }
+
+    /// Returns the new version.
+    pub(crate) async fn put(&self, key: &str, value: String) -> Result<u64, Error> {
+        let written = self.call(Method::PUT, key, None, value).await?;
+        Ok(written.map_or(0, |(_, version)| version))
+    }
+
+    /// Writes a key that has `version`, or is absent if that is `None`. Returns the new version.
+    pub(crate) async fn cas(
+        &self,
+        key: &str,
+        version: Option<u64>,
+        value: String,
+    ) -> Result<u64, Error> {
+        let condition = match version {
+            Some(version) => (IF_MATCH, format!("\"{version}\"")),
+            None => (IF_NONE_MATCH, "*".to_owned()),
+        };
+        let written = self.call(Method::PUT, key, Some(condition), value).await?;
+        Ok(written.map_or(0, |(_, version)| version))
+    }
+
+    pub(crate) async fn delete(&self, key: &str) -> Result<(), Error> {
+        self.call(Method::DELETE, key, None, String::new()).await.map(drop)
+    }
+
+    /// A call that ends the run never returns, so its outcome stays unknown.
+    async fn call(
+        &self,
+        method: Method,
+        key: &str,
+        condition: Option<(HeaderName, String)>,
+        body: String,
+    ) -> Reply {
+        let address = &self.addresses[self.current.load(Ordering::Relaxed) % self.addresses.len()];
+        let uri = format!("/v1/kv/{key}?timeout={}ms", self.deadline.as_millis());
+        let mut request = Request::builder().method(&method).uri(&uri).header(HOST, address);
+        if let Some((name, value)) = condition {
+            request = request.header(name, value);
+        }
+        let calling = async {
+            match self.send(address, request.body(Full::from(body))?).await {
+                Ok(response) => reply_of(&method, &response),
+                Err(error) => Ok(Err(error)),
+            }
+        };
+        let reply = match calling.await.with_context(|| format!("{method} http://{address}{uri}")) {
+            Ok(reply) => reply,
+            Err(failure) => {
+                drop(self.failures.try_send(failure));
+                return std::future::pending().await;
+            }
+        };
+        if let Err(error) = &reply
+            && !matches!(error.kind, ErrorKind::PreconditionFailed { .. })
+        {
+            self.current.fetch_add(1, Ordering::Relaxed);
+        }
+        reply
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the harness calls nodes over real sockets")]
+    async fn send(
+        &self,
+        address: &str,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Bytes>, Error> {
+        let Ok(Ok(stream)) = timeout(self.deadline, TcpStream::connect(address)).await else {
+            sleep(RECONNECT_PAUSE).await;
+            let reason = format!("cannot connect to {address}");
+            return Err(Error::refused(ErrorKind::NotReady { reason }));
+        };
+        match timeout(self.deadline + REPLY_MARGIN, exchange(stream, request)).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) | Err(_) => Err(Error::unknown(ErrorKind::OutcomeUnknown)),
+        }
+    }
+}
+
+/// The body and the version, or `None` for a delete or an absent key.
+type Reply = Result<Option<(Bytes, u64)>, Error>;
+
+async fn exchange(stream: TcpStream, request: Request<Full<Bytes>>) -> Result<Response<Bytes>> {
+    // Sockets in TIME_WAIT would slow the proxy down, because it finds its callers in /proc/net/tcp.
+    stream.set_zero_linger()?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let reading = async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
+    };
+    tokio::select! {
+        response = reading => response,
+        Err(error) = connection => Err(error.into()),
+    }
+}
+
+/// Interprets a response. Fails if no fault explains it.
+fn reply_of(method: &Method, response: &Response<Bytes>) -> Result<Reply> {
+    let (status, body) = (response.status().as_u16(), response.body());
+    if status == 200 {
+        if method == Method::DELETE {
+            return Ok(Ok(None));
+        }
+        let etag = response.headers().get(ETAG).context("the reply has no ETag")?.to_str()?;
+        let version = etag.trim_matches('"').parse().context("the ETag is not a version")?;
+        return Ok(Ok(Some((body.clone(), version))));
+    }
+    let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let kind = match (status, json["kind"].as_str()) {
+        (404, Some("not_found")) if method == Method::GET => return Ok(Ok(None)),
+        (412, Some("precondition_failed")) => ErrorKind::PreconditionFailed { current: None },
+        (408 | 429 | 500.., Some(kind)) => ErrorKind::NotReady { reason: kind.to_owned() },
+        _ => bail!("unexpected reply {status}: {}", String::from_utf8_lossy(body)),
+    };
+    if json["may_have_applied"] == "no" {
+        return Ok(Err(Error::refused(kind)));
+    }
+    Ok(Err(Error::unknown(kind)))
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_client::MayHaveApplied::{No, Unknown};
+
+    use super::*;
+
+    #[test]
+    fn only_the_json_makes_a_failure_definite() {
+        for (status, body, expected) in [
+            (503, r#"{"kind":"not_ready","may_have_applied":"no"}"#, Some(No)),
+            (503, r#"{"kind":"not_ready","may_have_applied":"unknown"}"#, Some(Unknown)),
+            (504, r#"{"kind":"timeout","may_have_applied":"yes"}"#, Some(Unknown)),
+            (429, r#"{"kind":"overloaded"}"#, Some(Unknown)),
+            (412, r#"{"kind":"precondition_failed","may_have_applied":"no"}"#, Some(No)),
+            (400, r#"{"kind":"bad_request","may_have_applied":"no"}"#, None),
+            (404, r#"{"kind":"not_found","may_have_applied":"no"}"#, None),
+            (503, "not JSON", None),
+            (200, "no ETag", None),
+        ] {
+            let response = Response::builder().status(status).body(Bytes::from(body)).unwrap();
+            let reply = reply_of(&Method::PUT, &response).ok();
+            let outcome = reply.map(|reply| reply.unwrap_err().may_have_applied);
+            assert_eq!(outcome, expected, "{status} {body}");
+        }
+    }
+}
