@@ -8,6 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use annulus_runtime::Clock;
+use annulus_text::units::count_in;
 use annulus_tls::issue::{Authority, Issued, MAX_SERVER_DAYS, NODE_NAME, Validity, has_expired};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
@@ -41,7 +42,7 @@ pub(crate) struct CertsArgs {
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// Validity in days, 1 to 36500 [default: 3650 for `ca` and `dev`, otherwise 365; a node gets at most 825]
-    #[arg(long, global = true, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    #[arg(long, global = true, value_name = "N", value_parser = count_in(1..=36_500_u32))]
     days: Option<u32>,
     /// Replace existing files
     #[arg(long, global = true)]

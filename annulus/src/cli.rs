@@ -361,6 +361,9 @@ async fn serve(config: Config, flags: Flags) -> anyhow::Result<u8> {
 }
 
 #[cfg(test)]
+mod numbers;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

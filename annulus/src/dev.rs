@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
+use annulus_text::units::count_in;
 use clap::{Args, Subcommand};
 
 use crate::cluster::{UsageError, exit_code};
@@ -56,16 +57,16 @@ pub struct DevArgs {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 struct ClusterOptions {
     /// Number of nodes [default: 3, or as in the existing cluster]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
+    #[arg(long, value_name = "N", value_parser = count_in(1..=64_u32))]
     nodes: Option<u32>,
     /// Client port of node 1 [default: 7400]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port_base: Option<u16>,
     /// Number of shards in a new cluster, a power of two from 1 to 1024 [default: 128]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = count_in(0..=u32::MAX))]
     shards: Option<u32>,
     /// Fixed number of Raft groups per initial node, 1 to 64 [default: 1, and groups split as the cluster grows]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = count_in(0..=u32::MAX))]
     lanes: Option<u32>,
     /// Storage engine: fjall, sled or memory [default: fjall, or as in the existing cluster]
     #[arg(long, value_name = "ENGINE")]

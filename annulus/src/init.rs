@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use annulus_client::{Client, ClusterId, Error, ErrorKind, MayHaveApplied};
 use annulus_runtime::Env;
+use annulus_text::units::count_in;
 use annulus_tls::{ClientTls, TlsError};
 use clap::Args;
 use futures_util::future::join_all;
@@ -69,16 +70,16 @@ pub struct InitArgs {
     )]
     endpoints: Vec<String>,
     /// Number of shards, a power of two from 1 to 1024; cannot be changed later
-    #[arg(long, value_name = "N", default_value_t = 128)]
+    #[arg(long, value_name = "N", default_value_t = 128, value_parser = count_in(0..=u32::MAX))]
     shards: u32,
     /// A fixed number of Raft groups per node, 1 to 64. With 0, the cluster starts with one per node and splits them as
     /// it grows; on sled, 0 means 4
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = count_in(0..=u32::MAX))]
     lanes: u32,
     /// Replicas per group, 1 to 7, limited by the number of storage nodes [default: 3]. With --adopt, the default comes
     /// from the --from file, unless the groups show that it was raised since. Without that file it is the most common
     /// number of voters per group (the smaller on a tie), raised to 3 if there are no more storage nodes than that
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = count_in(0..=u32::MAX))]
     replication: Option<u32>,
     /// Turn access control on from the first request, with the user of --cert as the admin. Every node must require
     /// TLS. An existing cluster is not changed, and the command fails if its access control is off

@@ -6,6 +6,7 @@ use annulus_client::ClientTls;
 use annulus_redis::{Options, Server, StartError};
 use annulus_runtime::Env;
 use annulus_runtime::logging::LogLevel;
+use annulus_text::units::count_in;
 use annulus_tls::ServerTls;
 use anyhow::Context as _;
 use tokio::signal::unix::{SignalKind, signal};
@@ -44,7 +45,7 @@ pub struct RedisArgs {
     http_listen: Option<ListenAddr>,
     /// Refuse clients beyond this number
     #[arg(long, value_name = "N", default_value_t = 10_000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    #[arg(value_parser = count_in(1..=1_000_000_u64))]
     max_connections: u64,
     /// The memory that all connections may hold together; at least 64MiB
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]

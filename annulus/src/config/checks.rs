@@ -109,7 +109,10 @@ impl Config {
         checks.within("verify-every", self.verify_every, &VERIFY_INTERVALS);
         let rate = self.snapshot_rate;
         checks.require(rate.0 == 0 || rate >= MIN_SNAPSHOT_RATE, "snapshot-rate", || {
-            format!("must be at least {MIN_SNAPSHOT_RATE}, or 0B for no limit, got {rate}")
+            format!(
+                "must be at least {MIN_SNAPSHOT_RATE}, or 0B for no limit, got {}",
+                rate.legible()
+            )
         });
         checks.within("unsafe-slow-apply-ms", self.unsafe_slow_apply_ms, &SLOW_APPLIES_MS);
         checks.within("unsafe-machine-version", self.unsafe_machine_version, &MACHINE_VERSIONS);
@@ -226,10 +229,14 @@ impl Timing {
 impl Wal {
     fn check(&self, checks: &mut Checks) {
         let Self { segment_bytes, budget } = *self;
-        checks.within("wal.segment-bytes", segment_bytes, &SEGMENTS);
         let min = ByteSize(segment_bytes.0.saturating_mul(MIN_SEGMENTS_PER_BUDGET));
         let is_size = SEGMENTS.contains(&segment_bytes);
+        checks.require(is_size, "wal.segment-bytes", || {
+            let (min, max) = (SEGMENTS.start(), SEGMENTS.end());
+            format!("must be between {min} and {max}, got {}", segment_bytes.legible())
+        });
         checks.require(!is_size || budget >= min, "wal.budget", || {
+            let (segment_bytes, budget) = (segment_bytes.legible(), budget.legible());
             format!("must be at least {MIN_SEGMENTS_PER_BUDGET} times wal.segment-bytes = {segment_bytes}, \
                  got {budget}")
         });

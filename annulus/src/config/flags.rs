@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use annulus_engine::EngineKind;
 use annulus_runtime::logging::LogLevel;
+use annulus_text::units::count_in;
 use annulus_tls::TlsMode;
 
 use super::listen::ListenAddr;
@@ -120,7 +121,7 @@ pub struct Flags {
     #[arg(long)]
     pub insecure: bool,
     /// For tests: as a leader, delay applying entries by a random time of up to MS milliseconds
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = count_in(0..=u64::MAX))]
     pub unsafe_slow_apply_ms: Option<u64>,
     /// For tests: irreversibly upgrade the cluster to a state machine version that older releases do not support
     #[arg(long, value_name = "VERSION")]

@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use annulus_text::units::human_bytes;
+use annulus_text::units::{SizeError, human_bytes};
 
 use super::units::ByteSize;
 
@@ -32,7 +32,7 @@ impl Memory {
         let (min, max) = (ByteSize(*BUDGETS.start()), ByteSize(*BUDGETS.end()));
         match self {
             Self::Fixed(size) if BUDGETS.contains(&size.0) => Ok(size),
-            Self::Fixed(size) => Err(out_of_range(size)),
+            Self::Fixed(size) => Err(out_of_range(size.legible())),
             Self::Auto(None) => {
                 Err("auto cannot read the machine's memory (/proc/meminfo) or a cgroup limit; set a size such as 2GiB"
                     .to_owned())
@@ -73,18 +73,15 @@ impl FromStr for Memory {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == "auto" {
+        if text.trim() == "auto" {
             return Ok(Self::Auto(annulus_node::MemoryBudget::limit()));
         }
-        text.parse().map(Self::Fixed).map_err(|_| {
-            // Digits with a valid unit can only fail by overflowing.
-            let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-            if unit != text && format!("1{unit}").parse::<ByteSize>().is_ok() {
-                return out_of_range(text);
+        text.parse().map(Self::Fixed).map_err(|error| match error {
+            SizeError::TooLarge => out_of_range(text),
+            SizeError::Unclear(message) => message,
+            SizeError::Malformed(_) => {
+                format!("expected auto, or a size such as 2GiB or 10GB, got {text:?}")
             }
-            format!(
-                "expected auto, or a whole number with B, KiB, MiB or GiB, as in 2GiB, got {text:?}"
-            )
         })
     }
 }
@@ -108,11 +105,11 @@ mod tests {
 
     #[test]
     fn an_overflowing_size_is_out_of_range() {
-        for text in ["99999999999999GiB", "18446744073709551616B"] {
+        for text in ["99999999999999GiB", "18446744073709551616B", "99999999999999GB"] {
             let reason = format!("must be between 64MiB and 1024GiB, got {text}");
             assert_eq!(text.parse::<Memory>(), Err(reason));
         }
-        for text in ["", "GiB", "2", "1.5GiB", "-1GiB", "99999999999999GB"] {
+        for text in ["", "GiB", "half", "-1GiB"] {
             assert!(text.parse::<Memory>().unwrap_err().starts_with("expected auto"), "{text}");
         }
     }

@@ -91,9 +91,9 @@ settings! {
         /// Storage engine: `fjall`, `sled` or `memory` (for tests).
         #[serde(with = "units::text")]
         engine: EngineKind = EngineKind::Fjall,
-        /// Total memory for caches, buffers and queues, in MiB or GiB, at least 64MiB. The process uses about 50% more
-        /// than this, and more still with many connections. `auto` is half of what remains of the machine's memory, or
-        /// of a lower cgroup limit, after 128MiB.
+        /// Total memory for caches, buffers and queues, at least 64MiB. The process uses about 50% more than this, and
+        /// more still with many connections. `auto` is half of what remains of the machine's memory, or of a lower
+        /// cgroup limit, after 128MiB.
         #[serde(with = "units::text")]
         memory: Memory = Memory::Fixed(ByteSize(512 << 20)),
         /// How often the node verifies its log and compares the replicas of the groups that it leads, as `kvctl verify`
@@ -102,7 +102,7 @@ settings! {
         #[serde(with = "units::text")]
         verify_every: Duration = Duration::from_millis(10 * 60_000),
         /// Limit in bytes per second on creating, sending and installing snapshots, which moves and lagging nodes need.
-        /// A size in MiB or GiB, at least 8MiB; 0B means no limit. The limit is lifted only if a slow copy risks
+        /// It must be at least 8MiB; 0 means no limit. The limit is lifted only if a slow copy risks
         /// filling the sender's disk or losing the log entries that the receiver needs next, and for a backup's export
         /// after its first minute.
         #[serde(with = "units::text")]
@@ -203,12 +203,11 @@ settings! {
 settings! {
     /// The `[wal]` table.
     Wal {
-        /// Size of one log segment file, in B, KiB, MiB or GiB, from 1MiB to 128MiB. Rounded up to a multiple of 4KiB.
+        /// Size of one log segment file, from 1MiB to 128MiB. Rounded up to a multiple of 4KiB.
         #[serde(with = "units::text")]
         segment_bytes: ByteSize = ByteSize(16 << 20),
-        /// Total size of the log, in B, KiB, MiB or GiB, at least four segments. Beyond this size, entries that a
-        /// majority of replicas has stored in the engine are purged. A node that needs purged entries catches up from a
-        /// snapshot.
+        /// Total size of the log, at least four segments. Beyond this size, entries that a majority of replicas has
+        /// stored in the engine are purged. A node that needs purged entries catches up from a snapshot.
         #[serde(with = "units::text")]
         budget: ByteSize = ByteSize(512 << 20),
     }

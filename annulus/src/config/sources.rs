@@ -8,6 +8,7 @@ use std::path::Path;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_input;
 use annulus_text::decode::decode_text;
+use annulus_text::units::count_in;
 use toml::{Table, Value};
 
 use super::flags::Flags;
@@ -163,7 +164,9 @@ fn from_env(env: &BTreeMap<String, String>) -> Vec<SourcedValue> {
 fn value_of(text: &str, default: &Value) -> Value {
     let as_text = || Value::String(text.to_owned());
     match default {
-        Value::Integer(_) => text.parse::<i64>().map_or_else(|_| as_text(), Value::Integer),
+        Value::Integer(_) => {
+            count_in(i64::MIN..=i64::MAX)(text).map_or_else(|_| as_text(), Value::Integer)
+        }
         Value::Boolean(_) => text.parse::<bool>().map_or_else(|_| as_text(), Value::Boolean),
         Value::Array(_) => {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());

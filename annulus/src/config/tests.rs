@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use annulus_engine::EngineKind;
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::replace_file;
+use annulus_runtime::logging::LogLevel;
 use annulus_tls::TlsMode;
 use clap::Parser;
 use tempfile::TempDir;
@@ -67,8 +68,10 @@ fn non_default() -> Config {
         slow_request: ms(250),
         request_metrics: false,
         console_keys: ConsoleKeys::Off,
+        http_kv: true,
         snapshot_rate: ByteSize(0),
         log_format: LogFormat::Json,
+        log_level: LogLevel::Debug,
         tls_cert: PathBuf::from("n.pem"),
         tls_key: PathBuf::from("n.key"),
         tls_ca: PathBuf::from("ca.pem"),
@@ -222,7 +225,7 @@ fn all_problems_are_reported_at_once() {
     let content = "\
         nodeid = 1\n listen = 'here'\n zone = 'a b'\n weight = 1.234\n roles = ['king']\n\
         peer-listen = '10.0.0.1:7401'\n join = ['nowhere']\n\
-        [timing]\n heartbeat = 100\n lease = '400ms'\n [wal]\n segment-bytes = '16MB'\n";
+        [timing]\n heartbeat = 100\n lease = '400ms'\n [wal]\n segment-bytes = '16M'\n";
     let env = [("ANNULUS_INSECURE", "maybe"), ("ANNULUS_TIMING_PING", "0s")];
     let errors = load(content, &env, "--data-dir data").unwrap_err();
     let found: BTreeSet<&str> = names(&errors.problems).into_iter().collect();
@@ -245,7 +248,7 @@ fn all_problems_are_reported_at_once() {
     assert_eq!(errors.problems.len(), expected.len(), "{errors}");
     assert_eq!(errors.to_string().lines().count(), expected.len(), "{errors}");
     for expected_text in
-        ["invalid value \"maybe\" in ANNULUS_INSECURE", "100ms for milliseconds", "as in 16MiB"]
+        ["invalid value \"maybe\" in ANNULUS_INSECURE", "100ms for milliseconds", "could mean 16MB"]
     {
         assert!(errors.to_string().contains(expected_text), "{expected_text}: {errors}");
     }
@@ -449,7 +452,8 @@ fn every_flag_overrides_its_setting() {
         --http-listen 10.0.0.7:0 --advertise db-7.example:7400 \
         --peer-advertise [2001:db8::70]:7401 --join db-1.example:7401,[::1]:7411 --roles manager \
         --zone zürich-1 --weight 0.07 --engine sled --memory 96MiB --verify-every 2s \
-        --slow-request 250ms --request-metrics false --console-keys off --log-format json --insecure \
+        --slow-request 250ms --request-metrics false --console-keys off --http-kv \
+        --log-format json --log-level debug --insecure \
         --snapshot-rate 0B --unsafe-slow-apply-ms 7 --unsafe-machine-version 2 --tls-cert n.pem --tls-key n.key \
         --tls-ca ca.pem --tls-peer-ca peers.pem --tls-node-names *.db.example,db --tls-mode dial \
         --tls-admin-names root --jwks-file jwks.json --jwt-issuer idp --jwt-audience db --audit-log audit.log \
@@ -535,6 +539,32 @@ fn weights_are_parsed_and_printed_without_rounding() {
         let table: Table = format!("weight = {value}").parse().unwrap();
         let read: Weight = table["weight"].clone().try_into().unwrap();
         assert_eq!(read, Weight(hundredths), "{value}");
+    }
+}
+
+#[test]
+fn sizes_and_counts_are_read_as_typed_and_printed_for_older_releases() {
+    let file = "memory = '10GB'\nsnapshot-rate = 0\n[wal]\nsegment-bytes = '16 mb'";
+    let env = [("ANNULUS_WAL_BUDGET", "1.2Gi"), ("ANNULUS_UNSAFE_SLOW_APPLY_MS", "1_0")];
+    let config = load(file, &env, "--node-id 1 --data-dir data").unwrap();
+    assert_eq!(config.node_options().memory.total, 10_000_000_000);
+    assert_eq!(config.snapshot_rate, ByteSize(0));
+    assert_eq!(config.unsafe_slow_apply_ms, 10);
+    let printed = config.print();
+    for size in ["\"9765625KiB\"", "\"15625KiB\"", "\"1288490189B\""] {
+        assert!(printed.contains(size), "{size}: {printed}");
+    }
+    assert_eq!(load(&printed, &[], "").unwrap(), config);
+
+    for (content, reason) in [
+        ("memory = '10G'", "could mean 10GB"),
+        ("memory = 512", "missing unit"),
+        ("memory = '64MB'", "between 64MiB and 1024GiB, got 64MB"),
+        ("snapshot-rate = '8MB'", "at least 8MiB, or 0B for no limit, got 8MB"),
+        ("wal.segment-bytes = '1MB'", "between 1MiB and 128MiB, got 1MB"),
+    ] {
+        let found = problems(content);
+        assert!(found[0].reason.contains(reason), "{content}: {}", found[0]);
     }
 }
 

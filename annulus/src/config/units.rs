@@ -1,7 +1,7 @@
 //! Parses and formats values with units.
 //!
-//! Durations and sizes come from [`annulus_text::units`]. Parsing never rounds or assumes a unit, and its errors name
-//! the expected format ([`FormatError`]).
+//! Durations and sizes come from [`annulus_text::units`]. Parsing never assumes a unit, and its errors name the
+//! expected format ([`FormatError`]).
 //!
 //! Invariant: a displayed value parses back to the same value.
 

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use annulus_proto::v1;
+use annulus_text::units::count_in;
 use anyhow::Context as _;
 use clap::Args;
 
@@ -17,7 +18,7 @@ use crate::init::STARTUP_TIMEOUT;
 pub(super) struct ScaleArgs {
     /// Number of nodes that should run
     #[arg(value_name = "N", env = "AUTOSCALE_NODES")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
+    #[arg(value_parser = count_in(1..=64_u32))]
     count: u32,
     /// The drained nodes to stop
     #[arg(long, env = "AUTOSCALE_REMOVE", value_name = "ID,…")]

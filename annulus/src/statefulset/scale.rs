@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use annulus_runtime::RealDisk;
 use annulus_runtime::disk::read_input;
+use annulus_text::units::count_in;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use reqwest::{Certificate, Client, RequestBuilder};
@@ -29,7 +30,7 @@ pub struct ScaleArgs {
     namespace: String,
     /// Number of pods
     #[arg(long, env = "AUTOSCALE_NODES", value_name = "N")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_PODS)))]
+    #[arg(value_parser = count_in(1..=MAX_PODS))]
     replicas: u32,
     /// Addresses of the drained nodes, whose pods may be deleted
     #[arg(long, env = "AUTOSCALE_REMOVE_ADDRS", value_name = "HOST:PORT,…")]

@@ -18,6 +18,7 @@ use annulus_client::{Admin, Client, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_proto::v1::node_change::Change;
 use annulus_runtime::Env;
+use annulus_text::units::count_in;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use tokio::time::Instant;
@@ -51,7 +52,7 @@ struct Pods {
     #[arg(long)]
     domain: String,
     /// Number of pods that stay
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", value_parser = count_in(1..=u32::MAX))]
     replicas: u32,
 }
 

@@ -8,9 +8,8 @@ use std::time::Duration;
 use annulus_load::Workload;
 use annulus_load::drive::MAX_IN_FLIGHT;
 use annulus_load::space::{MAX_VALUE_BYTES, MIN_VALUE_BYTES};
-use annulus_text::units::{ByteSize, parse_duration};
-use clap::builder::RangedU64ValueParser;
-use clap::{Args, Parser, Subcommand, value_parser};
+use annulus_text::units::{ByteSize, SizeError, count_in, parse_duration};
+use clap::{Args, Parser, Subcommand};
 
 use crate::round::{Subject, VALUE_BYTES};
 
@@ -53,7 +52,7 @@ pub enum Action {
     #[command(hide = true)]
     Echo {
         addr: SocketAddr,
-        #[arg(default_value_t = VALUE_BYTES, value_parser = value_bytes())]
+        #[arg(default_value_t = VALUE_BYTES, value_parser = value_bytes)]
         value_bytes: usize,
     },
 }
@@ -73,10 +72,10 @@ pub struct Compare {
     #[arg(long, value_name = "DURATION", value_parser = read_delay)]
     pub read_delay: Option<Duration>,
     /// Number of rounds; the table shows the median across rounds
-    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "5", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "5", value_parser = count_in::<u64>(1..=600))]
     seconds: u64,
     /// Numbers of concurrent operations to measure
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "64,256,1000", value_parser = in_flight)]
@@ -84,10 +83,10 @@ pub struct Compare {
     /// Number of keys to preload; with several numbers, the stores grow and all rounds run at each
     /// [default: 10000, or values of five times --memory-limit]
     #[arg(long, value_name = "N,…", value_delimiter = ',')]
-    #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
+    #[arg(value_parser = count_in(1..=MAX_KEYS))]
     keys: Vec<u64>,
     /// Size of each value [default: 100, or 1024 with --memory-limit]
-    #[arg(long, value_name = "N", value_parser = value_bytes())]
+    #[arg(long, value_name = "N", value_parser = value_bytes)]
     value_bytes: Option<usize>,
     /// Systems to measure [default: all that are installed; `disk` only with --memory-limit or --read-delay]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
@@ -96,7 +95,7 @@ pub struct Compare {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "put,get", value_parser = workload)]
     pub workloads: Vec<Workload>,
     /// Duration of the measurement of each store's idle CPU time, in seconds
-    #[arg(long, value_name = "S", default_value = "2", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "2", value_parser = count_in::<u64>(1..=600))]
     idle_seconds: u64,
     /// Write the results of all rounds to this file as JSON
     #[arg(long, value_name = "FILE")]
@@ -162,10 +161,10 @@ pub struct Scan {
     #[arg(long, value_name = "PATH")]
     pub program: PathBuf,
     /// Number of keys in each store
-    #[arg(long, value_name = "N", default_value = "1000000", value_parser = value_parser!(u64).range(100..=5_000_000))]
+    #[arg(long, value_name = "N", default_value = "1000000", value_parser = count_in::<u64>(100..=5_000_000))]
     pub keys: u64,
     /// Number of rounds; the tables show the median across rounds
-    #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "3", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
     /// Path to `etcd` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
@@ -178,7 +177,7 @@ pub struct Overload {
     #[arg(long, value_name = "PATH")]
     pub program: PathBuf,
     /// Duration of the overload, and of the closed loop that it is compared with, in seconds
-    #[arg(long, value_name = "S", default_value = "60", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "60", value_parser = count_in::<u64>(1..=600))]
     pub seconds: u64,
     /// Print a missed bound on the goodput, but do not fail for it
     #[arg(long, hide = true)]
@@ -191,19 +190,19 @@ pub struct Watch {
     #[arg(long, value_name = "PATH", value_parser = program)]
     pub program: PathBuf,
     /// Number of watchers
-    #[arg(long, value_name = "N", default_value = "1000", value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value = "1000", value_parser = count_in::<u32>(1..=10_000))]
     pub watchers: u32,
     /// Number of writes in the burst that measures the event rate
-    #[arg(long, value_name = "N", default_value = "2000", value_parser = value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value = "2000", value_parser = count_in::<u32>(1..=1_000_000))]
     pub burst: u32,
     /// Writes per second while the latency is measured
-    #[arg(long, value_name = "N", default_value = "50", value_parser = value_parser!(u32).range(1..=10_000))]
+    #[arg(long, value_name = "N", default_value = "50", value_parser = count_in::<u32>(1..=10_000))]
     pub rate: u32,
     /// Duration of each latency measurement, in seconds
-    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u32).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "5", value_parser = count_in::<u32>(1..=600))]
     pub seconds: u32,
     /// Number of rounds; the table shows the median across rounds
-    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "5", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
     /// Path to `etcd` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
@@ -216,16 +215,16 @@ pub struct Transfer {
     #[arg(long, value_name = "PATH", value_parser = program)]
     pub program: PathBuf,
     /// Number of accounts; fewer accounts cause more conflicts
-    #[arg(long, value_name = "N", default_value = "10000", value_parser = value_parser!(u64).range(2..=1_000_000))]
+    #[arg(long, value_name = "N", default_value = "10000", value_parser = count_in::<u64>(2..=1_000_000))]
     pub accounts: u64,
     /// Number of clients, each with one transfer in flight
     #[arg(long, value_name = "N", default_value = "256", value_parser = in_flight)]
     pub in_flight: usize,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "5", value_parser = count_in::<u64>(1..=600))]
     pub seconds: u64,
     /// Number of rounds; the table shows the median across rounds
-    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "5", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
     /// Path to `etcd` [default: found on PATH]
     #[arg(long, value_name = "PATH", default_value = "etcd", hide_default_value = true)]
@@ -238,13 +237,13 @@ pub struct Leases {
     #[arg(long, value_name = "PATH", value_parser = program)]
     pub program: PathBuf,
     /// Number of leases, each with one key
-    #[arg(long, value_name = "N", default_value = "50000", value_parser = value_parser!(u64).range(1..=500_000))]
+    #[arg(long, value_name = "N", default_value = "50000", value_parser = count_in::<u64>(1..=500_000))]
     pub leases: u64,
     /// TTL of each lease, in seconds
-    #[arg(long, value_name = "S", default_value = "30", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "30", value_parser = count_in::<u64>(1..=600))]
     pub ttl_seconds: u64,
     /// Duration of the CPU measurement, in seconds; each lease causes about one write a minute
-    #[arg(long, value_name = "S", default_value = "90", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "90", value_parser = count_in::<u64>(1..=600))]
     pub seconds: u64,
 }
 
@@ -264,10 +263,10 @@ pub struct Cache {
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1,64,1000", value_parser = in_flight)]
     pub in_flight: Vec<usize>,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value = "3", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "3", value_parser = count_in::<u64>(1..=600))]
     pub seconds: u64,
     /// Number of rounds; the table shows the median across rounds
-    #[arg(long, value_name = "N", default_value = "3", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "3", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
 }
 
@@ -280,10 +279,10 @@ pub struct Tls {
     #[arg(long, value_name = "N", default_value = "1000", value_parser = in_flight)]
     pub in_flight: usize,
     /// Duration of each measurement, in seconds
-    #[arg(long, value_name = "S", default_value = "5", value_parser = value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "S", default_value = "5", value_parser = count_in::<u64>(1..=600))]
     pub seconds: u64,
     /// Number of rounds; the table shows the median across rounds
-    #[arg(long, value_name = "N", default_value = "5", value_parser = value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value = "5", value_parser = count_in::<u32>(1..=100))]
     pub rounds: u32,
 }
 
@@ -292,7 +291,7 @@ fn program(text: &str) -> std::io::Result<PathBuf> {
 }
 
 fn memory_limit(text: &str) -> Result<ByteSize, String> {
-    let limit: ByteSize = text.parse()?;
+    let limit: ByteSize = text.parse().map_err(|error: SizeError| error.to_string())?;
     if limit.0 < 16 << 20 { Err("must be at least 16MiB".to_owned()) } else { Ok(limit) }
 }
 
@@ -302,12 +301,13 @@ fn read_delay(text: &str) -> Result<Duration, String> {
 }
 
 fn in_flight(text: &str) -> Result<usize, String> {
-    let number = text.parse::<usize>().ok().filter(|number| (1..=MAX_IN_FLIGHT).contains(number));
+    let number = count_in(1..=MAX_IN_FLIGHT)(text).ok();
     number.ok_or_else(|| format!("expected comma-separated integers from 1 to {MAX_IN_FLIGHT}"))
 }
 
-fn value_bytes() -> RangedU64ValueParser<usize> {
-    RangedU64ValueParser::new().range(MIN_VALUE_BYTES as u64..=MAX_VALUE_BYTES as u64)
+fn value_bytes(text: &str) -> Result<usize, String> {
+    let size = ByteSize::parse_or_bytes(text).map_err(|error| error.to_string())?;
+    count_in(MIN_VALUE_BYTES..=MAX_VALUE_BYTES)(&size.0.to_string())
 }
 
 fn workload(text: &str) -> Result<Workload, &'static str> {
@@ -343,6 +343,9 @@ mod tests {
         let limited = parse("--memory-limit 256MiB").unwrap();
         assert_eq!((limited.key_counts(), limited.value_bytes()), ([1_310_720].into(), 1_024));
         assert!(limited.measures(Subject::Disk, Workload::Get));
+
+        let typed = parse("--keys 1_000,2_000 --value-bytes 4KiB").unwrap();
+        assert_eq!((typed.key_counts(), typed.value_bytes()), ([1_000, 2_000].into(), 4_096));
 
         let some = parse("--systems annulus-unary,etcd --workloads put --keys 30,10,30").unwrap();
         assert_eq!(Vec::from_iter(some.key_counts()), [10, 30]);

@@ -27,7 +27,7 @@ use crate::store::System;
 const OOM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
-#[error("a server was killed for lack of memory, with a limit of {0}")]
+#[error("a server was killed for lack of memory, with a limit of {}", .0.legible())]
 pub struct OutOfMemory(ByteSize);
 
 pub struct Launcher {

@@ -56,7 +56,7 @@ pub fn show(results: &Results) -> String {
         "{}-byte values, everything on one machine, medians across rounds: {rounds}",
         results.value_bytes
     );
-    if let Some(limit) = results.memory_limit_bytes.map(ByteSize) {
+    if let Some(limit) = results.memory_limit_bytes.map(|bytes| ByteSize(bytes).legible()) {
         let settings = results.memory_settings.join(", ");
         let _ = writeln!(text, "{limit} per server, including the page cache ({settings})");
     }

@@ -1,17 +1,19 @@
-//! Durations and byte sizes, shared by `kvctl` and the node configuration.
+//! Durations, byte sizes and counts, shared by `kvctl` and the node configuration.
 //!
-//! Parsing never rounds a value or assumes a unit. `Display` prints a whole number with one unit,
+//! Parsing never guesses a unit, and never rounds a duration. `Display` prints a whole number with one unit,
 //! because older releases must be able to parse printed configuration and flags.
+
+mod count;
+mod size;
 
 use std::fmt;
 use std::str::FromStr;
 
-use bytesize::{GIB, KIB, MIB};
+pub use self::count::{count_in, parse_count};
+pub use self::size::{ByteSize, SizeError};
 
 /// The units that are printed, largest first. Older releases do not accept hours or days.
 const TIME_UNITS: &[(&str, u64)] = &[("m", 60_000), ("s", 1_000), ("ms", 1)];
-/// Size units, largest first. `MB` and `M` are rejected because tools disagree on whether they mean `MiB`.
-const SIZE_UNITS: &[(&str, u64)] = &[("GiB", GIB), ("MiB", MIB), ("KiB", KIB), ("B", 1)];
 
 /// The maximum length of a duration, excluding leading zeros. `humantime` panics if several terms add up to exactly
 /// 2^64 seconds, which takes more characters than this.
@@ -69,27 +71,6 @@ impl FromStr for Duration {
 impl fmt::Display for Duration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_exact(f, self.0, TIME_UNITS)
-    }
-}
-
-/// A number of bytes, written as `4096B`, `64KiB`, `16MiB` or `1GiB`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ByteSize(pub u64);
-
-impl FromStr for ByteSize {
-    type Err = String;
-
-    // The parser of `bytesize` truncates fractions and saturates on overflow without an error.
-    fn from_str(text: &str) -> Result<Self, String> {
-        parse_exact(text, SIZE_UNITS).map(Self).ok_or_else(|| {
-            format!("expected a whole number with B, KiB, MiB or GiB, as in 16MiB, got {text:?}")
-        })
-    }
-}
-
-impl fmt::Display for ByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_exact(f, self.0, SIZE_UNITS)
     }
 }
 
@@ -168,14 +149,11 @@ mod tests {
     }
 
     #[test]
-    fn values_that_are_ambiguous_or_would_need_rounding_are_rejected() {
+    fn durations_that_are_ambiguous_or_would_need_rounding_are_rejected() {
         let malformed = ["", "0", "1", "1.5", "1m30", "ms", "s1", "-1s", "+1ms", "1 5s", "1S"];
         let lossy = ["1M", "1y", "500us", "1.5ms", "1.0001s", "18446744073709552s"];
         for text in malformed.into_iter().chain(lossy).chain(["18446744073709551615s1000ms"]) {
             assert!(text.parse::<Duration>().is_err(), "{text}");
-        }
-        for text in ["", "1", "16MB", "16M", "16 MiB", "1.5GiB", "17179869184GiB"] {
-            assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
     }
 
@@ -183,7 +161,7 @@ mod tests {
     fn whole_numbers_parse_exactly_and_round_trip() {
         fn check<T>(units: &[(&str, u64)], new: fn(u64) -> T)
         where
-            T: FromStr<Err = String> + fmt::Display + fmt::Debug + PartialEq,
+            T: FromStr<Err: fmt::Debug + PartialEq> + fmt::Display + fmt::Debug + PartialEq,
         {
             let mut rng = fastrand::Rng::with_seed(1);
             for (unit, factor) in units.iter().cycle().take(10_000) {
@@ -197,6 +175,6 @@ mod tests {
             }
         }
         check(&[TIME_UNITS, &[("h", 3_600_000), ("d", 86_400_000)]].concat(), Duration);
-        check(SIZE_UNITS, ByteSize);
+        check(size::SIZE_UNITS, ByteSize);
     }
 }

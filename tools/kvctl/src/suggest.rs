@@ -9,6 +9,7 @@ mod words;
 use std::ffi::OsString;
 
 use annulus_text::spelling::nearest;
+use annulus_text::units::parse_count;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use self::words::{COMMANDS, OPTIONS, PUT_WORDS};
@@ -115,6 +116,11 @@ fn argument(all: &clap::Command, word: &str, line: &[&str]) -> Option<String> {
             )),
             _ => None,
         };
+    }
+    // clap takes a negative number with underscores for a short option, and reports its first digit.
+    let mut numbers = line.iter().filter(|other| other.starts_with(word) && other.contains('_'));
+    if let Some(number) = numbers.find_map(|other| parse_count(other).ok()) {
+        return Some(format!("write a negative number without underscores: {number}"));
     }
     let bare = word.split('=').next().unwrap_or(word);
     if let Some((_, hint)) = OPTIONS.iter().find(|(words, _)| words.contains(&bare)) {

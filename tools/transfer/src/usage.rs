@@ -72,7 +72,7 @@ impl fmt::Display for Amount {
 
 /// For example `10GiB and 5000 keys with eviction`.
 pub fn limits_text(quota: &v1::Quota) -> String {
-    let bytes = quota.max_bytes.map(|max| ByteSize(max).to_string());
+    let bytes = quota.max_bytes.map(|max| ByteSize(max).legible());
     let keys = quota.max_keys.map(|max| counted(max, "key"));
     match Vec::from_iter(bytes.into_iter().chain(keys)).join(" and ") {
         limits if limits.is_empty() => "counting only".to_owned(),

@@ -324,6 +324,9 @@ fn every_change_has_a_description() {
         ("settings set balance_after 5s", "set balance_after to 5s"),
         ("settings set merge_after 90s", "set merge_after to 90s"),
         ("settings set merge_after off", "set merge_after to off"),
+        ("settings set max_group_bytes 10gb", "set max_group_bytes to 10GB"),
+        ("settings set max_group_bytes 1.5Gi", "set max_group_bytes to 1536MiB"),
+        ("settings set down_after_ms 60_000", "set down_after_ms to 60000"),
         ("settings set max_group_bytes 1048576", "set max_group_bytes to 1MiB"),
     ] {
         let line = format!("kvctl {line}");

@@ -107,7 +107,7 @@ impl fmt::Display for AdminChange {
                     write!(f, " growth to {}", on_or_off(enabled))?;
                 }
                 if let Some(bytes) = settings.max_group_bytes {
-                    write!(f, " max_group_bytes to {}", ByteSize(bytes))?;
+                    write!(f, " max_group_bytes to {}", ByteSize(bytes).legible())?;
                 }
                 Ok(())
             }

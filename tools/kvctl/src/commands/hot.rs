@@ -4,6 +4,7 @@ use annulus_client::Error;
 use annulus_proto::v1;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
+use annulus_text::units::count_in;
 use annulus_types::{RoutingTable, ShardId};
 use serde::Serialize;
 
@@ -22,7 +23,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Number of keys, and of shards, to list: 1 to 100
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = count_in(1..=100_u32))]
     pub limit: u32,
 }
 

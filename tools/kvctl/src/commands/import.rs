@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use annulus_client::{Error, ErrorKind};
+use annulus_text::units::count_in;
 use annulus_transfer::import::{
     self as library, Column, Delimiter, Encoding, Input, Options, Report, Source, parse_column,
     parse_delimiter, parse_encoding, redis,
@@ -106,7 +107,7 @@ struct CsvOptions {
     #[arg(long, value_name = "CHAR", value_parser = parse_delimiter)]
     delimiter: Option<Delimiter>,
     /// Leave out the first N lines, such as a title that looks like a row
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = count_in(0..=u64::MAX))]
     skip_lines: Option<u64>,
 }
 

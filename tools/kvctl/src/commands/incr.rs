@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use annulus_client::{Consistency, Counted, Error, IncrResult, MayHaveApplied};
 use annulus_text::json::BytesField;
-use annulus_text::units::parse_duration;
+use annulus_text::units::{count_in, parse_duration};
 use bytes::Bytes;
 use clap::Args;
 use serde::Serialize;
@@ -39,12 +39,13 @@ pub struct Incr {
     pub key: String,
     /// Amount to add; may be negative
     #[arg(value_name = "N", allow_negative_numbers = true, default_value_t = 1)]
+    #[arg(value_parser = count_in(i64::MIN..=i64::MAX))]
     pub delta: i64,
     /// Change nothing if the result would be below this value
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count_in(i64::MIN..=i64::MAX))]
     pub min: Option<i64>,
     /// Change nothing if the result would be above this value
-    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count_in(i64::MIN..=i64::MAX))]
     pub max: Option<i64>,
     /// Expire the key after this time, unless it already has a TTL or a lease. Later increments do not extend it
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]

@@ -10,7 +10,7 @@ use annulus_proto::v1;
 use annulus_proto::v1::quota_change::Change;
 use annulus_text::json::BytesField;
 use annulus_text::table::{Table, commas, numbers, or_dash, words};
-use annulus_text::units::human_bytes;
+use annulus_text::units::{count_in, human_bytes};
 use annulus_transfer::Connection;
 use annulus_transfer::mirror::{limit_warning, record_cache};
 use annulus_transfer::usage::{Amount, find, measure};
@@ -36,7 +36,7 @@ before replication. A quota without limits only counts. `set` replaces the whole
 should stay. It first measures a prefix that is not counted yet, for up to --timeout.
 
 Examples:
-  kvctl quota set shop/ --bytes 10GiB --keys 5000000
+  kvctl quota set shop/ --bytes 10GiB --keys 5_000_000
   kvctl quota set logs/
   kvctl quota set redis/1/ --bytes 2GiB --evict --dry-run
   kvctl quota list
@@ -70,7 +70,7 @@ struct QuotaTarget {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("limit").multiple(true))]
 struct QuotaSet {
-    /// Limit on the size of the keys and values, such as 10GiB
+    /// Limit on the size of the keys and values, such as 10GiB or 500MB
     #[arg(long, value_name = "SIZE", group = "limit", value_parser = parse_bytes)]
     bytes: Option<u64>,
     /// Limit on the number of keys
@@ -88,7 +88,7 @@ fn parse_bytes(text: &str) -> Result<u64, String> {
 }
 
 fn parse_keys(text: &str) -> Result<u64, String> {
-    at_least_one(text.parse::<u64>().map_err(|_| "expected a whole number, as in 5000".to_owned())?)
+    at_least_one(count_in(0..=u64::MAX)(text)?)
 }
 
 fn at_least_one(limit: u64) -> Result<u64, String> {

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use annulus_client::{Consistency, Error, KeyRange, MayHaveApplied, Receipt, ScanEntry};
 use annulus_text::json::{BytesField, json_line};
 use annulus_text::table::{Table, numbers, or_dash, words};
+use annulus_text::units::count_in;
 use annulus_transfer::files::io_error;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use clap::Args;
@@ -82,7 +83,7 @@ pub struct Scan {
     #[arg(long, conflicts_with_all = ["reverse", "delimiter"])]
     unordered: bool,
     /// Stop after this many keys. If more remain, a page token is printed to standard error
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = count_in(1..=u64::MAX))]
     limit: Option<u64>,
     /// Omit the values
     #[arg(long)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use annulus_client::{Admin, Error, ErrorKind};
 use annulus_proto::v1;
 use annulus_text::table::pairs;
-use annulus_text::units::{ByteSize, parse_duration};
+use annulus_text::units::{ByteSize, count_in, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 
@@ -130,9 +130,12 @@ impl SettingsSet {
         };
         let mut settings = v1::SettingsChange::default();
         match (self.name, value) {
-            (SettingName::DownAfterMs, _) => match value.parse() {
+            (SettingName::DownAfterMs, _) => match count_in(0..=u64::MAX)(value) {
                 Ok(ms) => settings.down_after_ms = Some(ms),
-                Err(_) => return wrong("a whole number of milliseconds"),
+                Err(why) => {
+                    let message = format!("{why}; down_after_ms is a number of milliseconds");
+                    return Err(Error::bad_request("value", message));
+                }
             },
             (SettingName::Rebalance, "auto") => settings.rebalance_manual = Some(false),
             (SettingName::Rebalance, "manual") => settings.rebalance_manual = Some(true),
@@ -293,7 +296,7 @@ fn settings_table(view: &SettingsView) -> String {
     lines.extend(view.rebalance.map(|mode| ("rebalance", mode.to_owned())));
     lines.extend(view.paused.map(|paused| ("paused", paused.to_string())));
     lines.extend(view.growth.map(|growth| ("growth", growth.to_owned())));
-    lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).to_string())));
+    lines.extend(view.max_group_bytes.map(|max| ("max_group_bytes", ByteSize(max).legible())));
     lines.extend(view.merge_after_ms.map(|ms| ("merge_after", time_or_off(ms))));
     lines.extend(view.balance.map(|mode| ("balance", mode.to_owned())));
     lines.extend(view.balance_after_ms.map(|ms| ("balance_after", time_or_off(ms))));

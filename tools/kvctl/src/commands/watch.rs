@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use annulus_client::{Change, ChangeKind, Error, Position, WatchEvent, Watcher};
 use annulus_text::json::{BytesField, json_line};
+use annulus_text::units::count_in;
 use clap::Args;
 use rustix::process::Signal;
 use serde::Serialize;
@@ -58,7 +59,7 @@ pub struct Watch {
     #[arg(long)]
     show_position: bool,
     /// Stop after this many changes
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", value_parser = count_in(1..=u64::MAX))]
     limit: Option<u64>,
 }
 

@@ -5,8 +5,7 @@ use annulus_health::Purpose;
 use annulus_proto::v1;
 use annulus_text::names::GroupNames;
 use annulus_text::table::{Table, commas, numbers, or_dash, pairs, words};
-use annulus_text::units::{counted, human_bytes};
-use clap::value_parser;
+use annulus_text::units::{count_in, counted, human_bytes};
 use serde::Serialize;
 
 use crate::commands::shortages::ShortageView;
@@ -31,7 +30,7 @@ const MAX_NAMED_GROUPS: usize = 12;
 #[group(id = "change", required = true, multiple = true)]
 pub struct Args {
     /// Add 1 to 250 nodes of the default weight, each to the zone with the least weight
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=250))]
+    #[arg(long, value_name = "N", value_parser = count_in(1..=250_u32))]
     add_nodes: Option<u32>,
     /// Lose these nodes for good; separate ids with commas
     #[arg(long, value_name = "ID", value_delimiter = ',')]

@@ -432,7 +432,9 @@ impl Setting {
             Self::DownAfterMs(ms) => format!("set down_after_ms to {ms}"),
             Self::RebalanceManual(true) => "set rebalance to manual".to_owned(),
             Self::RebalanceManual(false) => "set rebalance to auto".to_owned(),
-            Self::MaxGroupBytes(bytes) => format!("set max_group_bytes to {}", ByteSize(bytes)),
+            Self::MaxGroupBytes(bytes) => {
+                format!("set max_group_bytes to {}", ByteSize(bytes).legible())
+            }
             Self::MergeAfterMs(0) => "set merge_after to off".to_owned(),
             Self::MergeAfterMs(ms) => {
                 format!("set merge_after to {}", annulus_text::units::Duration::from_millis(ms))

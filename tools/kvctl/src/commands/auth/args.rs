@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use annulus_text::units::parse_duration;
+use annulus_text::units::{count_in, parse_duration};
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::consent::Consent;
@@ -75,7 +75,7 @@ pub enum UserCommand {
         /// User name
         name: String,
         /// Calls per second at each node; 0 removes the limit
-        #[arg(value_name = "N")]
+        #[arg(value_name = "N", value_parser = count_in(0..=u32::MAX))]
         rate: u32,
         #[command(flatten)]
         consent: Consent,

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use annulus_text::decode::{decode_text, with_lf};
-use annulus_text::units::parse_duration;
+use annulus_text::units::{parse_count, parse_duration};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
@@ -86,6 +86,13 @@ fn time_of_day<'de, D: Deserializer<'de>>(input: D) -> Result<u32, D::Error> {
     })
 }
 
+/// Says how to write the number in a line such as `connections = 1,000`, which is only a syntax error to TOML.
+fn comma_advice(line: &str) -> Option<String> {
+    let value = line.split('#').next()?.split_once('=')?.1.trim();
+    let has_comma = value.starts_with(|c: char| c.is_ascii_digit()) && value.contains(',');
+    if has_comma { parse_count(value).err() } else { None }
+}
+
 fn within(field: &str, value: u32, range: RangeInclusive<u32>) -> Result<(), String> {
     if range.contains(&value) {
         return Ok(());
@@ -101,7 +108,9 @@ impl Policy {
             let start = error.span().map_or(0, |span| span.start);
             let index = text.bytes().take(start).filter(|byte| *byte == b'\n').count();
             let line: String = text.lines().nth(index).unwrap_or("").chars().take(60).collect();
-            let message = error.message().replace("expected u32", "expected a whole number");
+            let message = comma_advice(&line).unwrap_or_else(|| {
+                error.message().replace("expected u32", "expected a whole number")
+            });
             format!("line {} ({line:?}): {message}", index + 1)
         })?;
         policy.check()?;
@@ -178,6 +187,7 @@ mod tests {
             ("cpu-percent = 0.7", "expected a whole number"),
             ("disk-percent = 95", "disk-percent must be from 1 to 90"),
             ("connections = 0", "connections must be from 1"),
+            ("connections = 1,000 # each", "could mean 1000 or 1;"),
             ("scale-in-step = 0", "scale-in-step must be from 1"),
             ("interval = \"15\"", "missing unit"),
             ("interval = 15", "such as \"15s\""),

@@ -1,7 +1,7 @@
 //! `backup prune`.
 
 use annulus_client::Error;
-use annulus_text::units::{Duration, counted, human_bytes};
+use annulus_text::units::{Duration, count_in, counted, human_bytes};
 use annulus_transfer::backup::{self, BackupId, PrunePlan};
 use clap::Args;
 use serde::Serialize;
@@ -26,7 +26,7 @@ Examples:
 #[command(group = clap::ArgGroup::new("limits").multiple(true))]
 pub struct Retention {
     /// Delete old backups, but keep the newest N complete ones
-    #[arg(long, group = "limits", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, group = "limits", value_name = "N", value_parser = count_in(1..=u32::MAX))]
     keep: Option<u32>,
     /// Delete old backups, but keep every moment of this period restorable, such as 30d
     #[arg(long, group = "limits", value_name = "AGE")]

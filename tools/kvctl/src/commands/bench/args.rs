@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use annulus_load::{Distribution, Tags, Workload, drive, space};
+use annulus_text::units::parse_count;
 use clap::{Args, ValueEnum};
+
+use crate::options::parse_size;
 
 pub const HELP: &str = "\
 The benchmark writes keys named kvctl-bench:RUN:NUMBER, where RUN is a random id of eight hexadecimal digits.
@@ -43,26 +46,26 @@ pub struct Bench {
     /// Mix of operations to run
     #[arg(long, value_enum, value_name = "NAME", default_value = "b")]
     pub workload: WorkloadName,
-    /// Concurrent operations, 1 to 65,536 [default: 64, or 1,024 with --rate]
+    /// Concurrent operations, 1 to 65536 [default: 64, or 1024 with --rate]
     #[arg(long, value_name = "N", value_parser = in_flight)]
     pub in_flight: Option<usize>,
-    /// Seconds to measure after a one-second warm-up, 1 to 3,600
+    /// Seconds to measure after a one-second warm-up, 1 to 3600
     #[arg(long, value_name = "S", value_parser = seconds, default_value = "10")]
     pub seconds: u64,
     /// Start this many operations per second, whether or not earlier ones have finished (open loop). Latency is
     /// measured from each operation's scheduled start. Without --rate, an operation starts when another finishes
     #[arg(long, value_name = "R", value_parser = rate)]
     pub rate: Option<f64>,
-    /// Value size in bytes, 20 to 1,048,576
+    /// Value size, such as 100 or 4KiB, from 20 bytes to 1MiB
     #[arg(long, value_name = "B", value_parser = value_bytes, default_value = "100")]
     pub value_bytes: usize,
-    /// Number of keys, 1 to 10,000,000
+    /// Number of keys, 1 to 10_000_000
     #[arg(long, value_name = "K", value_parser = keys, default_value = "10000")]
     pub keys: u64,
     /// Key distribution [default: depends on the workload]
     #[arg(long, value_enum, value_name = "NAME")]
     pub distribution: Option<DistributionName>,
-    /// Spread the keys equally over tags: a count up to 100,000 (for tenant0, tenant1 and so on), or names separated
+    /// Spread the keys equally over tags: a count up to 100_000 (for tenant0, tenant1 and so on), or names separated
     /// by commas
     #[arg(long, value_name = "TAGS", value_parser = tags)]
     pub tags: Option<TagList>,
@@ -101,7 +104,7 @@ impl Bench {
 /// The value of `--tags`.
 #[derive(Clone, Debug)]
 pub struct TagList {
-    /// The text as it was typed. It needs no quotes in a shell.
+    /// The count, or the names as they were typed. It needs no quotes in a shell.
     argument: String,
     names: Vec<String>,
 }
@@ -160,9 +163,13 @@ impl From<DistributionName> for Distribution {
     }
 }
 
-/// Parses an integer in `min..=max`. `remedy` is appended to the error.
 fn parse_in_range(text: &str, min: u64, max: u64, remedy: &str) -> Result<u64, String> {
-    let number = text.parse::<u64>().ok().filter(|number| (min..=max).contains(number));
+    in_range(parse_count(text)?, min, max, remedy)
+}
+
+/// Checks that `number` is in `min..=max`. `remedy` is appended to the error.
+fn in_range(number: i128, min: u64, max: u64, remedy: &str) -> Result<u64, String> {
+    let number = u64::try_from(number).ok().filter(|number| (min..=max).contains(number));
     number.ok_or_else(|| format!("expected an integer from {min} to {max}; {remedy}"))
 }
 
@@ -178,7 +185,7 @@ fn seconds(text: &str) -> Result<u64, String> {
 fn value_bytes(text: &str) -> Result<usize, String> {
     let (min, max) = (space::MIN_VALUE_BYTES as u64, space::MAX_VALUE_BYTES as u64);
     let remedy = "a value needs room for its key and write number, and must fit the size limit";
-    parse_in_range(text, min, max, remedy).map(|number| number as usize)
+    in_range(parse_size(text)?.into(), min, max, remedy).map(|number| number as usize)
 }
 
 fn keys(text: &str) -> Result<u64, String> {
@@ -187,13 +194,12 @@ fn keys(text: &str) -> Result<u64, String> {
 
 fn tags(text: &str) -> Result<TagList, String> {
     let has_names = text.contains(|c: char| c == ',' || c.is_alphabetic());
-    let names = if has_names {
-        tag_names(text)?
-    } else {
-        let count = parse_in_range(text, 1, MAX_TAGS, "to name the tags, write red,green,blue")?;
-        (0..count).map(|number| format!("tenant{number}")).collect()
-    };
-    Ok(TagList { argument: text.to_owned(), names })
+    if has_names {
+        return Ok(TagList { argument: text.to_owned(), names: tag_names(text)? });
+    }
+    let count = parse_in_range(text, 1, MAX_TAGS, "to name the tags, write red,green,blue")?;
+    let names = (0..count).map(|number| format!("tenant{number}")).collect();
+    Ok(TagList { argument: count.to_string(), names })
 }
 
 fn tag_names(text: &str) -> Result<Vec<String>, String> {
@@ -219,7 +225,13 @@ fn rate(text: &str) -> Result<f64, String> {
     let is_valid = |rate: &f64| (0.1..=drive::MAX_RATE).contains(rate);
     let problem =
         "expected 0.1 to 1000000 operations per second; omit --rate to run as fast as possible";
-    text.parse::<f64>().ok().filter(is_valid).ok_or_else(|| problem.to_owned())
+    let rate = match text.trim().parse() {
+        Ok(rate) => rate,
+        Err(_) => {
+            parse_count(text).map_err(|why| format!("{why}; a fraction is written as 0.5"))? as f64
+        }
+    };
+    if is_valid(&rate) { Ok(rate) } else { Err(problem.to_owned()) }
 }
 
 fn run(text: &str) -> Result<String, String> {

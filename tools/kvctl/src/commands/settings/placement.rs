@@ -8,7 +8,7 @@ use annulus_client::{Client, Error};
 use annulus_proto::v1;
 use annulus_ring::placement::MAX_REPLICATION;
 use annulus_text::names::GroupNames;
-use annulus_text::units::human_bytes;
+use annulus_text::units::{count_in, human_bytes};
 use serde::Serialize;
 
 use crate::commands::admin::names;
@@ -27,7 +27,7 @@ const MIN_FREE_BYTES: u64 = 1 << 30;
 const HIGH_USE_PERCENT: u64 = 80;
 
 pub fn parse_replication(value: &str) -> Result<v1::PlacementChange, Error> {
-    let factor = value.parse::<u32>().ok().filter(|it| (1..=MAX_REPLICATION).contains(it));
+    let factor = count_in(1..=MAX_REPLICATION)(value).ok();
     if factor.is_none() {
         let message = format!("expected a number from 1 to {MAX_REPLICATION}, got {value:?}");
         return Err(Error::bad_request("value", message));
