@@ -245,8 +245,9 @@ impl Layout {
         if let Some(size) = self.auto_memory()? {
             variables.insert(MEMORY_VARIABLE.to_owned(), size.to_string());
         }
-        // Anyone who reaches the console of a local cluster also reaches its client port.
+        // Anyone who reaches the HTTP port of a local cluster also reaches its client port.
         variables.entry("ANNULUS_CONSOLE_KEYS".to_owned()).or_insert_with(|| "on".to_owned());
+        variables.entry("ANNULUS_HTTP_KV".to_owned()).or_insert_with(|| "true".to_owned());
         start_child(disk, &self.program, &self.log(id), args, &variables, kill_on_drop)
             .with_context(|| format!("cannot start node {id}"))
     }

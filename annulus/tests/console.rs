@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::http_kv::Curl;
 use crate::support::{connect, program, start_with_shards};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -185,7 +186,7 @@ async fn lock_shows_its_holder_and_queue(client: &Client, viewer: &Viewer) {
 }
 
 #[tokio::test]
-async fn key_browser_has_exactly_the_rights_of_its_user() {
+async fn key_browser_and_http_api_have_exactly_the_rights_of_their_user() {
     let (certificates, validity) = (TempDir::new().unwrap(), Validity::days(1));
     let file = |name: &str| certificates.path().join(name);
     let ca = Authority::new("test", validity).unwrap();
@@ -199,7 +200,8 @@ async fn key_browser_has_exactly_the_rights_of_its_user() {
         ("audit-log", "audit"),
     ];
     let flags = files.map(|(flag, name)| format!("--{flag}={}", file(name).display()));
-    let flags = flags.into_iter().chain([format!("--tls-node-names={NODE_NAME}")]).collect();
+    let others = [format!("--tls-node-names={NODE_NAME}"), "--http-kv".to_owned()];
+    let flags = flags.into_iter().chain(others).collect();
     let tls = ClientTls::from_ca_file(file("ca.pem")).unwrap();
     let admin_tls = tls.clone().identity_files(file("admin.pem"), file("admin.key")).unwrap();
     let layout = Layout { flags, client_tls: Some(admin_tls), ..Layout::default() };
@@ -237,6 +239,7 @@ async fn key_browser_has_exactly_the_rights_of_its_user() {
         }
         let lock = reader.json("key?key=shop/lock").await;
         assert!(lock["lease"]["remaining_ms"].is_null(), "another user owns the lease: {lock}");
+        Box::pin(http_api_checks_rights([&anonymous, &monitor, &reader])).await;
     }
     let is_audited = || async {
         let log = std::fs::read_to_string(file("audit")).unwrap_or_default();
@@ -244,6 +247,23 @@ async fn key_browser_has_exactly_the_rights_of_its_user() {
             .any(|it| ["refusal", "\"shop\"", "'payroll'"].iter().all(|part| it.contains(part)))
     };
     wait_until("the refusal is audited", READY, is_audited).await.unwrap();
+}
+
+async fn http_api_checks_rights(users: [&Viewer; 3]) {
+    for (method, path, expected) in [
+        ("GET", "/shop/cart", [401, 403, 200]),
+        ("GET", "/payroll", [401, 403, 403]),
+        ("GET", "?prefix=shop/", [401, 403, 200]),
+        ("GET", "?prefix=", [401, 403, 403]),
+        ("PUT", "/shop/cart", [401, 403, 403]),
+        ("DELETE", "/shop/cart", [401, 403, 403]),
+    ] {
+        for (user, status) in users.iter().zip(expected) {
+            let curl = Curl { addr: user.addr.clone(), tls: user.tls.clone() };
+            let reply = curl.send(method, path, &user.headers, b"").await;
+            assert_eq!(reply.status, status, "{method} {path}: {reply:?}");
+        }
+    }
 }
 
 /// Enables access control, and returns the tokens of a monitor and of a user who may only read `shop/`.

@@ -29,6 +29,7 @@ mod fresh_cluster;
 mod growth;
 mod harness;
 mod health;
+mod http_kv;
 mod import_export;
 mod init;
 mod join;

@@ -65,6 +65,8 @@ pub struct Options {
     pub auth: annulus_auth::Options,
     /// Whether the console shows keys and values. `None`: only with access control.
     pub console_keys: Option<bool>,
+    /// Whether the HTTP port serves keys.
+    pub http_kv: bool,
     /// The settings for request metrics and the slow-request log.
     pub observer: annulus_server::kv::ObserverOptions,
 }

@@ -1,4 +1,5 @@
-//! The node's three servers: gRPC for clients and operators, gRPC and links for peers, and HTTP for health and metrics.
+//! The node's three servers: gRPC for clients and operators, gRPC and links for peers, and HTTP for health, metrics and
+//! keys.
 
 pub(crate) mod admin;
 pub(crate) mod http;
@@ -28,6 +29,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 
 use self::admin::AdminService;
 use self::http::HttpServer;
+use self::http::kv::KeyApi;
 use self::peer::PeerService;
 use crate::data_dir::log_report::LastLogReport;
 use crate::local::Local;
@@ -133,8 +135,14 @@ impl Servers {
             authority: self.authority,
             plain_text: self.plain_text,
         };
-        servers.spawn(kv.clone(), watch, client, peer);
-        let page = self.http.run(kv, acceptor(http, Port::Http));
+        let keys = KeyApi {
+            view: Arc::clone(&self.view),
+            kv: kv.clone(),
+            requests: Arc::clone(&client.requests),
+            replies: client.replies.clone(),
+        };
+        servers.spawn(kv, watch, client, peer);
+        let page = self.http.run(keys, acceptor(http, Port::Http));
         env.tasks.spawn("http server", OnEnd::StopNode, page);
         Ok(())
     }

@@ -180,6 +180,7 @@ const NODE: &[&str] = &[
     "annulus-auth",
     "annulus-tls",
     "annulus-health",
+    "annulus-text",
 ];
 
 /// Packages that nothing may depend on, not even tests.

@@ -62,6 +62,7 @@ impl Config {
             auth: self.auth_options(),
             console_keys: (self.console_keys != ConsoleKeys::Auto)
                 .then_some(self.console_keys == ConsoleKeys::On),
+            http_kv: self.http_kv,
             observer: annulus_server::kv::ObserverOptions {
                 has_metrics: self.request_metrics,
                 slow_request: Some(self.slow_request.get()).filter(|span| !span.is_zero()),

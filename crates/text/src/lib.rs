@@ -2,7 +2,9 @@
 //!
 //! Nothing here performs I/O.
 
+pub mod consistency;
 pub mod decode;
+pub mod error;
 pub mod json;
 pub mod names;
 pub mod spelling;

@@ -1,36 +1,38 @@
 //! The HTTP port: `/healthz` (the process responds), `/readyz` (it can serve requests), `/readyz?serving` (it also
-//! reaches the leaders), `/metrics` (Prometheus) and the web console at `/`. Only `/metrics` and the console's data
-//! need a credential.
+//! reaches the leaders), `/metrics` (Prometheus), `/log-level`, `/v1/kv` (keys) and the web console at `/`. The health
+//! checks and the console's files need no credential.
 
+mod connection;
 pub(crate) mod console;
+pub(crate) mod kv;
+mod log_level;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use annulus_auth::{Authority, Caller};
 use annulus_ports::{Accepted, Acceptor, PlainTextClients, authenticate};
 use annulus_runtime::OnEnd;
-use annulus_server::KvService;
+use annulus_runtime::logging::{LEVEL_PATH, log_failure};
 use annulus_types::{Error, ErrorKind};
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
+use futures_util::FutureExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use prometheus::TEXT_FORMAT;
-use tower::util::MapRequest;
+use tower::ServiceExt as _;
 
+use self::kv::KeyApi;
 use super::http::console::Console;
 use super::metrics::Metrics;
 use crate::local::Local;
 use crate::report::health::{Readiness, SERVING};
 
-/// Limits both the time to send a request header and the time that a connection may be idle.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// With fewer connections left, each one is closed after its reply, so that idle ones cannot lock out health checks.
+const SPARE_CONNECTIONS: usize = 8;
 
 pub(crate) struct HttpServer {
     pub(crate) local: Arc<Local>,
@@ -43,14 +45,16 @@ pub(crate) struct HttpServer {
 
 impl HttpServer {
     /// Serves until the node stops. Connections come from the node's `Env`, which rules out `axum::serve`.
-    pub(super) async fn run(self, kv: KvService, mut acceptor: Acceptor) {
+    pub(super) async fn run(self, keys: KeyApi, mut acceptor: Acceptor) {
         // Load balancers probe with HEAD and OPTIONS too, so every method is accepted.
         let router = Router::new()
             .route("/healthz", any(async || "alive\n"))
             .route("/readyz", any(readiness).with_state(self.readiness))
             .route("/metrics", any(scrape).with_state(Arc::new(self.metrics)))
+            .route(LEVEL_PATH, any(log_level::serve))
             .fallback(async || (StatusCode::NOT_FOUND, "not found\n"))
-            .merge(self.console.routes(kv));
+            .merge(self.console.routes(keys.kv.clone()))
+            .merge(keys.routes());
         loop {
             let Accepted { stream, connection, permit } = tokio::select! {
                 accepted = acceptor.next() => accepted,
@@ -58,31 +62,28 @@ impl HttpServer {
             };
             let authority = Arc::clone(&self.authority);
             let (connection, plain_text) = (Arc::new(connection), Arc::clone(&self.plain_text));
-            let service = MapRequest::new(router.clone(), move |mut request: Request<Incoming>| {
+            let router = router.clone();
+            let respond = move |mut request: Request<Incoming>| {
                 plain_text.record(&connection, &request);
                 let caller = authenticate(&authority, &connection, &request);
                 request.extensions_mut().insert(caller);
-                request
-            });
-            let (service, tasks) =
-                (TowerToHyperService::new(service), self.local.env.tasks.clone());
-            self.local.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
-                let _permit = permit;
-                let connection = hyper::server::conn::http1::Builder::new()
-                    .timer(TokioTimer::new())
-                    .header_read_timeout(HEADER_TIMEOUT)
-                    .serve_connection(TokioIo::new(stream), service);
-                let mut connection = std::pin::pin!(connection);
-                let result = tokio::select! {
-                    result = connection.as_mut() => result,
-                    _ = tasks.stop_requested() => {
-                        connection.as_mut().graceful_shutdown();
-                        connection.await
+                let is_crowded = permit
+                    .as_ref()
+                    .is_some_and(|own| own.semaphore().available_permits() < SPARE_CONNECTIONS);
+                let response = router.clone().oneshot(request);
+                async move {
+                    let Ok(mut response) = response.await;
+                    if is_crowded {
+                        let close = HeaderValue::from_static("close");
+                        response.headers_mut().insert(header::CONNECTION, close);
                     }
-                };
-                if let Err(error) = result {
-                    tracing::debug!(%error, "HTTP connection failed");
+                    response
                 }
+                .boxed()
+            };
+            let tasks = self.local.env.tasks.clone();
+            self.local.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
+                Box::pin(connection::serve(stream, &tasks, &respond)).await;
             });
         }
     }
@@ -106,6 +107,7 @@ fn asks_for_serving(uri: &Uri) -> bool {
 /// Checks that the caller may use `path`, and otherwise tells it what it lacks.
 fn deny(caller: &Caller, path: &str) -> Option<Response> {
     let error = caller.check_method(path).err()?;
+    log_failure(path, &error);
     Some(refusal_with(&error, &caller.explain(path, &error)))
 }
 

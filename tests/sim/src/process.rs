@@ -127,6 +127,7 @@ impl Process {
             slow_apply: Duration::ZERO,
             ignores_broken_links: world.plan.ignores_broken_links,
             console_keys: None,
+            http_kv: false,
             tls: None,
             auth: Default::default(),
             target_machine_version: if world.plan.upgrades_version {

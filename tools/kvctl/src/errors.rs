@@ -11,13 +11,13 @@
 //! [`in_doubt`].
 
 use annulus_client::{Error, OpIdText};
+use annulus_text::error::ErrorView;
 use annulus_text::json::json_line;
 use annulus_transfer::StorageFailure;
 pub use annulus_transfer::nothing_applied;
 use annulus_types::error::NO_QUORUM_CAUSE;
 use annulus_types::{ErrorKind, Limit, MayHaveApplied};
 use serde::Serialize;
-use serde_json::{Map, Value};
 
 use crate::exit;
 use crate::output::{Answer, Format};
@@ -273,95 +273,38 @@ fn advice_for(error: &Error, check_hint: &str) -> String {
 
 /// Formats the fields of `ErrorDetail` as a one-line JSON document.
 fn document(error: &Error) -> String {
-    let message = match &error.kind {
-        // The field name is reported separately, in `field`.
-        ErrorKind::BadRequest { message, .. } => message.clone(),
-        _ => cause(error),
-    };
-    document_with(error, message, ())
+    json_line(&view_of(error))
 }
 
 fn document_with(error: &Error, message: String, details: impl Serialize) -> String {
     #[derive(Serialize)]
-    struct Document<'a, T> {
-        kind: &'a str,
-        message: String,
-        may_have_applied: &'a str,
-        retry_after_ms: u32,
-        /// The id to pass to `op status` if the operation may have been applied.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        op: Option<String>,
-        /// The name of the limit that was hit.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        limit: Option<&'a str>,
+    struct Document<T> {
         #[serde(flatten)]
-        own: Map<String, Value>,
+        view: ErrorView,
         #[serde(flatten)]
         details: T,
     }
-    let own = match StorageFailure::of(error) {
-        Some((failure, message)) => {
-            let has_reason =
-                matches!(failure, StorageFailure::Unavailable | StorageFailure::RedisUnavailable);
-            let reason = has_reason.then_some(("reason", message));
-            let fields = [("source", failure.source())].into_iter().chain(reason);
-            fields.map(|(name, value)| (name.to_owned(), value.into())).collect()
-        }
-        None => kind_fields(&error.kind),
-    };
-    json_line(&Document {
-        kind: kind_name(error),
-        message,
-        may_have_applied: error.may_have_applied.as_str(),
-        retry_after_ms: error.retry_after_ms,
-        op: error.op.map(|op| op.to_string()),
-        limit: error.limit_name(),
-        own,
-        details,
-    })
+    let mut view = view_of(error);
+    view.message = message;
+    json_line(&Document { view, details })
 }
 
-/// The JSON fields specific to `kind`. A missing node or version is null, and an unknown staleness bound is omitted.
-fn kind_fields(kind: &ErrorKind) -> Map<String, Value> {
-    let pairs: Vec<(&str, Value)> = match kind {
-        ErrorKind::NotLeader { leader } => vec![("leader", leader.map(|node| node.0).into())],
-        // Print only the routing table's version. A user has no need for the table itself.
-        ErrorKind::StaleRoute { routes } => {
-            vec![("table_version", routes.as_ref().map(|table| table.version.0).into())]
-        }
-        ErrorKind::Moving { to } => vec![("to", to.map(|node| node.0).into())],
-        ErrorKind::TooStale { limit_us, actual_us } => {
-            let mut pairs = vec![("limit_us", Value::from(*limit_us))];
-            pairs.extend(actual_us.map(|actual| ("actual_us", Value::from(actual))));
-            pairs
-        }
-        ErrorKind::PreconditionFailed { current } | ErrorKind::Fenced { current } => {
-            vec![("current", current.map(|revision| revision.0).into())]
-        }
-        ErrorKind::Compacted { oldest } => vec![("oldest", oldest.0.into())],
-        ErrorKind::Lagged { resume } => vec![("resume", resume.as_str().into())],
-        ErrorKind::NotReady { reason } => vec![("reason", reason.as_str().into())],
-        ErrorKind::ShardHalted { file, offset } => {
-            vec![("file", file.as_str().into()), ("offset", (*offset).into())]
-        }
-        ErrorKind::BadRequest { field, .. } => vec![("field", field.as_str().into())],
-        ErrorKind::WrongCluster { actual } => vec![("actual", actual.to_string().into())],
-        ErrorKind::DeadlineExceeded { stage } => vec![("stage", stage.as_str().into())],
-        ErrorKind::Internal { id } => vec![("id", id.as_str().into())],
-        ErrorKind::NoQuorum
-        | ErrorKind::OutcomeUnknown
-        | ErrorKind::Overloaded
-        | ErrorKind::WriterExpired
-        | ErrorKind::OpIdReused
-        | ErrorKind::HistoryLost
-        | ErrorKind::DiskFull
-        | ErrorKind::UnsupportedVersion
-        | ErrorKind::Cancelled
-        | ErrorKind::Unauthenticated
-        | ErrorKind::Forbidden
-        | ErrorKind::Unimplemented => Vec::new(),
-    };
-    pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+fn view_of(error: &Error) -> ErrorView {
+    let mut view = ErrorView::of(&annulus_types::Error {
+        kind: error.kind.clone(),
+        may_have_applied: error.may_have_applied,
+        retry_after_ms: error.retry_after_ms,
+    });
+    view.op = error.op.map(|op| op.to_string());
+    if let Some((failure, message)) = StorageFailure::of(error) {
+        let has_reason =
+            matches!(failure, StorageFailure::Unavailable | StorageFailure::RedisUnavailable);
+        let reason = has_reason.then_some(("reason", message));
+        let fields = [("source", failure.source())].into_iter().chain(reason);
+        view.kind = failure.kind_name();
+        view.own = fields.map(|(name, value)| (name.to_owned(), value.into())).collect();
+    }
+    view
 }
 
 #[cfg(test)]

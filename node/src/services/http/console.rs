@@ -147,7 +147,7 @@ async fn admit(
 
 /// Whether a `Host` header is safe from DNS rebinding, in which a web site points its own name at this node to read the
 /// replies. With TLS, the browser's check of the certificate prevents that.
-fn is_own_host(host: &[u8], info: &NodeInfo) -> bool {
+pub(super) fn is_own_host(host: &[u8], info: &NodeInfo) -> bool {
     let name_of = |address: &[u8]| {
         let authority = Authority::try_from(address).ok()?;
         Some(authority.host().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase())

@@ -178,6 +178,7 @@ impl Cluster {
             slow_apply: ms(0),
             ignores_broken_links: false,
             console_keys: None,
+            http_kv: false,
             target_machine_version: DEFAULT_MACHINE_VERSION,
         };
         let env = self.env(id);

@@ -2,7 +2,7 @@
 
 use annulus_client::OpIdText;
 use annulus_types::{ClusterId, NodeId, Revision, RoutingTable, ShardId, TableVersion, Token};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 

@@ -1,0 +1,236 @@
+openapi: 3.0.3
+info:
+  title: Annulus keys over HTTP
+  version: "1"
+  description: >-
+    Served on the HTTP port of a node with `http-kv = true`. Keys and prefixes are percent-encoded bytes. Requests from
+    browsers are refused. See http.md for the details.
+servers:
+  - url: http://127.0.0.1:7402
+security:
+  - {}
+  - token: []
+paths:
+  /v1/kv/{key}:
+    parameters:
+      - name: key
+        in: path
+        required: true
+        description: 1 to 4,096 bytes, which may include slashes.
+        schema: { type: string, minLength: 1, maxLength: 4096 }
+      - $ref: "#/components/parameters/timeout"
+      - $ref: "#/components/parameters/session"
+      - $ref: "#/components/parameters/ifMatch"
+    get:
+      operationId: get
+      summary: Read a key
+      parameters:
+        - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/ifChanged"
+      responses:
+        "200":
+          description: The value.
+          headers:
+            ETag: { $ref: "#/components/headers/ETag" }
+            Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+            Annulus-Session: { $ref: "#/components/headers/Session" }
+          content:
+            application/octet-stream:
+              schema: { type: string, format: binary }
+        "304": { $ref: "#/components/responses/Unchanged" }
+        "404": { $ref: "#/components/responses/Missing" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: put
+      summary: Set a key
+      parameters:
+        - $ref: "#/components/parameters/ttl"
+        - $ref: "#/components/parameters/ifAbsent"
+      requestBody: { $ref: "#/components/requestBodies/Value" }
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: delete
+      summary: Delete a key, if it exists
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+  /v1/kv:
+    parameters:
+      - $ref: "#/components/parameters/timeout"
+      - $ref: "#/components/parameters/session"
+      - $ref: "#/components/parameters/ifMatch"
+    get:
+      operationId: listOrGet
+      summary: List one page of a prefix, or read a key
+      description: Needs either `prefix` or `key`. `limit`, `page` and `keys_only` need `prefix`, and conditions need `key`.
+      parameters:
+        - { name: prefix, in: query, schema: { type: string, maxLength: 4096 } }
+        - name: limit
+          in: query
+          schema: { type: integer, minimum: 1, maximum: 4294967295, default: 1000 }
+        - name: page
+          in: query
+          description: The `next_page` of the previous page.
+          schema: { type: string }
+        - { name: keys_only, in: query, schema: { type: boolean, default: false } }
+        - { name: key, in: query, schema: { type: string, minLength: 1, maxLength: 4096 } }
+        - $ref: "#/components/parameters/consistency"
+        - $ref: "#/components/parameters/ifChanged"
+      responses:
+        "200":
+          description: A page for `prefix`, or the value for `key`.
+          headers:
+            ETag: { $ref: "#/components/headers/ETag" }
+            Annulus-Expires-In-Ms: { $ref: "#/components/headers/ExpiresIn" }
+            Annulus-Session: { $ref: "#/components/headers/Session" }
+          content:
+            application/json:
+              schema: { $ref: "#/components/schemas/Page" }
+            application/octet-stream:
+              schema: { type: string, format: binary }
+        "304": { $ref: "#/components/responses/Unchanged" }
+        "404": { $ref: "#/components/responses/Missing" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    put:
+      operationId: putByParameter
+      summary: Set a key that a path cannot hold, such as `..`
+      parameters:
+        - $ref: "#/components/parameters/key"
+        - $ref: "#/components/parameters/ttl"
+        - $ref: "#/components/parameters/ifAbsent"
+      requestBody: { $ref: "#/components/requestBodies/Value" }
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+    delete:
+      operationId: deleteByParameter
+      summary: Delete a key that a path cannot hold
+      parameters:
+        - $ref: "#/components/parameters/key"
+      responses:
+        "200": { $ref: "#/components/responses/Written" }
+        "412": { $ref: "#/components/responses/Failed" }
+        4XX: { $ref: "#/components/responses/Error" }
+        5XX: { $ref: "#/components/responses/Error" }
+components:
+  securitySchemes:
+    token: { type: http, scheme: bearer, description: An API token or a JWT. A client certificate also works. }
+  parameters:
+    key: { name: key, in: query, required: true, schema: { type: string, minLength: 1, maxLength: 4096 } }
+    ttl:
+      name: ttl
+      in: query
+      description: The key expires after this time. Without it, the key never expires.
+      schema: { $ref: "#/components/schemas/Duration" }
+    timeout:
+      name: timeout
+      in: query
+      description: The deadline, 5s by default and at most 60s.
+      schema: { $ref: "#/components/schemas/Duration" }
+    consistency:
+      name: consistency
+      in: query
+      schema: { type: string, pattern: "^(cp|CP|linearizable|ap|AP|any|session|bounded:([0-9.]+(ms|s|m|h|d))+)$" }
+    session:
+      name: Annulus-Session
+      in: header
+      description: Either `new`, or this header of an earlier reply.
+      schema: { type: string, example: new }
+    ifMatch:
+      name: If-Match
+      in: header
+      description: The version that the key must have, or `*` for any. It cannot be combined with If-None-Match.
+      schema: { $ref: "#/components/schemas/Tag" }
+    ifAbsent:
+      name: If-None-Match
+      in: header
+      description: The key must not exist.
+      schema: { type: string, enum: ["*"] }
+    ifChanged:
+      name: If-None-Match
+      in: header
+      description: Reply with 304 if the key has this version.
+      schema: { $ref: "#/components/schemas/Tag" }
+  headers:
+    ETag:
+      description: The key's version.
+      schema: { type: string, pattern: '^"[0-9]+"$' }
+    ExpiresIn:
+      description: The remaining TTL, if the key has one.
+      schema: { type: integer, minimum: 1 }
+    Session:
+      description: The updated session, if the request had one.
+      schema: { type: string }
+  requestBodies:
+    Value:
+      content:
+        application/octet-stream:
+          schema: { type: string, format: binary, maxLength: 1048576 }
+  responses:
+    Written:
+      description: The key's new version, which is 0 after a delete.
+      headers:
+        ETag: { $ref: "#/components/headers/ETag" }
+        Annulus-Session: { $ref: "#/components/headers/Session" }
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [version]
+            properties:
+              version: { type: integer, format: int64, minimum: 0 }
+    Unchanged:
+      description: The key has the version in If-None-Match.
+    Missing:
+      description: The key does not exist.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+    Failed:
+      description: The condition failed, and nothing was changed.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+    Error:
+      description: Only 500 and 504 leave it open whether a write was applied.
+      content: { application/json: { schema: { $ref: "#/components/schemas/Error" } } }
+  schemas:
+    Duration: { type: string, pattern: "^([0-9.]+(ms|s|m|h|d))+$", example: 30s }
+    Tag: { type: string, pattern: '^(\*|(W/)?("[0-9]+"|[0-9]+))$' }
+    Page:
+      type: object
+      required: [entries, next_page]
+      properties:
+        entries: { type: array, items: { $ref: "#/components/schemas/Entry" } }
+        next_page: { type: string, nullable: true, description: Null on the last page. }
+    Entry:
+      type: object
+      description: Binary data is in `key_base64` or `value_base64`, instead of `key` or `value`.
+      required: [version]
+      properties:
+        key: { type: string }
+        key_base64: { type: string, format: byte }
+        value: { type: string }
+        value_base64: { type: string, format: byte }
+        version: { type: integer, format: int64, minimum: 1 }
+        expires_in_ms: { type: integer, format: int64, minimum: 1 }
+        lease: { type: boolean, description: Whether the key is attached to a lease. }
+    Error:
+      type: object
+      required: [kind, message, may_have_applied, retry_after_ms]
+      properties:
+        kind: { type: string, example: PreconditionFailed }
+        message: { type: string }
+        may_have_applied: { type: string, enum: ["no", "yes", unknown] }
+        retry_after_ms: { type: integer, minimum: 0 }
+        field: { type: string, description: The invalid input. }
+        limit: { type: string, description: The limit that was reached. }
+        current: { type: integer, format: int64, nullable: true, description: The version after a failed condition. }

@@ -1,0 +1,382 @@
+//! Keys over HTTP, at `/v1/kv`. `docs/reference/http.md` describes the API.
+//!
+//! # Invariants
+//!
+//! - A request becomes one call of the `Kv` service, as from a client without a routing table. The service checks,
+//!   throttles, audits and forwards it. Its memory comes from the budgets of the client port (N7).
+//! - No web page can make a request that is served, and no reply can run as a page.
+
+mod body;
+mod failure;
+mod input;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use annulus_auth::Caller;
+use annulus_proto::v1;
+use annulus_proto::v1::kv_server::Kv as _;
+use annulus_server::KvService;
+use annulus_server::intake::{Intake, RequestMemory};
+use annulus_server::kv::{ReplyBudget, Unsent};
+use annulus_text::json::json_line;
+use annulus_types::session::SessionToken;
+use annulus_types::{Consistency, Error, ErrorKind, MayHaveApplied, Receipt, Revision};
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::any;
+use axum::{Extension, Router};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine as _};
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use self::failure::Failure;
+use self::input::{Action, Condition, Input, SESSION, Tag};
+use super::console::is_own_host;
+use crate::view::ClusterView;
+
+/// Browsers add at least one of these to every request, except to reads without TLS that [`PROTECTION`] hides from the
+/// page, and to those that [`KeyApi::check_host`] refuses.
+const BROWSER_HEADERS: [&str; 3] = ["origin", "sec-fetch-site", "upgrade-insecure-requests"];
+const PROTECTION: [(&str, &str); 4] = [
+    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'; sandbox"),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+const JSON: &str = "application/json";
+
+pub(crate) struct KeyApi {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) kv: KvService,
+    pub(crate) requests: Arc<RequestMemory>,
+    pub(crate) replies: ReplyBudget,
+}
+
+impl KeyApi {
+    pub(super) fn routes(self) -> Router {
+        Router::new()
+            .route("/v1/kv", any(serve))
+            .route("/v1/kv/", any(serve))
+            .route("/v1/kv/{*key}", any(serve))
+            .with_state(Arc::new(self))
+    }
+
+    async fn respond(&self, caller: Caller, head: &Parts, body: Body) -> Result<Response, Failure> {
+        if !self.view.local.options.http_kv {
+            // Not 404, which a program would take for a missing key.
+            let message = "this node does not serve keys over HTTP; start it with `http-kv = true`";
+            return Err(Failure::refused(ErrorKind::Unimplemented, message));
+        }
+        if let Some(name) = BROWSER_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
+            let message = format!(
+                "browsers may not use this API, and the request has the header `{name}`; use curl or a program"
+            );
+            return Err(Failure::refused(ErrorKind::Forbidden, message));
+        }
+        self.check_host(&caller, &head.headers)?;
+        let (input, action) = input::parse(head, !body.is_end_stream())?;
+        let method = format!("/annulus.v1.Kv/{}", action.method());
+        if let Err(error) = caller.check_method(&method) {
+            return Err(Failure::refused(error.kind.clone(), caller.explain(&method, &error)));
+        }
+        let session = self.session_of(&input)?;
+        let mut call = Call { api: self, caller, input, session, head };
+        let mut response = match action {
+            Action::Get(key, condition) => Box::pin(call.get(key, condition)).await?,
+            Action::List(scan) => Box::pin(call.list(*scan)).await?,
+            Action::Put(key, condition, ttl_ms) => {
+                let (value, _charged) = body::read(body, &Intake::new(&self.requests)).await?;
+                Box::pin(call.put(key, condition, value, ttl_ms)).await?
+            }
+            Action::Delete(key, condition) => Box::pin(call.delete(key, condition)).await?,
+        };
+        if let Some(session) = call.session {
+            set(&mut response, SESSION, BASE64_URL_SAFE_NO_PAD.encode(session.encode()));
+        }
+        Ok(response)
+    }
+
+    /// Prevents DNS rebinding, in which a web site points its own name at this node. With TLS, the browser's check of
+    /// the certificate prevents it, and with access control the page lacks a credential.
+    fn check_host(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Failure> {
+        let local = &self.view.local;
+        let Some(host) = headers.get(header::HOST).map(HeaderValue::as_bytes) else {
+            return Ok(());
+        };
+        let is_networked = !local.options.http_listen.ip().is_loopback();
+        if local.options.auth.requires_tls
+            || caller.is_enforced()
+            || is_own_host(host, &local.info)
+            || (is_networked && is_private_host(host))
+        {
+            return Ok(());
+        }
+        let message = "without TLS, a web page could be behind this host name; use an IP address or the name that \
+            the node advertises, or send the header `Host: localhost`";
+        Err(Failure::refused(ErrorKind::Forbidden, message))
+    }
+
+    fn session_of(&self, input: &Input) -> Result<Option<SessionToken>, Error> {
+        let Some(given) = &input.session else { return Ok(None) };
+        let Some(table) = self.view.tables.current() else {
+            return Err(Error::not_ready("this node has no routing table yet"));
+        };
+        let mut session = SessionToken::new(table.cluster);
+        if let Some(given) = given {
+            session.merge(given).map_err(|error| Error::bad_request(SESSION, error.to_string()))?;
+        }
+        Ok(Some(session))
+    }
+}
+
+/// Whether no web site can own this name, as with the services of Compose and Kubernetes.
+fn is_private_host(host: &[u8]) -> bool {
+    let Ok(authority) = Authority::try_from(host) else { return false };
+    let name = authority.host().to_ascii_lowercase();
+    let has_suffix = |suffix: &&str| name.trim_end_matches('.').ends_with(suffix);
+    !name.contains('.') || [".svc", ".cluster.local", ".internal"].iter().any(has_suffix)
+}
+
+async fn serve(
+    State(api): State<Arc<KeyApi>>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Response {
+    let (head, body) = request.into_parts();
+    let has_body = !body.is_end_stream();
+    let mut response = match api.respond(caller, &head, body).await {
+        Ok(response) => response,
+        Err(mut failure) => {
+            if matches!(head.method, Method::GET | Method::HEAD) {
+                failure.error.may_have_applied = MayHaveApplied::No;
+            }
+            let mut response = failure.into_response();
+            // hyper closes a connection with an unread body, and the client must know that before it sends more.
+            if has_body && response.status() != StatusCode::PRECONDITION_FAILED {
+                set(&mut response, "connection", "close");
+            }
+            response
+        }
+    };
+    for (name, value) in PROTECTION {
+        set(&mut response, name, value);
+    }
+    response
+}
+
+/// An admitted request.
+struct Call<'a> {
+    api: &'a KeyApi,
+    caller: Caller,
+    input: Input,
+    session: Option<SessionToken>,
+    head: &'a Parts,
+}
+
+impl Call<'_> {
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.set_timeout(self.input.timeout);
+        if let Some(parent) = self.head.headers.get("traceparent")
+            && let Ok(parent) = parent.as_bytes().try_into()
+        {
+            request.metadata_mut().insert("traceparent", parent);
+        }
+        request.extensions_mut().insert(self.caller.clone());
+        // A connection has one request at a time.
+        request.extensions_mut().insert(self.api.replies.for_connection());
+        request
+    }
+
+    fn read_header(&self) -> v1::RequestHeader {
+        let mut header = v1::RequestHeader::default();
+        match &self.input.consistency {
+            Consistency::Linearizable => {}
+            Consistency::Any => header.set_consistency(v1::Consistency::Any),
+            Consistency::Bounded(bound) => {
+                header.set_consistency(v1::Consistency::Bounded);
+                header.bound_us = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX);
+            }
+            Consistency::Session => {
+                header.set_consistency(v1::Consistency::Session);
+                header.session_token =
+                    self.session.as_ref().map(SessionToken::encode).unwrap_or_default();
+            }
+        }
+        header
+    }
+
+    /// Adds the receipts of a call that has succeeded to the session.
+    fn observe(&mut self, receipts: impl IntoIterator<Item = v1::Receipt>) -> Result<(), Error> {
+        let Some(session) = &mut self.session else { return Ok(()) };
+        let applied = |reason: String| Error {
+            may_have_applied: MayHaveApplied::Yes,
+            ..Error::bad_request(SESSION, reason)
+        };
+        for receipt in receipts {
+            let receipt = Receipt::try_from(receipt).map_err(|error| applied(error.to_string()))?;
+            session.observe(&receipt).map_err(|error| applied(error.to_string()))?;
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, key: Bytes, condition: Condition) -> Result<Response, Failure> {
+        let get = v1::GetRequest { header: Some(self.read_header()), key };
+        let (unsent, found) = split(self.api.kv.get(self.request(get)).await?);
+        self.observe(found.receipt)?;
+        if !found.found {
+            return Ok(failure::not_found());
+        }
+        let matches = |tag| tag == Tag::Any || tag == Tag::Version(found.version);
+        let mut response = match condition {
+            Condition::Match(tag) if !matches(tag) => {
+                let current = Some(Revision(found.version));
+                return Err(Error::refused(ErrorKind::PreconditionFailed { current }).into());
+            }
+            Condition::NoneMatch(tag) if matches(tag) => StatusCode::NOT_MODIFIED.into_response(),
+            _ => charged("application/octet-stream", found.value, &unsent),
+        };
+        set(&mut response, "etag", format!("\"{}\"", found.version));
+        if found.deadline_ms > 0 {
+            let now_ms = found.receipt.map_or(0, |receipt| receipt.shard_time_ms);
+            let remaining_ms = found.deadline_ms.saturating_sub(now_ms).max(1);
+            set(&mut response, "annulus-expires-in-ms", remaining_ms.to_string());
+        }
+        Ok(response)
+    }
+
+    async fn list(&mut self, mut scan: v1::ScanRequest) -> Result<Response, Failure> {
+        let keys_only = scan.keys_only;
+        scan.header = Some(self.read_header());
+        let (unsent, page) = split(self.api.kv.scan(self.request(scan)).await?);
+        self.observe(page.receipts)?;
+        let next_page = match &*page.next_page_token {
+            [] => None,
+            token => Some(BASE64_URL_SAFE_NO_PAD.encode(token)),
+        };
+        let entries = page.entries.iter().map(|entry| describe(entry, keys_only).to_string());
+        let entries = entries.collect::<Vec<_>>().join(",");
+        let text = format!("{{\"entries\":[{entries}],\"next_page\":{}}}\n", json!(next_page));
+        Ok(charged(JSON, text.into_bytes().into_boxed_slice().into(), &unsent))
+    }
+
+    async fn put(
+        &mut self,
+        key: Bytes,
+        condition: Condition,
+        value: Bytes,
+        ttl_ms: Option<u64>,
+    ) -> Result<Response, Failure> {
+        let expected_version = match condition {
+            Condition::None => {
+                let put = v1::PutRequest { key, value, ttl_ms, ..Default::default() };
+                let reply = self.api.kv.put(self.request(put)).await?;
+                return self.written(reply.into_inner());
+            }
+            Condition::Match(Tag::Any) => {
+                return self.change_existing(key, v1::BatchKind::Put, value, ttl_ms).await;
+            }
+            Condition::Match(Tag::Version(version)) => Some(version),
+            Condition::NoneMatch(_) => None,
+        };
+        let cas = v1::CasRequest { key, value, expected_version, ttl_ms, ..Default::default() };
+        let reply = self.api.kv.cas(self.request(cas)).await?;
+        self.written(reply.into_inner())
+    }
+
+    async fn delete(&mut self, key: Bytes, condition: Condition) -> Result<Response, Failure> {
+        let expected_version = match condition {
+            Condition::Match(Tag::Any) => {
+                return self.change_existing(key, v1::BatchKind::Delete, Bytes::new(), None).await;
+            }
+            Condition::Match(Tag::Version(version)) => Some(version),
+            Condition::None | Condition::NoneMatch(_) => None,
+        };
+        let delete = v1::DeleteRequest { header: None, key, expected_version };
+        let reply = self.api.kv.delete(self.request(delete)).await?;
+        self.written(reply.into_inner())
+    }
+
+    /// Only a batch can require that a key exists at any version.
+    async fn change_existing(
+        &mut self,
+        key: Bytes,
+        kind: v1::BatchKind,
+        value: Bytes,
+        ttl_ms: Option<u64>,
+    ) -> Result<Response, Failure> {
+        let batch = v1::BatchRequest {
+            keys: vec![key.clone()],
+            kinds: vec![kind.into()],
+            values: vec![value],
+            ttls_ms: ttl_ms.into_iter().collect(),
+            guard_keys: vec![key],
+            guard_kinds: vec![v1::GuardKind::Present.into()],
+            guard_versions: vec![0],
+            ..Default::default()
+        };
+        let reply = self.api.kv.batch(self.request(batch)).await?.into_inner();
+        let version = reply.versions.first().copied().expect("a batch returns a version per item");
+        self.written(v1::WriteReply { receipt: reply.receipt, version })
+    }
+
+    fn written(&mut self, reply: v1::WriteReply) -> Result<Response, Failure> {
+        self.observe(reply.receipt)?;
+        let text = json_line(&json!({ "version": reply.version }));
+        let mut response = ([(header::CONTENT_TYPE, JSON)], text).into_response();
+        if reply.version > 0 {
+            set(&mut response, "etag", format!("\"{}\"", reply.version));
+        }
+        Ok(response)
+    }
+}
+
+/// Describes an entry with the fields of `kvctl scan`.
+fn describe(entry: &v1::ScanEntry, keys_only: bool) -> Value {
+    let mut fields = json!({ "version": entry.version });
+    let mut add_bytes = |name: &str, bytes: &[u8]| match as_text(bytes) {
+        Some(text) => fields[name] = text.into(),
+        None => fields[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),
+    };
+    add_bytes("key", &entry.key);
+    if !keys_only {
+        add_bytes("value", &entry.value);
+    }
+    if entry.expires_in_ms > 0 {
+        fields["expires_in_ms"] = entry.expires_in_ms.into();
+    }
+    if entry.has_lease {
+        fields["lease"] = true.into();
+    }
+    fields
+}
+
+/// Most control characters take six bytes in JSON, which would let a page outgrow its share of the reply budget.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    if bytes.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte)) {
+        return None;
+    }
+    std::str::from_utf8(bytes).ok()
+}
+
+/// Separates a reply from its reservation in the reply budget.
+fn split<T>(response: tonic::Response<T>) -> (Unsent, T) {
+    let (_, reply, mut extensions) = response.into_parts();
+    (extensions.remove().unwrap_or_default(), reply)
+}
+
+/// Builds a response that holds the reservation until it has been written.
+fn charged(content_type: &'static str, body: Bytes, unsent: &Unsent) -> Response {
+    ([(header::CONTENT_TYPE, content_type)], unsent.attach(body)).into_response()
+}
+
+fn set(response: &mut Response, name: &'static str, value: impl AsRef<str>) {
+    let value = HeaderValue::from_str(value.as_ref()).expect("our header values are ASCII");
+    response.headers_mut().insert(name, value);
+}

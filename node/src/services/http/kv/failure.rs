@@ -1,0 +1,118 @@
+//! Turns an error into a status code and the JSON that `kvctl` prints.
+//!
+//! Invariant (W4): only 500 and 504 leave it open whether a write was applied.
+
+use annulus_proto::convert::error_of;
+use annulus_runtime::logging::log_failure;
+use annulus_text::error::ErrorView;
+use annulus_text::json::json_line;
+use annulus_types::{Error, ErrorKind, MayHaveApplied};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use tonic::Status;
+
+use super::{JSON, set};
+
+#[derive(Debug)]
+pub(super) struct Failure {
+    pub(super) error: Error,
+    /// Replaces the status code of the error's kind.
+    pub(super) status: Option<StatusCode>,
+    /// Replaces the message of the error's kind.
+    pub(super) message: Option<String>,
+}
+
+impl Failure {
+    pub(super) fn refused(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { message: Some(message.into()), ..Error::refused(kind).into() }
+    }
+
+    pub(super) fn with_status(status: StatusCode, error: Error) -> Self {
+        Self { status: Some(status), ..error.into() }
+    }
+}
+
+/// For the errors of this module. The service logs its own.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        log_failure("/v1/kv", &error);
+        Self { error, status: None, message: None }
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        let mut error = error_of(&status);
+        if let ErrorKind::BadRequest { field, .. } = &mut error.kind {
+            let parameter = match field.as_str() {
+                "keys" | "guard_keys" => "key",
+                "ttl_ms" | "ttls_ms" => "ttl",
+                "page_token" => "page",
+                other => other,
+            };
+            *field = parameter.to_owned();
+        }
+        // Only the status names the nodes that are unreachable.
+        let message = (error.kind == ErrorKind::NoQuorum).then(|| status.message().to_owned());
+        Self { error, status: None, message }
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let status = self.status.unwrap_or_else(|| status_of(&self.error));
+        let mut view = ErrorView::of(&self.error);
+        if let Some(message) = self.message {
+            view.message = message;
+        }
+        let mut response = reply(status, &view);
+        if self.error.retry_after_ms > 0 {
+            set(
+                &mut response,
+                "retry-after",
+                self.error.retry_after_ms.div_ceil(1_000).to_string(),
+            );
+        }
+        match status {
+            StatusCode::UNAUTHORIZED => set(&mut response, "www-authenticate", "Bearer"),
+            StatusCode::METHOD_NOT_ALLOWED => set(&mut response, "allow", "GET, HEAD, PUT, DELETE"),
+            _ => {}
+        }
+        response
+    }
+}
+
+/// The reply for a missing key, which is no error in the `Kv` service.
+pub(super) fn not_found() -> Response {
+    let mut view = ErrorView::of(&Error::refused(ErrorKind::Cancelled));
+    view.kind = "NotFound";
+    view.message = "the key does not exist".to_owned();
+    reply(StatusCode::NOT_FOUND, &view)
+}
+
+fn reply(status: StatusCode, view: &ErrorView) -> Response {
+    (status, [(header::CONTENT_TYPE, JSON)], json_line(view)).into_response()
+}
+
+fn status_of(error: &Error) -> StatusCode {
+    match error.kind {
+        ErrorKind::Internal { .. } | ErrorKind::ShardHalted { .. } => {
+            StatusCode::INTERNAL_SERVER_ERROR
+        }
+        _ if error.may_have_applied == MayHaveApplied::Yes => StatusCode::INTERNAL_SERVER_ERROR,
+        _ if error.may_have_applied == MayHaveApplied::Unknown => StatusCode::GATEWAY_TIMEOUT,
+        ErrorKind::OutcomeUnknown | ErrorKind::DeadlineExceeded { .. } => {
+            StatusCode::GATEWAY_TIMEOUT
+        }
+        ErrorKind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        _ if error.kind.is_prefix_full() => StatusCode::INSUFFICIENT_STORAGE,
+        ErrorKind::BadRequest { .. } | ErrorKind::WrongCluster { .. } => StatusCode::BAD_REQUEST,
+        ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ErrorKind::Forbidden => StatusCode::FORBIDDEN,
+        ErrorKind::HistoryLost => StatusCode::CONFLICT,
+        ErrorKind::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
+        ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+        ErrorKind::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests of the parts that need no cluster. `annulus/tests/http_kv.rs` tests the API on real processes.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use annulus_types::limits::VALUE_BYTES;
+use futures_util::stream::{self, StreamExt as _};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use super::*;
+
+fn parse(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<Action, Failure> {
+    let mut request = Request::builder().method(method).uri(uri);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let (head, ()) = request.body(()).unwrap().into_parts();
+    input::parse(&head, false).map(|(_, action)| action)
+}
+
+#[test]
+fn any_key_survives_the_path_and_the_query() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..1_000 {
+        let key: Bytes = (0..rng.usize(1..20)).map(|_| rng.u8(..)).collect();
+        let encoded = percent_encode(&key, NON_ALPHANUMERIC);
+        for uri in [format!("/v1/kv/{encoded}"), format!("/v1/kv?key={encoded}")] {
+            assert_eq!(parse("GET", &uri, &[]).unwrap(), Action::Get(key.clone(), Condition::None));
+        }
+        let noise: String = (0..12)
+            .map(|_| rng.choice("%+&=/?aF0é".chars().collect::<Vec<_>>()).unwrap())
+            .collect();
+        drop(parse("GET", &format!("/v1/kv/{noise}"), &[]));
+    }
+    for (uri, key) in [("/v1/kv/a+b//../c/", "a+b//../c/"), ("/v1/kv?key=a+b%2B", "a b+")] {
+        assert_eq!(parse("GET", uri, &[]).unwrap(), Action::Get(key.into(), Condition::None));
+    }
+}
+
+#[test]
+fn input_that_cannot_be_obeyed_is_refused_by_name() {
+    let both = [("if-match", "1"), ("if-none-match", "*")];
+    for (method, uri, headers, expected) in [
+        ("POST", "/v1/kv/a", &[][..], "method"),
+        ("GET", "/v1/kv/", &[], "key"),
+        ("GET", "/v1/kv/100%", &[], "key"),
+        ("GET", "/v1/kv/a?key=b", &[], "key"),
+        ("GET", "/v1/kv/a?consistency=ca", &[], "consistency"),
+        ("GET", "/v1/kv/a?timeout=2m", &[], "timeout"),
+        ("GET", "/v1/kv/a", &[(SESSION, "old")], SESSION),
+        ("GET", "/v1/kv?prefix=&limit=0", &[], "limit"),
+        ("PUT", "/v1/kv/a?tll=1s", &[], "tll"),
+        ("PUT", "/v1/kv/a?ttl=1", &[], "ttl"),
+        ("PUT", "/v1/kv/a?ttl=1s&ttl=2s", &[], "ttl"),
+        ("PUT", "/v1/kv/a", &[("if-match", "\"\"")], "if-match"),
+        ("PUT", "/v1/kv/a", &[("if-match", "\"1\", \"2\"")], "if-match"),
+        ("PUT", "/v1/kv/a", &[("if-none-match", "\"1\"")], "if-none-match"),
+        ("PUT", "/v1/kv/a", &both, "if-none-match"),
+        ("PUT", "/v1/kv/a", &[("content-encoding", "gzip")], "content-encoding"),
+        ("DELETE", "/v1/kv/a", &[("if-none-match", "*")], "if-none-match"),
+        ("DELETE", "/v1/kv?prefix=a", &[], "key"),
+    ] {
+        let kind = parse(method, uri, headers).unwrap_err().error.kind;
+        let is_named = matches!(&kind, ErrorKind::BadRequest { field, .. } if field == expected);
+        assert!(is_named, "{method} {uri} {headers:?}: {kind}");
+    }
+}
+
+#[test]
+fn only_names_that_no_web_site_can_own_are_private() {
+    for host in ["annulus:7402", "annulus.db.svc", "a.db.svc.cluster.local.:1", "db.INTERNAL"] {
+        assert!(is_private_host(host.as_bytes()), "{host}");
+    }
+    for host in ["example.com", "ai.", "svc.example.com:7402", "laptop.local", ""] {
+        assert!(!is_private_host(host.as_bytes()), "{host}");
+    }
+}
+
+#[test]
+fn an_unknown_outcome_never_gets_the_status_of_a_refusal() {
+    let status = |error: Error| Failure::from(error).into_response().status().as_u16();
+    assert_eq!(status(Error::refused(ErrorKind::NoQuorum)), 503);
+    assert_eq!(status(Error::unknown(ErrorKind::NoQuorum)), 504);
+    assert_eq!(status(Error::unknown(ErrorKind::Overloaded)), 504);
+}
+
+fn chunked(chunks: usize, chunk_bytes: usize, pause_ms: u64) -> Body {
+    Body::from_stream(stream::iter(0..chunks).then(move |_| async move {
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        Ok::<_, Infallible>(vec![7; chunk_bytes])
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_body_is_limited_in_size_time_and_memory() {
+    let memory = RequestMemory::new(VALUE_BYTES, "client", &prometheus::Registry::new()).unwrap();
+    let intake = Intake::new(&memory);
+    let read = async |body| match body::read(body, &intake).await {
+        Ok((value, _)) => Ok(value),
+        Err(failure) => Err(failure.into_response().status().as_u16()),
+    };
+    for bytes in [0, 1, 100_000, VALUE_BYTES] {
+        assert_eq!(read(vec![7; bytes].into()).await, Ok(vec![7; bytes].into()));
+        assert_eq!(read(chunked(4, bytes / 4, 1)).await, Ok(vec![7; bytes / 4 * 4].into()));
+    }
+    assert_eq!(read(vec![7; VALUE_BYTES + 1].into()).await, Err(413));
+    assert_eq!(read(chunked(usize::MAX, 10_000, 1)).await, Err(413));
+    assert_eq!(read(chunked(100, 1, 1_000)).await, Err(408));
+    assert_eq!(read(chunked(2, 100_000, 6_000)).await, Err(408));
+    let held = body::read(vec![7; VALUE_BYTES].into(), &intake).await.unwrap();
+    assert_eq!(read(vec![7; VALUE_BYTES].into()).await, Err(429));
+    drop(held);
+    assert!(read(vec![7; VALUE_BYTES].into()).await.is_ok());
+}
