@@ -57,10 +57,8 @@ annotations, and annotations, the user's for this component.
 {{- end }}
 {{- $annotations := include "annulus.strings" (list .root.Values.commonPodAnnotations .annotations) | fromJson }}
 {{- range $key, $checksum := .checksums }}
-{{- if hasKey $annotations $key }}
-{{- fail (printf "pod annotations: the chart restarts pods through the annotation %s; use another key" $key) }}
-{{- end }}
-{{- $_ := set $annotations $key $checksum }}
+{{- /* A user's checksum under the same key is appended, so that a change of either one restarts the pods. */}}
+{{- $_ := set $annotations $key (print $checksum (get $annotations $key)) }}
 {{- end -}}
 labels: {{- $own | nindent 2 }}
   {{- with $labels }}{{ toYaml . | nindent 2 }}{{ end }}
