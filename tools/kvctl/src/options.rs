@@ -9,8 +9,8 @@ mod group;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use annulus_text::consistency::parse_consistency;
 use annulus_text::units::{ByteSize, parse_duration};
-use annulus_types::Consistency;
 use clap::Args;
 
 pub use self::fence::FenceOption;
@@ -74,35 +74,7 @@ pub struct WriteOptions {
     pub session: Option<PathBuf>,
 }
 
-const EXPECTED_MODES: &str = "expected linearizable, session, bounded:TIME (as in bounded:500ms), any, \
-    cp (linearizable) or ap (any)";
-
-pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    match text {
-        "linearizable" | "cp" | "CP" => Ok(Consistency::Linearizable),
-        "session" => Ok(Consistency::Session),
-        "any" | "ap" | "AP" => Ok(Consistency::Any),
-        _ => match text.strip_prefix("bounded:") {
-            Some(limit) => parse_duration(limit).map(Consistency::Bounded),
-            None => Err(EXPECTED_MODES.to_owned()),
-        },
-    }
-}
-
 /// Parses a size with a unit, or a plain number of bytes.
 pub fn parse_size(text: &str) -> Result<u64, String> {
-    text.parse::<u64>().or_else(|_| text.parse::<ByteSize>().map(|size| size.0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cp_and_ap_name_the_linearizable_and_any_replica_modes() {
-        assert_eq!(parse_consistency("cp"), Ok(Consistency::Linearizable));
-        assert_eq!(parse_consistency("ap"), Ok(Consistency::Any));
-        assert_eq!(parse_consistency("AP"), parse_consistency("ap"));
-        assert!(parse_consistency("ca").unwrap_err().contains("cp (linearizable) or ap (any)"));
-    }
+    ByteSize::parse_or_bytes(text).map(|size| size.0).map_err(|error| error.to_string())
 }
