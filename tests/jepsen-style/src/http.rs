@@ -161,9 +161,11 @@ fn reply_of(method: &Method, response: &Response<Bytes>) -> Result<Reply> {
     }
     let json: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let kind = match (status, json["kind"].as_str()) {
-        (404, Some("not_found")) if method == Method::GET => return Ok(Ok(None)),
-        (412, Some("precondition_failed")) => ErrorKind::PreconditionFailed { current: None },
-        (408 | 429 | 500.., Some(kind)) => ErrorKind::NotReady { reason: kind.to_owned() },
+        (404, Some("NotFound")) if method == Method::GET => return Ok(Ok(None)),
+        (412, Some("PreconditionFailed")) => ErrorKind::PreconditionFailed { current: None },
+        (408 | 429 | 500 | 503 | 504 | 507, Some(kind)) => {
+            ErrorKind::NotReady { reason: kind.to_owned() }
+        }
         _ => bail!("unexpected reply {status}: {}", String::from_utf8_lossy(body)),
     };
     if json["may_have_applied"] == "no" {
@@ -181,13 +183,13 @@ mod tests {
     #[test]
     fn only_the_json_makes_a_failure_definite() {
         for (status, body, expected) in [
-            (503, r#"{"kind":"not_ready","may_have_applied":"no"}"#, Some(No)),
-            (503, r#"{"kind":"not_ready","may_have_applied":"unknown"}"#, Some(Unknown)),
-            (504, r#"{"kind":"timeout","may_have_applied":"yes"}"#, Some(Unknown)),
-            (429, r#"{"kind":"overloaded"}"#, Some(Unknown)),
-            (412, r#"{"kind":"precondition_failed","may_have_applied":"no"}"#, Some(No)),
-            (400, r#"{"kind":"bad_request","may_have_applied":"no"}"#, None),
-            (404, r#"{"kind":"not_found","may_have_applied":"no"}"#, None),
+            (503, r#"{"kind":"NotReady","may_have_applied":"no"}"#, Some(No)),
+            (503, r#"{"kind":"NotReady","may_have_applied":"unknown"}"#, Some(Unknown)),
+            (504, r#"{"kind":"Timeout","may_have_applied":"yes"}"#, Some(Unknown)),
+            (429, r#"{"kind":"Overloaded"}"#, Some(Unknown)),
+            (412, r#"{"kind":"PreconditionFailed","may_have_applied":"no"}"#, Some(No)),
+            (400, r#"{"kind":"BadRequest","may_have_applied":"no"}"#, None),
+            (404, r#"{"kind":"NotFound","may_have_applied":"no"}"#, None),
             (503, "not JSON", None),
             (200, "no ETag", None),
         ] {
