@@ -99,6 +99,8 @@ pub struct Forwarder {
     /// Limit the scans in progress. Those of one shard have their own permits, so that they do not wait behind slow ones.
     tag_scans: Semaphore,
     wide_scans: Semaphore,
+    /// One more permit for AP scans, because scans that wait for a leader may hold all others.
+    ap_scan: Semaphore,
 }
 
 impl Forwarder {
@@ -121,6 +123,7 @@ impl Forwarder {
             in_flight: RequestBudget::new(max_bytes),
             tag_scans: Semaphore::new((max_bytes / TAG_SCAN_BYTES).max(1)),
             wide_scans: Semaphore::new((max_bytes / WIDE_SCAN_BYTES).max(1)),
+            ap_scan: Semaphore::new(1),
         })
     }
 
@@ -177,8 +180,13 @@ impl Forwarder {
         limit: Duration,
         read: impl FnOnce(Client, R, Duration) -> F,
     ) -> Result<T, Error> {
+        let is_ap = request.header().is_some_and(|it| it.consistency() == v1::Consistency::Any);
         let run = async {
-            let _permit = OptionFuture::from(permits.map(Semaphore::acquire)).await;
+            let _permit = tokio::select! {
+                biased;
+                permit = OptionFuture::from(permits.map(Semaphore::acquire)) => permit,
+                permit = self.ap_scan.acquire(), if is_ap => Some(permit),
+            };
             let client = self.client(limit).await?;
             let client = match request.header().filter(|it| !it.traceparent.is_empty()) {
                 Some(header) => client.traced(&header.traceparent)?,

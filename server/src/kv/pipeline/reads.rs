@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::{self, Poll, ready};
 
 use annulus_proto::v1::pipeline_answer::Answer;
-use annulus_types::Error;
+use annulus_types::{Consistency, Error};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::Mutex;
@@ -67,9 +67,11 @@ pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
     scans: Tasks<T>,
+    /// AP scans must not queue behind scans that wait for a leader.
+    ap_scans: Tasks<T>,
     tag_scans: Tasks<T>,
     atomic_reads: Tasks<T>,
-    /// Which of those three queues was polled first the last time.
+    /// Which of those four queues was polled first the last time.
     first_queue: usize,
     cached: Jobs<T>,
     uncached: Jobs<T>,
@@ -89,6 +91,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             service,
             budget,
             scans,
+            ap_scans: tasks(MAX_RUNNING),
             tag_scans: tasks(MAX_RUNNING),
             atomic_reads,
             first_queue: 0,
@@ -104,6 +107,7 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         let tasks = match &scan {
             Scan::Atomic(_) => &mut self.atomic_reads,
             Scan::Slices(scan) if scan.range.token().is_some() => &mut self.tag_scans,
+            Scan::Slices(_) if context.header.consistency == Consistency::Any => &mut self.ap_scans,
             Scan::Slices(_) | Scan::Leases(_) => &mut self.scans,
         };
         tasks.waiting.push_back((call, context, scan));
@@ -177,7 +181,8 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
         // The queues take turns to go first, because a busy one can have a finished task at every poll.
-        let mut queues = [&mut self.atomic_reads, &mut self.tag_scans, &mut self.scans];
+        let mut queues =
+            [&mut self.atomic_reads, &mut self.tag_scans, &mut self.ap_scans, &mut self.scans];
         self.first_queue = (self.first_queue + 1) % queues.len();
         queues.rotate_left(self.first_queue);
         for tasks in queues {
