@@ -22,7 +22,8 @@ const NODE_SETTINGS: &str = "\
 
 A node reads its settings once, when it starts. Flags override environment variables, which override the TOML file,
 which overrides the defaults. `--config` or `ANNULUS_CONFIG` names the file. `annulus config check` reports all problems
-of a configuration, and `annulus config print` shows the effective values.";
+of a configuration, and `annulus config print` shows the effective values. Sizes are written as in
+[`kvctl`](kvctl.md#sizes-and-counts).";
 
 const CLUSTER_SETTINGS: &str = "\
 ## Cluster settings

@@ -4,6 +4,7 @@ use annulus_harness::cluster::{Layout, READY};
 use annulus_harness::process::wait_until;
 use annulus_runtime::Env;
 use annulus_tls::ClientTls;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -48,7 +49,8 @@ impl Curl {
         );
         let mut stream = network.connect(&self.addr).await.unwrap();
         stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
-        stream.flush().await.unwrap();
+        // A client that has closed its half of the connection still gets the reply.
+        stream.shutdown().await.unwrap();
         let mut reply = Vec::new();
         stream.read_to_end(&mut reply).await.unwrap();
         let end = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap();
@@ -66,7 +68,7 @@ impl Curl {
 async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     let variables = vec![("ANNULUS_HTTP_KV".to_owned(), "true".to_owned())];
     let layout = Layout { variables, ..Layout::default() };
-    let mut cluster = start_with_shards("http-kv", &layout, 4).await;
+    let mut cluster = start_with_shards("http-kv", &layout, 8).await;
     let client = connect(&cluster).await;
     // The calls of two nodes are forwarded.
     for node in cluster.nodes() {
@@ -91,9 +93,28 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
     cluster.stop(1).await.unwrap();
     cluster.set_program(1, program(), &["--http-kv=false"]);
     cluster.start_node(1).unwrap();
-    Box::pin(cluster.wait_ready()).await.unwrap();
+    wait_until("node 1 is ready again", READY, || cluster.is_ready(1)).await.unwrap();
     let off = curl.get("/page/0", "").await;
     assert!(off.status == 501 && off.json()["message"].as_str().unwrap().contains("http-kv"));
+
+    cluster.kill(1).unwrap();
+    cluster.kill(3).unwrap();
+    Box::pin(ap_listings_do_not_wait_for_others(&Curl { addr: cluster.http(2), tls: None })).await;
+}
+
+async fn ap_listings_do_not_wait_for_others(survivor: &Curl) {
+    let waiting = join_all((0..8).map(|_| survivor.get("?prefix=page/", "")));
+    let served = async {
+        for _ in 0..10 {
+            let page = survivor.get("?prefix=page/&consistency=ap", "").await;
+            assert_eq!(page.status, 200, "{}", page.json());
+        }
+    };
+    tokio::select! {
+        biased;
+        replies = waiting => panic!("the linearizable listings ended first: {replies:?}"),
+        () = served => {}
+    }
 }
 
 async fn conditions_hold(curl: &Curl) {

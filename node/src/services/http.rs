@@ -15,7 +15,7 @@ use annulus_runtime::OnEnd;
 use annulus_runtime::logging::{LEVEL_PATH, log_failure};
 use annulus_types::{Error, ErrorKind};
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
@@ -30,9 +30,6 @@ use super::http::console::Console;
 use super::metrics::Metrics;
 use crate::local::Local;
 use crate::report::health::{Readiness, SERVING};
-
-/// With fewer connections left, each one is closed after its reply, so that idle ones cannot lock out health checks.
-const SPARE_CONNECTIONS: usize = 8;
 
 pub(crate) struct HttpServer {
     pub(crate) local: Arc<Local>,
@@ -67,23 +64,11 @@ impl HttpServer {
                 plain_text.record(&connection, &request);
                 let caller = authenticate(&authority, &connection, &request);
                 request.extensions_mut().insert(caller);
-                let is_crowded = permit
-                    .as_ref()
-                    .is_some_and(|own| own.semaphore().available_permits() < SPARE_CONNECTIONS);
-                let response = router.clone().oneshot(request);
-                async move {
-                    let Ok(mut response) = response.await;
-                    if is_crowded {
-                        let close = HeaderValue::from_static("close");
-                        response.headers_mut().insert(header::CONNECTION, close);
-                    }
-                    response
-                }
-                .boxed()
+                router.clone().oneshot(request).map(|Ok(response)| response).boxed()
             };
             let tasks = self.local.env.tasks.clone();
             self.local.env.tasks.spawn("http connection", OnEnd::Ignore, async move {
-                Box::pin(connection::serve(stream, &tasks, &respond)).await;
+                Box::pin(connection::serve(stream, permit.as_ref(), &tasks, &respond)).await;
             });
         }
     }

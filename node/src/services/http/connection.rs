@@ -16,10 +16,12 @@ use axum::response::Response;
 use futures_util::future::BoxFuture;
 use hyper::Request;
 use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,25 +29,54 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node discards input after its last reply. Closing with unread input would reset the connection, and a
 /// client that is still sending a refused body would never see the refusal.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limits a request header. It fits the longest bearer token, session token, prefix and page token together.
+const CROWDED_LINGER_TIMEOUT: Duration = Duration::from_millis(100);
+/// The last connections of the port are for health checks, so none of them may be held for long.
+const SPARE_CONNECTIONS: usize = 8;
+/// While the port is crowded, a new connection has this long to send a request.
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limits a request header. It fits the longest bearer token, prefix and page token, and a session on 1,024 shards.
 const BUFFER_BYTES: usize = 96 * 1024;
 const HEADER_TIMED_OUT: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
 
+/// The extension of a request that arrived when the port had only its spare connections left.
+#[derive(Clone, Copy)]
+pub(super) struct Crowded;
+
 /// Answers the requests of `stream` with `respond`, until the client disconnects or the node stops.
 pub(super) async fn serve(
     stream: Stream,
+    permit: Option<&OwnedSemaphorePermit>,
     tasks: &Tasks,
     respond: impl Fn(Request<Incoming>) -> BoxFuture<'static, Response>,
 ) {
+    let is_crowded =
+        || permit.is_some_and(|own| own.semaphore().available_permits() < SPARE_CONNECTIONS);
     let phase = Arc::new(AtomicU64::new(0));
     let paced = Paced { stream, phase: Arc::clone(&phase), header: None, write: None };
-    let service = service_fn(move |request| {
+    let crowded_out = async {
+        sleep(CROWDED_TIMEOUT).await;
+        while phase.load(Ordering::Relaxed) == 0 {
+            if is_crowded() {
+                return;
+            }
+            sleep(CROWDED_TIMEOUT).await;
+        }
+        std::future::pending().await
+    };
+    let service = service_fn(|mut request: Request<Incoming>| {
         phase.fetch_add(1, Ordering::Relaxed);
+        let must_close = is_crowded();
+        if must_close {
+            request.extensions_mut().insert(Crowded);
+        }
         let response = respond(request);
         let phase = Arc::clone(&phase);
         Box::pin(async move {
-            let response = response.await;
+            let mut response = response.await;
+            if must_close {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
             phase.fetch_add(1, Ordering::Relaxed);
             Ok::<_, Infallible>(response)
         })
@@ -55,10 +86,13 @@ pub(super) async fn serve(
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(BUFFER_BYTES)
+        .half_close(true)
         .writev(true)
         .serve_connection(TokioIo::new(paced), service);
     let result = tokio::select! {
+        biased;
         result = &mut connection => result,
+        () = crowded_out => return,
         _ = tasks.stop_requested() => {
             Pin::new(&mut connection).graceful_shutdown();
             drop(connection.await);
@@ -69,8 +103,9 @@ pub(super) async fn serve(
         tracing::debug!(%error, "HTTP connection failed");
     }
     let paced = connection.into_parts().io.into_inner();
+    let linger = if is_crowded() { CROWDED_LINGER_TIMEOUT } else { LINGER_TIMEOUT };
     tokio::select! {
-        _ = timeout(LINGER_TIMEOUT, paced.close()) => {}
+        _ = timeout(linger, paced.close()) => {}
         _ = tasks.stop_requested() => {}
     }
 }
@@ -170,6 +205,7 @@ mod tests {
     use axum::response::IntoResponse as _;
     use futures_util::FutureExt as _;
     use tokio::io::{AsyncReadExt as _, duplex};
+    use tokio::sync::Semaphore;
     use tokio::time::Instant;
 
     use super::*;
@@ -187,7 +223,7 @@ mod tests {
                 client.write_all(part.as_bytes()).await.unwrap();
             }
         };
-        tokio::join!(serve(Box::new(server), &tasks, respond), send);
+        tokio::join!(serve(Box::new(server), None, &tasks, respond), send);
         let mut replies = String::new();
         client.read_to_string(&mut replies).await.unwrap();
         (replies, (started.elapsed() - LINGER_TIMEOUT).as_secs())
@@ -200,6 +236,25 @@ mod tests {
         assert_eq!(seconds, 30);
         let (replies, seconds) = exchange(&[(0, REQUEST), (25, REQUEST)], 1).await;
         assert_eq!((replies.matches("HTTP/1.1").count(), seconds), (2, 55), "{replies}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_spare_connection_is_released_at_once() {
+        let permit = Arc::new(Semaphore::new(SPARE_CONNECTIONS)).try_acquire_owned().unwrap();
+        let (mut client, server) = duplex(1_024);
+        client.write_all(REQUEST.as_bytes()).await.unwrap();
+        let respond = |request: Request<Incoming>| {
+            assert!(request.extensions().get::<Crowded>().is_some());
+            async { ().into_response() }.boxed()
+        };
+        let started = Instant::now();
+        serve(Box::new(server), Some(&permit), &Tasks::new(), respond).await;
+        assert_eq!(started.elapsed(), CROWDED_LINGER_TIMEOUT);
+
+        let (_silent, server) = duplex(1_024);
+        let started = Instant::now();
+        serve(Box::new(server), Some(&permit), &Tasks::new(), respond).await;
+        assert_eq!(started.elapsed(), CROWDED_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

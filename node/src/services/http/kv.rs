@@ -4,7 +4,7 @@
 //!
 //! - A request becomes one call of the `Kv` service, as from a client without a routing table. The service checks,
 //!   throttles, audits and forwards it. Its memory comes from the budgets of the client port (N7).
-//! - No web page can make a request that is served, and no reply can run as a page.
+//! - No web page can write a key or see a reply, and no reply can run as a page.
 
 mod body;
 mod failure;
@@ -12,6 +12,7 @@ mod input;
 #[cfg(test)]
 mod tests;
 
+use std::fmt::Write as _;
 use std::sync::Arc;
 
 use annulus_auth::Caller;
@@ -37,6 +38,7 @@ use serde_json::{Value, json};
 
 use self::failure::Failure;
 use self::input::{Action, Condition, Input, SESSION, Tag};
+use super::connection::Crowded;
 use super::console::is_own_host;
 use crate::view::ClusterView;
 
@@ -72,6 +74,10 @@ impl KeyApi {
             // Not 404, which a program would take for a missing key.
             let message = "this node does not serve keys over HTTP; start it with `http-kv = true`";
             return Err(Failure::refused(ErrorKind::Unimplemented, message));
+        }
+        if head.extensions.get::<Crowded>().is_some() {
+            let message = "the HTTP port has too many connections; use fewer, or raise the node's open file limit";
+            return Err(Failure::refused(ErrorKind::Overloaded, message));
         }
         if let Some(name) = BROWSER_HEADERS.iter().find(|name| head.headers.contains_key(**name)) {
             let message = format!(
@@ -117,8 +123,8 @@ impl KeyApi {
         {
             return Ok(());
         }
-        let message = "without TLS, a web page could be behind this host name; use an IP address or the name that \
-            the node advertises, or send the header `Host: localhost`";
+        let message = "a web page could be behind this host name; use an IP address or the name that the node \
+            advertises, or send the header `Host: localhost`";
         Err(Failure::refused(ErrorKind::Forbidden, message))
     }
 
@@ -260,9 +266,12 @@ impl Call<'_> {
             [] => None,
             token => Some(BASE64_URL_SAFE_NO_PAD.encode(token)),
         };
-        let entries = page.entries.iter().map(|entry| describe(entry, keys_only).to_string());
-        let entries = entries.collect::<Vec<_>>().join(",");
-        let text = format!("{{\"entries\":[{entries}],\"next_page\":{}}}\n", json!(next_page));
+        let mut text = String::from("{\"entries\":[");
+        for (index, entry) in page.entries.into_iter().enumerate() {
+            let comma = if index == 0 { "" } else { "," };
+            write!(text, "{comma}{}", describe(&entry, keys_only)).expect("a string has no limit");
+        }
+        writeln!(text, "],\"next_page\":{}}}", json!(next_page)).expect("a string has no limit");
         Ok(charged(JSON, text.into_bytes().into_boxed_slice().into(), &unsent))
     }
 
@@ -357,7 +366,7 @@ fn describe(entry: &v1::ScanEntry, keys_only: bool) -> Value {
     fields
 }
 
-/// Most control characters take six bytes in JSON, which would let a page outgrow its share of the reply budget.
+/// Most control characters take six bytes in JSON. Without them, a page has at most about twice its reserved size.
 fn as_text(bytes: &[u8]) -> Option<&str> {
     if bytes.iter().any(|byte| *byte < b' ' && !b"\t\n\r".contains(byte)) {
         return None;

@@ -13,6 +13,8 @@ use tonic::Status;
 
 use super::{JSON, set};
 
+const CALL: &str = "/v1/kv";
+
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) error: Error,
@@ -23,8 +25,11 @@ pub(super) struct Failure {
 }
 
 impl Failure {
+    /// The `message` is logged, so it must not quote the request.
     pub(super) fn refused(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { message: Some(message.into()), ..Error::refused(kind).into() }
+        let message = message.into();
+        tracing::debug!(call = CALL, kind = kind.name(), reason = message, "request refused");
+        Self { error: Error::refused(kind), status: None, message: Some(message) }
     }
 
     pub(super) fn with_status(status: StatusCode, error: Error) -> Self {
@@ -35,7 +40,7 @@ impl Failure {
 /// For the errors of this module. The service logs its own.
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        log_failure("/v1/kv", &error);
+        log_failure(CALL, &error);
         Self { error, status: None, message: None }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use annulus_proto::v1;
 use annulus_text::consistency::parse_consistency;
-use annulus_text::units::parse_duration;
+use annulus_text::units::{count_in, parse_duration};
 use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use annulus_types::session::SessionToken;
 use annulus_types::{Consistency, Error};
@@ -21,6 +21,8 @@ use percent_encoding::percent_decode_str;
 use super::failure::Failure;
 
 pub(super) const SESSION: &str = "annulus-session";
+/// The field of an error about a parameter's name. Fields are logged, so the name itself cannot be the field.
+const QUERY: &str = "query";
 const DEFAULT_PAGE_KEYS: u32 = 1_000;
 
 /// The options that every request has.
@@ -68,30 +70,36 @@ pub(super) enum Tag {
 }
 
 pub(super) fn parse(head: &Parts, has_body: bool) -> Result<(Input, Action), Failure> {
+    let is_read = matches!(head.method, Method::GET | Method::HEAD);
+    if !is_read && !matches!(head.method, Method::PUT | Method::DELETE) {
+        let message = "must be GET, HEAD, PUT or DELETE; to write with curl, add `-X PUT`";
+        let error = Error::bad_request("method", message);
+        return Err(Failure::with_status(StatusCode::METHOD_NOT_ALLOWED, error));
+    }
     let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
     let key = match head.uri.path().strip_prefix("/v1/kv/") {
         Some(key) if !key.is_empty() => Some(decode("key", key)?),
         _ => query.take("key"),
     };
     let condition = condition_of(&head.headers)?;
-    let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let action = match (&head.method, key) {
         (_, Some(key)) if is_read => Action::Get(key, condition),
         (_, None) if is_read => Action::List(Box::new(scan_of(&mut query)?)),
         (&Method::PUT, Some(key)) => {
+            // hyper would take a body without a length for an empty one.
+            if !has_body && !head.headers.contains_key("content-length") {
+                let message = "is missing; to store an empty value with curl, add `-d ''`";
+                let error = Error::bad_request("content-length", message);
+                return Err(Failure::with_status(StatusCode::LENGTH_REQUIRED, error));
+            }
             let ttl = query.parsed("ttl", parse_duration)?;
             let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
             Action::Put(key, condition, ttl_ms)
         }
-        (&Method::DELETE, Some(key)) => Action::Delete(key, condition),
-        (&Method::PUT | &Method::DELETE, None) => {
+        (_, Some(key)) => Action::Delete(key, condition),
+        (_, None) => {
             let message = "is missing; use /v1/kv/KEY or /v1/kv?key=KEY";
             return Err(Error::bad_request("key", message).into());
-        }
-        _ => {
-            let message = "must be GET, HEAD, PUT or DELETE; to write with curl, add `-X PUT`";
-            let error = Error::bad_request("method", message);
-            return Err(Failure::with_status(StatusCode::METHOD_NOT_ALLOWED, error));
         }
     };
     check_headers(&head.headers, &action, condition, has_body)?;
@@ -119,8 +127,12 @@ fn check_headers(
         (Action::Delete(..), Condition::NoneMatch(_)) => {
             Some(("if-none-match", "is not allowed in a delete; use If-Match"))
         }
-        (Action::List(_), Condition::Match(_)) => {
-            Some(("if-match", "is not allowed in a listing, which has no version"))
+        (Action::List(_), Condition::Match(_) | Condition::NoneMatch(_)) => Some((
+            "prefix",
+            "cannot be combined with a condition, because a listing has no version",
+        )),
+        _ if headers.contains_key("if-unmodified-since") => {
+            Some(("if-unmodified-since", "is not supported; use If-Match"))
         }
         (Action::Put(..), _) if headers.contains_key("content-range") => {
             Some(("content-range", "is not supported; send the whole value"))
@@ -148,10 +160,6 @@ fn scan_of(query: &mut Query) -> Result<v1::ScanRequest, Error> {
         let message = "is missing; use /v1/kv/KEY to read a key, or /v1/kv?prefix=P to list keys";
         return Err(Error::bad_request("key", message));
     };
-    let parse_limit = |text: &str| match text.parse() {
-        Ok(0) | Err(_) => Err(format!("must be a number from 1 to {}", u32::MAX)),
-        Ok(limit) => Ok(limit),
-    };
     let parse_flag = |text: &str| match text {
         "" | "true" => Ok(true),
         "false" => Ok(false),
@@ -163,7 +171,7 @@ fn scan_of(query: &mut Query) -> Result<v1::ScanRequest, Error> {
     };
     Ok(v1::ScanRequest {
         range: Some(v1::KeyRange { prefix, ..Default::default() }),
-        limit: query.parsed("limit", parse_limit)?.unwrap_or(DEFAULT_PAGE_KEYS),
+        limit: query.parsed("limit", count_in(1..=u32::MAX))?.unwrap_or(DEFAULT_PAGE_KEYS),
         keys_only: query.parsed("keys_only", parse_flag)?.unwrap_or(false),
         page_token: query.parsed("page", parse_page)?.unwrap_or_default().into(),
         ..Default::default()
@@ -246,8 +254,8 @@ impl<'a> Query<'a> {
         let mut unused = BTreeMap::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if unused.insert(name, decode(name, &value.replace('+', " "))?).is_some() {
-                return Err(Error::bad_request(name, "is given more than once"));
+            if unused.insert(name, decode(QUERY, &value.replace('+', " "))?).is_some() {
+                return Err(Error::bad_request(QUERY, format!("has {name:?} more than once")));
             }
         }
         Ok(Self { unused, known: Vec::new() })
@@ -270,7 +278,7 @@ impl<'a> Query<'a> {
     fn finish(self) -> Result<(), Error> {
         let Some(name) = self.unused.keys().next() else { return Ok(()) };
         let known = self.known.join(", ");
-        let message = format!("is not a parameter of this request, which takes: {known}");
-        Err(Error::bad_request(name, message))
+        let message = format!("has {name:?}, but this request takes only: {known}");
+        Err(Error::bad_request(QUERY, message))
     }
 }

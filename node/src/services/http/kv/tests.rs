@@ -10,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use super::*;
 
 fn parse(method: &str, uri: &str, headers: &[(&str, &str)]) -> Result<Action, Failure> {
-    let mut request = Request::builder().method(method).uri(uri);
+    let mut request = Request::builder().method(method).uri(uri).header("content-length", 0);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
@@ -44,19 +44,21 @@ fn input_that_cannot_be_obeyed_is_refused_by_name() {
         ("POST", "/v1/kv/a", &[][..], "method"),
         ("GET", "/v1/kv/", &[], "key"),
         ("GET", "/v1/kv/100%", &[], "key"),
-        ("GET", "/v1/kv/a?key=b", &[], "key"),
+        ("GET", "/v1/kv/a?key=b", &[], "query"),
         ("GET", "/v1/kv/a?consistency=ca", &[], "consistency"),
         ("GET", "/v1/kv/a?timeout=2m", &[], "timeout"),
         ("GET", "/v1/kv/a", &[(SESSION, "old")], SESSION),
         ("GET", "/v1/kv?prefix=&limit=0", &[], "limit"),
-        ("PUT", "/v1/kv/a?tll=1s", &[], "tll"),
+        ("PUT", "/v1/kv/a?tll=1s", &[], "query"),
         ("PUT", "/v1/kv/a?ttl=1", &[], "ttl"),
-        ("PUT", "/v1/kv/a?ttl=1s&ttl=2s", &[], "ttl"),
+        ("PUT", "/v1/kv/a?ttl=1s&ttl=2s", &[], "query"),
         ("PUT", "/v1/kv/a", &[("if-match", "\"\"")], "if-match"),
         ("PUT", "/v1/kv/a", &[("if-match", "\"1\", \"2\"")], "if-match"),
         ("PUT", "/v1/kv/a", &[("if-none-match", "\"1\"")], "if-none-match"),
         ("PUT", "/v1/kv/a", &both, "if-none-match"),
         ("PUT", "/v1/kv/a", &[("content-encoding", "gzip")], "content-encoding"),
+        ("PUT", "/v1/kv/a", &[("if-unmodified-since", "now")], "if-unmodified-since"),
+        ("GET", "/v1/kv?prefix=a", &[("if-none-match", "*")], "prefix"),
         ("DELETE", "/v1/kv/a", &[("if-none-match", "*")], "if-none-match"),
         ("DELETE", "/v1/kv?prefix=a", &[], "key"),
     ] {
@@ -64,6 +66,12 @@ fn input_that_cannot_be_obeyed_is_refused_by_name() {
         let is_named = matches!(&kind, ErrorKind::BadRequest { field, .. } if field == expected);
         assert!(is_named, "{method} {uri} {headers:?}: {kind}");
     }
+}
+
+#[test]
+fn a_put_without_a_length_does_not_store_an_empty_value() {
+    let (head, ()) = Request::put("/v1/kv/a").body(()).unwrap().into_parts();
+    assert_eq!(input::parse(&head, false).unwrap_err().status, Some(StatusCode::LENGTH_REQUIRED));
 }
 
 #[test]
