@@ -28,7 +28,7 @@ from pathlib import Path
 try:
     from playwright.sync_api import APIResponse, Browser, ConsoleMessage, Page, expect, sync_playwright
 except ImportError:
-    sys.exit("playwright is missing: pip install -r tests/interop/requirements.txt")
+    sys.exit("playwright is missing; `cargo xtask interop` installs it")
 
 TIMEOUT_S = 120
 # The caller's ANNULUS_* and proxy variables must not redirect anything.

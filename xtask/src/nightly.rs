@@ -123,7 +123,7 @@ fn nightly(old: &str, names: &[&str]) -> Result<()> {
     let old = std::path::absolute(old)?;
     let version = step::output(Command::new(&old).arg("version"))
         .context("--from must name the annulus binary of an earlier release")?;
-    let python = python::with_playwright()?;
+    let python = python::with_all_packages()?;
     let built = dist::build("release")?;
     let text = |path: &Path| path.display().to_string();
 

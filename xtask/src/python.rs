@@ -11,8 +11,8 @@ use anyhow::Context;
 use crate::step;
 
 const REQUIREMENTS: &str = "tests/interop/requirements.txt";
-/// Large, and needed only by the check of the console.
-const PLAYWRIGHT: &str = "playwright==1.66.1";
+/// Large, and needed only by the checks of the console and of the HTTP key API.
+const NIGHTLY_PACKAGES: &[&str] = &["playwright==1.66.1", "schemathesis==4.32.5"];
 const OLDEST_DIRECTORY: &str = "target/python-oldest";
 /// The tests that depend most on the version of gRPC, and so also run with the oldest dependencies.
 const OLDEST_TESTS: &str = "test_processes or test_asyncio or test_routing or test_tls or dropped";
@@ -63,8 +63,8 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
     let script = format!("tests/interop/{name}.py");
     let run = || {
         let python = Python::install()?;
-        if *name == "console" {
-            python.pip(&[PLAYWRIGHT])?;
+        if matches!(*name, "console" | "http_kv") {
+            python.pip(NIGHTLY_PACKAGES)?;
         }
         let program = Python::annulus(is_tested)?.display().to_string();
         python.run(&[&[script.as_str(), &program], rest].concat())
@@ -73,9 +73,9 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
 }
 
 /// Returns an interpreter with the packages of every interoperability check.
-pub fn with_playwright() -> anyhow::Result<PathBuf> {
+pub fn with_all_packages() -> anyhow::Result<PathBuf> {
     let python = Python::install()?;
-    python.pip(&[PLAYWRIGHT])?;
+    python.pip(NIGHTLY_PACKAGES)?;
     Ok(python.program)
 }
 

@@ -1,0 +1,345 @@
+"""Checks the HTTP key API against its OpenAPI file, the manual's examples, a browser and misbehaving clients.
+
+Usage: python3 tests/interop/http_kv.py PATH_TO_ANNULUS [openapi|manual|browser|refusals|memory ...]
+
+Needs curl, node and chromium on PATH, the Python packages playwright and schemathesis, and kvctl next to annulus. The
+clusters run on loopback ports in a temporary directory. The examples run as they are, except for their port.
+"""
+
+import http.client
+import json
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import cycle
+from pathlib import Path
+
+from console import CHROMIUM_FLAGS, ENVIRONMENT, TIMEOUT_S, Cluster, free_ports, running, wait_until
+from playwright.sync_api import Error, sync_playwright
+
+ROOT = Path(__file__).resolve().parents[2]
+MIB = 1 << 20
+# The smallest budget, and the limit that docs/operations/limits.md gives for it.
+MEMORY, MAX_RSS_BYTES = "64MiB", 256 * MIB
+QUICK_S = 3
+SLOW_CLIENT_S = 15
+CONNECTIONS = 300
+
+# Each way gets a key of its own, so that its requests can be told apart.
+WAYS = """async base => {
+    const tag = (name, url) => new Promise(done => document.body.append(
+        Object.assign(document.createElement(name), {src: url, onload: done, onerror: done})));
+    const form = (method, action) => new Promise(done => {
+        const frame = Object.assign(document.createElement("iframe"), {name: method});
+        const form = Object.assign(document.createElement("form"), {method, action, target: method});
+        document.body.append(frame, form);
+        frame.onload = done;
+        form.submit();
+    });
+    const call = (method, mode) => url => fetch(url, {method, mode, body: method == "GET" ? null : "changed"})
+        .then(reply => reply.text(), () => "");
+    const ways = {
+        get: call("GET", "cors"), put: call("PUT", "cors"), post: call("POST", "cors"), delete: call("DELETE", "cors"),
+        opaqueGet: call("GET", "no-cors"), opaquePost: call("POST", "no-cors"),
+        formGet: url => form("get", url), formPost: url => form("post", url),
+        script: url => tag("script", url), img: url => tag("img", url), iframe: url => tag("iframe", url),
+    };
+    let seen = "";
+    for (const [name, way] of Object.entries(ways)) seen += await way(`${base}/v1/kv/${name}`);
+    return seen + window.secret;
+}"""
+WAY_KEYS = "get put post delete opaqueGet opaquePost formGet formPost script img iframe".split()  # noqa: SIM905
+SECRET = b"window.secret = 'swordfish'"
+STORED_PAGE = b"<!doctype html><script>document.title = 'ran'</script>"
+
+
+@contextmanager
+def dev(annulus: Path, name: str, tls: bool = False) -> Iterator[Cluster]:
+    cluster = Cluster(annulus, Path(name), free_ports(), tls)
+    with running(annulus, f"dev --dir {name} --port-base {cluster.port} --shards 8 {'--tls' * tls}", cluster.url):
+        yield cluster
+
+
+def call(
+    port: int, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
+) -> tuple[http.client.HTTPResponse, bytes]:
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
+    try:
+        connection.request(method, path, body, headers or {})
+        response = connection.getresponse()
+        return response, response.read()
+    finally:
+        connection.close()
+
+
+def succeed(port: int, method: str, path: str, body: bytes | None = None) -> bytes:
+    response, reply = call(port, method, path, body)
+    assert response.status == 200, (method, path, response.status, reply)
+    return reply
+
+
+def check_openapi(cluster: Cluster) -> None:
+    options = "--checks all --seed 1 --max-examples 100 --generation-database none --max-redirects 0 --no-color"
+    # A schema cannot say which tokens are valid or which parameters go together, so some valid requests get a 400.
+    options += " --exclude-checks positive_data_acceptance"
+    command = [sys.executable, "-m", "schemathesis.cli", "run", ROOT / "docs/reference/openapi.yaml", *options.split()]
+    subprocess.run([*command, "--url", cluster.url], env=ENVIRONMENT, timeout=5 * TIMEOUT_S, check=True)
+    assert json.loads(succeed(cluster.port + 2, "GET", "/v1/kv?prefix="))["entries"], "no generated write succeeded"
+    print("ok: the server conforms to the OpenAPI file")
+
+
+def check_manual(cluster: Cluster) -> None:
+    manual = (ROOT / "docs/any-language.md").read_text()
+
+    def block(heading: str) -> str:
+        return manual.split(f"\n### {heading}\n")[1].split("```")[1].split("\n", 1)[1]
+
+    def attempt(program: str, file: str, text: str) -> subprocess.CompletedProcess[str]:
+        assert "7402" in text, text
+        Path(file).write_text(text.replace("7402", str(cluster.port + 2)))
+        command = ["sh", "-ec", f"{exports}\n{program} {file}"]
+        return subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S, check=False)
+
+    node = re.findall(r"`([^`]*node) kv\.mjs`", manual)[0]
+    examples = {
+        "curl": ("sh", "kv.sh"),
+        "Python's urllib": (sys.executable, "kv.py"),
+        "Node's fetch": (node, "kv.mjs"),
+    }
+    exports = ""
+    if cluster.tls:
+        exports = re.findall("^export KV_URL=.*", manual, re.MULTILINE)[0].replace("7402", str(cluster.port + 2))
+        Path("certs").symlink_to(cluster.directory / "certs")
+        Path("shop.token").touch()
+        for heading, (program, file) in examples.items():
+            result = attempt(program, file, block(heading))
+            assert result.returncode != 0 and "401" in result.stderr, result
+        print("ok: the examples fail without a token")
+        cluster.kvctl("auth", "role", "grant", "shop", "readwrite", "--prefix", "user:", "--yes")
+        cluster.kvctl("auth", "user", "add", "shop", "shop", "--yes")
+        Path("shop.token").write_text(cluster.kvctl("auth", "token", "create", "shop", "--yes", "-o", "value"))
+        wait_until("the node has the token", lambda: attempt("sh", "kv.sh", block("curl")).returncode == 0)
+    else:
+        for page in ["README.md", "docs/any-language.md"]:
+            lines = re.findall(r"^(?:\$ )?(curl .*/v1/kv.*)", (ROOT / page).read_text(), re.MULTILINE)
+            assert len(lines) == 2, f"{page} has the curl lines {lines}"
+            key = re.findall(r"/v1/kv/([^\s'\"?]+)", lines[0])[0]
+            succeed(cluster.port + 2, "DELETE", f"/v1/kv/{key}")
+            written, read = (attempt("sh", "line.sh", line).stdout for line in lines)
+            assert json.loads(written)["version"] > 0 and read and read in lines[0], (written, read)
+            print(f"ok: the curl lines of {page}")
+    for heading, (program, file) in examples.items():
+        cluster.kvctl("put", "user:1", "nobody")
+        result = attempt(program, file, block(heading))
+        assert result.returncode == 0 and "Ada" in result.stdout and "Grace" in result.stdout, result
+        assert cluster.kvctl("get", "user:1", "-o", "value") == "Grace", heading
+        print(f"ok: {heading} {'with TLS and a token' if cluster.tls else 'in plain text'}")
+
+
+@contextmanager
+def site(node_port: int, log: list[tuple[str, str, int]], hides_browser: bool = False) -> Iterator[int]:
+    """Serves a page, and passes requests for keys to the node, as a rebound name would. Logs the node's answers."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def answer(self) -> None:
+            # Without a referrer, the node has the fewest signs of a browser.
+            status, headers = 200, [("Content-Type", "text/html"), ("Referrer-Policy", "no-referrer")]
+            reply = STORED_PAGE + b"<body>"
+            if self.path.startswith("/v1/"):
+                body = self.rfile.read(int(self.headers.get("Content-Length", 0))) or None
+                sent = {} if hides_browser else dict(self.headers)
+                response, reply = call(node_port, self.command, self.path, body, sent)
+                status, headers = response.status, response.getheaders()
+                log.append((self.path.removeprefix("/v1/kv/").rstrip("?"), self.command, status))
+            self.send_response_only(status)
+            for name, value in headers:
+                if name.lower() != "transfer-encoding":
+                    self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(reply)
+
+        do_GET = do_PUT = do_POST = do_DELETE = do_OPTIONS = answer
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+def check_browser(cluster: Cluster) -> None:
+    port = cluster.port + 2
+    for key in WAY_KEYS:
+        succeed(port, "PUT", f"/v1/kv/{key}", SECRET)
+    assert call(port, "PUT", "/v1/kv/page.html", STORED_PAGE, {"Content-Type": "text/html"})[0].status == 200
+    log: list[tuple[str, str, int]] = []
+    flags = [flag.replace("rules=", "rules=MAP *.test 127.0.0.1, ") for flag in CHROMIUM_FLAGS]
+    with (
+        site(port, log) as front,
+        site(port, log) as other,
+        site(port, log, hides_browser=True) as hiding,
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=shutil.which("chromium"), args=flags) as browser,
+    ):
+        page = browser.new_page()
+        for what, origin, target in [
+            ("another site", f"other.test:{other}", f"127.0.0.1:{front}"),
+            ("another port", f"127.0.0.1:{other}", f"127.0.0.1:{front}"),
+            # Browsers send no Sec-Fetch headers to such a name.
+            ("another site that calls the node by name", f"other.test:{other}", f"node.test:{front}"),
+            ("a rebound name", f"rebound.test:{front}", f"rebound.test:{front}"),
+        ]:
+            log.clear()
+            page.goto(f"http://{origin}/")
+            assert page.title() == "ran", "the script of the stored page does not even run on an ordinary site"
+            assert "swordfish" not in page.evaluate(WAYS, f"http://{target}"), what
+            assert {key for key, _, _ in log} == set(WAY_KEYS), f"{what}: only these requests were sent: {log}"
+            assert all(status in (403, 405, 421) for _, _, status in log), (what, log)
+            assert all(succeed(port, "GET", f"/v1/kv/{key}") == SECRET for key in WAY_KEYS), what
+            print(f"ok: {len(log)} requests from {what} are refused")
+        for what, through, status in [("is refused", front, 403), ("does not run if a proxy gets it", hiding, 200)]:
+            log.clear()
+            page = browser.new_page()
+            try:
+                page.goto(f"http://127.0.0.1:{through}/v1/kv/page.html")
+            except Error as error:
+                assert "Download is starting" in error.message, error
+            assert log == [("page.html", "GET", status)] and page.title() != "ran", (what, log)
+            print(f"ok: a stored page {what}")
+
+
+def head(line: str, *headers: str) -> bytes:
+    return "\r\n".join([f"{line} HTTP/1.1", "Host: 127.0.0.1", *headers, "", ""]).encode()
+
+
+def check_refusals(cluster: Cluster) -> None:
+    put, chunked = "PUT /v1/kv/refused", "Transfer-Encoding: chunked"
+    chunk = b"10000\r\n" + bytes(0x10000) + b"\r\n"
+    # None of the oversized bodies ends, so the node must refuse them without waiting for the rest.
+    cases = {
+        "a large Content-Length": (head(put, f"Content-Length: {1 << 40}"), 413),
+        "a large body that awaits 100 Continue": (head(put, f"Content-Length: {8 * MIB}", "Expect: 100-continue"), 413),
+        "a large chunked body": (head(put, chunked) + 128 * chunk, 413),
+        "a long key": (head(f"GET /v1/kv/{'k' * 10_000}"), 400),
+        "a malformed chunk": (head(put, chunked) + b"zz\r\n", 400),
+        "a malformed escape": (head("GET /v1/kv/%zz"), 400),
+        "a malformed condition": (head(put, "If-Match: seven", "Content-Length: 0"), 400),
+        "a malformed TTL": (head(f"{put}?ttl=soon", "Content-Length: 0"), 400),
+        "an unknown parameter": (head(f"{put}?tll=5s", "Content-Length: 0"), 400),
+        "a slow body": (head(put, "Content-Length: 1000") + b"v", 408),
+    }
+    # The HTTP library refuses these before the API sees them, so their replies have no JSON.
+    unparsed = {
+        "a malformed request line": (b"this is not HTTP\r\n\r\n", 400),
+        "a negative length": (head(put, "Content-Length: -1"), 400),
+        "a repeated length": (head(put, "Content-Length: 1", "Content-Length: 2") + b"vv", 400),
+        "a large header": (head(put, f"Padding: {'x' * MIB}"), 431),
+        "a slow header": (head(put)[:-2], None),
+    }
+
+    def refuse(what: str) -> None:
+        request, status = (cases | unparsed)[what]
+        limit_s = SLOW_CLIENT_S if "slow" in what else QUICK_S
+        started = time.monotonic()
+        with socket.create_connection(("127.0.0.1", cluster.port + 2), timeout=limit_s) as connection:
+            with suppress(ConnectionError):
+                connection.sendall(request)
+            if status is None:
+                assert connection.recv(12) in (b"", b"HTTP/1.1 408"), what
+            else:
+                response = http.client.HTTPResponse(connection)
+                response.begin()
+                body = response.read()
+                assert response.status == status, (what, response.status, body)
+        if what in cases:
+            error = json.loads(body)
+            assert error["kind"] and error["message"] and error["may_have_applied"] == "no", (what, error)
+        elapsed_s = time.monotonic() - started
+        assert elapsed_s < limit_s, (what, elapsed_s)
+        print(f"ok: {what} is refused after {elapsed_s:.1f} s")
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(refuse, cases | unparsed))
+    assert call(cluster.port + 2, "GET", "/v1/kv/refused")[0].status == 404, "a refused write was applied"
+
+
+def check_memory(cluster: Cluster) -> None:
+    port = cluster.port + 2
+    # Some of these keys have their leader on the node, and it forwards the others.
+    for number in range(8):
+        succeed(port, "PUT", f"/v1/kv/large{number}", bytes(MIB))
+
+    def rss_bytes(node: int) -> float:
+        metrics = succeed(port + 10 * node, "GET", "/metrics").decode()
+        return float(re.findall(r"^annulus_process_resident_bytes (\S+)", metrics, re.MULTILINE)[0])
+
+    with ExitStack() as stack:
+        unsent = {}
+        for number in range(CONNECTIONS):
+            # An upload stops just before its end. One download would fit in the kernel's buffers, so each asks for 8.
+            upload = head(f"PUT /v1/kv/slow{number}", f"Content-Length: {MIB}") + bytes(MIB - 1)
+            for request in [upload, 8 * head(f"GET /v1/kv/large{number % 8}")]:
+                connection = stack.enter_context(socket.socket())
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+                connection.connect(("127.0.0.1", port))
+                connection.setblocking(False)
+                unsent[connection] = memoryview(request)
+        peak_bytes = slowest_s = 0.0
+        deadline = time.monotonic() + SLOW_CLIENT_S
+        while time.monotonic() < deadline:
+            for connection, rest in unsent.items():
+                with suppress(BlockingIOError, ConnectionError):
+                    unsent[connection] = rest[connection.send(rest[: MIB // 8]) :]
+            for request in [("GET", "/healthz", None), ("PUT", "/v1/kv/small", b"v"), ("GET", "/v1/kv/small", None)]:
+                started = time.monotonic()
+                succeed(port, *request)
+                slowest_s = max(slowest_s, time.monotonic() - started)
+            peak_bytes = max(peak_bytes, *map(rss_bytes, range(3)))
+        answers: Counter[str] = Counter()
+        for method, connection in zip(cycle(["PUT", "GET"]), unsent):
+            try:
+                status = connection.recv(12)[9:].decode() or "closed"
+            except BlockingIOError:
+                status = "waits"
+            except ConnectionError:
+                status = "closed"
+            answers[f"{method} {status}"] += 1
+    summary = f"a peak RSS of {peak_bytes / MIB:.0f} MiB, other calls within {slowest_s:.1f} s, and {dict(answers)}"
+    assert peak_bytes < MAX_RSS_BYTES and slowest_s < QUICK_S, summary
+    assert answers["GET 200"] and answers["PUT 408"] + answers["PUT 429"], f"the load did not reach the node: {summary}"
+    for method, body in [("PUT", bytes(MIB)), ("GET", None)]:
+        wait_until(f"a large {method}", lambda: call(port, method, "/v1/kv/large0", body)[0].status == 200)  # noqa: B023
+    print(f"ok: {CONNECTIONS} slow uploads and {CONNECTIONS} unread downloads, with {summary}")
+
+
+def main() -> None:
+    checks = [check_openapi, check_manual, check_browser, check_refusals, check_memory]
+    parts = {check.__name__.removeprefix("check_"): check for check in checks}
+    if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
+        sys.exit(__doc__)
+    annulus = Path(sys.argv[1]).resolve(strict=True)
+    for program in ["curl", "node", "chromium"]:
+        if shutil.which(program) is None:
+            sys.exit(f"{program} is not on PATH")
+    ENVIRONMENT["ANNULUS_MEMORY"] = MEMORY
+    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory, chdir(directory):
+        for name in sys.argv[2:] or parts:
+            for tls in [False, True] if name == "manual" else [False]:
+                with dev(annulus, f"{name}-{'tls' if tls else 'plain'}", tls) as cluster:
+                    parts[name](cluster)
+    print("all checks passed")
+
+
+if __name__ == "__main__":
+    main()
