@@ -22,6 +22,8 @@ use tracing_subscriber::layer::Context;
 use crate::stderr;
 
 const MAX_DEBUG_LINES_PER_SECOND: u64 = 50;
+/// The limit while a flood lasts, as that of elections does without a majority.
+const MAX_FLOOD_LINES_PER_SECOND: u64 = 2;
 
 static DEBUG_LINES: Mutex<DebugLines> = Mutex::new(DebugLines(BTreeMap::new()));
 
@@ -118,6 +120,8 @@ impl Visit for Source {
 struct Counts {
     logged: u64,
     left_out: u64,
+    /// Whether lines were left out in the previous second.
+    is_flooding: bool,
 }
 
 /// The debug lines of the current second.
@@ -127,7 +131,12 @@ struct DebugLines(BTreeMap<Source, Counts>);
 impl DebugLines {
     fn admit(&mut self, source: Source, has_room: bool) -> bool {
         let counts = self.0.entry(source).or_default();
-        let is_admitted = has_room && counts.logged < MAX_DEBUG_LINES_PER_SECOND;
+        let limit = if counts.is_flooding {
+            MAX_FLOOD_LINES_PER_SECOND
+        } else {
+            MAX_DEBUG_LINES_PER_SECOND
+        };
+        let is_admitted = has_room && counts.logged < limit;
         if is_admitted {
             counts.logged += 1;
         } else {
@@ -138,10 +147,13 @@ impl DebugLines {
 
     /// Resets the limits, and returns the numbers of lines that were left out.
     fn end_second(&mut self) -> Vec<(Source, u64)> {
-        let all = std::mem::take(&mut self.0).into_iter();
-        all.map(|(source, counts)| (source, counts.left_out))
-            .filter(|(_, count)| *count > 0)
-            .collect()
+        self.0.retain(|_, counts| counts.left_out > 0);
+        let mut left_out = Vec::new();
+        for (source, counts) in &mut self.0 {
+            left_out.push((source.clone(), counts.left_out));
+            *counts = Counts { is_flooding: true, ..Counts::default() };
+        }
+        left_out
     }
 }
 
@@ -169,11 +181,16 @@ mod tests {
     fn flood_of_one_kind_is_counted_and_hides_no_other_kind() {
         let source = |kind: &str| Source { target: "annulus", line: None, kind: Some(kind.into()) };
         let mut lines = DebugLines::default();
-        let admitted = (0..80).filter(|_| lines.admit(source("Overloaded"), true)).count();
-        assert_eq!(admitted, 50);
+        let flood = |lines: &mut DebugLines| {
+            (0..80).filter(|_| lines.admit(source("Overloaded"), true)).count()
+        };
+        assert_eq!(flood(&mut lines), 50);
         assert!(lines.admit(source("DiskFull"), true));
         assert!(!lines.admit(source("NoQuorum"), false), "the queue is half full");
         assert_eq!(lines.end_second(), [(source("NoQuorum"), 1), (source("Overloaded"), 30)]);
-        assert!(lines.admit(source("Overloaded"), true));
+        assert_eq!(flood(&mut lines), 2, "the flood lasts");
+        assert_eq!(lines.end_second(), [(source("Overloaded"), 78)]);
+        assert_eq!(lines.end_second(), []);
+        assert_eq!(flood(&mut lines), 50, "a quiet second restores the limit");
     }
 }

@@ -82,7 +82,8 @@ async fn debug_is_switched_on_at_run_time_and_explains_elections_and_refusals_wi
     keyless.metadata_mut().insert("authorization", format!("Bearer {TOKEN}").parse().unwrap());
     Box::pin(stub.put(keyless)).await.unwrap_err();
     wait_for_line(|| node_logs(&cluster), &["DEBUG", "request refused", "BadRequest"]).await;
-    wait_for_line(|| log_of(&cluster, "gateway"), &["DEBUG", "sent an error reply"]).await;
+    let explained = ["DEBUG", "sent an error reply", "incr", "not an integer", "remote=127.0.0.1"];
+    wait_for_line(|| log_of(&cluster, "gateway"), &explained).await;
 
     redis.run(&["NOSUCH"; 500].join("; "));
     wait_for_line(|| log_of(&cluster, "gateway"), &["debug lines were left out"]).await;

@@ -68,6 +68,7 @@ impl Process {
         let errors = output.try_clone().context("cannot duplicate the log file handle")?;
         let child = Command::new(program)
             .args(args)
+            .env_remove("ANNULUS_LOG_LEVEL")
             .envs(variables)
             .stdin(Stdio::null())
             .stdout(output)

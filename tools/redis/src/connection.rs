@@ -10,6 +10,7 @@
 //! own replies are sent. A large request waits for its turn before its value is read, and every turn ends by itself.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ use crate::local;
 use crate::memory::{Account, Charge};
 use crate::optimistic::Executor;
 use crate::order::Order;
-use crate::reply::{Reply, UNKNOWN_OUTCOME};
+use crate::reply::{Reply, UNKNOWN_OUTCOME, safe_reason};
 use crate::request::Parser;
 use crate::session::{Session, Step};
 
@@ -63,6 +64,7 @@ struct Turn {
 
 pub struct Connection {
     session: Session,
+    remote: SocketAddr,
     parser: Parser,
     input: Buffer,
     output: Output,
@@ -85,11 +87,12 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(session: Session) -> Self {
+    pub fn new(session: Session, remote: SocketAddr) -> Self {
         let account = session.gateway.memory.account(session.id);
         let order = Order::new(session.id, Arc::clone(&session.gateway.late_writes));
         Self {
             session,
+            remote,
             parser: Parser::default(),
             input: Buffer::default(),
             output: Output::default(),
@@ -317,6 +320,7 @@ impl Connection {
     }
 
     fn finish(&mut self, Finished { reply, job }: Finished) {
+        let name = job.as_ref().map(|(job, _)| job.name());
         if let Some((job, charge)) = job {
             self.small_replies =
                 if reply.size() > SMALL_HOLDING_BYTES { 0 } else { self.small_replies + 1 };
@@ -330,13 +334,13 @@ impl Connection {
                 return;
             }
         }
-        self.write(reply);
+        self.write(name, reply);
     }
 
     async fn run_alone(&mut self, step: Step) {
         let started = Instant::now();
         let (name, reply) = match step {
-            Step::Reply(reply) => return self.write(reply),
+            Step::Reply(reply) => return self.write(None, reply),
             Step::Job(executor, job) => {
                 let job = Arc::new(job);
                 let reply = executor.execute(&job, self.session.id).await;
@@ -344,7 +348,7 @@ impl Connection {
             }
             Step::Completion(job, reply) => {
                 let reply = self.complete(&job, reply).await;
-                return self.write(reply);
+                return self.write(Some(job.name()), reply);
             }
             Step::Local(command) => {
                 (command.spec.name, local::execute(&mut self.session, &command).await.into())
@@ -357,7 +361,7 @@ impl Connection {
             .with_label_values(&[name])
             .observe(started.elapsed().as_secs_f64());
         self.is_closing |= name == "quit";
-        self.write(reply);
+        self.write(Some(name), reply);
     }
 
     /// Completes a block. Clients expect no transient failure of `EXEC`, so their next commands may rely on its `SELECT`.
@@ -372,9 +376,10 @@ impl Connection {
         local::complete_block(&mut self.session, job, reply).await
     }
 
-    fn write(&mut self, mut reply: Reply) {
+    fn write(&mut self, command: Option<&'static str>, mut reply: Reply) {
         if let Reply::Error(text) = &mut reply {
-            self.session.gateway.metrics.count_error(text);
+            let kind = self.session.gateway.metrics.count_error(text);
+            tracing::debug!(kind, command, reason = safe_reason(text), remote = %self.remote, "sent an error reply");
             // After `TRYAGAIN`, go-redis repeats the whole pipeline, including the later commands that succeeded.
             let is_last = self.running.is_empty()
                 && self.barrier.is_none()

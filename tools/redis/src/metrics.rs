@@ -57,14 +57,14 @@ impl Metrics {
         })
     }
 
-    pub fn count_error(&self, text: &str) {
+    /// Returns the label under which it has counted the error.
+    pub fn count_error(&self, text: &str) -> &'static str {
         let codes =
             ["ERR", "TRYAGAIN", "NOAUTH", "NOPERM", "OOM", "WRONGPASS", "NOSCRIPT", "EXECABORT"];
         let code = codes.into_iter().find(|code| text.starts_with(code)).unwrap_or("other");
         let kind = if text.starts_with(UNKNOWN_OUTCOME) { "unknown_outcome" } else { code };
-        // The text may quote an argument, a password, or anything that a script has read.
-        tracing::debug!(kind, "sent an error reply");
         self.errors.with_label_values(&[kind]).inc();
+        kind
     }
 
     pub fn count_closed(&self, reason: &'static str) {

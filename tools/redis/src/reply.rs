@@ -101,6 +101,26 @@ fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
+/// Summarises an error reply for the log. Its text may quote an argument, a password, or anything that a script has read.
+pub fn safe_reason(text: &str) -> Option<&'static str> {
+    const PHRASES: [&str; 12] = [
+        "unknown command",
+        "unknown subcommand",
+        "wrong number of arguments",
+        "syntax error",
+        "Protocol error",
+        "not an integer",
+        "not a valid float",
+        "out of range",
+        "would overflow",
+        "invalid expire time",
+        "invalid cursor",
+        "no such key",
+    ];
+    let is_limit = text.contains(" at most ");
+    PHRASES.into_iter().find(|phrase| text.contains(phrase)).or(is_limit.then_some("over a limit"))
+}
+
 /// The node's message, if `error` is the refusal of a full prefix.
 pub fn quota_refusal(error: &Error) -> Option<&str> {
     let ErrorKind::BadRequest { message, .. } = &error.kind else { return None };

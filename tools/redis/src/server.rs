@@ -104,7 +104,7 @@ impl Server {
         let [slots, refusals] =
             [max_connections, MAX_BRIEF_CONNECTIONS].map(|count| Arc::new(Semaphore::new(count)));
         for id in 1.. {
-            let (stream, _) = accept(&*listener).await;
+            let (stream, remote) = accept(&*listener).await;
             let server = self.clone();
             let slot = Arc::clone(&slots).try_acquire_owned();
             let is_admitted = slot.is_ok();
@@ -127,7 +127,8 @@ impl Server {
                         .await;
                 }
                 metrics.connections.inc();
-                Connection::new(Session::new(Arc::clone(&server.gateway), id)).serve(stream).await;
+                let session = Session::new(Arc::clone(&server.gateway), id);
+                Connection::new(session, remote).serve(stream).await;
                 metrics.connections.dec();
             });
         }
