@@ -91,8 +91,8 @@ settings! {
         /// Storage engine: `fjall`, `sled` or `memory` (for tests).
         #[serde(with = "units::text")]
         engine: EngineKind = EngineKind::Fjall,
-        /// Total memory for caches, buffers and queues, at least 64MiB. The process uses about 50% more than this, and
-        /// more still with many connections. `auto` is half of what remains of the machine's memory, or of a lower
+        /// Total memory for caches, buffers and queues, from 64MiB to 1TiB. The process uses about 50% more than this,
+        /// and more still with many connections. `auto` is half of what remains of the machine's memory, or of a lower
         /// cgroup limit, after 128MiB.
         #[serde(with = "units::text")]
         memory: Memory = Memory::Fixed(ByteSize(512 << 20)),

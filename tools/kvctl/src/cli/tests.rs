@@ -190,7 +190,7 @@ fn incr_delta_defaults_to_one() {
         other => panic!("{other:?}"),
     };
     assert_eq!(incr("kvctl incr k"), (1, None, None));
-    assert_eq!(incr("kvctl incr k -3 --min -10 --max 5"), (-3, Some(-10), Some(5)));
+    assert_eq!(incr("kvctl incr k -3 --min -1_000 --max 5"), (-3, Some(-1_000), Some(5)));
     for bad in ["kvctl incr", "kvctl incr k one", "kvctl incr k 9223372036854775808"] {
         assert_eq!(parse(bad).unwrap_err().exit_code(), 2, "{bad}");
     }

@@ -42,10 +42,10 @@ pub struct Incr {
     #[arg(value_parser = count_in(i64::MIN..=i64::MAX))]
     pub delta: i64,
     /// Change nothing if the result would be below this value
-    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count_in(i64::MIN..=i64::MAX))]
+    #[arg(long, value_name = "N", allow_hyphen_values = true, value_parser = count_in(i64::MIN..=i64::MAX))]
     pub min: Option<i64>,
     /// Change nothing if the result would be above this value
-    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = count_in(i64::MIN..=i64::MAX))]
+    #[arg(long, value_name = "N", allow_hyphen_values = true, value_parser = count_in(i64::MIN..=i64::MAX))]
     pub max: Option<i64>,
     /// Expire the key after this time, unless it already has a TTL or a lease. Later increments do not extend it
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]

@@ -193,6 +193,12 @@ fn keys(text: &str) -> Result<u64, String> {
 }
 
 fn tags(text: &str) -> Result<TagList, String> {
+    if text.contains(",0") && text.chars().all(|c| c == ',' || c.is_ascii_digit()) {
+        let count = text.replace(',', "");
+        return Err(format!(
+            "{text} could mean {count} tags or a list of names; write {count}, or start the names with a letter"
+        ));
+    }
     let has_names = text.contains(|c: char| c == ',' || c.is_alphabetic());
     if has_names {
         return Ok(TagList { argument: text.to_owned(), names: tag_names(text)? });
