@@ -101,7 +101,7 @@ export function nodes({ nodes, groups, shards, manager, balance = [] }, pinned) 
     nodes.some((node) => node.zone) && ["Zone", "zone", ({ zone }) => html("span", { title: zone }, zone)],
     hasMixedReleases && ["Release", "", (node) => node.release ?? UNKNOWN],
     ["Vnodes", "number", (node) => html("span", { title: "virtual nodes on the hash ring" }, node.virtual_nodes)],
-    ["Share", "number", ({ share }) => html("span", { title: "of the token space, as preferred leader" }, percent(100 * share))],
+    ["Share", "number", ({ share }) => html("span", { title: "of the token space, as home" }, percent(100 * share))],
     ["Leads", "number", ({ id }) => shardsWhere((group) => group.leader === id)],
     ["Shards", "number", ({ id }) => shardsWhere((group) => group.members.some((member) => member.node === id))],
     ["Req/s", "number", ({ traffic }) => count(traffic && traffic.reads.per_second + traffic.writes.per_second)],

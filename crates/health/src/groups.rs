@@ -176,10 +176,11 @@ fn absent_node(sample: &Sample, cluster: &Cluster<'_>, node: &NodeView) -> Findi
             format!("{start} If it is lost for good, see the finding `repair-needs-space`.");
         with_caution(cluster, &action)
     } else {
-        with_caution(
-            cluster,
-            &format!("{start} If it is lost for good, run `kvctl node remove {id}`."),
-        )
+        let action = format!(
+            "{start} If it is lost for good, start a replacement with its id and an empty data directory, or run \
+             `kvctl node remove {id}` once its replicas have moved."
+        );
+        with_caution(cluster, &action)
     };
     let mut managed = sample.status.overview.iter().flat_map(|overview| &overview.nodes);
     let may_be_late = managed.any(|it| it.node == id && it.state() == v1::NodeState::Up);

@@ -90,7 +90,7 @@ impl Readiness {
             return Some(reason);
         }
         let Some(host) = self.view.opening_host() else {
-            return Some(self.startup.explain("belongs to no cluster yet"));
+            return Some(self.startup.explain("is starting, or belongs to no cluster yet"));
         };
         if self.startup.0.lock().is_refused {
             return Some(self.startup.explain("the manager does not admit it"));
