@@ -67,11 +67,12 @@ pub(super) struct Reads<T> {
     service: KvService,
     budget: ReplyBudget,
     scans: Tasks<T>,
+    tag_scans: Tasks<T>,
     /// AP scans must not queue behind scans that wait for a leader.
     ap_scans: Tasks<T>,
-    tag_scans: Tasks<T>,
+    ap_tag_scans: Tasks<T>,
     atomic_reads: Tasks<T>,
-    /// Which of those four queues was polled first the last time.
+    /// Which of those five queues was polled first the last time.
     first_queue: usize,
     cached: Jobs<T>,
     uncached: Jobs<T>,
@@ -91,8 +92,9 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
             service,
             budget,
             scans,
-            ap_scans: tasks(MAX_RUNNING),
             tag_scans: tasks(MAX_RUNNING),
+            ap_scans: tasks(MAX_RUNNING),
+            ap_tag_scans: tasks(MAX_RUNNING),
             atomic_reads,
             first_queue: 0,
             cached: jobs(),
@@ -104,11 +106,16 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
     }
 
     pub(super) fn start_scan(&mut self, call: T, context: Context, scan: Scan) {
+        let is_ap = context.header.consistency == Consistency::Any;
         let tasks = match &scan {
             Scan::Atomic(_) => &mut self.atomic_reads,
-            Scan::Slices(scan) if scan.range.token().is_some() => &mut self.tag_scans,
-            Scan::Slices(_) if context.header.consistency == Consistency::Any => &mut self.ap_scans,
-            Scan::Slices(_) | Scan::Leases(_) => &mut self.scans,
+            Scan::Leases(_) => &mut self.scans,
+            Scan::Slices(scan) => match (is_ap, scan.range.token()) {
+                (false, None) => &mut self.scans,
+                (false, Some(_)) => &mut self.tag_scans,
+                (true, None) => &mut self.ap_scans,
+                (true, Some(_)) => &mut self.ap_tag_scans,
+            },
         };
         tasks.waiting.push_back((call, context, scan));
     }
@@ -181,8 +188,13 @@ impl<T: Copy + Send + Sync + 'static> Reads<T> {
         cx: &mut task::Context<'_>,
     ) -> Poll<Option<(Results<T>, Option<Reservation>)>> {
         // The queues take turns to go first, because a busy one can have a finished task at every poll.
-        let mut queues =
-            [&mut self.atomic_reads, &mut self.tag_scans, &mut self.ap_scans, &mut self.scans];
+        let mut queues = [
+            &mut self.atomic_reads,
+            &mut self.tag_scans,
+            &mut self.ap_tag_scans,
+            &mut self.ap_scans,
+            &mut self.scans,
+        ];
         self.first_queue = (self.first_queue + 1) % queues.len();
         queues.rotate_left(self.first_queue);
         for tasks in queues {
