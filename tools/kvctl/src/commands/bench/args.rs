@@ -193,7 +193,11 @@ fn keys(text: &str) -> Result<u64, String> {
 }
 
 fn tags(text: &str) -> Result<TagList, String> {
-    if text.contains(",0") && text.chars().all(|c| c == ',' || c.is_ascii_digit()) {
+    let is_thousand = |group: &str| group.len() == 3 && group.bytes().all(|c| c.is_ascii_digit());
+    if let Some((first, rest)) = text.split_once(',')
+        && matches!(first.parse(), Ok(1..1_000_u16))
+        && rest.split(',').all(is_thousand)
+    {
         let count = text.replace(',', "");
         return Err(format!(
             "{text} could mean {count} tags or a list of names; write {count}, or start the names with a letter"

@@ -54,7 +54,7 @@ fn invalid_tags_are_refused_with_the_reason() {
         ("--tags=0", "from 1 to 100000"),
         ("--tags=100001", "from 1 to 100000"),
         ("--tags=-3", "from 1 to 100000"),
-        ("--tags=1,000", "could mean 1000 tags or a list of names"),
+        ("--tags=1,500", "could mean 1500 tags or a list of names"),
         ("--tags=a,,b", "\"\" is not a valid name"),
         ("--tags={a}", "without braces"),
         ("--tags=a,b,a", "\"a\" is listed twice"),
