@@ -49,8 +49,6 @@ impl Curl {
         );
         let mut stream = network.connect(&self.addr).await.unwrap();
         stream.write_all(&[head.as_bytes(), body].concat()).await.unwrap();
-        // A client that has closed its half of the connection still gets the reply.
-        stream.shutdown().await.unwrap();
         let mut reply = Vec::new();
         stream.read_to_end(&mut reply).await.unwrap();
         let end = reply.windows(4).position(|bytes| bytes == b"\r\n\r\n").unwrap();

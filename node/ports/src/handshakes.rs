@@ -48,6 +48,9 @@ impl Handshakes {
         loop {
             self.pending.retain(|(_, task)| !task.is_finished());
             let is_full = self.pending.len() >= limit;
+            // Silent clients must not hold the last connections of the HTTP port, which are for health checks.
+            let blocks_probes =
+                matches!(self.port, Port::Http) && sockets.is_full() && !self.pending.is_empty();
             let oldest = self.pending.front().map_or_else(Instant::now, |(started, _)| *started);
             tokio::select! {
                 biased;
@@ -62,7 +65,7 @@ impl Handshakes {
                     }
                     Err(_aborted) => {}
                 },
-                () = sleep_until(oldest + GRACE), if is_full => {
+                () = sleep_until(oldest + GRACE), if is_full || blocks_probes => {
                     if let Some((_, task)) = self.pending.pop_front() {
                         task.abort();
                     }

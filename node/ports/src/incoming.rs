@@ -109,8 +109,7 @@ impl Sockets {
         loop {
             match self.listener.accept().await {
                 Ok((stream, remote)) => {
-                    let is_full = |permits: &Arc<Semaphore>| permits.available_permits() == 0;
-                    self.is_blocked &= self.permits.as_ref().is_some_and(is_full);
+                    self.is_blocked &= self.is_full();
                     // Without a certificate to go by, whoever reaches the peer port counts as a node.
                     let is_node = matches!(self.port, Port::Peer);
                     let connection =
@@ -124,6 +123,11 @@ impl Sockets {
                 }
             }
         }
+    }
+
+    /// Whether the port has as many connections as it may have.
+    pub(crate) fn is_full(&self) -> bool {
+        self.permits.as_ref().is_some_and(|permits| permits.available_permits() == 0)
     }
 
     /// Logs a warning once each time accepting becomes blocked.

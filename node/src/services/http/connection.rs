@@ -86,7 +86,6 @@ pub(super) async fn serve(
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(BUFFER_BYTES)
-        .half_close(true)
         .writev(true)
         .serve_connection(TokioIo::new(paced), service);
     let result = tokio::select! {
