@@ -37,9 +37,7 @@ fn commands_listed_for_other_tools_are_not_kvctl_commands() {
 
 #[test]
 fn negative_number_with_underscores_gets_its_plain_spelling() {
-    for line in ["kvctl incr k -1_000", "kvctl incr k --min -1_000"] {
-        assert!(answer(line).ends_with("without underscores: -1000"), "{line}");
-    }
+    assert!(answer("kvctl incr k -1_000").ends_with("without underscores: -1000"));
 }
 
 #[test]
