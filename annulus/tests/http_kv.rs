@@ -97,20 +97,25 @@ async fn every_node_serves_keys_over_http_if_it_is_told_to() {
 
     cluster.kill(1).unwrap();
     cluster.kill(3).unwrap();
-    Box::pin(ap_listings_do_not_wait_for_others(&Curl { addr: cluster.http(2), tls: None })).await;
+    let survivor = Curl { addr: cluster.http(2), tls: None };
+    for listing in ["?prefix=page/", "?prefix=%7Btag%7D/"] {
+        Box::pin(ap_listings_do_not_wait_for_others(&survivor, listing)).await;
+    }
 }
 
-async fn ap_listings_do_not_wait_for_others(survivor: &Curl) {
-    let waiting = join_all((0..8).map(|_| survivor.get("?prefix=page/", "")));
+async fn ap_listings_do_not_wait_for_others(survivor: &Curl, listing: &str) {
+    // A leader serves linearizable listings until its lease ends. A stream runs at most 32 at a time.
+    let wait = || async { while survivor.get(listing, "").await.status == 200 {} };
+    let waiting = join_all((0..40).map(|_| wait()));
     let served = async {
         for _ in 0..10 {
-            let page = survivor.get("?prefix=page/&consistency=ap", "").await;
+            let page = survivor.get(&format!("{listing}&consistency=ap"), "").await;
             assert_eq!(page.status, 200, "{}", page.json());
         }
     };
     tokio::select! {
         biased;
-        replies = waiting => panic!("the linearizable listings ended first: {replies:?}"),
+        _ = waiting => panic!("the linearizable listings of {listing} ended first"),
         () = served => {}
     }
 }

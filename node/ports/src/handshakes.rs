@@ -102,3 +102,46 @@ impl Handshakes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use annulus_runtime::Env;
+    use annulus_tls::issue::{Authority, NODE_NAME, Validity};
+    use annulus_tls::{ClientTls, NodeTlsOptions};
+    use futures_util::future::join;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::incoming::Acceptor;
+
+    #[tokio::test]
+    async fn silent_clients_do_not_hold_all_connections_of_the_http_port() {
+        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real().unwrap());
+        let ca = Authority::new("ca", Validity::days(1)).unwrap();
+        ca.issued().write(dir.path(), "ca").unwrap();
+        ca.node(&["127.0.0.1"], Validity::days(1)).unwrap().write(dir.path(), "node").unwrap();
+        let options = NodeTlsOptions {
+            cert: dir.path().join("node.pem"),
+            key: dir.path().join("node.key"),
+            ca: dir.path().join("ca.pem"),
+            node_names: vec![NODE_NAME.to_owned()],
+            ..NodeTlsOptions::default()
+        };
+        let client = ClientTls::from_ca_file(&options.ca).unwrap();
+        let tls = NodeTls::open(&env, options).unwrap();
+        let listener = env.network.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let addr = listener.local_addr().to_string();
+
+        // This gives the port 16 connections, which is below its limit on handshakes.
+        let mut acceptor = Acceptor::new(listener, Port::Http, Some(tls), 64);
+        let mut silent = Vec::new();
+        for _ in 0..16 {
+            silent.push(env.network.connect(&addr).await.unwrap());
+        }
+        let network = client.wrap_http1(env.network);
+        let probe = Box::pin(join(acceptor.next(), network.connect(&addr)));
+        // The silent connections would time out only after 10 s.
+        let (_accepted, connected) = timeout(Duration::from_secs(9), probe).await.unwrap();
+        assert!(connected.is_ok());
+    }
+}
