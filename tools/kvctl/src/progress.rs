@@ -5,20 +5,21 @@ use std::sync::Arc;
 
 use annulus_runtime::UNOPTIMISED_NOTE;
 use annulus_transfer::{Meter, Observer, Stage};
+use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use indicatif::ProgressBar;
 
 use crate::output::{notice, progress_line};
-pub use crate::signals::stop_signal;
+use crate::signals::stop_signal;
 
 /// An observer that draws the progress bars of `kvctl`, for a program that handles signals itself.
 #[must_use]
 pub fn progress_bars() -> Arc<dyn Observer> {
-    Arc::new(Terminal { handles_signals: false })
+    Arc::new(Terminal { stop: std::future::pending().boxed().shared() })
 }
 
 /// The observer of a command.
 pub fn observer() -> Arc<dyn Observer> {
-    Arc::new(Terminal { handles_signals: true })
+    Arc::new(Terminal { stop: stop_signal().boxed().shared() })
 }
 
 /// An observer that prints only notices, for a command whose output shares the terminal.
@@ -33,7 +34,8 @@ impl Observer for NoticesOnly {
 
 #[derive(Debug)]
 struct Terminal {
-    handles_signals: bool,
+    /// Keeps listening once it has been polled, so a signal between two stages cancels the next one.
+    stop: Shared<BoxFuture<'static, ()>>,
 }
 
 impl Observer for Terminal {
@@ -60,11 +62,7 @@ impl Observer for Terminal {
     }
 
     fn cancelled(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
-        if self.handles_signals {
-            Box::pin(stop_signal())
-        } else {
-            Box::pin(std::future::pending())
-        }
+        Box::pin(self.stop.clone())
     }
 }
 

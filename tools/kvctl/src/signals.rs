@@ -1,17 +1,17 @@
 //! Receives the signals that would otherwise end `kvctl` before it has cleaned up, for example by releasing its lock.
 //!
-//! Invariant: a signal that was ignored at the start gets no handler, which would undo `nohup` for the command too.
+//! Invariants:
+//! - A signal that was ignored at the start gets no handler, which would undo `nohup` for the command too.
+//! - Installing a handler awaits nothing, so work in another branch of a `select!` cannot get ahead of it.
 
 use std::future::poll_fn;
-use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::Poll;
 use std::time::Duration;
 
 use annulus_client::Error;
-use annulus_transfer::files::read_file;
 use rustix::process::Signal;
-use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 
 /// The signals that end a wait, and are passed on to a command.
@@ -51,7 +51,7 @@ pub async fn output_deadline() {
 /// Resolves on SIGINT, SIGTERM or SIGHUP, unless the signal is ignored, as under `nohup`. Once this has been polled,
 /// these signals no longer end the process.
 pub async fn stop_signal() {
-    match Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP]).await {
+    match Signals::listen_to(&[Signal::INT, Signal::TERM, Signal::HUP]) {
         Ok(mut signals) => _ = signals.next().await,
         Err(_) => std::future::pending().await,
     }
@@ -72,17 +72,12 @@ pub fn setup_failed(error: impl std::fmt::Display) -> Error {
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    pub async fn listen() -> Result<Self, Error> {
-        Self::listen_to(&PASSED_ON).await
+    pub fn listen() -> Result<Self, Error> {
+        Self::listen_to(&PASSED_ON)
     }
 
-    pub async fn listen_to(signals: &[Signal]) -> Result<Self, Error> {
-        let mut wanted = Vec::new();
-        for &signal in signals {
-            if !is_ignored(signal).await {
-                wanted.push(signal);
-            }
-        }
+    pub fn listen_to(signals: &[Signal]) -> Result<Self, Error> {
+        let wanted: Vec<_> = signals.iter().copied().filter(|it| !is_ignored(*it)).collect();
         Self::listen_even_if_ignored(&wanted)
     }
 
@@ -113,20 +108,51 @@ impl Signals {
 }
 
 /// Whether this process ignores `signal`. Without `/proc`, only SIGHUP and SIGINT are checked.
-pub async fn is_ignored(signal: Signal) -> bool {
-    if let Some(mask) = ignored_mask().await {
+pub fn is_ignored(signal: Signal) -> bool {
+    if let Some(mask) = ignored_mask() {
         return mask & (1 << (signal.as_raw() - 1)) != 0;
     }
     // A child inherits the setting, and survives the signal only if it is ignored.
     let mut probe = Command::new("/bin/sh");
     probe.args(["-c", &format!("kill -{} $$", signal.as_raw())]);
-    [Signal::HUP, Signal::INT].contains(&signal)
-        && probe.status().await.is_ok_and(|it| it.success())
+    [Signal::HUP, Signal::INT].contains(&signal) && probe.status().is_ok_and(|it| it.success())
 }
 
-async fn ignored_mask() -> Option<u64> {
-    let status = read_file("status", Path::new("/proc/self/status"), 1 << 20).await.ok()?;
+fn ignored_mask() -> Option<u64> {
+    #[expect(clippy::disallowed_methods, reason = "the kernel answers this without a disk")]
+    let status = std::fs::read("/proc/self/status").ok()?;
     let status = String::from_utf8_lossy(&status);
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u64::from_str_radix(mask.trim(), 16).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use rustix::process::{getpid, kill_process};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Signals reach the whole process, so the test reruns itself in a child process.
+    #[tokio::test]
+    async fn no_signal_is_missed_after_the_first_poll() {
+        const CHILD: &str = "SIGNALS_TEST_CHILD";
+        const LIMIT: Duration = Duration::from_secs(30);
+        if std::env::var_os(CHILD).is_some() {
+            let (mut stop, observer) = (pin!(stop_signal()), crate::progress::observer());
+            assert!((&mut stop).now_or_never().is_none());
+            assert!(observer.cancelled().now_or_never().is_none());
+            kill_process(getpid(), Signal::TERM).unwrap();
+            timeout(LIMIT, stop).await.unwrap();
+            // The signal arrived while nobody waited for the observer.
+            return timeout(LIMIT, observer.cancelled()).await.unwrap();
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.arg("no_signal_is_missed_after_the_first_poll").env(CHILD, "1");
+        let output = child.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    }
 }

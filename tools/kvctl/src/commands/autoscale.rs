@@ -42,8 +42,7 @@ use crate::errors::{exit_code, nothing_applied};
 use crate::exit;
 use crate::metrics::Server;
 use crate::output::Answer;
-use crate::progress::stop_signal;
-use crate::signals::setup_failed;
+use crate::signals::{setup_failed, stop_signal};
 
 pub const HELP: &str = r#"Prints a node count with its reasons at every interval, until it is stopped. It only
 advises, unless --exec is given. It drains nodes before it has them stopped, waits for moves, and holds still while

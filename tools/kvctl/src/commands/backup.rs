@@ -17,7 +17,6 @@ use self::verify::Verify;
 use crate::context::Context;
 use crate::errors;
 use crate::output::Answer;
-use crate::progress::stop_signal;
 use crate::transfer::{Location, connect, lines, report};
 
 pub const HELP: &str = "\
@@ -144,9 +143,10 @@ async fn take(context: &Context, location: &Location, args: &Backup) -> Result<A
             let mut plan = PrunePlan::new(&dest, &args.retention.get()).await?;
             plan.run(&dest).await.map(|()| plan)
         };
-        // The copy has listened for these signals, so they no longer end the process.
+        // The copy has listened for stop signals, so they no longer end the process.
         let pruned = tokio::select! {
-            () = stop_signal() => Err(Error::refused(ErrorKind::Cancelled)),
+            biased;
+            () = dest.observer().cancelled() => Err(Error::refused(ErrorKind::Cancelled)),
             pruned = Box::pin(pruned) => pruned,
         };
         match pruned {

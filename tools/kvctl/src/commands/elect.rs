@@ -73,7 +73,7 @@ pub async fn elect(context: &Context, args: &Elect) -> Result<Answer, Error> {
         let leader = election.leader().await?;
         return Ok(leader_answer(context, leader.as_ref().map(|it| (&*it.value, it.token))));
     };
-    let mut signals = Signals::listen().await?;
+    let mut signals = Signals::listen()?;
     let campaign = election.campaign(value.clone()).ttl(args.ttl);
     let mut code = exit::NO;
     let give_up = async { code = code_of_signal(signals.next().await.as_raw()) };

@@ -111,7 +111,7 @@ pub async fn lock(context: &Context, args: &Lock) -> Result<Answer, Error> {
 
 /// Acquires the lock, runs the command and releases the lock.
 async fn supervise(context: &Context, args: &Lock, key: Bytes) -> Result<Answer, Error> {
-    let mut parent = Parent::open(args.ttl, args.owns_process).await?;
+    let mut parent = Parent::open(args.ttl, args.owns_process)?;
     let mut connect = pin!(context.connect_for_bulk());
     let client = loop {
         tokio::select! {
@@ -129,7 +129,7 @@ async fn supervise(context: &Context, args: &Lock, key: Bytes) -> Result<Answer,
         }
         Err(code) => return Ok(Answer { code, ..Answer::default() }),
     };
-    parent.resist_job_control().await?;
+    parent.resist_job_control()?;
     let mut command = command(args, &key, lock.token(), lock.lease());
     let mut answer = match Running::start(&mut command, args.owns_process, args.close) {
         Ok(running) => attend(args, &client, &lock, running, &mut parent).await,

@@ -86,7 +86,7 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     let ended = if args.reset {
         Box::pin(reset(context, args, &mirror)).await
     } else {
-        let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
+        let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM])?;
         let status = mirror.status();
         tokio::select! {
             failure = mirror.run() => Err(failure),

@@ -67,7 +67,8 @@ pub struct Dest {
 }
 
 impl Dest {
-    pub(crate) fn observer(&self) -> &dyn Observer {
+    #[must_use]
+    pub fn observer(&self) -> &dyn Observer {
         &*self.root.retries.observer
     }
 

@@ -50,7 +50,7 @@ pub async fn run(
     let (status, clock) = (logger.status(), &env.clock);
     let summary = |it: &LoggerStatus| (it.state(), it.gaps, it.backups, it.problem());
     let second_signal = async {
-        stop_signal().await;
+        dest.observer().cancelled().await;
         tokio::time::sleep(SIGNAL_ECHO.get()).await;
         stop_signal().await;
     };

@@ -52,7 +52,7 @@ pub fn has_terminal() -> bool {
 
 /// Starts the supervisor, and serves as its parent until it exits.
 pub async fn run(ttl: Duration) -> Result<Answer, Error> {
-    let mut signals = Signals::listen().await?;
+    let mut signals = Signals::listen()?;
     // If SIGCHLD were ignored, the kernel would discard the exit code.
     let _exits = unix::signal(SignalKind::child()).map_err(setup_failed)?;
     let (mut supervisor, mut pipe) = spawn().map_err(setup_failed)?;
@@ -136,14 +136,14 @@ impl Drop for Parent {
 
 impl Parent {
     /// If the parent does not exist, the only events are direct signals.
-    pub async fn open(ttl: Duration, exists: bool) -> Result<Self, Error> {
+    pub fn open(ttl: Duration, exists: bool) -> Result<Self, Error> {
         let (mut pipe, mut stops) = (None, None);
         if exists {
             let path = format!("/dev/fd/{}", std::env::var(PIPE_VARIABLE).map_err(setup_failed)?);
             let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
             let file = open(path, flags, Mode::empty()).map_err(setup_failed)?;
             pipe = Some(Receiver::from_owned_fd(file).map_err(setup_failed)?);
-            if !is_ignored(Signal::TSTP).await {
+            if !is_ignored(Signal::TSTP) {
                 let kind = SignalKind::from_raw(Signal::TSTP.as_raw());
                 stops = Some(unix::signal(kind).map_err(setup_failed)?);
             }
@@ -152,7 +152,7 @@ impl Parent {
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Ok(Self {
             pipe,
-            signals: Signals::listen().await?,
+            signals: Signals::listen()?,
             stops,
             direct: Vec::new(),
             heartbeats,
@@ -167,18 +167,18 @@ impl Parent {
     }
 
     /// Keeps this process running from now on when job control stops the rest of its job.
-    pub async fn resist_job_control(&mut self) -> Result<(), Error> {
+    pub fn resist_job_control(&mut self) -> Result<(), Error> {
         if self.pipe.is_none() {
             return Ok(());
         }
         self.stops = None;
         // With `stty tostop`, a handler would make a background job retry its last message in a busy loop.
-        if !is_ignored(Signal::TTOU).await {
+        if !is_ignored(Signal::TTOU) {
             register_conditional_default(Signal::TTOU.as_raw(), Arc::clone(&self.is_dropped))
                 .map_err(setup_failed)?;
         }
         for signal in [Signal::TSTP, Signal::TTIN, Signal::TTOU, Signal::CONT] {
-            if !is_ignored(signal).await {
+            if !is_ignored(signal) {
                 let value = usize::from(signal != Signal::CONT);
                 register_usize(signal.as_raw(), Arc::clone(&self.suspended), value)
                     .map_err(setup_failed)?;

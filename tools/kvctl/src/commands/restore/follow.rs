@@ -34,7 +34,7 @@ pub async fn run(
     let connection = connect(context).await?;
     let follower =
         Follower::new(&connection, &dest, &identities, selection.id.as_deref(), env.random.u64());
-    let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM]).await?;
+    let mut signals = Signals::listen_to(&[Signal::INT, Signal::TERM])?;
     let status = follower.status();
     let summary = |it: &FollowerStatus| (it.phase, it.copies, it.problem.clone());
     let error = tokio::select! {
