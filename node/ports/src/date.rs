@@ -45,8 +45,8 @@ fn text_of(second: u64) -> HeaderValue {
 mod tests {
     use super::*;
 
-    #[test]
-    fn date_header_follows_the_node_clock() {
+    #[tokio::test(start_paused = true)]
+    async fn date_header_follows_the_node_clock() {
         let dates = Dates::new(Clock::simulated(1000, 1_700_000_000_999));
         let dated = dates.put(Response::new(()));
         assert_eq!(dated.headers()[DATE], "Tue, 14 Nov 2023 22:13:20 GMT");
