@@ -1,5 +1,7 @@
 //! The rules about replicas and their placement: availability, lag, balance and zones.
 
+mod replacement;
+
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
@@ -171,16 +173,9 @@ fn absent_node(sample: &Sample, cluster: &Cluster<'_>, node: &NodeView) -> Findi
         "The node is running. Check its log, and its link to the manager's leader.".to_owned()
     } else if cluster.may_be_cut_off() || cluster.was_heard(id) {
         with_caution(cluster, start)
-    } else if sample.has_waiting_repair() {
-        let action =
-            format!("{start} If it is lost for good, see the finding `repair-needs-space`.");
-        with_caution(cluster, &action)
     } else {
-        let action = format!(
-            "{start} If it is lost for good, start a replacement with its id and an empty data directory, or run \
-             `kvctl node remove {id}` once its replicas have moved."
-        );
-        with_caution(cluster, &action)
+        let advice = replacement::advice(sample, cluster, id);
+        with_caution(cluster, &format!("{start} If it is lost for good, {advice}"))
     };
     let mut managed = sample.status.overview.iter().flat_map(|overview| &overview.nodes);
     let may_be_late = managed.any(|it| it.node == id && it.state() == v1::NodeState::Up);

@@ -104,13 +104,42 @@ fn majority_is_not_lost_while_its_nodes_are_heard() {
 }
 
 #[test]
-fn removal_is_advised_only_by_a_majority_that_has_not_heard_the_node() {
-    let advises_removal = |asked, is_heard| {
-        text(&evidence(3, |sample| isolate_3(sample, asked, is_heard))).contains("node remove")
+fn replacement_is_advised_only_by_a_majority_that_has_not_heard_the_node() {
+    let is_advised = |asked, is_heard| {
+        text(&evidence(3, |sample| isolate_3(sample, asked, is_heard)))
+            .contains("lost for good, start")
     };
-    assert!(advises_removal(1, false));
-    assert!(!advises_removal(1, true));
-    assert!(!advises_removal(3, false));
+    assert!(is_advised(1, false));
+    assert!(!is_advised(1, true));
+    assert!(!is_advised(3, false));
+}
+
+#[test]
+fn advice_for_a_dead_node_names_only_steps_that_can_succeed() {
+    let advice = |count, dead: &[u32], is_manager| {
+        text(&evidence(count, |sample| {
+            let is_running =
+                |info: &Option<v1::NodeInfo>| !dead.contains(&info.as_ref().unwrap().id);
+            sample.status.nodes.retain(|node| is_running(&node.info));
+            sample.diagnostics.nodes.retain(|node| is_running(&node.info));
+            for node in &mut sample.status.table.as_mut().unwrap().nodes {
+                node.peer_addr = format!("n{}:7401", node.id);
+            }
+            if is_manager {
+                let member = |node| v1::MemberRoute { node, ..Default::default() };
+                sample.status.manager = (1..=3).map(member).collect();
+            }
+        }))
+    };
+    let of_three = advice(3, &[3], false);
+    assert!(of_three.contains("`--node-id 3 --join n1:7401,n2:7401`."), "{of_three}");
+    assert!(!of_three.contains("node remove"), "{of_three}");
+    let of_four = advice(4, &[3], false);
+    assert!(of_four.contains("`kvctl node remove 3` once its replicas have moved"), "{of_four}");
+    let no_spare_manager = advice(4, &[3], true);
+    assert!(!no_spare_manager.contains("node remove"), "{no_spare_manager}");
+    let no_majority = advice(5, &[2, 3], false);
+    assert!(no_majority.contains("`no-leader` first"), "{no_majority}");
 }
 
 #[test]

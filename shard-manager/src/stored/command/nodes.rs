@@ -321,12 +321,16 @@ fn check_empty(state: &v1::ManagerState, id: u32) -> Result<(), Rejection> {
     let count = state.groups.iter().filter(|group| members_on(group, id).next().is_some()).count();
     if count > 0 {
         let message = format!(
-            "node {id} has replicas in {count} groups: drain it first or, if it is down, wait until they are replaced"
+            "node {id} has replicas in {count} groups: drain it first or, if it is down, wait until they are \
+                replaced; add a node if no other can take them"
         );
         return Err(Rejection::invalid("node", message));
     }
     if state.manager.as_ref().is_some_and(|group| members_on(group, id).next().is_some()) {
-        let message = format!("node {id} has a replica in the manager's group: drain it first");
+        let message = format!(
+            "node {id} has a replica in the manager's group: drain it first; if it is down, another node with the \
+                manager role must take its place"
+        );
         return Err(Rejection::invalid("node", message));
     }
     let adds = |step: &&v1::Move| step.to.is_some_and(|to| to.node == id);
