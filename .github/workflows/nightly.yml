@@ -11,8 +11,8 @@ permissions:
 env:
   # The same as in ci.yml.
   RUSTUP_TOOLCHAIN: 1.95.0
-  # Release 0.1.5. The scenarios upgrade from it, and its Python tests run against the new server.
-  PREVIOUS_RELEASE: 72f274e
+  # Release 0.1.6. The scenarios upgrade from it, and its Python tests run against the new server.
+  PREVIOUS_RELEASE: "6659041"
 
 jobs:
   nightly:
@@ -27,18 +27,8 @@ jobs:
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - name: Install the tools that the runner lacks
         run: |
-          sudo apt-get update
-          sudo apt-get install --yes podman podman-compose aardvark-dns prometheus haproxy
-          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge \
-            kubernetes-helm kubernetes-client=1.34 kubernetes-server=1.34 etcd seaweedfs \
-            valkey-server=9.1 nodejs=20 python=3.11 cargo-deny=0.19.0
-          echo "$RUNNER_TEMP/tools/bin" >> "$GITHUB_PATH"
-      # The runner's image provides some of these. Fail early if one is missing.
-      - name: Find the tools of all checks
-        run: |
-          hash cargo-deny cc chromium curl etcd git haproxy helm kube-apiserver kube-controller-manager kube-scheduler \
-            kubectl ldd node npm openssl podman podman-compose prometheus promtool python3 setpriv strip \
-            valkey-benchmark valkey-cli valkey-server weed
+          PATH="$PATH:$CONDA/bin" .ci/install-nightly-tools
+          echo "$PWD/target/tools/bin" >> "$GITHUB_PATH"
       - name: Build the previous release
         run: |
           git worktree add "$RUNNER_TEMP/previous" "$PREVIOUS_RELEASE"
@@ -50,7 +40,7 @@ jobs:
         run: |
           sudo git config --system --add safe.directory '*'
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" \
-            cargo xtask nightly --from "$RUNNER_TEMP/previous/target/release/annulus"
+            cargo xtask nightly --artifacts --from "$RUNNER_TEMP/previous/target/release/annulus"
       - if: always()
         run: sudo chown --recursive "$USER" .
       - if: always()
@@ -60,3 +50,4 @@ jobs:
           path: |
             target/nightly
             target/jepsen
+            tests/nightly.tsv

@@ -1,7 +1,7 @@
 //! `cargo xtask check`: runs rustfmt, clippy, rustdoc, [`tidy`] and [`cycles`], checks that the manual's reference
-//! pages are current, and stops at the first failure.
+//! pages are current, and stops at the first failure. `cargo xtask lint` runs the checks that need no build.
 
-use crate::{cycles, step, test, tidy};
+use crate::{cycles, deps, python, step, test, tidy};
 
 /// The test that compares the reference pages with the definitions of the commands and settings.
 const REFERENCE_TEST: &str = "reference_pages_are_current";
@@ -21,11 +21,22 @@ pub fn run() -> anyhow::Result<()> {
 /// Runs the checks that do not need the tests to be built.
 pub fn run_static() -> anyhow::Result<()> {
     let root = step::root()?;
-    step::run_cargo(&root, &["fmt", "--all", "--check"], &[])?;
+    check_sources()?;
     let lints = [&["clippy", "--all-targets"], step::EVERYTHING, &["--", "-D", "warnings"]];
     step::run_cargo(&root, &lints.concat(), &[])?;
     let strict = [("RUSTDOCFLAGS", "-D warnings")];
-    step::run_cargo(&root, &[&["doc", "--no-deps"], step::EVERYTHING].concat(), &strict)?;
+    step::run_cargo(&root, &[&["doc", "--no-deps"], step::EVERYTHING].concat(), &strict)
+}
+
+pub fn lint() -> anyhow::Result<()> {
+    check_sources()?;
+    deps::run()?;
+    python::ruff()
+}
+
+fn check_sources() -> anyhow::Result<()> {
+    let root = step::root()?;
     step::timed("tidy", || step::report(&tidy::findings(&root)?))?;
-    step::timed("import cycles", || step::report(&cycles::findings(&root)?))
+    step::timed("import cycles", || step::report(&cycles::findings(&root)?))?;
+    step::run_cargo(&root, &["fmt", "--all", "--check"], &[])
 }

@@ -49,10 +49,12 @@ usage: cargo xtask COMMAND
   interop run tests/interop/NAME.py, which tries a dev build with other tools: NAME [ARGS]
   jepsen  test real processes under faults: `campaign` for all workloads and faults, or the harness's options,
           such as [--workload W,...] [--nemesis N,...] [--minutes M]; `jepsen --help` lists them
+  lint    run the checks that need no build: project files, import cycles, rustfmt, `deps` and ruff
   load    run a closed-loop workload on a dist build: [--seconds S] [--clients N] [--reads PERCENT]
           [--value-bytes N] [--nodes N]
-  nightly run the checks that are too slow for CI or need more tools, or the named ones: --from OLD [NAME...],
-          where OLD is the annulus binary of an earlier release
+  nightly run the checks that are too slow for CI or need more tools, oldest pass first: [NAME...] [--minutes N]
+          [--programs DIR | --artifacts] [--from OLD], where N is a positive whole number and OLD is the annulus binary
+          of the previous release; --list shows each check's last pass and missing tools instead
   python  lint all Python code, and type-check and test the Python client: [PART] [--program PATH], where PART is
           check: no tests; oldest: some tests with the oldest allowed dependencies;
           released COMMIT: the client and tests of that commit; and PATH replaces the dev build of annulus
@@ -100,6 +102,7 @@ fn dispatch(args: &[&str]) -> Option<anyhow::Result<()>> {
         ["fuzz", rest @ ..] => fuzz::run(rest),
         ["interop", rest @ ..] => python::interop(rest),
         ["jepsen", rest @ ..] => jepsen::run(rest),
+        ["lint"] => Some(check::lint()),
         ["load", rest @ ..] => Some(jepsen::load(rest)),
         ["nightly", rest @ ..] => nightly::run(rest),
         ["python", rest @ ..] => python::run(rest),

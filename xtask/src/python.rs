@@ -72,6 +72,11 @@ pub fn interop(args: &[&str]) -> Option<anyhow::Result<()>> {
     step::root().ok()?.join(&script).is_file().then(run)
 }
 
+/// Checks the lints and the formatting of all Python code.
+pub fn ruff() -> anyhow::Result<()> {
+    Python::install()?.ruff()
+}
+
 /// Returns an interpreter with the packages of every interoperability check.
 pub fn with_all_packages() -> anyhow::Result<PathBuf> {
     let python = Python::install()?;
@@ -161,9 +166,13 @@ impl Python {
         Ok(step::binary(&root, "debug", "annulus"))
     }
 
-    fn lint(&self) -> anyhow::Result<()> {
+    fn ruff(&self) -> anyhow::Result<()> {
         self.run(&["-m", "ruff", "check", "--no-cache"])?;
-        self.run(&["-m", "ruff", "format", "--check", "--no-cache"])?;
+        self.run(&["-m", "ruff", "format", "--check", "--no-cache"])
+    }
+
+    fn lint(&self) -> anyhow::Result<()> {
+        self.ruff()?;
         let config = "--config-file=client/python/pyproject.toml";
         let driver = "tests/jepsen-style/src/python/driver.py";
         self.run(&["-m", "mypy", config, "--cache-dir=target/mypy", "client/python", driver])
