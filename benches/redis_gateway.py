@@ -11,29 +11,35 @@ import argparse
 import itertools
 import json
 import os
-import random
 import re
 import resource
+import shutil
 import signal
 import socket
 import statistics
-import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-HOST = "127.0.0.1"
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/interop"))
+from support import processes, waiting
+from support.network import HOST, reserve_ports
+from support.nodes import dev_command, has_dev_started
+from support.script import workspace
+
 SLOTS = 16_384
 WRITERS = 64
 TIMEOUT = 120
+run = partial(processes.run, timeout_s=TIMEOUT, env=os.environ)
+wait_until = partial(waiting.wait_until, limit_s=TIMEOUT, interval_s=0.02, ignoring=OSError)
 
 
 @dataclass
@@ -43,23 +49,6 @@ class Cluster:
     replica: int  # The pid of one of its replicas.
     gateway: int = 0  # The gateway's pid.
     endpoint: str = ""
-
-
-def run(*command: object) -> str:
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=TIMEOUT)
-    if done.returncode:
-        sys.exit(f"{command} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        with suppress(OSError):
-            if condition():
-                return
-        time.sleep(0.02)
-    sys.exit(f"timed out waiting for {what}")
 
 
 def connect(port: int) -> BinaryIO:
@@ -89,52 +78,35 @@ def ask(ports: list[int], command: str) -> str:
         return "\n".join(call(stack.enter_context(connect(port)), command) for port in ports)
 
 
-def free_ports(count: int) -> list[int]:
-    """Returns consecutive ports below the ephemeral range."""
-    for base in random.sample(range(20_000, 30_000), 100):
-        with suppress(OSError):
-            for port in range(base, base + count):
-                socket.create_server((HOST, port)).close()
-            return list(range(base, base + count))
-    sys.exit("found no free ports")
-
-
-@contextmanager
-def process(*command: object) -> Iterator[int]:
-    with subprocess.Popen([str(word) for word in command], stdout=subprocess.DEVNULL) as child:
-        try:
-            yield child.pid
-        finally:
-            child.terminate()
-
-
 @contextmanager
 def annulus() -> Iterator[Cluster]:
-    base, *_, port = free_ports(24)
-    dev = [args.annulus, "dev", "--port-base", base, "--redis", f"{HOST}:{port}", "--dir"]
-    with tempfile.TemporaryDirectory() as directory, process(*dev, directory):
-        path, endpoint = Path(directory, "dev.json"), f"{HOST}:{base}"
-        wait_until("annulus dev", lambda: not json.loads(path.read_text())["starting"])
+    with workspace() as cleanup:
+        base = reserve_ports(cleanup, 3)
+        port = reserve_ports(cleanup)
+        dev = dev_command(args.annulus, base, f"--redis {HOST}:{port}")
+        processes.serve("dev", dev, has_dev_started, cleanup, TIMEOUT, os.environ)
+        endpoint = f"{HOST}:{base}"
         groups = [args.annulus, "kvctl", "--endpoints", endpoint, "-o", "json", "groups"]
         wait_until("the leaders", lambda: all(it["leader"] == it["home"] for it in json.loads(run(*groups))))
-        state = json.loads(path.read_text())
+        state = json.loads(Path("cluster/dev.json").read_text())
         yield Cluster([port], state["nodes"][0]["pid"], state["nodes"][1]["pid"], state["gateway"][0], endpoint)
 
 
 @contextmanager
 def valkey() -> Iterator[Cluster]:
-    with ExitStack() as stack:
-        free, pids = free_ports(12), {}
-        ports = free[:6]
-        for port, bus in zip(ports, free[6:], strict=True):
-            directory = stack.enter_context(tempfile.TemporaryDirectory())
+    with workspace() as cleanup:
+        ports = [reserve_ports(cleanup) for _ in range(6)]
+        pids = {}
+        for port in ports:
+            directory = f"valkey-{port}"
+            os.mkdir(directory)
             flags = (
-                f"--bind {HOST} --port {port} --cluster-port {bus} --cluster-enabled yes --appendonly yes "
+                f"--bind {HOST} --port {port} --cluster-port {port + 1} --cluster-enabled yes --appendonly yes "
                 f"--appendfsync always --cluster-node-timeout {args.node_timeout * 1000} --repl-diskless-sync-delay 0 "
                 "--shutdown-on-sigterm now"
             )
-            server = process("valkey-server", *flags.split(), "--save", "", "--dir", directory)
-            pids[port] = stack.enter_context(server)
+            server = ["valkey-server", *flags.split(), "--save", "", "--dir", directory]
+            pids[port] = processes.spawn(directory, server, cleanup, os.environ, signal.SIGTERM).pid
         wait_until("Valkey to start", lambda: ask(ports, "PING"))
         addresses = [f"{HOST}:{port}" for port in ports]
         run("valkey-cli", "--cluster", "create", *addresses, "--cluster-replicas", 1, "--cluster-yes")
@@ -295,6 +267,7 @@ parser.add_argument("--seconds", type=int, default=2, help="of each measurement,
 parser.add_argument("--kills", type=int, default=3, help="for each system and case; 0 skips the table of lost writes")
 parser.add_argument("--node-timeout", type=int, default=5, help="Valkey's cluster-node-timeout, in seconds")
 args = parser.parse_args()
+args.annulus = os.path.abspath(shutil.which(args.annulus) or args.annulus)
 signal.signal(signal.SIGTERM, signal.default_int_handler)
 if args.rounds:
     throughput()

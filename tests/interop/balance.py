@@ -15,12 +15,14 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from statistics import mean
 
-import tight_disks
-from mirror import Part, fetch, spawn
-from partitions.cluster import HTTP
-from redis_gateway_checks.servers import ENVIRONMENT, run
-from tight_disks import LIMIT_S, MIB, parse_options, run_parts
+from support.network import fetch
+from support.nodes import HTTP
+from support.placement import LIMIT_S, GrowingCluster, Node
+from support.processes import ENVIRONMENT, run, spawn
+from support.script import Part, parse_options, run_parts
 
+MIB = 1 << 20
+NODE_FLAGS = "--memory=128MiB"
 BALANCE_AFTER_S = 5
 # A second change can follow the first after three periods.
 QUIET_S = 6 * BALANCE_AFTER_S
@@ -31,21 +33,11 @@ SAMPLE_S = 4
 MIN_RATE = 1000
 
 
-class Node(tight_disks.Node):
-    """A node without a file system of its own."""
-
-    def __init__(self, name: str, size_mib: int, args: list[str], cleanup: ExitStack) -> None:
-        self.flags = [*args[1:], f"--data-dir={name}", "--memory=128MiB"]
-        self.process = spawn(name, [args[0], *self.flags], cleanup)
-
-
-class Cluster(tight_disks.Cluster):
-    node_type = Node
-
+class Cluster(GrowingCluster[Node]):
     def __init__(self, annulus: str, nodes: int, cleanup: ExitStack, program: str | None = None) -> None:
         super().__init__(annulus, nodes, cleanup)
         for _ in range(nodes):
-            self.start(program=program)
+            self.add(Node, NODE_FLAGS, program)
         run(program or annulus, "init", self.endpoints())
         self.kvctl("moves --wait")
 
@@ -63,7 +55,7 @@ class Cluster(tight_disks.Cluster):
     def grow(self, count: int, program: str | None = None) -> None:
         self.kvctl("rebalance pause --yes")
         while len(self.nodes) < count:
-            self.start(program=program)
+            self.add(Node, NODE_FLAGS, program)
         self.wait("the new nodes", lambda: [row["state"] for row in self.kvctl("nodes")] == count * ["up"])
         self.kvctl("rebalance resume --yes")
         self.kvctl("moves --wait")
@@ -248,4 +240,4 @@ PARTS: dict[str, Part] = {
 }
 
 if __name__ == "__main__":
-    run_parts(*parse_options(argparse.ArgumentParser(description=__doc__), PARTS, {"upgrade": upgrade}))
+    run_parts(parse_options(argparse.ArgumentParser(description=__doc__), PARTS, {"upgrade": upgrade}))

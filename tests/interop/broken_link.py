@@ -6,19 +6,17 @@ at its first try. Usage: broken_link.py PATH_OF_ANNULUS
 
 import itertools
 import json
-import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, chdir
-from pathlib import Path
+from contextlib import ExitStack
 
 from partitions.cluster import NODES, Cluster, wait_until
-from redis_gateway_checks.servers import run
+from support.clients import generate_stubs, install_client
+from support.processes import run
+from support.script import program_argument, workspace
 
-ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 15
 # Each call has this long, so that a miss shows by how much.
 PATIENCE_S = 30
@@ -77,23 +75,11 @@ def check(annulus: str, cleanup: ExitStack) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as path, chdir(path), ExitStack() as cleanup:
-        install = ["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--no-build-isolation"]
-        subprocess.run([sys.executable, "-m", "pip", *install, "--target=.", ROOT / "client/python"], check=True)
-        # The stubs become the subpackage `annulus.v1`.
-        files = map(str, ROOT.glob("proto/annulus/v1/*.proto"))
-        outputs = ["--python_out=.", "--grpc_python_out=."]
-        run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)
-        sys.path.insert(0, path)
-        try:
-            check(annulus, cleanup)
-        except Exception:
-            for log in sorted(Path().glob("node*.log")):
-                print(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}", file=sys.stderr)
-            raise
+    annulus = program_argument(__doc__)
+    install_client("--no-build-isolation")
+    generate_stubs()
+    with workspace() as cleanup:
+        check(annulus, cleanup)
     print("all checks passed")
 
 

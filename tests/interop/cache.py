@@ -6,6 +6,7 @@ and the other parts still run.
 
 import argparse
 import itertools
+import os
 import random
 import shutil
 import statistics
@@ -13,13 +14,16 @@ import time
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
-from mirror import Cluster, run_parts, wait_until
 from redis_gateway_checks import servers
 from redis_gateway_checks.resp import Connection, command, text, wire
-from standby import kvctl
+from support.clients import install_client
+from support.cluster import Cluster
+from support.network import reserve_ports
+from support.processes import serve
+from support.script import parse_options, positive, run_parts
+from support.waiting import wait_until
 
 DATABASE = "redis/0/"
 VALUE = b"v" * 100
@@ -29,24 +33,24 @@ CPU_ROUNDS = 6
 
 
 def set_quota(cluster: Cluster, prefix: str, limits: str = "") -> None:
-    kvctl(cluster, f"quota set {prefix} {limits} --yes")
+    cluster.kvctl(f"quota set {prefix} {limits} --yes")
     wait_until("the prefix is counted", lambda: usage(cluster)["is_complete"])
 
 
 def usage(cluster: Cluster) -> Any:
-    return kvctl(cluster, "quota list")[0]
+    return cluster.kvctl("quota list")[0]
 
 
 def size(cluster: Cluster) -> int:
     """The keys of all shards. Unlike the reported usage, this figure does not wait for heartbeats."""
-    return sum(shard["keys"] for shard in kvctl(cluster, "shards"))
+    return sum(shard["keys"] for shard in cluster.kvctl("shards"))
 
 
 def start_cache(options: argparse.Namespace, cleanup: ExitStack) -> tuple[Cluster, Connection]:
-    cluster, port = Cluster(options.annulus, "cache", 128, cleanup), servers.free_ports([0])
+    cluster, port = Cluster(options.annulus, "cache", 128, cleanup), reserve_ports(cleanup)
     set_quota(cluster, DATABASE, f"--keys {options.limit} --evict")
     args = [options.annulus, "redis", "--listen", f"127.0.0.1:{port}", *cluster.options]
-    servers.start("gateway", args, lambda: servers.answers(port), cleanup)
+    serve("gateway", args, lambda: servers.answers(port), cleanup)
     return cluster, cleanup.enter_context(Connection(port))
 
 
@@ -179,7 +183,7 @@ def cpu_per_put(options: argparse.Namespace, variant: str) -> float:
         if variant == "counted":
             set_quota(cluster, "kvctl-bench:")
         pace = f"--rate {options.rate}" if options.rate else ""
-        report = kvctl(cluster, f"bench --workload put --keep --seconds {max(1, options.seconds // 20)} {pace}")
+        report = cluster.kvctl(f"bench --workload put --keep --seconds {max(1, options.seconds // 20)} {pace}")
         assert not report["failed"], report
         if variant == "counted":
             wait_until("the puts were counted", lambda: usage(cluster)["keys"] == report["keys"]["written"])
@@ -211,11 +215,17 @@ def key_limit(word: str) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rate", type=int, help="writes per second; default: 5000 for peak, and a closed loop for cpu")
-    parser.add_argument("--seconds", type=int, default=60, help="the load of hits and peak; cpu runs for a 20th each")
+    parser.add_argument(
+        "--rate", type=positive, help="writes per second; default: 5000 for peak, and a closed loop for cpu"
+    )
+    parser.add_argument(
+        "--seconds", type=positive, default=60, help="the load of hits and peak; cpu runs for a 20th each"
+    )
     parser.add_argument("--limit", type=key_limit, default=20_000, help="the cache's keys; default: %(default)s")
-    parser.add_argument("--baseline", type=lambda path: str(Path(path).resolve()), help="another binary for cpu")
-    run_parts({"hits": measure_hits, "peak": measure_peak, "cpu": measure_cpu}, parser)
+    parser.add_argument("--baseline", type=os.path.realpath, help="another binary for cpu")
+    options = parse_options(parser, {"hits": measure_hits, "peak": measure_peak, "cpu": measure_cpu})
+    install_client()
+    run_parts(options)
 
 
 if __name__ == "__main__":

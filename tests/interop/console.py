@@ -6,9 +6,7 @@ Needs chromium on PATH, the Python package playwright, and kvctl next to annulus
 a temporary directory. A failed check, a script error or a violation of the content security policy fails the run.
 """
 
-import http.client
 import json
-import os
 import re
 import select
 import shutil
@@ -16,110 +14,26 @@ import socket
 import socketserver
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, chdir, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from support.nodes import HTTP, PEER, RELAY, node_port, start_command
+from support.processes import ENVIRONMENT, logged, serve
+from support.script import program_argument, require, workspace
+from support.waiting import TIMEOUT_S, wait_until
+from support.web import CERTS, CHROMIUM_FLAGS, WebCluster, run
 
 try:
     from playwright.sync_api import APIResponse, Browser, ConsoleMessage, Page, expect, sync_playwright
 except ImportError:
     sys.exit("playwright is missing; `cargo xtask interop` installs it")
 
-TIMEOUT_S = 120
-# The caller's ANNULUS_* and proxy variables must not redirect anything.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
-CHROMIUM_FLAGS = [
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-domain-reliability",
-    "--disable-sync",
-    "--no-pings",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-]
 KEY = "<script>alert('key')</script>"
 ZONE = "<script>alert(1)</script>"
-
-
-@dataclass(frozen=True)
-class Cluster:
-    annulus: Path
-    directory: Path
-    port: int
-    tls: bool
-
-    def dev(self, *args: str) -> None:
-        run(self.annulus, "dev", *args, "--dir", self.directory)
-
-    def kvctl(self, *args: str) -> str:
-        files = {"ca": "ca.pem", "cert": "admin.pem", "key": "admin.key"} if self.tls else {}
-        options = [f"--{option}={self.directory / 'certs' / name}" for option, name in files.items()]
-        endpoint = f"--endpoints=127.0.0.1:{self.port}"
-        return run(self.annulus.with_name("kvctl"), endpoint, f"--timeout={TIMEOUT_S}s", *options, *args)
-
-    @property
-    def url(self) -> str:
-        return f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port + 2}/"
-
-    def get(self, path: str, host: str = "127.0.0.1") -> tuple[int, str]:
-        connection = http.client.HTTPConnection("127.0.0.1", self.port + 2, timeout=TIMEOUT_S)
-        try:
-            connection.request("GET", path, headers={"Host": host})
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-        finally:
-            connection.close()
-
-
-def run(*args: str | Path) -> str:
-    result = subprocess.run(args, capture_output=True, text=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT, check=False)
-    if result.returncode != 0:
-        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stderr}")
-    return result.stdout.strip()
-
-
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.05)
-
-
-def free_ports() -> int:
-    """Returns the first of enough free ports for four nodes, below the range of outgoing connections."""
-    for base in range(23500, 24000, 40):
-        try:
-            with ExitStack() as sockets:
-                for port in range(base, base + 40):
-                    sockets.enter_context(socket.create_server(("127.0.0.1", port)))
-        except OSError:
-            continue
-        return base
-    raise RuntimeError("no free ports from 23500 to 24000")
-
-
-@contextmanager
-def running(annulus: Path, line: str, ready: str, log: Path = Path("annulus.log")) -> Iterator[None]:
-    """Runs `annulus LINE`, and waits until it prints `ready`. Prints its output if the block fails."""
-    with (
-        log.open("wb") as file,
-        subprocess.Popen([annulus, *line.split()], stdout=file, stderr=file, env=ENVIRONMENT) as process,
-    ):
-        try:
-            wait_until(f"annulus {line} prints {ready}", lambda: ready in log.read_text() or bool(process.poll()))
-            assert process.poll() is None, f"annulus {line} exited"
-            yield
-        except BaseException:
-            print(log.read_text(), file=sys.stderr)
-            raise
-        finally:
-            process.terminate()
 
 
 @contextmanager
@@ -158,7 +72,7 @@ def see(page: Page, selector: str, text: str, what: str) -> None:
     print(f"ok: {what}")
 
 
-def heat(cluster: Cluster, page: Page, text: str, *keys: str) -> None:
+def heat(cluster: WebCluster, page: Page, text: str, *keys: str) -> None:
     """Writes the keys until the list of hot keys contains `text`."""
 
     def is_listed() -> bool:
@@ -169,21 +83,26 @@ def heat(cluster: Cluster, page: Page, text: str, *keys: str) -> None:
     wait_until(f"the hot keys contain {text}", is_listed)
 
 
-def check_before_init(annulus: Path, browser: Browser) -> None:
-    cluster = Cluster(annulus, Path("single"), free_ports(), tls=False)
-    client, peer, http_address = (f"127.0.0.1:{cluster.port + offset}" for offset in range(3))
-    line = f"start --node-id 1 --data-dir single --listen {client} --peer-listen {peer} --http-listen {http_address}"
+def start_node(cluster: WebCluster, node: int, join: list[int], cleanup: ExitStack, flags: str = "") -> None:
+    name = f"node{node}"
+    port = node_port(cluster.port, node)
+    args = start_command(cluster.annulus, node, name, port, join, flags)
+    serve(name, args, lambda: logged(name, f"127.0.0.1:{port + HTTP}"), cleanup, TIMEOUT_S)
+
+
+def check_before_init(annulus: str, browser: Browser, cleanup: ExitStack) -> None:
+    cluster = WebCluster(annulus, cleanup)
     with ExitStack() as node:
-        node.enter_context(running(annulus, f"{line} --join {peer}", http_address))
+        start_node(cluster, 1, [cluster.port + PEER], node)
         with open_page(browser, cluster.url) as page:
             see(page, "#verdict", "annulus init", "a new node asks for init")
-            run(annulus, "init", "--endpoints", client, "--shards", "1", "--replication", "1")
+            run(annulus, "init", f"--endpoints=127.0.0.1:{cluster.port}", "--shards", "1", "--replication", "1")
             see(page, "#verdict", "Healthy", "the page follows init")
             node.close()
             see(page, "#verdict", "This node does not respond", "the page reports the loss of its own node")
 
 
-def check_endpoints(cluster: Cluster) -> None:
+def check_endpoints(cluster: WebCluster) -> None:
     assert cluster.get("/api/cluster", host="rebound.example")[0] == 421
     assert cluster.get("/api/locate?key=")[0] == 400
     assert cluster.get("/console/absent.js")[0] == 404
@@ -204,7 +123,7 @@ def browse(page: Page, prefix: str) -> None:
     page.get_by_role("button", name="List", exact=True).click()
 
 
-def check_keys(cluster: Cluster, page: Page) -> None:
+def check_keys(cluster: WebCluster, page: Page) -> None:
     value = "<img src=x onerror=alert('value')>`code`"
     cluster.kvctl("put", KEY, f"{value}\u202e", "--ttl", "3h")
     with ThreadPoolExecutor(4) as pool:
@@ -222,7 +141,7 @@ def check_keys(cluster: Cluster, page: Page) -> None:
     page.get_by_role("button", name="Previous").click()
     see(page, "#key-list", "page/00", "pages turn both ways")
 
-    lock = [cluster.annulus.with_name("kvctl"), f"--endpoints=127.0.0.1:{cluster.port}", "lock", "job", "--", "cat"]
+    lock = [cluster.kvctl_path, f"--endpoints=127.0.0.1:{cluster.port}", "lock", "job", "--", "cat"]
     # Each command holds the lock until its input is closed.
     with ExitStack() as holders:
         processes = [subprocess.Popen(lock, stdin=subprocess.PIPE, env=ENVIRONMENT) for _ in range(2)]
@@ -240,7 +159,7 @@ def check_keys(cluster: Cluster, page: Page) -> None:
     go(page, "Overview")
 
 
-def check_history(browser: Browser, cluster: Cluster) -> None:
+def check_history(browser: Browser, cluster: WebCluster) -> None:
     """Opens a new page when the writes, the join and the failure are over."""
     wait_until("the history has the failure", lambda: "node 2 is down" in cluster.get("/api/history")[1])
     with open_page(browser, cluster.url) as page:
@@ -262,10 +181,10 @@ def check_history(browser: Browser, cluster: Cluster) -> None:
         print("ok: every page fits a phone")
 
 
-def check_join_and_failure(annulus: Path, browser: Browser) -> None:
-    cluster = Cluster(annulus, Path("plain"), free_ports(), tls=False)
-    line = f"dev --dir plain --port-base {cluster.port} --shards 32 --zones {ZONE}"
-    with running(annulus, line, cluster.url), open_page(browser, cluster.url) as page:
+def check_join_and_failure(annulus: str, browser: Browser, cleanup: ExitStack) -> None:
+    cluster = WebCluster(annulus, cleanup)
+    cluster.start_dev(f"--shards 32 --zones {ZONE}")
+    with open_page(browser, cluster.url) as page:
         see(page, "#verdict", "Healthy", "a new cluster is healthy")
         expect(page.locator("#ring [data-shard]")).to_have_count(32)
         see(page, "#nodes [data-node='1']", ZONE, "a zone with a script is text")
@@ -331,18 +250,14 @@ def relay(port: int, target: int) -> Iterator[threading.Event]:
             server.shutdown()
 
 
-def check_links(annulus: Path, browser: Browser) -> None:
+def check_links(annulus: str, browser: Browser, cleanup: ExitStack) -> None:
     """Closes the peer port of node 3, and watches from node 1, which then cannot reach it."""
-    cluster = Cluster(annulus, Path("links"), free_ports(), tls=False)
-    advertised = [f"127.0.0.1:{cluster.port + offset}" for offset in (1, 11, 31)]
-    with relay(cluster.port + 31, cluster.port + 21) as closed, ExitStack() as nodes:
-        for node, address in enumerate(advertised, 1):
-            client, peer, web = (f"127.0.0.1:{cluster.port + 10 * (node - 1) + offset}" for offset in range(3))
-            line = (
-                f"start --node-id {node} --data-dir links{node} --listen {client} --peer-listen {peer} "
-                f"--peer-advertise {address} --http-listen {web} --join {','.join(advertised)}"
-            )
-            nodes.enter_context(running(annulus, line, web, Path(f"links{node}.log")))
+    cluster = WebCluster(annulus, cleanup)
+    peers = [node_port(cluster.port, node, PEER) for node in (1, 2, 3)]
+    advertised = [*peers[:2], node_port(cluster.port, 3, RELAY)]
+    with relay(advertised[2], peers[2]) as closed, ExitStack() as nodes:
+        for node, port in enumerate(advertised, 1):
+            start_node(cluster, node, advertised, nodes, f"--peer-advertise 127.0.0.1:{port}")
         run(annulus, "init", "--endpoints", f"127.0.0.1:{cluster.port}", "--shards", "8")
         with open_page(browser, cluster.url) as page:
             expect(page.locator("#links td.up")).to_have_text([re.compile(r"^[\d.]+$")] * 6)
@@ -357,78 +272,73 @@ def check_links(annulus: Path, browser: Browser) -> None:
             print("ok: a repaired link has a round trip again")
 
 
-def check_access_control(annulus: Path, browser: Browser) -> None:
-    cluster = Cluster(annulus, Path("tls"), free_ports(), tls=True)
-    with running(annulus, f"dev --dir tls --port-base {cluster.port} --shards 8 --tls", cluster.url):
-        cluster.kvctl("auth", "role", "grant", "shop", "read", "--prefix", "shop/", "--yes")
-        tokens = {}
-        for user, roles in {"watcher": ["monitor"], "owner": ["monitor", "shop"], "app": ["shop"]}.items():
-            cluster.kvctl("auth", "user", "add", user, *roles, "--yes")
-            tokens[user] = cluster.kvctl("auth", "token", "create", user, "--yes", "-o", "value")
+def check_access_control(annulus: str, browser: Browser, cleanup: ExitStack) -> None:
+    cluster = WebCluster(annulus, cleanup, tls=True)
+    cluster.start_dev("--shards 8")
+    cluster.kvctl("auth", "role", "grant", "shop", "read", "--prefix", "shop/", "--yes")
+    tokens = {}
+    for user, roles in {"watcher": ["monitor"], "owner": ["monitor", "shop"], "app": ["shop"]}.items():
+        cluster.kvctl("auth", "user", "add", user, *roles, "--yes")
+        tokens[user] = cluster.kvctl("auth", "token", "create", user, "--yes", "-o", "value")
 
-        with open_page(browser, cluster.url) as page:
+    with open_page(browser, cluster.url) as page:
 
-            def sign_in(token: str) -> None:
-                page.locator("#token").fill(token)
-                page.get_by_role("button", name="Sign in").click()
+        def sign_in(token: str) -> None:
+            page.locator("#token").fill(token)
+            page.get_by_role("button", name="Sign in").click()
 
-            def reply_to(user: str) -> APIResponse:
-                headers = {"authorization": f"Bearer {tokens[user]}"}
-                return page.request.get(f"{cluster.url}api/cluster", headers=headers)
+        def reply_to(user: str) -> APIResponse:
+            headers = {"authorization": f"Bearer {tokens[user]}"}
+            return page.request.get(f"{cluster.url}api/cluster", headers=headers)
 
-            wait_until("the node has the last token", lambda: reply_to("app").status == 403)
-            see(page, "#verdict", "needs a token", "the page is public, but its data is not")
-            assert page.request.get(f"{cluster.url}api/locate?key=a").status == 401
-            sign_in("wrong")
-            see(page, "#verdict", "invalid", "a wrong token is refused")
-            sign_in(tokens["app"])
-            see(page, "#verdict", "does not have the monitor role", "a user without the role is refused")
-            cluster.kvctl("put", "shop/cart", "apples")
-            go(page, "Keys")
-            see(page, "#key-list", "a prefix that you may read", "a reader cannot list all keys")
-            browse(page, "shop/")
-            page.get_by_role("button", name="shop/cart").click()
-            see(page, "#key-detail", "apples", "a reader without the monitor role browses its prefix")
-            page.get_by_role("button", name="Use a token").click()
-            sign_in(f" {tokens['watcher']} ")
-            see(page, "#key-list", "Permission denied", "a monitor cannot browse keys")
-            assert "apples" not in page.content()
-            go(page, "Overview")
-            see(page, "#nodes", "3 of 3 up", "a monitor sees the cluster")
-            heat(cluster, page, "hidden", "shop/cart", "payroll")
-            assert not re.search("shop/cart|payroll", page.content() + reply_to("watcher").text())
-            print("ok: a monitor sees no key names")
-            page.get_by_role("button", name="Use a token").click()
-            sign_in(tokens["owner"])
-            heat(cluster, page, "shop/cart", "shop/cart", "payroll")
-            assert "payroll" not in reply_to("owner").text()
-            print("ok: a reader sees only the names under its prefix")
-            page.get_by_role("button", name="Forget token").click()
-            see(page, "#verdict", "needs a token", "the token can be forgotten")
+        wait_until("the node has the last token", lambda: reply_to("app").status == 403)
+        see(page, "#verdict", "needs a token", "the page is public, but its data is not")
+        assert page.request.get(f"{cluster.url}api/locate?key=a").status == 401
+        sign_in("wrong")
+        see(page, "#verdict", "invalid", "a wrong token is refused")
+        sign_in(tokens["app"])
+        see(page, "#verdict", "does not have the monitor role", "a user without the role is refused")
+        cluster.kvctl("put", "shop/cart", "apples")
+        go(page, "Keys")
+        see(page, "#key-list", "a prefix that you may read", "a reader cannot list all keys")
+        browse(page, "shop/")
+        page.get_by_role("button", name="shop/cart").click()
+        see(page, "#key-detail", "apples", "a reader without the monitor role browses its prefix")
+        page.get_by_role("button", name="Use a token").click()
+        sign_in(f" {tokens['watcher']} ")
+        see(page, "#key-list", "Permission denied", "a monitor cannot browse keys")
+        assert "apples" not in page.content()
+        go(page, "Overview")
+        see(page, "#nodes", "3 of 3 up", "a monitor sees the cluster")
+        heat(cluster, page, "hidden", "shop/cart", "payroll")
+        assert not re.search("shop/cart|payroll", page.content() + reply_to("watcher").text())
+        print("ok: a monitor sees no key names")
+        page.get_by_role("button", name="Use a token").click()
+        sign_in(tokens["owner"])
+        heat(cluster, page, "shop/cart", "shop/cart", "payroll")
+        assert "payroll" not in reply_to("owner").text()
+        print("ok: a reader sees only the names under its prefix")
+        page.get_by_role("button", name="Forget token").click()
+        see(page, "#verdict", "needs a token", "the token can be forgotten")
 
-        with open_page(browser, cluster.url, cluster.directory.resolve() / "certs") as page:
-            heat(cluster, page, "payroll", "payroll")
-            print("ok: the admin's certificate shows every name")
+    with open_page(browser, cluster.url, CERTS.resolve()) as page:
+        heat(cluster, page, "payroll", "payroll")
+        print("ok: the admin's certificate shows every name")
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    annulus, chromium = Path(sys.argv[1]).resolve(), shutil.which("chromium")
-    if chromium is None:
-        sys.exit("chromium is not on PATH")
-    for program in [annulus, annulus.with_name("kvctl")]:
-        if not program.is_file():
-            sys.exit(f"{program} is missing: run cargo build")
+    annulus = program_argument(__doc__)
+    require("chromium")
+    if not Path(annulus).with_name("kvctl").is_file():
+        sys.exit(f"kvctl is missing next to {annulus}: run cargo build")
     expect.set_options(timeout=TIMEOUT_S * 1000)
     with (
-        tempfile.TemporaryDirectory() as directory,
-        chdir(directory),
         sync_playwright() as playwright,
-        playwright.chromium.launch(executable_path=chromium, args=CHROMIUM_FLAGS) as browser,
+        playwright.chromium.launch(executable_path=shutil.which("chromium"), args=CHROMIUM_FLAGS) as browser,
     ):
         for check in [check_before_init, check_join_and_failure, check_links, check_access_control]:
-            check(annulus, browser)
+            with workspace() as cleanup:
+                check(annulus, browser, cleanup)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 Usage: python3 tests/interop/haproxy.py PATH_TO_ANNULUS
 
-Needs Linux, haproxy, and the Python packages grpcio, grpcio-tools and pyyaml. It runs three nodes on loopback ports
+Needs Linux, haproxy, and the Python packages grpcio and grpcio-tools. It runs three nodes on loopback ports
 twice: in plain text, and with TLS and access control. A failed check raises an exception and prints the logs.
 """
 
@@ -10,30 +10,21 @@ import os
 import re
 import shutil
 import signal
-import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
 import grpc
 from partitions.relays import Relays
-from prometheus import (
-    TIMEOUT_S,
-    Cluster,
-    Watcher,
-    background,
-    create,
-    free_port,
-    generate_stubs,
-    run,
-    start_haproxy,
-    stubs,
-    wait_for,
-)
+from support.balancer import TIMEOUT_S, BalancedCluster, Watcher, create, run, start_haproxy, wait_for
+from support.clients import generate_stubs, stubs
+from support.network import reserve_ports
+from support.nodes import CLIENT, PEER, RELAY, node_port, start_command, tls_flags
+from support.processes import spawn
+from support.script import program_argument, require, workspace
 
 NODES = (1, 2, 3)
 CERTS = "cluster/certs"
@@ -45,31 +36,21 @@ SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 class Nodes(Relays):
     """Three nodes whose links can be cut, on the ports of a dev cluster."""
 
-    def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
+    def __init__(self, cluster: BalancedCluster, stack: ExitStack) -> None:
         super().__init__()
         self.cluster, self.stack = cluster, stack
         for node in NODES:
-            self.listen(node, self.relay_port(node), self.port(node) + 1, stack)
+            self.listen(node, self.port(node, RELAY), self.port(node, PEER), stack)
             self.start(node)
 
-    def port(self, node: int) -> int:
-        return self.cluster.port + 10 * (node - 1)
-
-    def relay_port(self, node: int) -> int:
-        return self.cluster.port + 2 + node
+    def port(self, node: int, kind: int = CLIENT) -> int:
+        return node_port(self.cluster.port, node, kind)
 
     def start(self, node: int) -> None:
-        port = self.port(node)
-        join = ",".join(f"127.0.0.1:{self.relay_port(peer)}" for peer in NODES)
-        line = (
-            f"start --node-id {node} --data-dir node{node} --listen 127.0.0.1:{port} --join {join} "
-            f"--peer-listen 127.0.0.1:{port + 1} --peer-advertise 127.0.0.1:{self.relay_port(node)} "
-            f"--http-listen 127.0.0.1:{port + 2}"
-        )
-        if self.cluster.tls:
-            line += f" --tls-cert {CERTS}/node.pem --tls-key {CERTS}/node.key --tls-ca ca.pem"
-            line += " --tls-node-names annulus-node"
-        self.pids[node] = self.stack.enter_context(background(f"node{node}", self.cluster.annulus, *line.split()))
+        join = [self.port(peer, RELAY) for peer in NODES]
+        flags = f"--peer-advertise 127.0.0.1:{self.port(node, RELAY)} {tls_flags(CERTS) if self.cluster.tls else ''}"
+        args = start_command(self.cluster.annulus, node, f"node{node}", self.port(node), join, flags)
+        self.pids[node] = spawn(f"node{node}", args, self.stack, stop=signal.SIGTERM).pid
 
     def watch_health(self, node: int, name: bytes) -> Iterator[bytes]:
         """The status of a gRPC health name and each change of it, read without credentials."""
@@ -198,7 +179,7 @@ def check_stop(nodes: Nodes) -> None:
     print("ok: a stopping node fails the serving check")
 
 
-def check(cluster: Cluster, stack: ExitStack) -> None:
+def check(cluster: BalancedCluster, stack: ExitStack) -> None:
     if cluster.tls:
         run(cluster.annulus, "certs", "dev", "--dir", CERTS)
         shutil.copy(f"{CERTS}/ca.pem", ".")
@@ -213,22 +194,13 @@ def check(cluster: Cluster, stack: ExitStack) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    if not shutil.which("haproxy"):
-        sys.exit("not on PATH: haproxy")
-    annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
-        generate_stubs(directory)
-        for tls in [False, True]:
-            print("with TLS and access control" if tls else "in plain text")
-            with chdir(tempfile.mkdtemp(dir=directory)), ExitStack() as stack:
-                try:
-                    check(Cluster(annulus, free_port(), tls), stack)
-                except Exception:
-                    for log in sorted(Path().glob("*.log")):
-                        print(f"--- {log}\n{log.read_text()[-2000:]}", file=sys.stderr)
-                    raise
+    annulus = program_argument(__doc__)
+    require("haproxy")
+    generate_stubs(2 * TIMEOUT_S)
+    for tls in [False, True]:
+        print("with TLS and access control" if tls else "in plain text")
+        with workspace() as cleanup:
+            check(BalancedCluster(annulus, reserve_ports(cleanup, 3), tls), cleanup)
     print("all checks passed")
 
 

@@ -26,6 +26,7 @@ from kube.control_plane import TIMEOUT_S, ControlPlane, attempt, run, wait_until
 from kube.kubelet import Kubelet
 from kube.manifests import CHART, DEPLOY, HELM, KUBECTL, NAMESPACE, check_manifests, expect
 from kube.values import check_values
+from support.script import require
 
 TOOLS = "helm kubectl kube-apiserver kube-controller-manager kube-scheduler etcd podman openssl ldd strip"
 DOMAIN = f"annulus-peers.{NAMESPACE}.svc.cluster.local"
@@ -355,14 +356,12 @@ def check_tls_release(release: Release) -> None:
 def main() -> None:
     if len(sys.argv) != 2:
         sys.exit(__doc__)
-    if not shutil.which("helm"):
-        sys.exit("not on PATH: helm")
+    require("helm")
     with tempfile.TemporaryDirectory() as directory:
         check_values(with_released_values(Path(directory)))
     if sys.argv[1] == "--values-only":
         return
-    if missing := [tool for tool in TOOLS.split() if not shutil.which(tool)]:
-        sys.exit(f"not on PATH: {', '.join(missing)}")
+    require(*TOOLS.split())
     if os.geteuid() != 0:
         sys.exit("run this as root: it connects to the pods' addresses and sets the owners of their volumes")
     # Cleans up after SIGTERM too.

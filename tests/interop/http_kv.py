@@ -13,21 +13,24 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, chdir, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import cycle
 from pathlib import Path
 
-from console import CHROMIUM_FLAGS, ENVIRONMENT, TIMEOUT_S, Cluster, free_ports, running, wait_until
 from playwright.sync_api import Error, sync_playwright
+from support import ROOT
+from support.network import reserve_ports
+from support.processes import ENVIRONMENT, attempt
+from support.script import require, workspace
+from support.waiting import TIMEOUT_S, wait_until
+from support.web import CERTS, CHROMIUM_FLAGS, WebCluster
 
-ROOT = Path(__file__).resolve().parents[2]
 MIB = 1 << 20
 # The smallest budget, and the limit that docs/operations/limits.md gives for it.
 MEMORY, MAX_RSS_BYTES = "64MiB", 256 * MIB
@@ -63,13 +66,6 @@ SECRET = b"window.secret = 'swordfish'"
 STORED_PAGE = b"<!doctype html><script>document.title = 'ran'</script>"
 
 
-@contextmanager
-def dev(annulus: Path, name: str, tls: bool = False) -> Iterator[Cluster]:
-    cluster = Cluster(annulus, Path(name), free_ports(), tls)
-    with running(annulus, f"dev --dir {name} --port-base {cluster.port} --shards 8 {'--tls' * tls}", cluster.url):
-        yield cluster
-
-
 def call(
     port: int, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
 ) -> tuple[http.client.HTTPResponse, bytes]:
@@ -88,7 +84,7 @@ def succeed(port: int, method: str, path: str, body: bytes | None = None) -> byt
     return reply
 
 
-def check_openapi(cluster: Cluster) -> None:
+def check_openapi(cluster: WebCluster) -> None:
     options = "--checks all --seed 1 --max-examples 100 --generation-database none --max-redirects 0 --no-color"
     # A schema cannot say which tokens are valid or which parameters go together, so some valid requests get a 400.
     options += " --exclude-checks positive_data_acceptance"
@@ -98,17 +94,16 @@ def check_openapi(cluster: Cluster) -> None:
     print("ok: the server conforms to the OpenAPI file")
 
 
-def check_manual(cluster: Cluster) -> None:
+def check_manual(cluster: WebCluster) -> None:
     manual = (ROOT / "docs/any-language.md").read_text()
 
     def block(heading: str) -> str:
         return manual.split(f"\n### {heading}\n")[1].split("```")[1].split("\n", 1)[1]
 
-    def attempt(program: str, file: str, text: str) -> subprocess.CompletedProcess[str]:
+    def run_example(program: str, file: str, text: str) -> subprocess.CompletedProcess[str]:
         assert "7402" in text, text
         Path(file).write_text(text.replace("7402", str(cluster.port + 2)))
-        command = ["sh", "-ec", f"{exports}\n{program} {file}"]
-        return subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT, timeout=TIMEOUT_S, check=False)
+        return attempt("sh", "-ec", f"{exports}\n{program} {file}", timeout_s=TIMEOUT_S)
 
     node = re.findall(r"`([^`]*node) kv\.mjs`", manual)[0]
     examples = {
@@ -119,28 +114,28 @@ def check_manual(cluster: Cluster) -> None:
     exports = ""
     if cluster.tls:
         exports = re.findall("^export KV_URL=.*", manual, re.MULTILINE)[0].replace("7402", str(cluster.port + 2))
-        Path("certs").symlink_to(cluster.directory / "certs")
+        Path("certs").symlink_to(CERTS)
         Path("shop.token").touch()
         for heading, (program, file) in examples.items():
-            result = attempt(program, file, block(heading))
+            result = run_example(program, file, block(heading))
             assert result.returncode != 0 and "401" in result.stderr, result
         print("ok: the examples fail without a token")
         cluster.kvctl("auth", "role", "grant", "shop", "readwrite", "--prefix", "user:", "--yes")
         cluster.kvctl("auth", "user", "add", "shop", "shop", "--yes")
         Path("shop.token").write_text(cluster.kvctl("auth", "token", "create", "shop", "--yes", "-o", "value"))
-        wait_until("the node has the token", lambda: attempt("sh", "kv.sh", block("curl")).returncode == 0)
+        wait_until("the node has the token", lambda: run_example("sh", "kv.sh", block("curl")).returncode == 0)
     else:
         for page in ["README.md", "docs/any-language.md"]:
             lines = re.findall(r"^(?:\$ )?(curl .*/v1/kv.*)", (ROOT / page).read_text(), re.MULTILINE)
             assert len(lines) == 2, f"{page} has the curl lines {lines}"
             key = re.findall(r"/v1/kv/([^\s'\"?]+)", lines[0])[0]
             succeed(cluster.port + 2, "DELETE", f"/v1/kv/{key}")
-            written, read = (attempt("sh", "line.sh", line).stdout for line in lines)
+            written, read = (run_example("sh", "line.sh", line).stdout for line in lines)
             assert json.loads(written)["version"] > 0 and read and read in lines[0], (written, read)
             print(f"ok: the curl lines of {page}")
     for heading, (program, file) in examples.items():
         cluster.kvctl("put", "user:1", "nobody")
-        result = attempt(program, file, block(heading))
+        result = run_example(program, file, block(heading))
         assert result.returncode == 0 and "Ada" in result.stdout and "Grace" in result.stdout, result
         assert cluster.kvctl("get", "user:1", "-o", "value") == "Grace", heading
         print(f"ok: {heading} {'with TLS and a token' if cluster.tls else 'in plain text'}")
@@ -170,7 +165,7 @@ def site(node_port: int, log: list[tuple[str, str, int]], hides_browser: bool = 
 
         do_GET = do_PUT = do_POST = do_DELETE = do_OPTIONS = answer
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with ExitStack() as cleanup, ThreadingHTTPServer(("127.0.0.1", reserve_ports(cleanup)), Handler) as server:
         threading.Thread(target=server.serve_forever).start()
         try:
             yield server.server_port
@@ -178,7 +173,7 @@ def site(node_port: int, log: list[tuple[str, str, int]], hides_browser: bool = 
             server.shutdown()
 
 
-def check_browser(cluster: Cluster) -> None:
+def check_browser(cluster: WebCluster) -> None:
     port = cluster.port + 2
     for key in WAY_KEYS:
         succeed(port, "PUT", f"/v1/kv/{key}", SECRET)
@@ -223,7 +218,7 @@ def head(line: str, *headers: str) -> bytes:
     return "\r\n".join([f"{line} HTTP/1.1", "Host: 127.0.0.1", *headers, "", ""]).encode()
 
 
-def check_refusals(cluster: Cluster) -> None:
+def check_refusals(cluster: WebCluster) -> None:
     put, chunked = "PUT /v1/kv/refused", "Transfer-Encoding: chunked"
     chunk = b"10000\r\n" + bytes(0x10000) + b"\r\n"
     # None of the oversized bodies ends, so the node must refuse them without waiting for the rest.
@@ -274,7 +269,7 @@ def check_refusals(cluster: Cluster) -> None:
     assert call(cluster.port + 2, "GET", "/v1/kv/refused")[0].status == 404, "a refused write was applied"
 
 
-def check_memory(cluster: Cluster) -> None:
+def check_memory(cluster: WebCluster) -> None:
     port = cluster.port + 2
     # Some of these keys have their leader on the node, and it forwards the others.
     for number in range(8):
@@ -328,16 +323,15 @@ def main() -> None:
     parts = {check.__name__.removeprefix("check_"): check for check in checks}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
         sys.exit(__doc__)
-    annulus = Path(sys.argv[1]).resolve(strict=True)
-    for program in ["curl", "node", "chromium"]:
-        if shutil.which(program) is None:
-            sys.exit(f"{program} is not on PATH")
+    annulus = str(Path(sys.argv[1]).resolve(strict=True))
+    require("curl", "node", "chromium")
     ENVIRONMENT["ANNULUS_MEMORY"] = MEMORY
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory, chdir(directory):
-        for name in sys.argv[2:] or parts:
-            for tls in [False, True] if name == "manual" else [False]:
-                with dev(annulus, f"{name}-{'tls' if tls else 'plain'}", tls) as cluster:
-                    parts[name](cluster)
+    for name in sys.argv[2:] or parts:
+        for tls in [False, True] if name == "manual" else [False]:
+            with workspace() as cleanup:
+                cluster = WebCluster(annulus, cleanup, tls)
+                cluster.start_dev("--shards 8")
+                parts[name](cluster)
     print("all checks passed")
 
 

@@ -23,16 +23,19 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from mirror import TIMEOUT_S, Cluster, background, run_parts, sdk, wait_until
-from redis_gateway_checks.servers import run
-from standby import kvctl
+from support import ROOT
+from support.clients import install_client, sdk
+from support.cluster import Cluster
+from support.processes import run
+from support.script import parse_options, run_parts
+from support.waiting import TIMEOUT_S, wait_until
 
 MIB = 1 << 20
 VALUE_BYTES = 1024
 IMPORT_KEYS = 100_000
 MULTI_GET_KEYS = 1000
 
-SLOW_READS = Path(__file__).resolve().parents[2] / "benches/preload/slow_reads.c"
+SLOW_READS = ROOT / "benches/preload/slow_reads.c"
 # The fields of that library's `struct control`.
 DELAY_US, PROCESSES, DELAYED_READS, READS_IN_A_ROW = range(4)
 DELAY_S = 0.025
@@ -55,7 +58,7 @@ def write(cluster: Cluster, keys: list[str], generation: int, size: int = VALUE_
         for key in keys:
             value = base64.b64encode(value_of(key, generation, size)).decode()
             file.write(f'{{"key": "{key}", "value_base64": "{value}"}}\n')
-    kvctl(cluster, "import keys.jsonl")
+    cluster.kvctl("import keys.jsonl")
 
 
 def verify(keys: list[str], entries: list[Any], generation: int, size: int = VALUE_BYTES) -> None:
@@ -106,7 +109,7 @@ def check_survival(options: argparse.Namespace, cleanup: ExitStack) -> None:
     cluster = start_node(options.annulus, launch, cleanup)
     node = cluster.processes[0]
     samples = [0.0]
-    background(sample_anonymous_mib, node, samples)
+    threading.Thread(target=sample_anonymous_mib, args=(node, samples), daemon=True).start()
     print(f"{count} values of 1 KiB, with `memory` at {options.memory_mib} MiB and a limit of {limit_mib} MiB")
 
     def phase(name: str, numbers: range, chunk: int, threads: int, work: Callable[[list[str]], None]) -> None:
@@ -250,7 +253,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--memory-mib", type=int, default=512, help="`memory` in survive; default: %(default)s")
     parser.add_argument("--times", type=float, default=5, help="the data as a multiple of the limit; default: 5")
-    run_parts({"overlap": check_overlap, "survive": check_survival}, parser)
+    options = parse_options(parser, {"overlap": check_overlap, "survive": check_survival})
+    install_client()
+    run_parts(options)
 
 
 if __name__ == "__main__":

@@ -5,55 +5,32 @@ prints their logs, and the other parts still run.
 """
 
 import argparse
-import importlib
 import json
 import math
 import queue
 import random
 import socket
 import subprocess
-import sys
-import tempfile
 import threading
 import time
-import traceback
-import urllib.request
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, chdir, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from redis_gateway_checks.servers import ENVIRONMENT, free_ports, run
+from support.clients import install_client, sdk
+from support.cluster import MARKERS, Cluster
+from support.network import read_metric, reserve_ports
+from support.processes import ENVIRONMENT, attempt, kill, run, spawn
+from support.script import parse_options, positive, run_parts
+from support.waiting import wait_until
 
-CLIENT = Path(__file__).resolve().parents[2] / "client/python"
-TIMEOUT_S = 120
-MARKERS = "annulus/{mirror}/"
 # Scans do not report leases, so leased keys have this value.
 LEASED = b"leased"
 PROBES = [f"probe/{number}" for number in range(16)]
 WRITERS = 4
-Part = Callable[[argparse.Namespace, ExitStack], None]
-
-
-def sdk() -> Any:
-    return importlib.import_module("annulus")
-
-
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.05)
-
-
-def spawn(name: str, args: list[str], cleanup: ExitStack, **variables: str) -> subprocess.Popen[bytes]:
-    with open(f"{name}.log", "ab") as log:
-        process = cleanup.enter_context(subprocess.Popen(args, stdout=log, stderr=log, env=ENVIRONMENT | variables))
-    cleanup.callback(process.kill)
-    return process
 
 
 def background(function: Callable[..., None], *args: object) -> None:
@@ -69,7 +46,7 @@ class Link:
         self.is_up.set()
 
     def relay(self, port: int, cleanup: ExitStack) -> str:
-        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", reserve_ports(cleanup))))
         background(self.accept, listener, port)
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
@@ -107,101 +84,27 @@ class Link:
                 return
 
 
-class Cluster:
-    """Nodes that advertise the relays of `link`, if there is one. `client` is an admin, and goes around the link."""
-
-    def __init__(
-        self,
-        program: str,
-        name: str,
-        shards: int,
-        cleanup: ExitStack,
-        link: Link | None = None,
-        tls: bool = False,
-        nodes: int = 3,
-    ) -> None:
-        self.program, self.name, self.cleanup = program, name, cleanup
-        self.nodes = range(1 if tls else nodes)
-        base = free_ports(list(range(3 * len(self.nodes))))
-        self.ports = [base + 3 * node for node in self.nodes]
-        direct = ",".join(f"127.0.0.1:{port}" for port in self.ports)
-        self.endpoints = ",".join(link.relay(port, cleanup) for port in self.ports) if link else direct
-        self.flags = f"--join {','.join(f'127.0.0.1:{port + 1}' for port in self.ports)}"
-        files = {"ca": f"{name}/ca.pem", "cert": f"{name}/admin.pem", "key": f"{name}/admin.key"} if tls else {}
-        if tls:
-            run(program, "certs", "dev", "--dir", name)
-            self.flags += f" --tls-ca {name}/ca.pem --tls-cert {name}/node.pem --tls-key {name}/node.key"
-            self.flags += " --tls-node-names annulus-node"
-        self.options = [f"--endpoints={direct}", *(f"--{option}={path}" for option, path in files.items())]
-        self.processes = {node: self.start(node) for node in self.nodes}
-        run(program, "init", "--shards", str(shards), *self.options)
-        self.client = cleanup.enter_context(sdk().connect(direct, timeout=30, forwarding=True, **files))
-        self.client.count("")
-
-    def start(self, node: int) -> subprocess.Popen[bytes]:
-        name, port = f"{self.name}{node + 1}", self.ports[node]
-        line = (
-            f"start --node-id {node + 1} --data-dir {name} --listen 127.0.0.1:{port} {self.flags} "
-            f"--peer-listen 127.0.0.1:{port + 1} --http-listen 127.0.0.1:{port + 2} "
-            f"--advertise {self.endpoints.split(',')[node]}"
-        )
-        return spawn(name, [self.program, *line.split()], self.cleanup)
-
-    def kill(self, *nodes: int) -> None:
-        for node in nodes:
-            self.processes[node].kill()
-            self.processes[node].wait()
-
-    def restart(self, *nodes: int) -> None:
-        self.processes |= {node: self.start(node) for node in nodes}
-        for node in nodes:
-            wait_until(f"{self.name} node {node + 1} is ready", lambda n=node: fetch(self.ports[n] + 2, "readyz"))
-
-    def add(self) -> None:
-        self.ports.append(free_ports([0, 1, 2]))
-        self.endpoints += f",127.0.0.1:{self.ports[-1]}"
-        self.restart(len(self.ports) - 1)
-
-    def auth(self, line: str) -> str:
-        return run(self.program, "kvctl", *self.options, "auth", *line.split(), "--yes")
-
-    def contents(self, prefix: str = "") -> dict[bytes, tuple[bytes, bool]]:
-        """The value of each key apart from the markers, and whether it has a TTL."""
-        entries = (it for it in self.client.scan(prefix) if not it.key.startswith(MARKERS.encode()))
-        return {it.key: (it.value, it.expires_in is not None) for it in entries}
-
-
-def fetch(port: int, page: str) -> str | None:
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with suppress(OSError), opener.open(f"http://127.0.0.1:{port}/{page}", timeout=10) as response:
-        return str(response.read().decode())
-    return None
-
-
 class Mirror:
     def __init__(self, source: Cluster, target: Cluster, options: str = "", **variables: str) -> None:
-        self.source, self.target, self.variables, self.port = source, target, variables, free_ports([0])
+        self.source, self.target, self.variables = source, target, ENVIRONMENT | variables
+        self.port = reserve_ports(target.cleanup)
         line = f"kvctl mirror --timeout 30s --endpoints {source.endpoints} --to {target.endpoints} {options}"
         self.args = [source.program, *line.split()]
 
     def attempt(self, *options: str) -> subprocess.CompletedProcess[str]:
         """Runs a mirror that must exit by itself."""
-        variables = ENVIRONMENT | self.variables
-        return subprocess.run([*self.args, *options], capture_output=True, text=True, timeout=60, env=variables)
+        return attempt(*self.args, *options, timeout_s=60, env=self.variables)
 
     def start(self) -> None:
         args = [*self.args, "--http-listen", f"127.0.0.1:{self.port}"]
-        self.process = spawn("mirror", args, self.target.cleanup, **self.variables)
+        self.process = spawn("mirror", args, self.target.cleanup, self.variables)
 
     def kill(self) -> None:
         assert self.process.poll() is None, f"the mirror exited with {self.process.returncode}"
-        self.process.kill()
-        self.process.wait()
+        kill(self.process)
 
     def metric(self, name: str) -> float:
-        """The value, or NaN if the mirror does not respond."""
-        samples = dict(line.rsplit(" ", 1) for line in (fetch(self.port, "metrics") or "").splitlines())
-        return float(samples.get(f"annulus_mirror_{name}", "nan"))
+        return read_metric(self.port, f"annulus_mirror_{name}")
 
     def catch_up(self) -> None:
         """Waits until the mirror claims to have all writes that have been acknowledged."""
@@ -347,7 +250,7 @@ def discard_history(client: Any) -> None:
 
 def check_faults(options: argparse.Namespace, cleanup: ExitStack) -> None:
     link = Link(0)
-    source = Cluster(options.annulus, "source", 128, cleanup, link)
+    source = Cluster(options.annulus, "source", 128, cleanup, link.relay)
     mirror = Mirror(source, Cluster(options.annulus, "target", 32, cleanup))
     for tag in range(50):
         source.client.batch([sdk().Put(f"quiet/{{{tag}}}{number}", "first") for number in range(100)])
@@ -426,7 +329,7 @@ def check_credentials(options: argparse.Namespace, cleanup: ExitStack) -> None:
         assert result.returncode != 0 and cause in result.stderr and f"at the {side}" in result.stderr, result
         print(f"ok: the {side} with {what} ends the mirror with {result.returncode}")
 
-    args, variables = mirror(token).args, ENVIRONMENT | mirror(token).variables
+    args, variables = mirror(token).args, mirror(token).variables
     with subprocess.Popen(args, stdout=subprocess.PIPE, text=True, env=variables) as warned:
         first_line = warned.stdout.readline() if warned.stdout else ""
         warned.terminate()
@@ -447,7 +350,7 @@ def check_credentials(options: argparse.Namespace, cleanup: ExitStack) -> None:
 
 
 def measure_lag(options: argparse.Namespace, cleanup: ExitStack) -> None:
-    source = Cluster(options.annulus, "source", 128, cleanup, Link(0.1))
+    source = Cluster(options.annulus, "source", 128, cleanup, Link(0.1).relay)
     mirror = Mirror(source, Cluster(options.annulus, "target", 128, cleanup))
     mirror.start()
     mirror.catch_up()
@@ -478,41 +381,13 @@ def measure_lag(options: argparse.Namespace, cleanup: ExitStack) -> None:
 PARTS = {"faults": check_faults, "credentials": check_credentials, "lag": measure_lag}
 
 
-def passes(part: Part, options: argparse.Namespace) -> bool:
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as path, chdir(path), ExitStack() as cleanup:
-        try:
-            part(options, cleanup)
-        except Exception:
-            for log in sorted(Path().glob("*.log")):
-                print(f"--- {log}\n{log.read_text(errors='replace')[-1500:]}", file=sys.stderr)
-            traceback.print_exc()
-            return False
-    return True
-
-
-def run_parts(parts: dict[str, Part], parser: argparse.ArgumentParser) -> None:
-    """Runs the parts that the command line names. `parser` may have the options --rate and --seconds."""
-    parser.add_argument("annulus", type=lambda path: str(Path(path).resolve()), help="path of the binary")
-    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(parts)}; default: all")
-    options = parser.parse_intermixed_args()
-    if unknown := set(options.parts) - set(parts):
-        parser.error(f"unknown parts: {', '.join(sorted(unknown))}")
-    if any(value is not None and value < 1 for value in map(vars(options).get, ["rate", "seconds"])):
-        parser.error("--rate and --seconds must be at least 1")
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as packages:
-        install = ["install", "--quiet", "--disable-pip-version-check", "--no-deps", "--target", packages, str(CLIENT)]
-        subprocess.run([sys.executable, "-m", "pip", *install], check=True)
-        sys.path.insert(0, packages)
-        if failed := [part for part in options.parts or parts if not passes(parts[part], options)]:
-            sys.exit(f"failed: {', '.join(failed)}")
-    print("all checks passed")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rate", type=int, help="writes per second; default: 200 for faults, and 5000 for lag")
-    parser.add_argument("--seconds", type=int, default=60, help="how long lag measures; default: %(default)s")
-    run_parts(PARTS, parser)
+    parser.add_argument("--rate", type=positive, help="writes per second; default: 200 for faults, and 5000 for lag")
+    parser.add_argument("--seconds", type=positive, default=60, help="how long lag measures; default: %(default)s")
+    options = parse_options(parser, PARTS)
+    install_client()
+    run_parts(options)
 
 
 if __name__ == "__main__":

@@ -8,15 +8,15 @@ shorten a failure, pass some of its printed steps to --steps. The servers run on
 """
 
 import argparse
+import os
 import random
 import sys
 import time
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 
-from mirror import passes
 from operators_model.steps import Operator
+from support.script import passes, positive
 
 # The weight of each method of `Operator`, and the choices for each of its arguments.
 STEPS = {
@@ -77,13 +77,11 @@ def known_step(text: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("annulus", type=lambda path: str(Path(path).resolve()), help="path of the binary")
+    parser.add_argument("annulus", type=os.path.realpath, help="path of the binary")
     parser.add_argument("--seeds", type=seed_range, default="0..10", help="N or FIRST..END; default: %(default)s")
-    parser.add_argument("--length", type=int, default=50, help="steps per seed; default: %(default)s")
+    parser.add_argument("--length", type=positive, default=50, help="steps per seed; default: %(default)s")
     parser.add_argument("--steps", type=known_step, nargs="+", help="run these steps instead of random ones")
     options = parser.parse_args()
-    if options.length < 1:
-        parser.error("--length must be at least 1")
     if failed := [seed for seed in options.seeds if not passes(partial(check_seed, seed), options)]:
         sys.exit(f"failed seeds: {failed}")
     print("all checks passed")

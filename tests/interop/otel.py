@@ -6,17 +6,18 @@ Needs a binary built with `--features otel`, and the Python package grpcio. The 
 """
 
 import os
-import socket
-import subprocess
 import sys
-import tempfile
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
+
+from support.network import reserve_ports
+from support.nodes import PEER, start_command
+from support.processes import spawn
+from support.script import program_argument, workspace
+from support.waiting import wait_until
 
 try:
     import grpc
@@ -84,24 +85,6 @@ def spans() -> list[Span]:
     ]
 
 
-def free_addresses(count: int) -> list[str]:
-    with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{each.getsockname()[1]}" for each in sockets]
-
-
-def retry(what: str, call: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            call()
-            return
-        except grpc.RpcError as error:
-            if time.monotonic() > deadline:
-                raise TimeoutError(what) from error
-            time.sleep(0.05)
-
-
 def field(number: int, value: bytes) -> bytes:
     """Encodes a protobuf field of less than 128 bytes."""
     return bytes([number << 3 | 2, len(value)]) + value
@@ -115,36 +98,27 @@ def write(address: str, in_metadata: bytes, in_header: bytes) -> None:
     with grpc.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
         init, put = (channel.unary_unary(f"/annulus.v1.{method}") for method in ("Admin/Init", "Kv/Put"))
         request = field(2, KEY)
-        retry("init", lambda: init(b"", timeout=5))
-        retry("the first put", lambda: put(request, timeout=5))
+        wait_until("init", lambda: init(b"", timeout=5) is not None, TIMEOUT_S, ignoring=grpc.RpcError)
+        wait_until("the first put", lambda: put(request, timeout=5) is not None, TIMEOUT_S, ignoring=grpc.RpcError)
         for value in (traceparent(in_metadata), traceparent(UNSAMPLED, "00"), "junk"):
             put(request, timeout=5, metadata=[("traceparent", value)])
         header = field(1, field(14, traceparent(in_header).encode()))
         put(header + request, timeout=5, metadata=[("traceparent", traceparent(UNSAMPLED))])
 
 
-def run_nodes(annulus: Path, collector: str) -> None:
+def run_nodes(annulus: str, collector: str, cleanup: ExitStack) -> None:
     """Makes the writes, and stops the nodes, which then send their remaining spans."""
-    addresses = free_addresses(3 * NODES)
-    clients, peers, https = (addresses[n::3] for n in range(3))
-    with tempfile.TemporaryDirectory() as directory, Path(directory, "log").open("a+") as log:
-        nodes: list[subprocess.Popen[bytes]] = []
-        try:
-            for n in range(NODES):
-                flags = [f"--node-id={n + 1}", f"--data-dir={directory}/{n}", f"--join={','.join(peers)}"]
-                flags += [f"--listen={clients[n]}", f"--peer-listen={peers[n]}", f"--http-listen={https[n]}"]
-                environment = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector}
-                nodes.append(subprocess.Popen([annulus, "start", *flags], stderr=log, env=environment))
-            for client, traces in zip(clients, SAMPLED, strict=True):
-                write(client, *traces)
-        finally:
-            for node in nodes:
-                node.terminate()
-            for node in nodes:
-                node.wait(TIMEOUT_S)
-            if not bodies:
-                log.seek(0)
-                print(log.read(), file=sys.stderr)
+    ports = [reserve_ports(cleanup) for _ in range(NODES)]
+    nodes = []
+    for number, port in enumerate(ports, 1):
+        args = start_command(annulus, number, f"node{number}", port, [other + PEER for other in ports])
+        nodes.append(spawn(f"node{number}", args, cleanup, {"OTEL_EXPORTER_OTLP_ENDPOINT": collector}))
+    for port, traces in zip(ports, SAMPLED, strict=True):
+        write(f"127.0.0.1:{port}", *traces)
+    for node in nodes:
+        node.terminate()
+    for node in nodes:
+        node.wait(TIMEOUT_S)
 
 
 def hops(trace: bytes) -> int:
@@ -160,14 +134,13 @@ def hops(trace: bytes) -> int:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    with HTTPServer(("127.0.0.1", 0), Collector) as collector:
+    annulus = program_argument(__doc__)
+    with workspace() as cleanup, HTTPServer(("127.0.0.1", reserve_ports(cleanup)), Collector) as collector:
         threading.Thread(target=collector.serve_forever, daemon=True).start()
-        run_nodes(Path(sys.argv[1]).resolve(), f"http://127.0.0.1:{collector.server_port}")
+        run_nodes(annulus, f"http://127.0.0.1:{collector.server_port}", cleanup)
         collector.shutdown()
-    if not bodies:
-        sys.exit("no spans arrived; build the binary with `cargo build -p annulus --features otel`")
+        if not bodies:
+            sys.exit("no spans arrived; build the binary with `cargo build -p annulus --features otel`")
     for traces in zip(*SAMPLED, strict=True):
         counts = [hops(trace) for trace in traces]
         assert 2 in counts and set(counts) <= {1, 2}, f"the nodes that do not lead must add a span: {counts}"

@@ -7,37 +7,29 @@ cluster on loopback ports twice: in plain text, and with TLS and tokens. The fil
 except for addresses and intervals. A failed check raises an exception and prints the logs.
 """
 
-import importlib
 import json
 import math
 import os
 import re
 import shutil
 import signal
-import socket
-import ssl
-import subprocess
-import sys
-import tempfile
 import time
 import zlib
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, chdir, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
 from urllib.parse import urlencode
-from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 
-import grpc
 import yaml
+from support import ROOT
+from support.balancer import PROMETHEUS, TIMEOUT_S, BalancedCluster, Watcher, create, get, run, start_haproxy, wait_for
+from support.clients import generate_stubs, stubs
+from support.network import reserve_ports
+from support.nodes import dev_command
+from support.processes import logged, serve, spawn
+from support.script import program_argument, require, workspace
 
-ROOT = Path(__file__).resolve().parents[2]
 MONITORING = ROOT / "deploy/monitoring"
-TIMEOUT_S = 40
-# The caller's ANNULUS_* and proxy variables must not redirect anything.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
 # The name that the Prometheus Operator gives the job of the Helm release "prod".
 JOB = "prod-annulus-peers"
 MACHINE_CHECKS = {"busy-node", "slow-disk", "disk-recovering", "low-disk-space", "low-file-limit", "memory-limit"}
@@ -60,13 +52,8 @@ KVCTL_METRICS = {
 VARIABLES = {"$job": JOB, "$instance": ".*", "$__rate_interval": "1m"}
 
 
-@dataclass(frozen=True)
-class Cluster:
-    """A dev cluster in the current directory. HAProxy and Prometheus use the two ports below its first."""
-
-    annulus: str
-    port: int
-    tls: bool
+class Cluster(BalancedCluster):
+    """A dev cluster in the current directory, which Prometheus scrapes."""
 
     def dev(self, line: str) -> None:
         run(self.annulus, "dev", *line.split(), "--dir", "cluster")
@@ -75,31 +62,13 @@ class Cluster:
         admin = "--ca ca.pem --cert cluster/certs/admin.pem --key cluster/certs/admin.key" if self.tls else ""
         return run(self.annulus, *f"kvctl --endpoints 127.0.0.1:{self.port} --timeout 20s {admin} {line}".split())
 
-    def configure(self, source: Path, changes: dict[str, str]) -> None:
-        """Copies a file, and selects its variant for TLS in the way that its comments describe."""
-        text = source.read_text()
-        if self.tls:
-            text = re.sub(r"(?m)^( *)#TLS ", r"\1", re.sub(r"(?m)^.* #PLAIN\n", "", text))
-        for old, new in changes.items():
-            assert old in text, f"{source} no longer has {old!r}"
-            text = text.replace(old, new)
-        Path(source.name).write_text(text)
-
     def metrics(self) -> str:
         if not self.tls:
             return get(f"http://127.0.0.1:{self.port + 2}/metrics")
         return get(f"https://127.0.0.1:{self.port + 2}/metrics", Path("prometheus.token").read_text().strip())
 
-    def probe(self, node: int, path: str) -> int:
-        """The status of an HTTP request without credentials."""
-        try:
-            get(f"{'https' if self.tls else 'http'}://127.0.0.1:{self.port + 10 * (node - 1) + 2}{path}")
-        except HTTPError as error:
-            return error.code
-        return 200
-
     def query(self, expression: str) -> list[dict[str, Any]]:
-        reply = get(f"http://127.0.0.1:{self.port - 2}/api/v1/query?{urlencode({'query': expression})}")
+        reply = get(f"http://127.0.0.1:{self.port + PROMETHEUS}/api/v1/query?{urlencode({'query': expression})}")
         return [series for series in json.loads(reply)["data"]["result"] if math.isfinite(float(series["value"][1]))]
 
     def alerts(self, selector: str = "ALERTS") -> set[str]:
@@ -110,68 +79,6 @@ class Cluster:
         disk = shutil.disk_usage(".")
         # This alert is correct on a machine whose disk is nearly full.
         return names - {"AnnulusDiskSpaceLow"} if disk.free < max(0.11 * disk.total, 2 << 30) else names
-
-    def channel(self) -> grpc.Channel:
-        """A new connection to HAProxy."""
-        address = f"127.0.0.1:{self.port - 1}"
-        options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
-        if not self.tls:
-            return grpc.insecure_channel(address, options)
-        files = (Path("cluster/certs", name).read_bytes() for name in ["ca.pem", "admin.key", "admin.pem"])
-        return grpc.secure_channel(address, grpc.ssl_channel_credentials(*files), options)
-
-
-def run(*args: str, stdin: str = "", timeout_s: int = 2 * TIMEOUT_S) -> str:
-    result = subprocess.run(args, input=stdin, capture_output=True, text=True, timeout=timeout_s, env=ENVIRONMENT)
-    if result.returncode != 0:
-        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
-    return result.stdout
-
-
-def get(url: str, token: str = "") -> str:
-    context = ssl.create_default_context(cafile="ca.pem") if url.startswith("https:") else None
-    request = Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
-    with build_opener(ProxyHandler({}), HTTPSHandler(context=context)).open(request, timeout=TIMEOUT_S) as reply:
-        return str(reply.read().decode())
-
-
-def wait_for(what: str, actual: Callable[[], object], expected: object = True) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        try:
-            if (last := actual()) == expected:
-                return
-        except OSError as error:
-            last = error
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"{what}: expected {expected!r}, got {last!r}")
-        time.sleep(0.1)
-
-
-@contextmanager
-def background(name: str, *args: str) -> Iterator[int]:
-    with (
-        open(f"{name}.log", "wb") as log,
-        subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT) as process,
-    ):
-        try:
-            yield process.pid
-        finally:
-            process.terminate()
-
-
-def logged(name: str, text: str) -> bool:
-    return text in Path(f"{name}.log").read_text()
-
-
-def free_port() -> int:
-    """The first port of a dev cluster, below the range that the system uses for outgoing connections."""
-    for port in range(24_010, 24_900, 50):
-        with suppress(OSError), ExitStack() as sockets:
-            for offset in range(-2, 23):
-                sockets.enter_context(socket.create_server(("127.0.0.1", port + offset)))
-            return port
-    sys.exit("found no 25 consecutive free ports between 24000 and 24900")
 
 
 def rules() -> list[dict[str, Any]]:
@@ -266,58 +173,6 @@ def check_queries(cluster: Cluster) -> None:
     print("ok: all dashboard queries except the findings return data, and the rules use only metrics that exist")
 
 
-def generate_stubs(directory: str) -> None:
-    outputs = [f"--python_out={directory}", f"--grpc_python_out={directory}"]
-    files = map(str, (ROOT / "proto/annulus/v1").glob("*.proto"))
-    run(sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}", *outputs, *files)
-    # Without this file, an installed Python client would take precedence.
-    Path(directory, "annulus/__init__.py").touch()
-    sys.path.insert(0, directory)
-
-
-def stubs(name: str) -> Any:
-    return importlib.import_module(f"annulus.v1.{name}")
-
-
-def create(kv: Any, key: bytes) -> bool:
-    """Creates a key unless it exists, so that a retry causes no second event. Returns whether the key exists."""
-    try:
-        kv.Cas(stubs("kv_pb2").CasRequest(key=key, value=b"v"), timeout=5)
-    except grpc.RpcError as error:
-        return error.code() == grpc.StatusCode.FAILED_PRECONDITION
-    return True
-
-
-class Watcher:
-    """A watch with stock stubs, which resumes at its position if its stream breaks."""
-
-    def __init__(self, channel: grpc.Channel) -> None:
-        self.stub = stubs("watch_pb2_grpc").WatchStub(channel)
-        self.position = ""
-        self.breaks = 0
-        self.open()
-        self.position = next(self.stream).position
-
-    def open(self) -> None:
-        request = stubs("watch_pb2").WatchRequest(key=b"watched/", prefix=True, position=self.position)
-        self.stream = self.stub.Watch(iter([request]), timeout=2 * TIMEOUT_S, wait_for_ready=True)
-
-    def take(self, count: int) -> list[bytes]:
-        keys: list[bytes] = []
-        while len(keys) < count:
-            try:
-                reply = next(self.stream)
-            except grpc.RpcError:
-                self.breaks += 1
-                if self.breaks > 3:
-                    raise
-                self.open()
-                continue
-            keys += [event.key for event in reply.events]
-            self.position = reply.position
-        return sorted(keys)
-
-
 def check_load(cluster: Cluster) -> None:
     wait_for("alerts of the idle cluster", cluster.alerts, set())
     started = time.monotonic()
@@ -337,7 +192,7 @@ def check_load(cluster: Cluster) -> None:
     assert not alerts, f"the cluster had {alerts}; a very busy machine can cause that"
     findings = {series["metric"]["check"] for series in cluster.query("last_over_time(annulus:findings[1h])")}
     assert findings <= MACHINE_CHECKS, f"the cluster had the findings {findings}"
-    groups = json.loads(get(f"http://127.0.0.1:{cluster.port - 2}/api/v1/rules"))["data"]["groups"]
+    groups = json.loads(get(f"http://127.0.0.1:{cluster.port + PROMETHEUS}/api/v1/rules"))["data"]["groups"]
     assert [rule["health"] for group in groups for rule in group["rules"]] == ["ok"] * len(rules()), groups
     print("ok: no alert is pending on the idle or the loaded cluster")
 
@@ -397,22 +252,10 @@ def plant_history(cluster: Cluster) -> None:
     cluster.dev("start-node 1")
 
 
-def start_haproxy(cluster: Cluster, processes: ExitStack) -> None:
-    # HAProxy marks a node down if its first check fails.
-    wait_for("serving nodes", lambda: [cluster.probe(node, "/readyz?serving") for node in (1, 2, 3)], [200] * 3)
-    ports = {f":{7400 + offset}": f":{cluster.port + offset}" for offset in (0, 2, 10, 12, 20, 22)}
-    ports |= {f"port {7400 + offset}": f"port {cluster.port + offset}" for offset in (2, 12, 22)}
-    cluster.configure(ROOT / "deploy/haproxy.cfg", ports | {":7300": f":{cluster.port - 1}"})
-    processes.enter_context(background("haproxy", "haproxy", "-db", "-f", "haproxy.cfg"))
-    with cluster.channel() as channel:
-        grpc.channel_ready_future(channel).result(TIMEOUT_S)
-
-
-def check(cluster: Cluster, processes: ExitStack) -> None:
+def check(cluster: Cluster, cleanup: ExitStack) -> None:
     port = cluster.port
-    dev = f"dev --dir cluster --port-base {port} --shards 8 {'--tls' if cluster.tls else ''}"
-    processes.enter_context(background("dev", cluster.annulus, *dev.split()))
-    wait_for("the cluster", lambda: logged("dev", "Ctrl-C"))
+    dev = dev_command(cluster.annulus, port, f"--shards 8 {'--tls' if cluster.tls else ''}")
+    serve("dev", dev, lambda: logged("dev", "Ctrl-C"), cleanup, TIMEOUT_S)
     plant_history(cluster)
     if cluster.tls:
         shutil.copy("cluster/certs/ca.pem", ".")
@@ -423,34 +266,26 @@ def check(cluster: Cluster, processes: ExitStack) -> None:
     intervals = {"scrape_interval: 15s": "scrape_interval: 2s", "evaluation_interval: 15s": "evaluation_interval: 1s"}
     cluster.configure(MONITORING / "prometheus.yml", targets | intervals | {"job_name: annulus": f"job_name: {JOB}"})
     cluster.configure(MONITORING / "alerts.yml", {"interval: 2m": "interval: 1s"})
-    options = f"--config.file=prometheus.yml --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:{port - 2}"
-    prometheus_pid = processes.enter_context(background("prometheus", "prometheus", *options.split()))
+    args = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]
+    prometheus_pid = spawn("prometheus", [*args, f"--web.listen-address=127.0.0.1:{port + PROMETHEUS}"], cleanup).pid
 
     wait_for("ready nodes", lambda: len(cluster.query("annulus_node_ready == 1")), 3)
-    start_haproxy(cluster, processes)
+    start_haproxy(cluster, cleanup)
 
     check_load(cluster)
     check_kill(cluster, prometheus_pid)
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    if missing := [tool for tool in ["prometheus", "promtool", "haproxy"] if not shutil.which(tool)]:
-        sys.exit(f"not on PATH: {', '.join(missing)}; Debian has the packages prometheus and haproxy")
-    annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory:
-        check_rules(Path(directory))
-        generate_stubs(directory)
-        for tls in [False, True]:
-            print("with TLS and tokens" if tls else "in plain text")
-            with chdir(tempfile.mkdtemp(dir=directory)), ExitStack() as processes:
-                try:
-                    check(Cluster(annulus, free_port(), tls), processes)
-                except Exception:
-                    for log in sorted([*Path().glob("*.log"), *Path().glob("cluster/*/node.log")]):
-                        print(f"--- {log}\n{log.read_text()[-2000:]}", file=sys.stderr)
-                    raise
+    annulus = program_argument(__doc__)
+    require("prometheus", "promtool", "haproxy")
+    with workspace():
+        check_rules(Path.cwd())
+    generate_stubs(2 * TIMEOUT_S)
+    for tls in [False, True]:
+        print("with TLS and tokens" if tls else "in plain text")
+        with workspace() as cleanup:
+            check(Cluster(annulus, reserve_ports(cleanup, 3), tls), cleanup)
     print("all checks passed")
 
 

@@ -6,13 +6,11 @@ logs, and the other parts still run.
 
 import argparse
 import random
-import sys
-import tempfile
-import traceback
-from contextlib import ExitStack, chdir
-from pathlib import Path
+from contextlib import ExitStack
+from functools import partial
 
 from redis_gateway_checks import compare, libraries, security, servers
+from support.script import parse_options, run_parts
 
 PARTS = ["libraries", "compare", "security"]
 
@@ -30,29 +28,13 @@ def check(part: str, options: argparse.Namespace, cleanup: ExitStack) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("annulus", type=lambda path: str(Path(path).resolve()), help="path of the binary")
-    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(PARTS)}; default: all")
     parser.add_argument("--commands", type=int, default=100_000, help="how many to compare; default: %(default)s")
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="default: random")
     parser.add_argument("--self-test", action="store_true", help="replace the gateway by Valkey, and skip security")
-    options = parser.parse_intermixed_args()
-    if unknown := set(options.parts) - set(PARTS):
-        parser.error(f"unknown parts: {', '.join(sorted(unknown))}")
-    failed = []
-    for part in options.parts or PARTS:
-        if options.self_test and part == "security":
-            continue
-        with tempfile.TemporaryDirectory(prefix="annulus-interop-") as path, chdir(path), ExitStack() as cleanup:
-            try:
-                check(part, options, cleanup)
-            except Exception:
-                for log in sorted([*Path().glob("*.log"), *Path().glob("cluster/*.log"), *Path().glob("*/*/node.log")]):
-                    print(f"--- {log}\n{log.read_text(errors='replace')[-1500:]}", file=sys.stderr)
-                traceback.print_exc()
-                failed.append(part)
-    if failed:
-        sys.exit(f"failed: {', '.join(failed)}")
-    print("all checks passed")
+    options = parse_options(parser, {name: partial(check, name) for name in PARTS})
+    if options.self_test:
+        options.parts = [(name, part) for name, part in options.parts if name != "security"]
+    run_parts(options)
 
 
 if __name__ == "__main__":

@@ -3,65 +3,44 @@
 Usage: python3 tests/interop/redis_import.py PATH_TO_ANNULUS
 
 Needs valkey-server with TLS support, openssl, and the Python package redis. All servers run on loopback ports in a
-temporary directory. A failed check raises an exception.
+temporary directory. A failed check raises an exception and prints the logs.
 """
 
 import base64
 import json
-import os
 import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, chdir, suppress
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 import redis
+from support import waiting
+from support.network import reserve_ports
+from support.nodes import start_command
+from support.processes import ENVIRONMENT, spawn
+from support.script import program_argument, workspace
 
 TIMEOUT_S = 60
 MIB = 1024 * 1024
-# The caller's ANNULUS_* and REDISCLI_AUTH variables must not redirect anything.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
 # Every password contains this, and no output may.
 SECRET = "hunter2"
 PASSWORD = f"{SECRET}/@#?:%"
-
-
-def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        with suppress(redis.ConnectionError):
-            if condition():
-                return
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.05)
-
-
-def spawn(stack: ExitStack, log: str, *args: str) -> subprocess.Popen[bytes]:
-    with open(log, "wb") as file:
-        process = stack.enter_context(subprocess.Popen(args, stdout=file, stderr=file, env=ENVIRONMENT))
-    stack.callback(process.kill)
-    return process
+wait_until = partial(waiting.wait_until, limit_s=TIMEOUT_S, ignoring=redis.ConnectionError)
 
 
 class Valkey:
     def __init__(self, stack: ExitStack, options: str = "", password: str | None = None) -> None:
-        [self.port] = free_ports(1)
+        self.port = reserve_ports(stack)
         self.url, self.password = f"redis://127.0.0.1:{self.port}", password
         args = f"--bind 127.0.0.1 --port {self.port} --dir {tempfile.mkdtemp(dir='.')} {options}".split()
         args += ["--save", "", "--requirepass", password or ""]
-        spawn(stack, f"valkey{self.port}.log", "valkey-server", *args)
+        spawn(f"valkey{self.port}", ["valkey-server", *args], stack)
         wait_until("Valkey starts", self.db().ping)
 
     def db(self, number: int = 0) -> redis.Redis:
@@ -70,12 +49,11 @@ class Valkey:
 
 class Cluster:
     def __init__(self, stack: ExitStack, annulus: str) -> None:
-        client, peer, http = (f"127.0.0.1:{port}" for port in free_ports(3))
-        self.annulus, self.endpoints = annulus, f"--endpoints={client}"
-        flags = [f"--data-dir=data-{client}", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
-        self.node = spawn(stack, f"node-{client}.log", annulus, "start", "--node-id=1", *flags)
+        port = reserve_ports(stack)
+        self.annulus, self.endpoints = annulus, f"--endpoints=127.0.0.1:{port}"
+        self.node = spawn(f"node-{port}", start_command(annulus, 1, f"data-{port}", port), stack)
         init = [annulus, "init", "--shards=4", self.endpoints]
-        wait_until("the cluster is initialized", lambda: spawn(stack, "init.log", *init).wait() == 0)
+        wait_until("the cluster is initialized", lambda: spawn("init", init, stack).wait() == 0)
         self.run("put ready yes --timeout 30s")
 
     def start(self, line: str, **variables: str) -> subprocess.Popen[str]:
@@ -149,8 +127,8 @@ def check_copy(cluster: Cluster, source: Valkey) -> None:
 
 
 def check_gateway(stack: ExitStack, cluster: Cluster) -> None:
-    [port] = free_ports(1)
-    spawn(stack, "gateway.log", cluster.annulus, "redis", f"--listen=127.0.0.1:{port}", cluster.endpoints)
+    port = reserve_ports(stack)
+    spawn("gateway", [cluster.annulus, "redis", f"--listen=127.0.0.1:{port}", cluster.endpoints], stack)
     wait_until("the gateway finds a key", lambda: redis.Redis("127.0.0.1", port, 15).get("session") == b"ada")
     other = Cluster(stack, cluster.annulus)
     other.load(f"redis://127.0.0.1:{port} --timeout 30s")
@@ -216,7 +194,7 @@ def check_stalls(cluster: Cluster, source: Valkey) -> None:
 
 
 def check_access(stack: ExitStack, cluster: Cluster) -> None:
-    [port] = free_ports(1)
+    port = reserve_ports(stack)
     for line in [
         "-subj /CN=ca -keyout ca.key -out ca.pem",
         "-subj /CN=valkey -keyout tls.key -out tls.pem -CA ca.pem -CAkey ca.key "
@@ -259,14 +237,13 @@ def check_refusals(stack: ExitStack, cluster: Cluster, source: Valkey) -> None:
     small = Valkey(stack, "--databases 2")
     assert cluster.load(small.url)["imported"] == 0
     cluster.refuses(f"{small.url}/2", 2, "no database 2")
-    bus, closed = free_ports(2)
+    bus, closed, silent = (reserve_ports(stack) for _ in range(3))
     cluster.refuses(Valkey(stack, f"--cluster-enabled yes --cluster-port {bus}").url, 2, "Redis Cluster")
     cluster.refuses(f"redis://127.0.0.1:{closed}", 3, "refused")
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        port = silent.getsockname()[1]
+    with socket.create_server(("127.0.0.1", silent)):
         for scheme in ["redis", "rediss"]:
-            cluster.refuses(f"{scheme}://127.0.0.1:{port}", 3, "--timeout", SSL_CERT_FILE="ca.pem")
-        cluster.refuses(Valkey(stack, f"--replicaof 127.0.0.1 {port}").url, 3, "not in sync")
+            cluster.refuses(f"{scheme}://127.0.0.1:{silent}", 3, "--timeout", SSL_CERT_FILE="ca.pem")
+        cluster.refuses(Valkey(stack, f"--replicaof 127.0.0.1 {silent}").url, 3, "not in sync")
     small.db().set("key", "1")
     small.db().config_set("repl-diskless-sync-delay", 0)
     replica = Valkey(stack, f"--replicaof 127.0.0.1 {small.port}")
@@ -276,10 +253,8 @@ def check_refusals(stack: ExitStack, cluster: Cluster, source: Valkey) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory, chdir(directory), ExitStack() as stack:
+    annulus = program_argument(__doc__)
+    with workspace() as stack:
         cluster, source = Cluster(stack, annulus), Valkey(stack, "--databases 20")
         check_copy(cluster, source)
         check_gateway(stack, cluster)

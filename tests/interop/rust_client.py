@@ -6,17 +6,19 @@ Needs cargo, git and a crate registry. The program uses the client of the last c
 own dependencies and has none of the workspace's build settings. One node runs on PORT (28400) and the next two ports.
 """
 
-import http.client
 import os
 import re
 import shutil
 import subprocess
 import sys
-import tempfile
-import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from support import ROOT
+from support.network import fetch
+from support.nodes import HTTP, dev_command
+from support.processes import run, serve
+from support.script import require, workspace
+
 DEFAULT_PORT = 28400
 TIMEOUT_S = 60
 PACKAGE = '[package]\nname = "outside"\nedition = "2024"\n\n[profile.dev]\ndebug = false\n\n'
@@ -44,31 +46,6 @@ def build(project: Path, port: int) -> Path:
     return project / "target" / "debug" / "outside"
 
 
-def is_ready(http_port: int) -> bool:
-    connection = http.client.HTTPConnection("127.0.0.1", http_port, timeout=5)
-    try:
-        connection.request("GET", "/readyz")
-        return connection.getresponse().status == 200
-    except OSError:
-        return False
-    finally:
-        connection.close()
-
-
-def run(annulus: str, data: Path, port: int, program: Path) -> str:
-    command = [annulus, "dev", "--nodes", "1", "--dir", str(data), "--port-base", str(port)]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=ENVIRONMENT) as cluster:
-        try:
-            deadline = time.monotonic() + TIMEOUT_S
-            while not is_ready(port + 2):
-                if cluster.poll() is not None or time.monotonic() > deadline:
-                    sys.exit(f"`annulus dev` did not become ready; if port {port} is in use, pass another")
-                time.sleep(0.1)
-            return subprocess.run([program], stdout=subprocess.PIPE, text=True, timeout=TIMEOUT_S, check=True).stdout
-        finally:
-            cluster.terminate()
-
-
 def main() -> None:
     match sys.argv[1:]:
         case [annulus]:
@@ -77,10 +54,12 @@ def main() -> None:
             port = int(number)
         case _:
             sys.exit(__doc__)
-    if missing := [tool for tool in ["cargo", "git", annulus] if shutil.which(tool) is None]:
-        sys.exit(f"cannot find {' and '.join(missing)}")
-    with tempfile.TemporaryDirectory(prefix="annulus-rust-client-") as directory:
-        output = run(annulus, Path(directory, "data"), port, build(Path(directory, "project"), port))
+    require("cargo", "git", annulus)
+    dev = dev_command(os.path.abspath(shutil.which(annulus) or annulus), port, "--nodes 1")
+    with workspace() as cleanup:
+        program = build(Path("project").resolve(), port)
+        serve("dev", dev, lambda: fetch(port + HTTP, "readyz", timeout_s=5), cleanup, TIMEOUT_S, ENVIRONMENT)
+        output = run(program, timeout_s=TIMEOUT_S, env=ENVIRONMENT)
     print(output, end="")
     if [line.split(",")[0] for line in output.splitlines()] != EXPECTED:
         sys.exit(f"expected lines that start with {EXPECTED}")

@@ -11,22 +11,26 @@ import json
 import os
 import socket
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, chdir, suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+from support import waiting
+from support.network import reserve_ports
+from support.nodes import start_command
+from support.processes import ENVIRONMENT, attempt, kill, run, spawn
+from support.script import program_argument, workspace
 
 OUTAGE_S = 20
 TIMEOUT_S = 300
 KEYS = 400
 VALUE_BYTES = 100_000
 ACCESS_KEY, SECRET_KEY = "interop", "interop-secret"
-# The caller's AWS_*, ANNULUS_* and proxy variables must not redirect anything.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
+wait_until = partial(waiting.wait_until, limit_s=TIMEOUT_S, interval_s=0.2)
 
 
 def check(what: str, condition: bool, details: object = "") -> None:
@@ -35,35 +39,13 @@ def check(what: str, condition: bool, details: object = "") -> None:
     print(f"ok: {what}", flush=True)
 
 
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.2)
-
-
-def free_ports(count: int) -> list[int]:
-    with ExitStack() as stack:
-        return [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-def spawn(log: str, *args: str, environment: dict[str, str] = ENVIRONMENT) -> subprocess.Popen[bytes]:
-    with Path(log).open("ab") as output:
-        return subprocess.Popen(args, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
-
-
-def kill(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    process.wait()
-
-
 class Server:
     """SeaweedFS, with all its parts in one process."""
 
-    def __init__(self) -> None:
+    def __init__(self, stack: ExitStack) -> None:
+        self.stack = stack
         names = [f"{part}.port{kind}" for part in ("s3", "master", "volume", "filer") for kind in ("", ".grpc")]
-        ports = dict(zip(names, free_ports(len(names)), strict=True))
+        ports = {name: reserve_ports(stack) for name in names}
         self.port = ports["s3.port"]
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
         identity = {"name": "interop", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
@@ -78,13 +60,13 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        self.process = spawn("weed.log", *self.args)
+        self.process = spawn("weed", self.args, self.stack)
 
     def request(self, method: str, path: str, *args: str) -> subprocess.CompletedProcess[str]:
         sign = ["--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{ACCESS_KEY}:{SECRET_KEY}"]
         command = ["curl", "-q", "-sS", "--fail-with-body", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", *sign]
         command += ["-X", method, *args, f"http://127.0.0.1:{self.port}/{path}"]
-        return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=ENVIRONMENT, check=False)
+        return attempt(*command, timeout_s=TIMEOUT_S)
 
 
 class Relay:
@@ -92,7 +74,7 @@ class Relay:
 
     def __init__(self, server: Server) -> None:
         self.server = server
-        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.listener = socket.create_server(("127.0.0.1", reserve_ports(server.stack)))
         self.lock = threading.Lock()
         self.bytes_left: int | None = None
         self.restart: threading.Timer | None = None
@@ -136,7 +118,6 @@ class Relay:
         if self.restart:
             self.restart.cancel()
             self.restart.join()
-        kill(self.server.process)
 
 
 class Kvctl:
@@ -151,14 +132,10 @@ class Kvctl:
         }
 
     def attempt(self, line: str, **variables: str) -> subprocess.CompletedProcess[str]:
-        command, environment = self.command + line.split(), self.environment | variables
-        return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False)
+        return attempt(*self.command, *line.split(), timeout_s=TIMEOUT_S, env=self.environment | variables)
 
     def run(self, line: str) -> Any:
-        result = self.attempt(line)
-        if result.returncode != 0:
-            raise RuntimeError(f"{line} exited with {result.returncode}: {result.stderr}")
-        return json.loads(result.stdout)
+        return json.loads(run(*self.command, *line.split(), timeout_s=TIMEOUT_S, env=self.environment))
 
 
 class Service:
@@ -166,8 +143,7 @@ class Service:
 
     def __init__(self, name: str, kvctl: Kvctl, line: str, stack: ExitStack) -> None:
         self.log = Path(f"{name}.log")
-        self.process = spawn(str(self.log), *kvctl.command, "-o", "jsonl", *line.split(), environment=kvctl.environment)
-        stack.callback(kill, self.process)
+        self.process = spawn(name, [*kvctl.command, "-o", "jsonl", *line.split()], stack, kvctl.environment)
 
     def lines(self) -> list[Any]:
         return [json.loads(line) for line in self.log.read_text().split("\n")[:-1] if line.startswith("{")]
@@ -184,11 +160,11 @@ class Service:
 
 
 def start_node(annulus: str, name: str, relay: Relay, stack: ExitStack) -> Kvctl:
-    client, peer, http = (f"127.0.0.1:{port}" for port in free_ports(3))
-    flags = [f"--data-dir={name}", f"--listen={client}", f"--peer-listen={peer}", f"--http-listen={http}"]
-    stack.callback(kill, spawn(f"{name}.log", annulus, "start", "--node-id=1", *flags))
+    port = reserve_ports(stack)
+    client = f"127.0.0.1:{port}"
+    spawn(name, start_command(annulus, 1, name, port), stack)
     init = [annulus, "init", "--shards=8", f"--endpoints={client}"]
-    wait_until("the cluster is initialized", lambda: spawn("init.log", *init).wait() == 0)
+    wait_until("the cluster is initialized", lambda: spawn("init", init, stack).wait() == 0)
     return Kvctl(annulus, client, relay)
 
 
@@ -270,27 +246,20 @@ def check_names_and_errors(kvctl: Kvctl) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    annulus = str(Path(sys.argv[1]).resolve())
-    with tempfile.TemporaryDirectory() as directory, chdir(directory), ExitStack() as stack:
-        server = Server()
+    annulus = program_argument(__doc__)
+    with workspace() as stack:
+        server = Server(stack)
         relay = Relay(server)
         stack.callback(relay.stop)
-        try:
-            kvctl = start_node(annulus, "source", relay, stack)
-            wait_until("the bucket is created", lambda: server.request("PUT", "plain").returncode == 0)
-            rows = ({"key": f"key/{number}", "value": os.urandom(VALUE_BYTES // 2).hex()} for number in range(KEYS))
-            Path("keys.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-            kvctl.run("--timeout 60s import keys.jsonl")
-            check_outages(kvctl, relay)
-            check_log_and_standby(kvctl, start_node(annulus, "standby", relay, stack), relay, stack)
-            check_object_lock(kvctl, server)
-            check_names_and_errors(kvctl)
-        except BaseException:
-            for log in Path().glob("*.log"):
-                print(f"{log}:\n{log.read_text(errors='replace')[-3000:]}", file=sys.stderr)
-            raise
+        kvctl = start_node(annulus, "source", relay, stack)
+        wait_until("the bucket is created", lambda: server.request("PUT", "plain").returncode == 0)
+        rows = ({"key": f"key/{number}", "value": os.urandom(VALUE_BYTES // 2).hex()} for number in range(KEYS))
+        Path("keys.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+        kvctl.run("--timeout 60s import keys.jsonl")
+        check_outages(kvctl, relay)
+        check_log_and_standby(kvctl, start_node(annulus, "standby", relay, stack), relay, stack)
+        check_object_lock(kvctl, server)
+        check_names_and_errors(kvctl)
 
 
 if __name__ == "__main__":

@@ -5,166 +5,45 @@ prints their logs, and the other part still runs.
 """
 
 import argparse
-import bisect
-import json
 import math
-import random
 import re
 import signal
 import statistics
 import subprocess
-import threading
 import time
-import zlib
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from mirror import TIMEOUT_S, Cluster, fetch, run_parts, sdk, spawn, wait_until
-from redis_gateway_checks.servers import ENVIRONMENT, free_ports
+from support.backup_log import Service, Transfers, checksums
+from support.clients import install_client
+from support.cluster import Cluster
+from support.processes import spawn
+from support.script import parse_options, positive, run_parts
+from support.waiting import TIMEOUT_S, wait_until
 
-# The markers, and the key that wakes an idle logger.
-OWN_KEYS = (b"annulus/", b"tick")
-ACCOUNTS = [f"account/{number}" for number in range(40)]
-BALANCE = 100
-WRITERS = 4
 MAX_RESTORES = 16
 MB = 1_000_000
 USUAL_LOG_MB = 60
 
 
-def command(cluster: Cluster, line: str) -> list[str]:
-    return [cluster.program, "kvctl", "--timeout", "30s", *cluster.options, *line.split()]
-
-
-def attempt(cluster: Cluster, line: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(command(cluster, line), capture_output=True, text=True, timeout=600, env=ENVIRONMENT)
-
-
-def kvctl(cluster: Cluster, line: str) -> Any:
-    result = attempt(cluster, line)
-    assert result.returncode == 0, result
-    return json.loads(result.stdout.splitlines()[-1])
-
-
 def timed(cluster: Cluster, line: str) -> tuple[Any, float]:
     started = time.monotonic()
-    return kvctl(cluster, line), time.monotonic() - started
-
-
-def checksums(cluster: Cluster) -> dict[bytes, int]:
-    return {it.key: zlib.crc32(it.value) for it in cluster.client.scan("") if not it.key.startswith(OWN_KEYS)}
+    return cluster.kvctl(line), time.monotonic() - started
 
 
 def fill(cluster: Cluster, keys: int, value_bytes: int = 100) -> None:
     """Writes new keys."""
-    kvctl(cluster, f"bench --workload get --keep --seconds 1 --rate 20 --keys {keys} --value-bytes {value_bytes}")
+    cluster.kvctl(f"bench --workload get --keep --seconds 1 --rate 20 --keys {keys} --value-bytes {value_bytes}")
 
 
 def peak_mb(process: subprocess.Popen[bytes]) -> float:
     """The peak resident memory, or 0 after the exit. Unlike `getrusage`, it leaves out the time before `exec`."""
     found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
     return int(found[1]) * 1024 / MB if found else 0
-
-
-class Service:
-    """A logger or a follower."""
-
-    def __init__(self, cluster: Cluster, line: str) -> None:
-        self.cluster, self.line, self.port = cluster, line, free_ports([0])
-        self.kind = "log" if line.startswith("backup") else "standby"
-        self.name = f"{cluster.name}-{self.kind}-{self.port}"
-        self.start()
-
-    def start(self) -> None:
-        args = command(self.cluster, f"{self.line} --follow --http-listen 127.0.0.1:{self.port}")
-        self.process = spawn(self.name, args, self.cluster.cleanup)
-
-    def assert_running(self) -> None:
-        assert self.process.poll() is None, f"{self.name} exited with {self.process.returncode}"
-
-    def kill(self) -> None:
-        self.assert_running()
-        self.process.kill()
-        self.process.wait()
-
-    def restart(self) -> None:
-        self.kill()
-        self.start()
-
-    def metric(self, name: str) -> float:
-        """The value, or NaN if the process does not respond."""
-        self.assert_running()
-        samples = dict(line.rsplit(" ", 1) for line in (fetch(self.port, "metrics") or "").splitlines())
-        return float(samples.get(f"annulus_{self.kind}_{name}", "nan"))
-
-    def reach(self, unix_s: float) -> None:
-        """Waits until the process claims to have every write that was acknowledged before this time."""
-        wait_until(f"{self.name} catches up", lambda: time.time() - self.metric("age_seconds") > unix_s)
-
-    def catch_up(self) -> None:
-        now = time.time()
-        # A logger without changes takes only one mark per minute.
-        if self.kind == "log":
-            self.cluster.client.put("tick", str(now))
-        self.reach(now)
-
-
-class Transfers:
-    """Moves money between accounts in the background. Each writer counts its transfers in the same transactions."""
-
-    def __init__(self, source: Cluster, rate: int) -> None:
-        self.client, self.interval_s = source.client, WRITERS / rate
-        self.client.txn([sdk().Put(account, str(BALANCE)) for account in ACCOUNTS])
-        # The Unix times of all attempts, and of all acknowledgements.
-        self.attempted: list[float] = []
-        self.acknowledged: list[float] = []
-        self.threads = source.cleanup.enter_context(ThreadPoolExecutor(WRITERS))
-        self.is_stopped = threading.Event()
-        source.cleanup.callback(self.is_stopped.set)
-        self.start()
-
-    def start(self) -> None:
-        self.is_stopped.clear()
-        self.tasks = [self.threads.submit(self.write, writer) for writer in range(WRITERS)]
-
-    def stop(self) -> None:
-        self.is_stopped.set()
-        for task in self.tasks:
-            task.result()
-
-    def write(self, writer: int) -> None:
-        while not self.is_stopped.wait(random.uniform(0, 2 * self.interval_s)):
-            (debited, credited), amount = random.sample(ACCOUNTS, 2), random.randrange(1, BALANCE)
-            changes = [sdk().Incr(debited, -amount, min=0), sdk().Incr(credited, amount), sdk().Incr(f"count/{writer}")]
-            self.attempted.append(time.time())
-            with suppress(sdk().Unavailable, sdk().OutcomeUnknown, sdk().OutOfBounds):
-                self.client.txn(changes)
-                self.acknowledged.append(time.time())
-
-    def proceed(self) -> None:
-        wanted = len(self.acknowledged) + 20
-
-        def has_advanced() -> bool:
-            assert not any(task.done() for task in self.tasks), [
-                task.exception(0) for task in self.tasks if task.done()
-            ]
-            return len(self.acknowledged) >= wanted
-
-        wait_until("transfers continue", has_advanced)
-
-    def audit(self, cluster: Cluster, result: Any) -> int:
-        """Checks the state that a restore or a promotion has left, and returns its number of transfers."""
-        balances = [int(it.value) for it in cluster.client.scan("account/")]
-        assert len(balances) == len(ACCOUNTS) and min(balances) >= 0, (result, balances)
-        assert sum(balances) == BALANCE * len(ACCOUNTS), f"the total is {sum(balances)} after {result}"
-        count = sum(int(it.value) for it in cluster.client.scan("count/"))
-        attempts = bisect.bisect(sorted(self.attempted), (result["moment_ms"] + 1) / 1000)
-        assert count <= attempts, f"{count} transfers, but only {attempts} had begun before {result}"
-        return count
 
 
 def kill_processes(standby: Cluster, logger: Service, follower: Service, proceed: Callable[[str], None]) -> None:
@@ -188,21 +67,21 @@ def kill_processes(standby: Cluster, logger: Service, follower: Service, proceed
 def reshape(source: Cluster, proceed: Callable[[str], None]) -> None:
     def wait_for_new(kind: str, change: Callable[[], object]) -> None:
         def done() -> set[int]:
-            return {it["id"] for it in kvctl(source, "moves --all") if it["kind"] == kind and it["state"] == "done"}
+            return {it["id"] for it in source.kvctl("moves --all") if it["kind"] == kind and it["state"] == "done"}
 
         earlier = done()
         change()
         wait_until(f"a {kind} is done", lambda: done() - earlier)
 
     fill(source, 500, 10_000)
-    wait_for_new("split", lambda: kvctl(source, "settings set max_group_bytes 1MiB --yes"))
-    kvctl(source, "settings set max_group_bytes 4GiB --yes")
+    wait_for_new("split", lambda: source.kvctl("settings set max_group_bytes 1MiB --yes"))
+    source.kvctl("settings set max_group_bytes 4GiB --yes")
     source.add()
-    wait_until("node 4 has shards", lambda: kvctl(source, "shards --node 4"))
+    wait_until("node 4 has shards", lambda: source.kvctl("shards --node 4"))
     proceed("groups have split, and a node has joined")
-    kvctl(source, "node drain 4 --yes")
-    wait_until("node 4 is removed", lambda: attempt(source, "node remove 4 --yes").returncode == 0)
-    wait_for_new("merge", lambda: kvctl(source, "settings set merge_after 1s --yes"))
+    source.kvctl("node drain 4 --yes")
+    wait_until("node 4 is removed", lambda: source.attempt("node remove 4 --yes").returncode == 0)
+    wait_for_new("merge", lambda: source.kvctl("settings set merge_after 1s --yes"))
     proceed("the node was drained, and groups have merged")
 
 
@@ -212,23 +91,23 @@ def kill_promotion(standby: Cluster, logger: Service, follower: Service, transfe
     acknowledged = len(transfers.acknowledged)
     logger.catch_up()
     keys = standby.client.count("kvctl-bench:")
-    promotion = spawn("promotion", command(standby, "restore dest --promote --yes"), standby.cleanup)
+    promotion = spawn("promotion", standby.command("restore dest --promote --yes"), standby.cleanup)
     wait_until(
         "the promotion writes", lambda: promotion.poll() is not None or standby.client.count("kvctl-bench:") > keys
     )
     promotion.kill()
     assert promotion.wait() in [0, -signal.SIGKILL], promotion.returncode
     # If the promotion has finished, the log has later transfers, so only the promoted moment can be repeated.
-    refused = attempt(standby, "restore dest --promote --dry-run --at 2020-01-01T00:00:00Z")
+    refused = standby.attempt("restore dest --promote --dry-run --at 2020-01-01T00:00:00Z")
     finished = re.search(r"was promoted at the state of (\d\S+?Z)", refused.stderr)
-    promoted = kvctl(standby, f"restore dest --promote --yes --at {finished[1] if finished else 'latest'}")
+    promoted = standby.kvctl(f"restore dest --promote --yes --at {finished[1] if finished else 'latest'}")
     assert transfers.audit(standby, promoted) >= acknowledged and standby.client.count("kvctl-bench:") == keys + 20_000
     what = "ended before it could be killed" if promoted["already_promoted"] else "was killed and repeated"
     print(f"{'skipped' if promoted['already_promoted'] else 'ok'}: the promotion {what}")
 
     versions = {it.key: it.version for it in standby.client.scan("")}
     follower.process.send_signal(signal.SIGCONT)
-    assert follower.process.wait(TIMEOUT_S) == 2 and attempt(standby, "restore dest --follow").returncode == 2
+    assert follower.process.wait(TIMEOUT_S) == 2 and standby.attempt("restore dest --follow").returncode == 2
     assert versions == {it.key: it.version for it in standby.client.scan("")}
     print("ok: a paused and a restarted follower changed nothing")
 
@@ -241,20 +120,20 @@ def restore_source(standby: Cluster, logger: Service, transfers: Transfers, mome
     logger.catch_up()
     follower.reach(stopped_at)
     wanted = checksums(logger.cluster)
-    transfers.audit(logger.cluster, kvctl(logger.cluster, f"restore dest --at {moment} --force --yes"))
+    transfers.audit(logger.cluster, logger.cluster.kvctl(f"restore dest --at {moment} --force --yes"))
     transfers.start()
     assert follower.process.wait(TIMEOUT_S) == 2, "the follower went on after a restore of its source"
-    refused = attempt(standby, "restore dest --promote --yes")
+    refused = standby.attempt("restore dest --promote --yes")
     nearest = re.search(r"--at (\d\S+?Z)", refused.stderr)
     assert refused.returncode == 2 and nearest, refused
-    transfers.audit(standby, kvctl(standby, f"restore dest --promote --yes --at {nearest[1]}"))
+    transfers.audit(standby, standby.kvctl(f"restore dest --promote --yes --at {nearest[1]}"))
     assert checksums(standby) == wanted
     print("ok: a restore of the source stopped the standby, which kept the newer state")
 
 
 def restorable_times(cluster: Cluster) -> list[str]:
     """The times of all steps that `backup list` promises."""
-    ranges = [row for row in kvctl(cluster, "backup list dest --log") if row["state"] == "restorable"]
+    ranges = [row for row in cluster.kvctl("backup list dest --log") if row["state"] == "restorable"]
     times_ms = {int(path.name.split("-")[3]) for path in Path("dest/log").glob("*/*.step")}
     times = [f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%S}.{ms % 1000:03}Z" for ms in sorted(times_ms)]
     return [it for it in times if any(row["from"] <= it <= row["to"] for row in ranges)]
@@ -276,7 +155,7 @@ def check_faults(options: argparse.Namespace, cleanup: ExitStack) -> None:
     proceed("the first copy is complete")
     second = Service(source, "backup dest --interval 300ms --compress")
     second.catch_up()
-    kvctl(source, "backup dest --keep 1")
+    source.kvctl("backup dest --keep 1")
     proceed("a second logger and a backup with a prune have run")
     second.kill()
     kill_processes(standby, logger, follower, proceed)
@@ -290,11 +169,11 @@ def check_faults(options: argparse.Namespace, cleanup: ExitStack) -> None:
     transfers.stop()
     source.kill(*source.nodes)
 
-    kvctl(spare, "backup verify dest --all")
+    spare.kvctl("backup verify dest --all")
     times = restorable_times(spare)
     # Both sides of the source's restore are among them.
     chosen = sorted({*times[:: math.ceil(len(times) / MAX_RESTORES)], times[-1]})
-    counts = [transfers.audit(spare, kvctl(spare, f"restore dest --at {it} --force --yes")) for it in chosen]
+    counts = [transfers.audit(spare, spare.kvctl(f"restore dest --at {it} --force --yes")) for it in chosen]
     print(f"ok: {len(chosen)} of {len(times)} moments were restored with the right total; transfers: {counts}")
 
 
@@ -306,10 +185,10 @@ def compare_sources(options: argparse.Namespace, cleanup: ExitStack) -> Service:
     logger.reach(0)
     reports: dict[str, list[tuple[Any, Any]]] = {"plain": [], "logged": []}
     for cluster in [plain, logged, logged, plain]:
-        full = kvctl(cluster, f"bench --workload put --keep --in-flight 256 --seconds {math.ceil(options.seconds / 3)}")
+        full = cluster.kvctl(f"bench --workload put --keep --in-flight 256 --seconds {math.ceil(options.seconds / 3)}")
         with ThreadPoolExecutor(1) as thread:
             paced = thread.submit(
-                kvctl, cluster, f"bench --workload put --keep --rate {rate} --seconds {options.seconds}"
+                cluster.kvctl, f"bench --workload put --keep --rate {rate} --seconds {options.seconds}"
             )
             samples = []
             while not paced.done():
@@ -341,7 +220,7 @@ def measure_failover(logger: Service, cleanup: ExitStack) -> None:
     source, standby = logger.cluster, Cluster(logger.cluster.program, "standby", 128, cleanup, nodes=1)
     transfers = Transfers(source, 200)
     # The standby then need not replay the benchmarks.
-    kvctl(source, "backup dest")
+    source.kvctl("backup dest")
     follower = Service(standby, "restore dest")
     follower.reach(time.time())
     # A failover loses the most just before a mark.
@@ -362,7 +241,7 @@ def compare_replay(source: Cluster, cleanup: ExitStack) -> None:
     fill(source, keys)
     logger.catch_up()
     logger.kill()
-    kvctl(source, "backup restore")
+    source.kvctl("backup restore")
     wanted, took_us = checksums(source), {}
     for dest, flags in [("restore", ""), ("replay", "--at latest")]:
         target = Cluster(source.program, f"after-{dest}", 16, cleanup, nodes=1)
@@ -391,7 +270,7 @@ def measure_memory(source: Cluster, cleanup: ExitStack) -> None:
         peak["follower"] = peak_mb(follower.process)
         follower.kill()
         assert target.client.count("kvctl-bench:") == keys
-        restore = spawn("restore", command(target, "restore large --at latest --force --yes"), cleanup)
+        restore = spawn("restore", target.command("restore large --at latest --force --yes"), cleanup)
         deadline = time.monotonic() + 600
         while restore.poll() is None and time.monotonic() < deadline:
             peak["restore"] = max(peak["restore"], peak_mb(restore))
@@ -415,9 +294,11 @@ def measure_cost(options: argparse.Namespace, cleanup: ExitStack) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rate", type=int, help="writes per second; default: 200 for faults, and 10000 for cost")
-    parser.add_argument("--seconds", type=int, default=10, help="the length of a paced run; default: %(default)s")
-    run_parts({"faults": check_faults, "cost": measure_cost}, parser)
+    parser.add_argument("--rate", type=positive, help="writes per second; default: 200 for faults, and 10000 for cost")
+    parser.add_argument("--seconds", type=positive, default=10, help="the length of a paced run; default: %(default)s")
+    options = parse_options(parser, {"faults": check_faults, "cost": measure_cost})
+    install_client()
+    run_parts(options)
 
 
 if __name__ == "__main__":

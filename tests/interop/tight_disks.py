@@ -11,34 +11,32 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mirror import Part, fetch, passes, spawn
-from partitions.cluster import CLIENT, HTTP, PEER, wait_until
-from redis_gateway_checks.servers import ENVIRONMENT, free_ports, run
+from support.placement import GrowingCluster, Node
+from support.processes import ENVIRONMENT, run
+from support.script import Part, parse_options, run_parts
 
 MIB = 1 << 20
 DISK_MIB = 256
 VALUE_BYTES = 64 << 10
 # This much above the reserve holds two log segments and the light load, but no copy of a group.
 TIGHT = 6 * MIB
-LIMIT_S = 90
 REPAIR_START_S = 15
 # The manager plans every 5 s, and fjall looks for space to reclaim as often.
 ROUND_S = 6
 
 
-class Node:
-    def __init__(self, name: str, size_mib: int, args: list[str], cleanup: ExitStack) -> None:
+class TightNode(Node):
+    def __init__(self, size_mib: int, name: str, args: list[str], cleanup: ExitStack) -> None:
         self.disk = Path(name)
         self.disk.mkdir()
         run("mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", name)
@@ -46,8 +44,8 @@ class Node:
         self.reserve = size_mib * MIB // 4
         self.filler = self.disk / "filler"
         self.filler.touch()
-        args = [*args, f"--data-dir={name}/data", "--memory=64MiB"]
-        self.process = spawn(name, args, cleanup, ANNULUS_WAL_BUDGET="16MiB", ANNULUS_WAL_SEGMENT_BYTES="2MiB")
+        variables = {"ANNULUS_WAL_BUDGET": "16MiB", "ANNULUS_WAL_SEGMENT_BYTES": "2MiB"}
+        super().__init__(name, [*args, "--memory=64MiB"], cleanup, ENVIRONMENT | variables)
 
     def available(self) -> int:
         """The free bytes above the reserve, which are negative on a full disk."""
@@ -61,46 +59,18 @@ class Node:
             os.posix_fallocate(file.fileno(), 0, size)
 
 
-class Cluster:
-    node_type = Node
-
+class Cluster(GrowingCluster[TightNode]):
     def __init__(self, annulus: str, first_nodes: int, cleanup: ExitStack) -> None:
-        self.annulus = annulus
-        self.cleanup = cleanup
-        self.base = free_ports(list(range(10, 80)))
-        self.peers = ",".join(f"127.0.0.1:{self.port(node + 1, PEER)}" for node in range(first_nodes))
-        self.ids = itertools.count(1)
-        # The nodes that must be running.
-        self.nodes: dict[int, Node] = {}
+        super().__init__(annulus, first_nodes, cleanup)
         # A key prefix for each shard.
         self.prefixes: dict[int, str] = {}
         self.expected: dict[str, str] = {}
 
-    def port(self, node: int, kind: int = CLIENT) -> int:
-        return self.base + 10 * node + kind
-
     def start(self, flags: str = "", size_mib: int = DISK_MIB, program: str | None = None) -> int:
-        node = next(self.ids)
-        args = [program or self.annulus, "start", f"--node-id={node}", f"--join={self.peers}", *flags.split()]
-        for flag, kind in [("listen", CLIENT), ("peer-listen", PEER), ("http-listen", HTTP)]:
-            args.append(f"--{flag}=127.0.0.1:{self.port(node, kind)}")
-        self.nodes[node] = self.node_type(f"node{node}", size_mib, args, self.cleanup)
-        self.wait(f"node {node} to listen", lambda: fetch(self.port(node, HTTP), "metrics") is not None)
+        node = self.add(partial(TightNode, size_mib), flags, program)
         if self.prefixes:
             self.wait(f"node {node} to join", lambda: any(row["id"] == node for row in self.kvctl("nodes")))
         return node
-
-    def endpoints(self) -> str:
-        return "--endpoints=" + ",".join(f"127.0.0.1:{self.port(node)}" for node in list(self.nodes))
-
-    def attempt(self, line: str) -> subprocess.CompletedProcess[str]:
-        args = [self.annulus, "kvctl", self.endpoints(), "--timeout=20s", *line.split()]
-        return subprocess.run(args, capture_output=True, text=True, timeout=LIMIT_S, env=ENVIRONMENT)
-
-    def kvctl(self, line: str, codes: Iterable[int] = (0,)) -> Any:
-        result = self.attempt(line)
-        assert result.returncode in codes, f"`{line}` exited with {result.returncode}: {result.stdout}{result.stderr}"
-        return json.loads(result.stdout or "null")
 
     def init(self, flags: str = "", shards: int = 8, data_mib: int = 24) -> None:
         run(self.annulus, "init", self.endpoints(), f"--shards={shards}", *flags.split())
@@ -119,17 +89,6 @@ class Cluster:
                 self.expected[key] = base64.b64encode(os.urandom(VALUE_BYTES * 3 // 4)).decode()
                 print(json.dumps({"key": key, "value": self.expected[key]}), file=file)
         self.kvctl("import load.jsonl")
-
-    def assert_running(self) -> None:
-        stopped = [number for number, node in self.nodes.items() if node.process.poll() is not None]
-        assert not stopped, f"nodes {stopped} have stopped"
-
-    def wait(self, what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) -> float:
-        def holds() -> object:
-            self.assert_running()
-            return condition()
-
-        return wait_until(what, holds, limit_s)
 
     def tighten(self, available: dict[int, int]) -> None:
         """Sets the nodes' available bytes, until they have stopped reacting with checkpoints and purges."""
@@ -154,11 +113,6 @@ class Cluster:
     def voters(self) -> list[set[int]]:
         groups = self.kvctl("groups")
         return [{member["node"] for member in group["members"] if member["role"] != "learner"} for group in groups]
-
-    def copies(self) -> dict[int, int]:
-        """The target of each move that adds a replica, including the finished and the cancelled ones."""
-        moves = self.kvctl("moves --all")
-        return {move["id"]: move["to"] for move in moves if move["kind"] == "reseat" and move.get("to")}
 
     def targets_since(self, earlier: dict[int, int]) -> set[int]:
         return {node for move, node in self.copies().items() if move not in earlier}
@@ -424,41 +378,13 @@ PARTS: dict[str, Part] = {
 MIXED_PARTS: dict[str, Part] = {"old-manager": partial(mixed, 1), "new-manager": partial(mixed, 2)}
 
 
-def parse_options(
-    parser: argparse.ArgumentParser, parts: dict[str, Part], old_parts: dict[str, Part]
-) -> tuple[argparse.Namespace, dict[str, Part]]:
-    """Returns the options and the available parts, which include `old_parts` only with --old."""
-    parser.add_argument("annulus", type=os.path.abspath, help="path of the binary")
-    parser.add_argument("parts", nargs="*", help=f"any of {', '.join(parts)}; default: all")
-    parser.add_argument("--old", type=os.path.abspath, help=f"an earlier release; adds {' and '.join(old_parts)}")
-    options = parser.parse_intermixed_args()
-    if options.old:
-        parts = parts | old_parts
-    if unknown := set(options.parts) - set(parts):
-        parser.error(f"these parts are unknown or need --old: {', '.join(sorted(unknown))}")
-    return options, parts
-
-
-def run_parts(options: argparse.Namespace, parts: dict[str, Part]) -> None:
-    failed = []
-    for name in options.parts or parts:
-        print(name)
-        started_at = time.monotonic()
-        if not passes(parts[name], options):
-            failed.append(name)
-        print(f"  {'failed' if name in failed else 'passed'} after {time.monotonic() - started_at:.0f} s")
-    if failed:
-        sys.exit(f"failed: {', '.join(failed)}")
-    print("all checks passed")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)
-    options, parts = parse_options(parser, PARTS, MIXED_PARTS)
+    options = parse_options(parser, PARTS, MIXED_PARTS)
     if not options.unshared:
         os.execvp("unshare", ["unshare", "-rm", sys.executable, "-Bu", *sys.argv, "--unshared"])
-    run_parts(options, parts)
+    run_parts(options)
 
 
 if __name__ == "__main__":

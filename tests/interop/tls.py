@@ -7,26 +7,26 @@ directory. A failed check raises an exception and prints the nodes' logs.
 """
 
 import base64
-import importlib
 import json
-import os
-import socket
 import ssl
 import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, chdir
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
-import grpc  # type: ignore[import-untyped]
+import grpc
+from support import processes
+from support.clients import generate_stubs, stubs
+from support.network import HOST, reserve_ports
+from support.nodes import HTTP, PEER, start_command
+from support.script import program_argument, workspace
+from support.waiting import wait_until
 
-PROTO = Path(__file__).resolve().parents[2] / "proto"
 TIMEOUT_S = 30
-# The caller's ANNULUS_* and proxy variables must not redirect anything.
-ENVIRONMENT = {"PATH": os.environ["PATH"]}
+attempt = partial(processes.attempt, timeout_s=2 * TIMEOUT_S)
+run = partial(processes.run, timeout_s=2 * TIMEOUT_S)
 
 # The openssl command that writes each key format, and the PEM label that it must produce.
 KEY_FORMATS = {
@@ -46,33 +46,18 @@ class Node:
     http: str
 
 
-def attempt(*args: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(args, input=stdin, capture_output=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT, check=False)
-
-
-def run(*args: str, stdin: bytes = b"") -> bytes:
-    result = attempt(*args, stdin=stdin)
-    if result.returncode != 0:
-        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stderr.decode()}")
-    return result.stdout
-
-
 def openssl(line: str, stdin: bytes = b"") -> bytes:
-    return run("openssl", *line.split(), stdin=stdin)
+    """Returns bytes, because a signature is not text."""
+    args = ["openssl", *line.split()]
+    result = subprocess.run(args, input=stdin, capture_output=True, timeout=2 * TIMEOUT_S, env=processes.ENVIRONMENT)
+    assert result.returncode == 0, result
+    return result.stdout
 
 
 def expect(what: str, expected: str, actual: str) -> None:
     if expected not in actual:
         raise AssertionError(f"{what}: expected {expected!r} in {actual!r}")
     print(f"ok: {what}")
-
-
-def wait_until(what: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(what)
-        time.sleep(0.05)
 
 
 def issue(name: str, issuer: str, extensions: str, key: str = "sec1", subject: str = "", days: int = 1) -> None:
@@ -156,26 +141,16 @@ def jwt(changes: dict[str, object], algorithm: str = "RS256", key: str = "jwt.ke
     return f"{text}.{base64url(openssl(f'dgst -sha256 -binary {option}', text.encode())) if option else ''}"
 
 
-def free_nodes(count: int) -> list[Node]:
-    with ExitStack() as sockets:
-
-        def address() -> str:
-            return f"127.0.0.1:{sockets.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}"
-
-        return [Node(address(), address(), address()) for _ in range(count)]
-
-
-def start(annulus: str, nodes: list[Node], cleanup: ExitStack) -> None:
-    for number, node in enumerate(nodes, 1):
-        line = (
-            f"start --node-id {number} --data-dir data{number} --listen {node.client} --peer-listen {node.peer} "
-            f"--http-listen {node.http} --join {','.join(other.peer for other in nodes)} "
+def start(annulus: str, cleanup: ExitStack) -> list[Node]:
+    ports = [reserve_ports(cleanup) for _ in range(2)]
+    join = [port + PEER for port in ports]
+    for number, port in enumerate(ports, 1):
+        flags = (
             f"--tls-cert node{number}.pem --tls-key node{number}.key --tls-ca bundle.pem --tls-peer-ca nodes.pem "
             "--jwks-file jwks.json --jwt-issuer idp --jwt-audience annulus"
         )
-        with open(f"node{number}.log", "wb") as log:
-            process = cleanup.enter_context(subprocess.Popen([annulus, *line.split()], stderr=log, env=ENVIRONMENT))
-        cleanup.callback(process.kill)
+        processes.spawn(f"node{number}", start_command(annulus, number, f"data{number}", port, join, flags), cleanup)
+    return [Node(f"{HOST}:{port}", f"{HOST}:{port + PEER}", f"{HOST}:{port + HTTP}") for port in ports]
 
 
 def identity(name: str, dashes: str = "--") -> list[str]:
@@ -185,7 +160,7 @@ def identity(name: str, dashes: str = "--") -> list[str]:
 def curl(url: str, *options: str) -> str:
     """Returns the body, the HTTP status and any error."""
     result = attempt("curl", "-qsS", "--cacert", "nodes.pem", "-w", " status %{http_code} ", *options, url)
-    return (result.stdout + result.stderr).decode()
+    return result.stdout + result.stderr
 
 
 def check_s_client(node: Node) -> None:
@@ -193,8 +168,8 @@ def check_s_client(node: Node) -> None:
         verify = ["-CAfile", "nodes.pem", "-verify_return_error", "-verify_hostname", "localhost"]
         command = ["openssl", "s_client", "-connect", address, *verify, *identity(name, "-"), *options]
         # The server closes the connection after this invalid request, which ends the command.
-        result = attempt(*command, "-ign_eof", stdin=b"this is neither HTTP/1 nor HTTP/2\r\n\r\n")
-        return (result.stdout + result.stderr).decode(errors="replace")
+        result = attempt(*command, "-ign_eof", stdin="this is neither HTTP/1 nor HTTP/2\r\n\r\n")
+        return result.stdout + result.stderr
 
     for version in ["-tls1_2", "-tls1_3"]:
         accepted = [(node.client, "", "h2"), (node.peer, "node2", "h2"), (node.http, "", "http/1.1")]
@@ -241,8 +216,7 @@ def check_curl(node: Node, token: str) -> None:
 
 def put(address: str, name: str = "", token: str = "", key: bytes = b"app/k", ca: str = "nodes") -> str:
     """Writes and reads a key with stock stubs, in plain text if `ca` is empty. Returns the status and its message."""
-    messages = importlib.import_module("annulus.v1.kv_pb2")
-    stubs = importlib.import_module("annulus.v1.kv_pb2_grpc")
+    messages = stubs("kv_pb2")
     options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
     if ca:
         pair = [Path(f"{name}.{extension}").read_bytes() for extension in ["key", "pem"] if name]
@@ -252,7 +226,7 @@ def put(address: str, name: str = "", token: str = "", key: bytes = b"app/k", ca
         channel = grpc.insecure_channel(address, options)
     call = {"timeout": TIMEOUT_S, "metadata": [("authorization", f"Bearer {token}")] if token else []}
     with channel:
-        kv = stubs.KvStub(channel)
+        kv = stubs("kv_pb2_grpc").KvStub(channel)
         try:
             kv.Put(messages.PutRequest(key=key, value=b"v"), **call)
             assert kv.Get(messages.GetRequest(key=key), **call).value == b"v"
@@ -294,11 +268,13 @@ def check_stubs(node: Node, token: str, revoked: str) -> None:
 def check(annulus: str, nodes: list[Node]) -> None:
     admin = ["--endpoints", nodes[0].client, "--ca", "nodes.pem", *identity("admin")]
 
-    def auth(line: str) -> bytes:
+    def auth(line: str) -> str:
         return run(annulus, "kvctl", *admin, "auth", *line.split(), "--yes")
 
     run(annulus, "init", "--shards", "4", *admin)
-    wait_until("ready nodes", lambda: all("status 200" in curl(f"https://{node.http}/readyz") for node in nodes))
+    wait_until(
+        "ready nodes", lambda: all("status 200" in curl(f"https://{node.http}/readyz") for node in nodes), TIMEOUT_S
+    )
     auth("role grant app readwrite --prefix app/")
     for user in ["admin admin", "app app", "jwt:ada app", "robot app monitor"]:
         auth(f"user add {user}")
@@ -314,23 +290,12 @@ def check(annulus: str, nodes: list[Node]) -> None:
 
 
 def main() -> None:
-    if len(sys.argv) != 2:
-        sys.exit(__doc__)
-    annulus = str(Path(sys.argv[1]).resolve(strict=True))
-    with tempfile.TemporaryDirectory(prefix="annulus-interop-") as directory, chdir(directory), ExitStack() as cleanup:
-        files = [str(path) for path in PROTO.glob("annulus/v1/*.proto")]
-        run(sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO}", "--python_out=.", "--grpc_python_out=.", *files)
-        sys.path.insert(0, directory)
+    annulus = program_argument(__doc__)
+    generate_stubs(2 * TIMEOUT_S)
+    with workspace() as cleanup:
         check_issuing(annulus)
         create_files()
-        nodes = free_nodes(2)
-        start(annulus, nodes, cleanup)
-        try:
-            check(annulus, nodes)
-        except Exception:
-            for log in sorted(Path().glob("node*.log")):
-                print(f"--- {log}\n{log.read_text()[-4000:]}", file=sys.stderr)
-            raise
+        check(annulus, start(annulus, cleanup))
     print("all checks passed")
 
 

@@ -5,13 +5,16 @@ so the new nodes must serve history that both releases have written.
 """
 
 import argparse
+import os
 import time
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
-from mirror import TIMEOUT_S, Cluster, run_parts
-from standby import WRITERS, Service, Transfers, checksums, kvctl
+from support.backup_log import WRITERS, Service, Transfers, checksums
+from support.clients import install_client
+from support.cluster import Cluster
+from support.script import parse_options, run_parts
+from support.waiting import TIMEOUT_S
 
 
 def follow(watch: Any, counts: dict[bytes, int], source: Cluster) -> None:
@@ -57,7 +60,7 @@ def check_resumption(options: argparse.Namespace, cleanup: ExitStack) -> None:
         assert source.processes[node].wait(TIMEOUT_S) == 0
         source.restart(node)
         proceed(f"node {node + 1} runs the new release")
-    assert kvctl(source, "upgrade finish --yes")["finished"]
+    assert source.kvctl("upgrade finish --yes")["finished"]
     proceed("the upgrade is finished")
     transfers.stop()
     follow(watch, counts, source)
@@ -69,18 +72,20 @@ def check_resumption(options: argparse.Namespace, cleanup: ExitStack) -> None:
     for dest, logger in [("running", running), ("stopped", stopped)]:
         logger.catch_up()
         assert logger.metric("gaps_total") == 0, f"the {dest} log has a gap"
-        assert len(kvctl(source, f"backup list {dest}")) == 1, f"the {dest} log needed a second backup"
+        assert len(source.kvctl(f"backup list {dest}")) == 1, f"the {dest} log needed a second backup"
         logger.kill()
         target = Cluster(options.annulus, f"from-{dest}", 8, cleanup, nodes=1)
-        count = transfers.audit(target, kvctl(target, f"restore {dest} --at latest"))
+        count = transfers.audit(target, target.kvctl(f"restore {dest} --at latest"))
         assert checksums(target) == checksums(source), f"the {dest} log restores other keys"
         print(f"ok: the {dest} log has no gap, and restores all {count} transfers")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--old", required=True, type=lambda path: str(Path(path).resolve()), help="an earlier binary")
-    run_parts({"resume": check_resumption}, parser)
+    parser.add_argument("--old", required=True, type=os.path.realpath, help="an earlier binary")
+    options = parse_options(parser, {"resume": check_resumption})
+    install_client()
+    run_parts(options)
 
 
 if __name__ == "__main__":

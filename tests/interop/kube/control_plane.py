@@ -3,15 +3,15 @@
 import json
 import os
 import secrets
-import socket
 import ssl
-import subprocess
-import time
 import urllib.request
-from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+from support import processes, waiting
+from support.network import reserve_ports
 
 TIMEOUT_S = 300
 # The caller's KUBECONFIG, ANNULUS_* and proxy variables must not redirect anything.
@@ -20,43 +20,13 @@ CONTROLLERS = (
     "statefulset,job,cronjob,disruption,garbagecollector,serviceaccount,persistentvolume-binder,pvc-protection,"
     "deployment,replicaset,root-ca-cert-publisher"
 )
-
-
-def attempt(*args: str | Path, stdin: str = "") -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        args, input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, env=ENVIRONMENT, check=False
-    )
-
-
-def run(*args: str | Path, stdin: str = "") -> str:
-    result = attempt(*args, stdin=stdin)
-    if result.returncode != 0:
-        raise RuntimeError(f"{args} exited with {result.returncode}: {result.stdout}{result.stderr}")
-    return result.stdout
-
-
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {TIMEOUT_S} s until {what}")
-        time.sleep(0.5)
+attempt = partial(processes.attempt, timeout_s=2 * TIMEOUT_S, env=ENVIRONMENT)
+run = partial(processes.run, timeout_s=2 * TIMEOUT_S, env=ENVIRONMENT)
+wait_until = partial(waiting.wait_until, limit_s=TIMEOUT_S, interval_s=0.5)
 
 
 def http_client(context: ssl.SSLContext) -> urllib.request.OpenerDirector:
     return urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
-
-
-def free_ports(count: int) -> list[int]:
-    def is_free(port: int) -> bool:
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                return False
-            return True
-
-    return [port for port in range(25000, 25100) if is_free(port)][:count]
 
 
 class ControlPlane:
@@ -64,12 +34,9 @@ class ControlPlane:
 
     def __init__(self, stack: ExitStack, work: Path) -> None:
         def spawn(program: str, *flags: str) -> None:
-            log = stack.enter_context((work / f"{program}.log").open("w"))
-            process = subprocess.Popen([program, *flags], stdout=log, stderr=log, env=ENVIRONMENT)
-            stack.callback(process.wait)
-            stack.callback(process.kill)
+            processes.spawn(str(work / program), [program, *flags], stack, ENVIRONMENT)
 
-        etcd, etcd_peer, port = free_ports(3)
+        etcd, etcd_peer, port = (reserve_ports(stack) for _ in range(3))
         self.url, self.token = f"https://127.0.0.1:{port}", secrets.token_hex(16)
         key, cert, tokens, config = (work / name for name in ("api.key", "api.pem", "tokens.csv", "kubeconfig"))
         request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"

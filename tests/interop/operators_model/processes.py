@@ -10,8 +10,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from mirror import TIMEOUT_S, fetch, spawn, wait_until
-from redis_gateway_checks.servers import ENVIRONMENT, free_ports, run
+from support.network import fetch, read_metric, reserve_ports
+from support.nodes import HTTP, PEER, start_command
+from support.processes import attempt, kill, run, spawn
+from support.waiting import TIMEOUT_S, wait_until
 
 from .history import Keys, now_ms
 
@@ -38,31 +40,26 @@ class Cluster:
         self.program = program
         self.name = name
         self.cleanup = cleanup
-        self.port = free_ports([0, 1, 2])
+        self.port = reserve_ports(cleanup)
         self.endpoint = f"127.0.0.1:{self.port}"
         self.start()
-        wait_until(f"{name} listens", lambda: fetch(self.port + 2, "metrics") is not None)
+        wait_until(f"{name} listens", lambda: fetch(self.port + HTTP, "metrics") is not None)
 
     def init(self) -> None:
         run(self.program, "init", "--shards", "2", "--endpoints", self.endpoint)
 
     def start(self) -> None:
-        peer = f"127.0.0.1:{self.port + 1}"
-        line = (
-            f"start --node-id 1 --data-dir {self.name} --listen {self.endpoint} --peer-listen {peer} --join {peer} "
-            f"--http-listen 127.0.0.1:{self.port + 2}"
-        )
-        self.process = spawn(self.name, [self.program, *line.split()], self.cleanup)
+        args = start_command(self.program, 1, self.name, self.port, [self.port + PEER])
+        self.process = spawn(self.name, args, self.cleanup)
 
     def restart(self, disk: str | None = None) -> None:
         """Kills the node, and starts it again. The directory `disk` replaces its data."""
-        self.process.kill()
-        self.process.wait()
+        kill(self.process)
         if disk:
             shutil.rmtree(self.name)
             os.rename(disk, self.name)
         self.start()
-        wait_until(f"{self.name} is ready", lambda: fetch(self.port + 2, "readyz"))
+        wait_until(f"{self.name} is ready", lambda: fetch(self.port + HTTP, "readyz"))
 
     def copy_disk(self, path: str) -> None:
         shutil.rmtree(path, ignore_errors=True)
@@ -75,9 +72,7 @@ class Cluster:
 
     def attempt(self, line: str, *codes: int, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Runs a command that must exit with one of `codes`."""
-        result = subprocess.run(
-            self.command(line), input=stdin, capture_output=True, text=True, timeout=3 * TIMEOUT_S, env=ENVIRONMENT
-        )
+        result = attempt(*self.command(line), stdin=stdin, timeout_s=3 * TIMEOUT_S)
         output = result.stdout + result.stderr
         assert result.returncode in codes, f"`{line}` on {self.name} exited with {result.returncode}: {output}"
         return result
@@ -117,14 +112,13 @@ class Service:
 
     def __init__(self, cluster: Cluster, name: str, line: str) -> None:
         self.name = name
-        self.port = free_ports([0])
+        self.port = reserve_ports(cluster.cleanup)
         self.started_ms = now_ms()
         self.process = spawn(name, cluster.command(f"{line} --http-listen 127.0.0.1:{self.port}"), cluster.cleanup)
 
     def has_reached(self, time_ms: int) -> bool:
         asked_s = time.time()
-        samples = dict(line.rsplit(" ", 1) for line in (fetch(self.port, "metrics") or "").splitlines())
-        return 1000 * (asked_s - float(samples.get(AGE_METRICS[self.name], "nan"))) > time_ms
+        return 1000 * (asked_s - read_metric(self.port, AGE_METRICS[self.name])) > time_ms
 
     def outcome(self, time_ms: int) -> int | None:
         """Waits until it claims to have the writes before this time, or exits. Returns any exit code."""

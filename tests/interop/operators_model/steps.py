@@ -16,7 +16,8 @@ from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import Any
 
-from mirror import MARKERS, TIMEOUT_S, wait_until
+from support.cluster import MARKERS
+from support.waiting import TIMEOUT_S, wait_until
 
 from .history import CACHE, Destination, Keys, State, now_ms, time_text
 from .processes import REFUSED, RESERVED, Cluster, Service, json_lines, pause

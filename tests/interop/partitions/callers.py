@@ -16,6 +16,8 @@ from annulus._types import token_of
 from annulus.v1 import kv_pb2 as kv
 from annulus.v1 import kv_pb2_grpc, watch_pb2, watch_pb2_grpc
 from redis_gateway_checks import resp, servers
+from support.network import reserve_ports
+from support.processes import ENVIRONMENT, run, serve
 
 import annulus
 
@@ -89,7 +91,7 @@ class Caller:
         def call() -> None:
             keys = new_keys(prefix)
             self.transaction(keys)
-            wait_until("the events of a watch", lambda: seen.issuperset(keys), 2 * TIMEOUT_S)
+            wait_until("the events of a watch", lambda: seen.issuperset(keys), limit_s=2 * TIMEOUT_S)
 
         threading.Thread(target=collect, daemon=True).start()
         return call
@@ -181,9 +183,9 @@ class Stubs(Caller):
 
 class Gateway(Caller):
     def connect(self) -> None:
-        self.port = servers.free_ports([0])
+        self.port = reserve_ports(self.cleanup)
         args = [self.program, "redis", f"--endpoints={self.address}", f"--listen=127.0.0.1:{self.port}"]
-        servers.start(f"gateway-{self.port}", args, partial(servers.answers, self.port), self.cleanup)
+        serve(f"gateway-{self.port}", args, partial(servers.answers, self.port), self.cleanup)
 
     def call(self, *words: object) -> resp.Reply:
         with resp.Connection(self.port) as connection:
@@ -212,7 +214,7 @@ class Gateway(Caller):
 class Kvctl(Caller):
     def connect(self) -> None:
         self.command = [self.program, "kvctl", f"--endpoints={self.address}"]
-        self.run = partial(servers.run, *self.command)
+        self.run = partial(run, *self.command)
 
     def calls(self) -> Calls:
         return super().calls() | {
@@ -227,9 +229,7 @@ class Kvctl(Caller):
         return [entry["value"].encode() for entry in json.loads(self.run("get", *keys))]
 
     def transaction(self, keys: list[str]) -> None:
-        self.run(
-            "txn", "--file=-", stdin=json.dumps([{"op": "put", "key": key, "value": "1"} for key in keys]).encode()
-        )
+        self.run("txn", "--file=-", stdin=json.dumps([{"op": "put", "key": key, "value": "1"} for key in keys]))
 
     def lock(self, key: str) -> None:
         self.run("lock", key, "--try", "--", "true")
@@ -239,7 +239,7 @@ class Kvctl(Caller):
 
     def watch(self, prefix: str, cleanup: ExitStack) -> Iterable[str]:
         args = [*self.command, "watch", "--prefix", prefix, "--initial"]
-        process = subprocess.Popen(args, stdout=subprocess.PIPE, env=servers.ENVIRONMENT)
+        process = subprocess.Popen(args, stdout=subprocess.PIPE, env=ENVIRONMENT)
         cleanup.callback(process.wait)
         cleanup.callback(process.kill)
         return (json.loads(line).get("key") for line in process.stdout)

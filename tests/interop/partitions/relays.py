@@ -10,7 +10,7 @@ import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-HOST = "127.0.0.1"
+from support.network import HOST
 
 
 class Relays:

@@ -13,8 +13,9 @@ import limits
 import pytest
 import redis
 from django.core.cache.backends.redis import RedisCache
+from support.processes import run
 
-from .servers import run, tool
+from .servers import tool
 
 HERE = Path(__file__).resolve().parent
 NODE_DIRECTORY = HERE.parents[2] / "target/redis-gateway-node"
@@ -28,9 +29,9 @@ def redis_cli(port: int, client: redis.Redis) -> None:
     cli = [tool("redis-cli"), "-h", "127.0.0.1", "-p", str(port)]
     assert run(*cli, "set", "a", "two words") == "OK\n"
     assert run(*cli, "-3", "get", "a") == "two words\n"
-    assert run(*cli, stdin=b"multi\nincr n\nexec\n").split() == ["OK", "QUEUED", "1"]
+    assert run(*cli, stdin="multi\nincr n\nexec\n").split() == ["OK", "QUEUED", "1"]
     # With --pipe the input is sent as it is, so all but the last command are inline.
-    lines = b'SET b "x\\x00 y"\r\n' + b"INCR n\n" * 500 + b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"
+    lines = 'SET b "x\\x00 y"\r\n' + "INCR n\n" * 500 + "*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"
     assert "errors: 0, replies: 502" in run(*cli, "--pipe", stdin=lines)
     assert client.mget("b", "n") == [b"x\0 y", b"502"]
     assert set(run(*cli, "--scan").split()) == {"a", "b", "n"}

@@ -3,9 +3,12 @@
 import json
 import socket
 import ssl
-import subprocess
 from contextlib import ExitStack
 from pathlib import Path
+
+from support.network import reserve_ports
+from support.nodes import dev_command, has_dev_started
+from support.processes import attempt, run, serve
 
 from . import servers
 from .resp import TIMEOUT_S, Connection, Reply, command, wire
@@ -70,24 +73,24 @@ def check_partial_delete(app: Connection, owner: Connection) -> None:
     expect("its forbidden key remains", b"$4\r\nkept", owner.call("GET", "other"))
 
 
-def check_listen_address(gateway: list[str]) -> None:
+def check_listen_address(gateway: list[str], port: int) -> None:
     # The port is taken, so a gateway that tried to bind first would report that instead, and would never be exposed.
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        args = [*gateway, "--listen", f"0.0.0.0:{taken.getsockname()[1]}"]
-        result = subprocess.run(args, capture_output=True, timeout=TIMEOUT_S, env=servers.ENVIRONMENT)
-    assert result.returncode != 0 and b"--insecure" in result.stderr, result
+    with socket.create_server(("127.0.0.1", port)):
+        args = [*gateway, "--listen", f"0.0.0.0:{port}"]
+        result = attempt(*args, timeout_s=TIMEOUT_S)
+    assert result.returncode != 0 and "--insecure" in result.stderr, result
     print("ok: an address beyond loopback needs TLS or --insecure")
 
 
 def check(annulus: str, cleanup: ExitStack) -> None:
-    base = servers.free_ports([*servers.NODE_PORTS, 30])
-    port = base + 30
-    servers.dev(annulus, base, ["--tls"], lambda: True, cleanup)
+    base = reserve_ports(cleanup, 3)
+    port = reserve_ports(cleanup)
+    serve("dev", dev_command(annulus, base, "--shards 16 --tls"), has_dev_started, cleanup)
     cluster = f"--endpoints 127.0.0.1:{base} --ca {CERTS}/ca.pem"
 
     def kvctl(line: str) -> str:
         admin = f"--cert {CERTS}/admin.pem --key {CERTS}/admin.key"
-        return servers.run(annulus, *f"kvctl {cluster} {admin} {line} --yes".split())
+        return run(annulus, *f"kvctl {cluster} {admin} {line} --yes".split())
 
     def auth(line: str) -> str:
         return kvctl(f"auth {line}")
@@ -99,14 +102,14 @@ def check(annulus: str, cleanup: ExitStack) -> None:
         tokens[user] = json.loads(auth(f"token create {user}"))
 
     gateway = [annulus, "redis", *cluster.split()]
-    check_listen_address(gateway)
+    check_listen_address(gateway, port)
     without_ca = [annulus, "redis", "--endpoints", f"127.0.0.1:{base}", "--listen", f"127.0.0.1:{port}"]
-    result = subprocess.run(without_ca, capture_output=True, timeout=TIMEOUT_S, env=servers.ENVIRONMENT)
-    assert result.returncode == 2 and b"requires TLS" in result.stderr, result
+    result = attempt(*without_ca, timeout_s=TIMEOUT_S)
+    assert result.returncode == 2 and "requires TLS" in result.stderr, result
     print("ok: a missing --ca is reported")
     tls = ssl.create_default_context(cafile=f"{CERTS}/ca.pem")
     options = f"--listen 127.0.0.1:{port} --tls-cert {CERTS}/node.pem --tls-key {CERTS}/node.key"
-    servers.start("gateway", [*gateway, *options.split()], lambda: servers.answers(port, tls), cleanup)
+    serve("gateway", [*gateway, *options.split()], lambda: servers.answers(port, tls), cleanup)
     with Connection(port) as plain:
         reply = wire(plain.call("PING"))
         assert reply.startswith(b"-") and b"TLS" in reply, reply
