@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpSocket;
 
 use crate::dial;
 
@@ -51,6 +52,10 @@ struct RealListener {
 
 /// An accepted connection is probed after this long, so that a peer that has vanished does not hold it forever.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(300);
+
+/// The number of connections that may wait to be accepted. The kernel lowers it to its own maximum, which is
+/// `net.core.somaxconn` on Linux. A client that finds the queue full tries again only after a second or more.
+const LISTEN_BACKLOG: u32 = i32::MAX.unsigned_abs();
 
 /// The delay before retrying an accept that failed for lack of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -97,7 +102,11 @@ impl Listener for RealListener {
 impl Network for RealNetwork {
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Arc<dyn Listener>>> {
         Box::pin(async move {
-            let listener = tokio::net::TcpListener::bind(addr).await?;
+            let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+            // A restarted server needs its port while the old connections are still in TIME_WAIT.
+            socket.set_reuseaddr(true)?;
+            socket.bind(addr)?;
+            let listener = socket.listen(LISTEN_BACKLOG)?;
             let addr = listener.local_addr()?;
             let listener = RealListener { listener, addr, is_exhausted: AtomicBool::new(false) };
             Ok(Arc::new(listener) as Arc<dyn Listener>)
@@ -112,5 +121,36 @@ impl Network for RealNetwork {
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Stream)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn burst_of_connections_is_queued_while_nothing_accepts() {
+        let kernel_limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let burst = kernel_limit.trim().parse::<u32>().unwrap().min(900);
+        let listener = RealNetwork.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let addr = listener.local_addr().to_string();
+        for queued in 0..burst {
+            // A closed connection keeps its place in the queue, so the test needs few file descriptors.
+            let connecting =
+                tokio::time::timeout(Duration::from_secs(10), RealNetwork.connect(&addr));
+            assert!(matches!(connecting.await, Ok(Ok(_))), "only {queued} connections were queued");
+        }
+    }
+
+    #[tokio::test]
+    async fn port_is_free_as_soon_as_its_listener_closes() {
+        let listener = RealNetwork.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let addr = listener.local_addr();
+        let _client = RealNetwork.connect(&addr.to_string()).await.unwrap();
+        drop(listener.accept().await.unwrap());
+        assert_eq!(RealNetwork.listen(addr).await.unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        drop(listener);
+        RealNetwork.listen(addr).await.unwrap();
     }
 }
