@@ -281,7 +281,9 @@ impl HeartbeatSender {
         match discovery::find_cluster_to_join(&self.local, &self.view.book).await {
             Ok(cluster) => {
                 self.join_failures = 0;
-                if cluster.is_none() && self.view.opening_host().is_none() {
+                if cluster.is_some() {
+                    self.starter.mark_cluster_known();
+                } else if !self.view.serving.knows_cluster() {
                     self.readiness
                         .startup
                         .set_obstacle("run `annulus init`, or check the join list");

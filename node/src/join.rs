@@ -74,7 +74,16 @@ impl HostStarter {
             }
             Err(error) => return Err(Error::not_ready(error.to_string())),
         }
+        self.mark_cluster_known();
         self.start_host(cluster).await.map_err(|error| Error::not_ready(format!("{error:#}")))
+    }
+
+    /// Withdraws the advice to create a cluster, because the node has joined one or found one to join.
+    pub(crate) fn mark_cluster_known(&self) {
+        if !self.view.serving.knows_cluster() {
+            self.view.serving.mark_cluster_known();
+            self.readiness.startup.set_obstacle("");
+        }
     }
 
     /// Starts the Raft host for the cluster that the data directory already belongs to.

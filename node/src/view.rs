@@ -14,8 +14,6 @@ use parking_lot::Mutex;
 use crate::local::Local;
 use crate::machines::Machines;
 
-pub(crate) const NO_CLUSTER: &str = "this node belongs to no cluster yet";
-
 /// The location of the manager's leader, as far as this node knows.
 pub(crate) enum ManagerLeader {
     Here(Arc<Manager>),
@@ -43,12 +41,16 @@ impl ClusterView {
         book: Arc<AddressBook>,
         machines: Arc<Machines>,
     ) -> Self {
+        let serving = Arc::new(ServingCell::default());
+        if !local.data_dir.lock().identity().cluster.is_unset() {
+            serving.mark_cluster_known();
+        }
         Self {
             local,
             tables,
             book,
             machines,
-            serving: Arc::default(),
+            serving,
             has_opened_replicas: AtomicBool::new(false),
             last_manager_leader: Mutex::default(),
         }
@@ -62,7 +64,7 @@ impl ClusterView {
 
     /// Like [`Self::host`], but fails with `NotReady`.
     pub(crate) fn joined_host(&self) -> Result<Arc<Host>, Error> {
-        self.host().ok_or_else(|| Error::not_ready(NO_CLUSTER))
+        self.host().ok_or_else(|| self.serving.not_ready())
     }
 
     /// Returns the Raft host, even while it is still opening replicas.
@@ -71,7 +73,7 @@ impl ClusterView {
     }
 
     pub(crate) fn check_in_cluster(&self) -> Result<(), Error> {
-        self.opening_host().map(drop).ok_or_else(|| Error::not_ready(NO_CLUSTER))
+        self.opening_host().map(drop).ok_or_else(|| self.serving.not_ready())
     }
 
     pub(crate) fn mark_replicas_opened(&self) {

@@ -6,11 +6,10 @@ use annulus_auth::Requirement;
 use annulus_proto::convert::{cluster_bytes, header_of, status_of};
 use annulus_proto::v1::routes_server::Routes;
 use annulus_proto::{metadata, v1};
-use annulus_types::Error;
 use tonic::{Request, Response, Status};
 
 use crate::kv::caller_of;
-use crate::serving::{Serving, ServingCell};
+use crate::serving::{Serving, ServingCell, still_starting};
 
 /// The implementation of the `Routes` gRPC service.
 #[derive(Clone)]
@@ -42,9 +41,9 @@ impl Routes for RoutesService {
             return Ok(probe_reply(serving));
         }
         let table = serving.tables.annotated(&serving.host).ok_or_else(|| {
-            let reason =
-                "this node has not received the routing table from the manager yet".to_owned();
-            status_of(&Error::not_ready(reason))
+            status_of(&still_starting(
+                "this node has not received the routing table from the manager yet",
+            ))
         })?;
         Ok(Response::new(v1::RoutingTable::from(&table)))
     }

@@ -1,5 +1,6 @@
 //! The state that the services of a node share, and the lookup of a key's shard and group.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use annulus_auth::Authority;
@@ -15,6 +16,9 @@ use crate::quotas::Quotas;
 use crate::shards::{Shard, Shards};
 use crate::tables::Tables;
 use crate::transactions::Transactions;
+
+/// The delay after which a starting member asks callers to try again.
+const STARTING_RETRY_MS: u32 = 20;
 
 /// Everything that a node needs to serve requests. It exists once the node belongs to a cluster.
 pub struct Serving {
@@ -32,31 +36,51 @@ pub struct Serving {
     pub quotas: Arc<Quotas>,
 }
 
-/// Holds the serving state, and is empty until the node belongs to a cluster.
+/// Holds the serving state, and is empty until the node belongs to a cluster and has started its Raft host.
 #[derive(Default)]
-pub struct ServingCell(OnceLock<Arc<Serving>>);
+pub struct ServingCell {
+    serving: OnceLock<Arc<Serving>>,
+    knows_cluster: AtomicBool,
+}
 
 impl ServingCell {
     /// Starts serving. Later calls have no effect.
     pub fn set(&self, serving: Arc<Serving>) {
-        let _ = self.0.set(serving);
+        let _ = self.serving.set(serving);
     }
 
-    /// Returns `None` until the node belongs to a cluster.
+    /// Records that the node belongs to a cluster, or has found one to join.
+    pub fn mark_cluster_known(&self) {
+        self.knows_cluster.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the node knows that its cluster exists. It must then never advise creating one.
+    #[must_use]
+    pub fn knows_cluster(&self) -> bool {
+        self.knows_cluster.load(Ordering::Relaxed)
+    }
+
+    /// The error for a request that arrives before the node can serve it.
+    #[must_use]
+    pub fn not_ready(&self) -> Error {
+        if self.knows_cluster() {
+            return still_starting("this node is starting");
+        }
+        Error::not_ready("this node belongs to no cluster yet; run annulus init")
+    }
+
+    /// Returns `None` until the node serves.
     #[must_use]
     pub fn peek(&self) -> Option<&Arc<Serving>> {
-        self.0.get()
+        self.serving.get()
     }
 
     /// Returns the serving state after checking the request's cluster id.
     ///
     /// # Errors
-    /// `NotReady` before bootstrap. `WrongCluster` if the header or its session token names another cluster.
+    /// `NotReady` until the node serves. `WrongCluster` if the header or its session token names another cluster.
     pub fn get(&self, header: &Header) -> Result<&Arc<Serving>, Error> {
-        let Some(serving) = self.0.get() else {
-            let reason = "this node belongs to no cluster yet; run annulus init".to_owned();
-            return Err(Error::not_ready(reason));
-        };
+        let serving = self.serving.get().ok_or_else(|| self.not_ready())?;
         let actual = serving.cluster();
         let session = header.session.as_ref().map(SessionToken::cluster);
         if [header.cluster, session].into_iter().flatten().any(|expected| expected != actual) {
@@ -64,6 +88,11 @@ impl ServingCell {
         }
         Ok(serving)
     }
+}
+
+/// The error of a starting member. Its `retry_after_ms` tells clients that waiting helps.
+pub(crate) fn still_starting(reason: &str) -> Error {
+    Error { retry_after_ms: STARTING_RETRY_MS, ..Error::not_ready(reason) }
 }
 
 /// The error for a shard that is not on this node. It has no routing table, because one message can cause thousands of

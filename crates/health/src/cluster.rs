@@ -181,12 +181,12 @@ impl Health {
 }
 
 impl<'a> Cluster<'a> {
-    /// Indexes a reply. Fails with `NotReady` if the responding node has no routing table, which means that there is no
-    /// cluster yet.
+    /// Indexes a reply. Fails with `NotReady` if the responding node has no routing table yet.
     pub fn new(reply: &'a v1::StatusReply) -> Result<Self, Error> {
         let Some(table) = &reply.table else {
             return Err(Error::refused(ErrorKind::NotReady {
-                reason: "the node has no routing table; has `annulus init` been run?".to_owned(),
+                reason: "the node has not received the routing table from the manager yet"
+                    .to_owned(),
             }));
         };
         let mut cluster = Self {

@@ -19,7 +19,7 @@ use crate::join::HostStarter;
 use crate::local::Local;
 use crate::report::replicas::ReplicaReporter;
 use crate::store::Store;
-use crate::view::{ClusterView, ManagerLeader, NO_CLUSTER};
+use crate::view::{ClusterView, ManagerLeader};
 
 pub(crate) struct PeerService {
     pub(crate) local: Arc<Local>,
@@ -45,7 +45,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::Frame>>,
     ) -> Result<Response<FrameStream>, Status> {
-        let host = self.view.opening_host().ok_or_else(|| Status::unavailable(NO_CLUSTER))?;
+        let host =
+            self.view.opening_host().ok_or_else(|| to_status(self.view.serving.not_ready()))?;
         Ok(Response::new(host.accept_link(request.into_inner())))
     }
 
@@ -53,7 +54,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
     ) -> Result<Response<v1::SnapshotReply>, Status> {
-        let host = self.view.opening_host().ok_or_else(|| Status::unavailable(NO_CLUSTER))?;
+        let host =
+            self.view.opening_host().ok_or_else(|| to_status(self.view.serving.not_ready()))?;
         host.accept_snapshot(request.into_inner()).await.map(Response::new)
     }
 

@@ -67,7 +67,11 @@ impl Snapshot {
         let (finished_us, at_ms) = (local.env.clock.monotonic_us(), local.env.clock.wall_ms());
         let mut view = json!({ "node": local.info.id.0, "at_ms": at_ms });
         let Some(assessment) = assessment else {
-            view["verdict"] = waiting(local.info.id.0, readiness.not_ready());
+            view["verdict"] = waiting(
+                local.info.id.0,
+                readiness.not_ready(),
+                sources.view.serving.knows_cluster(),
+            );
             return Self { json: view.to_string(), finished_us, ..Self::default() };
         };
         let (measurements, mut hot) =
@@ -126,13 +130,25 @@ fn describe_quota(usage: &v1::QuotaUsage) -> Option<Value> {
 }
 
 /// Takes the place of the verdict while the node is not part of a running cluster.
-fn waiting(id: u32, reason: Option<String>) -> Value {
+fn waiting(id: u32, reason: Option<String>, knows_cluster: bool) -> Value {
+    let action = if knows_cluster {
+        "Wait, or open the console of another node. If this lasts, check the node's log."
+    } else {
+        "For a new cluster, run `annulus init`. Otherwise check the node's log and its `--join` addresses."
+    };
+    let reason = reason.as_deref().unwrap_or("is starting");
+    // Some reasons have their own subject.
+    let problem = if reason.starts_with("is ") || reason.starts_with("has ") {
+        format!("Node {id} {reason}.")
+    } else {
+        format!("Node {id} is not ready: {reason}.")
+    };
     let finding = json!({
         "check": "not-serving",
         "severity": "warning",
         "node": id,
-        "problem": format!("Node {id} {}.", reason.as_deref().unwrap_or("is starting")),
-        "action": "For a new cluster, run `annulus init`. Otherwise check the node's log and its `--join` addresses.",
+        "problem": problem,
+        "action": action,
     });
     json!({ "level": "waiting", "headline": "This node is not serving yet.", "findings": [finding], "skipped": [] })
 }
