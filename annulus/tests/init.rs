@@ -3,6 +3,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "the tests prepare real data directories")]
 
+mod starting;
+
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};

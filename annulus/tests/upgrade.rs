@@ -81,7 +81,9 @@ async fn existing_cluster_keeps_its_version_until_the_operator_finishes_the_upgr
         kvctl(&cluster, "upgrade status").await.outcome().1["nodes"][2]["state"] == "unknown"
     };
     wait_until("node 3 is unknown", READY, is_unknown).await.unwrap();
-    let (code, error) = kvctl(&cluster, "upgrade finish --yes").await.outcome();
+    let started = tokio::time::Instant::now();
+    let (code, error) = kvctl(&cluster, "upgrade finish --yes --timeout 4s").await.outcome();
+    assert!(started.elapsed().as_secs() >= 4, "the command waits for the node until its timeout");
     assert_eq!(code, 2);
     assert!(error["message"].as_str().unwrap().contains("node 3 does not respond"), "{error}");
     let refused = client.admin().finish_upgrade().await.unwrap_err();

@@ -81,7 +81,8 @@ impl Admin {
         }
     }
 
-    /// Sets the deadline of each call, including retries. Defaults to the client's deadline and is capped at 60 s.
+    /// Sets the deadline of each call, including retries. Defaults to the client's deadline and is capped at 60 s,
+    /// except for [`Admin::verify`].
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
@@ -94,6 +95,16 @@ impl Admin {
         message: Q,
         rpc: Rpc<Q, R>,
     ) -> Result<R, Error> {
+        self.call_within(self.client.span(self.deadline), access, message, rpc).await
+    }
+
+    async fn call_within<Q: AdminRequest, R: Send + 'static>(
+        &self,
+        span: Duration,
+        access: Access,
+        message: Q,
+        rpc: Rpc<Q, R>,
+    ) -> Result<R, Error> {
         let send = move |channel: Channel, header: v1::RequestHeader, limit: Limits| {
             let mut message = message.clone();
             message.set_header(header);
@@ -102,7 +113,7 @@ impl Admin {
             Box::pin(async { Ok(sending.await?.map(|reply| Box::new(reply) as AnyReply)) })
                 as ReplyFuture<AnyReply>
         };
-        let reply = Box::pin(self.client.run_admin(access, self.deadline, &send)).await?;
+        let reply = Box::pin(self.client.run_admin(access, span, &send)).await?;
         Ok(*reply.downcast().expect("`rpc` returns an R"))
     }
 
@@ -413,16 +424,21 @@ impl Admin {
 
     /// Checks that a group's voters hold the same data, by comparing digests taken at one log entry.
     ///
-    /// Each voter reads all of the group's data and changes nothing. If a voter does not respond, the call takes the
-    /// whole deadline and the reply reports that voter. Dropping the future cancels the call.
+    /// Each voter reads all of the group's data and changes nothing. That can take long, so the deadline may be up to
+    /// a day, but a refused call is retried for only 60 s. A voter that is unreachable, stalled or busy with other
+    /// digests gets the verdict `Unknown`. Dropping the future cancels the call.
     ///
     /// # Errors
     /// `BadRequest` if the group does not exist. `NoQuorum` or `NotReady` if the group has no leader, or the leader's
     /// digest is not ready in time.
     pub async fn verify(&self, group: u64) -> Result<v1::VerifyReply, Error> {
         let message = v1::VerifyRequest { header: None, group };
+        let span = self
+            .deadline
+            .unwrap_or(self.client.uncapped_deadline())
+            .min(limits::MAX_VERIFY_DEADLINE);
         // `Access::Read` would time out each attempt too early, and retry while the first scan is still running.
-        let request = self.call(Access::Write, message, rpc!(verify));
+        let request = self.call_within(span, Access::Write, message, rpc!(verify));
         let nothing = MayHaveApplied::No;
         request.await.map_err(|error| Error { may_have_applied: nothing, op: None, ..error })
     }

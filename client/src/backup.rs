@@ -87,8 +87,9 @@ impl Client {
     /// most a second. Before that, new transactions wait until the current ones have finished. Each leader
     /// needs disk space for a copy of its shards.
     ///
-    /// A failed cut is attempted at least ten times, and for a minute while a group has no leader. The client's
-    /// deadline applies to each request, not to the whole call; one below 5 s shortens that minute in proportion.
+    /// A failed cut is attempted at least ten times, and for a minute while a group has no leader or the nodes are busy
+    /// with other backups. The client's deadline applies to each request, not to the whole call; one below 5 s shortens
+    /// that minute in proportion, and one above a minute replaces it.
     ///
     /// # Errors
     /// `NotReady` if the last attempt fails; the reason names the slow, missing or full nodes. `BadRequest` if a node
@@ -192,7 +193,7 @@ impl Backup {
     /// that revision. Shards may be read concurrently, in any order, and more than once.
     ///
     /// The stream checks each value against its checksum, and the number of keys against [`BackupShard::keys`]. It ends
-    /// after its first error. It waits for an unreachable node as long as [`Client::backup`] waits for a leader,
+    /// after its first error. It waits for an unreachable node for up to a minute, like [`Client::backup`],
     /// because a finished copy survives a restart. `NotReady` means that the node has stayed away or has lost its copy,
     /// and that a new backup is needed.
     pub fn read(

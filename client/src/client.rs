@@ -67,6 +67,7 @@ pub struct Client {
 struct Inner {
     env: Env,
     deadline: Duration,
+    uncapped_deadline: Duration,
     channels: Arc<Channels>,
     cache: Arc<Mutex<RouteCache>>,
     /// Notified on the first reply from a newly elected leader.
@@ -125,22 +126,34 @@ impl Client {
         self.inner.counters.read()
     }
 
-    /// Fetches the current routing table from any node.
+    /// Fetches the current routing table from any node. Waits for nodes that are restarting.
     ///
     /// # Errors
-    /// Fails if no node provides a table before the deadline.
+    /// Fails if no node provides a table before the deadline, and at once if there is no cluster yet.
     pub async fn routes(&self) -> Result<Arc<RoutingTable>, Error> {
-        Ok(self.inner.refresh(self.inner.deadline).await.map_err(Failure::into_error)?)
+        let inner = &*self.inner;
+        Ok(Box::pin(inner.outlast_restart(|left| inner.refresh(left), |_| true)).await?)
     }
 
     /// Returns the cluster status as collected by the first endpoint that responds. With `local`, returns only that
-    /// node's status.
+    /// node's status. Waits for endpoints that are restarting.
     ///
     /// # Errors
     /// If every endpoint fails, returns a node's error, or else the reason why each was unreachable.
     pub async fn status(&self, local: bool) -> Result<v1::StatusReply, Error> {
+        let ask = |left| self.ask_for_status(local, left);
+        // A node that has just joined does not know the other nodes yet.
+        let is_complete = |reply: &v1::StatusReply| local || reply.table.is_some();
+        Ok(Box::pin(self.inner.outlast_restart(ask, is_complete)).await?)
+    }
+
+    async fn ask_for_status(
+        &self,
+        local: bool,
+        span: Duration,
+    ) -> Result<v1::StatusReply, Failure> {
         let inner = &*self.inner;
-        let deadline = Deadline::after(&inner.env.clock, inner.deadline);
+        let deadline = Deadline::after(&inner.env.clock, span);
         let header = v1::RequestHeader::from(&inner.header());
         let mut endpoints = inner.cache.lock().endpoints().to_vec();
         // Try the endpoint that last responded first. The sort is stable, so the others keep their order.
@@ -152,7 +165,7 @@ impl Client {
                 send_status(channel, header.clone(), local, limit)
             })
         });
-        Ok(asked.await.map_err(Failure::into_error)?.1)
+        Ok(asked.await?.1)
     }
 
     /// Initializes the cluster through the first endpoint, which can take up to 30 s. Pass 0 for a default: 128 shards,

@@ -39,6 +39,11 @@ fn patience(client: &Client) -> Duration {
     client.default_deadline().saturating_mul(12).min(Duration::from_secs(60))
 }
 
+/// How long to wait where a new cut would not help, for example behind other backups.
+fn full_patience(client: &Client) -> Duration {
+    patience(client).max(client.uncapped_deadline())
+}
+
 /// Takes a cut, and returns it with the number of attempts. A hold that was too short is doubled.
 pub(super) async fn take(
     client: &Client,
@@ -78,7 +83,8 @@ pub(super) async fn take(
         let reason = reason_of(&error);
         tracing::debug!(attempt, reason, "failed to take a cut");
         // A hold that lapses has paused writes, so those are not repeated for long.
-        if attempt >= ATTEMPTS && (lapses >= ATTEMPTS || started.elapsed() >= patience(client)) {
+        if attempt >= ATTEMPTS && (lapses >= ATTEMPTS || started.elapsed() >= full_patience(client))
+        {
             return Err(not_ready(format!("the backup failed {attempt} times: {reason}")));
         }
         on_retry(&reason);
@@ -189,9 +195,13 @@ impl Nodes {
                 ErrorKind::Overloaded => {}
                 _ => drop(addresses.turn.fetch_max(turn + 1, Relaxed)),
             }
-            // The node has left the cluster, or has gone back to a release without backups.
-            let is_gone = matches!(error.kind, ErrorKind::BadRequest { .. });
-            if started.elapsed() >= if is_gone { span } else { patience(&self.client) } {
+            let limit = match error.kind {
+                // The node has left the cluster, or has gone back to a release without backups.
+                ErrorKind::BadRequest { .. } => span,
+                ErrorKind::Overloaded => full_patience(&self.client),
+                _ => patience(&self.client),
+            };
+            if started.elapsed() >= limit {
                 let reason = reason_of(&error);
                 return Err(not_ready(format!(
                     "cannot read the backup from node {node}: {reason}"

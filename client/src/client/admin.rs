@@ -20,22 +20,25 @@ use crate::retry::{Access, Failure, Retry, Step};
 pub(crate) type AnyReply = Box<dyn Any + Send>;
 
 impl Client {
-    /// Retries until the call succeeds, fails permanently or times out.
+    /// Retries until the call succeeds, fails permanently or times out. An attempt may last until `span` ends, but
+    /// none starts after [`limits::MAX_DEADLINE`].
     pub(crate) async fn run_admin(
         &self,
         access: Access,
-        deadline: Option<Duration>,
+        span: Duration,
         send: &(dyn Fn(Channel, v1::RequestHeader, Limits) -> ReplyFuture<AnyReply> + Sync),
     ) -> Result<AnyReply, Error> {
         let inner = &*self.inner;
-        let span = deadline.unwrap_or(inner.deadline).min(limits::MAX_DEADLINE);
         let deadline = Deadline::after(&inner.env.clock, span);
+        let last_start = Deadline::after(&inner.env.clock, limits::MAX_DEADLINE);
         let mut retry = Retry::new(access, false);
         let mut turn = 0;
         let mut redirect = None;
         let mut ruled_out = BTreeSet::new();
         let mut work = access.attempt_limit(span);
-        while let Some(left) = deadline.left() {
+        while let Some(left) = deadline.left()
+            && last_start.left().is_some()
+        {
             let addr = redirect.take().unwrap_or_else(|| inner.source(turn));
             turn += 1;
             let header = v1::RequestHeader::from(&inner.header());

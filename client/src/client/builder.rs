@@ -72,7 +72,8 @@ impl Builder {
         self
     }
 
-    /// Sets the default deadline for calls and for [`Builder::connect`]. Defaults to 5 s and is capped at 60 s.
+    /// Sets the default deadline for calls and for [`Builder::connect`]. Defaults to 5 s and is capped at 60 s,
+    /// except for [`Client::backup`] and [`crate::Admin::verify`].
     #[must_use]
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
@@ -229,6 +230,7 @@ impl Builder {
         let inner = Inner {
             channels,
             deadline: self.deadline.min(limits::MAX_DEADLINE),
+            uncapped_deadline: self.deadline,
             cache: Arc::new(Mutex::new(routes)),
             elected: Notify::new(),
             refreshing: Arc::default(),

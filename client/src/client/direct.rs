@@ -20,6 +20,13 @@ impl Client {
         self.inner.deadline
     }
 
+    /// The deadline that the client was built with, which may exceed that of a request. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uncapped_deadline(&self) -> Duration {
+        self.inner.uncapped_deadline
+    }
+
     /// The routing table of the node at `addr`, if it provides one.
     pub(crate) async fn routes_at(&self, addr: &str) -> Option<RoutingTable> {
         let span = self.default_deadline();

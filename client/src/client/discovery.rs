@@ -65,6 +65,44 @@ impl Inner {
         Err(failure.unwrap_or_else(|| Failure::combine(Vec::new())).into_error())
     }
 
+    /// Repeats a read until the default deadline while the nodes are unreachable, ask for a retry, or give an incomplete
+    /// reply. A starting member asks for a retry, whereas a node without a cluster does not. `ask` gets the time left.
+    pub(super) async fn outlast_restart<T, F>(
+        &self,
+        ask: impl Fn(Duration) -> F,
+        is_complete: impl Fn(&T) -> bool,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let deadline = Deadline::after(&self.env.clock, self.deadline);
+        let mut backoff = Backoff::new();
+        let mut result = ask(self.deadline).await;
+        loop {
+            let mut asked_to_wait = Duration::ZERO;
+            let should_retry = match &result {
+                Ok(reply) => !is_complete(reply),
+                Err(Failure::Reported(error)) => {
+                    asked_to_wait = Duration::from_millis(error.retry_after_ms.into());
+                    error.retry_after_ms > 0
+                }
+                Err(_) => self.channels.tls_failure(&self.sources()).is_none(),
+            };
+            if !should_retry {
+                break;
+            }
+            let pause = backoff.pause(self.env.random.u64()).max(asked_to_wait);
+            // The last attempt needs time too, or its timeout would hide the reason.
+            let left = deadline.left().unwrap_or_default();
+            if left <= 2 * pause {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            result = ask(left.saturating_sub(pause)).await;
+        }
+        result.map_err(Failure::into_error)
+    }
+
     /// Like [`Self::ensure_routes`], but waits for nodes that are not ready yet.
     pub(super) async fn await_routes(&self, limit: Duration) -> Result<(), Error> {
         let (deadline, mut backoff) = (Deadline::after(&self.env.clock, limit), Backoff::new());

@@ -228,6 +228,38 @@ async fn watches_and_scans_wait_for_a_node_that_is_not_ready_to_send_routes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn routes_wait_for_a_restart_but_not_for_a_cluster_to_be_created() {
+    let cluster = Cluster::start(None);
+    let client = || cluster.builder().endpoints([addr(1)]).connect_lazily().unwrap();
+    client().routes().await.unwrap_err();
+    assert_eq!(cluster.table_fetches(), [1, 0, 0]);
+
+    let stopped = cluster.refuse_at(1);
+    cluster.node(1).state.lock().table = Some(table(1, None));
+    cluster.node(1).state.lock().is_starting = true;
+    let client = client();
+    let (routes, ()) = tokio::join!(client.routes(), async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.accept_at(1, stopped);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.node(1).state.lock().is_starting = false;
+    });
+    assert_eq!(routes.unwrap().version, TableVersion(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_keeps_trying_for_a_deadline_of_over_a_minute() {
+    let cluster = Cluster::start(None);
+    cluster.refuse_at(1);
+    let deadline = Duration::from_secs(300);
+    let client =
+        cluster.builder().endpoints([addr(1)]).deadline(deadline).connect_lazily().unwrap();
+    let started = tokio::time::Instant::now();
+    client.backup().await.unwrap_err();
+    assert!(started.elapsed() >= deadline, "it gave up after {:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn connect_fails_when_no_node_is_reachable() {
     let cluster = Cluster::start(Some(table(1, Some(1))));
     for id in 1..=3 {

@@ -109,6 +109,8 @@ pub const SHARDS: u32 = 1024;
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum deadline. Longer deadlines are clamped to it.
 pub const MAX_DEADLINE: Duration = Duration::from_secs(60);
+/// The maximum deadline of a replica comparison, which reads all rows of a group.
+pub const MAX_VERIFY_DEADLINE: Duration = Duration::from_hours(24);
 /// A recovery raises a shard's epoch to the next multiple of this, beyond any epoch that only lost nodes knew.
 pub const RECOVERY_EPOCH_GAP: u64 = 1 << 20;
 /// A recovery raises a shard's revision by at least this, which is more than a shard reaches in a year.

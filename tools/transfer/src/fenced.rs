@@ -11,7 +11,8 @@ use annulus_runtime::{BootTime, Clock};
 use annulus_types::limits::{TXN_BYTES, TXN_KEYS, VALUE_BYTES};
 use bytes::Bytes;
 
-const DEADLINE: Duration = Duration::from_secs(15);
+/// A write gets this long even if the deadline of the client is shorter.
+const MIN_DEADLINE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
 pub struct Write {
@@ -70,9 +71,13 @@ impl<'a> FencedWriter<'a> {
         Self { client, key, version }
     }
 
+    fn deadline(&self) -> Duration {
+        self.client.uncapped_deadline().max(MIN_DEADLINE)
+    }
+
     /// Starts a transaction that only guards the marker. Several of them can run at once.
     pub fn guarded(&self) -> Txn {
-        self.client.txn().expect_version(self.key.clone(), self.version).deadline(DEADLINE)
+        self.client.txn().expect_version(self.key.clone(), self.version).deadline(self.deadline())
     }
 
     /// Stores `marker` with `writes`, if the keys in `absent` do not exist. This fences off all earlier writes.
@@ -102,7 +107,7 @@ impl<'a> FencedWriter<'a> {
             Some((value, None)) => batch.put(write.key, value),
             Some((value, Some(ttl))) => batch.put_with_ttl(write.key, value, ttl),
         });
-        batch.deadline(DEADLINE).await?;
+        batch.deadline(self.deadline()).await?;
         Ok(())
     }
 }

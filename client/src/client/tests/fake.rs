@@ -61,6 +61,8 @@ pub(super) struct NodeState {
     pub(super) received: Vec<v1::RequestHeader>,
     pub(super) table: Option<RoutingTable>,
     pub(super) table_fetches: usize,
+    /// Whether the node refuses to send its table, as a member does while it starts.
+    pub(super) is_starting: bool,
     /// The term reported in receipts.
     pub(super) term: u64,
     /// The node's stale copy of the shard, if it is partitioned from the others.
@@ -513,6 +515,12 @@ impl Routes for Node {
         }
         let mut state = self.state.lock();
         state.table_fetches += 1;
+        if state.is_starting {
+            return Err(status_of(&NodeError {
+                retry_after_ms: 20,
+                ..NodeError::not_ready("starting")
+            }));
+        }
         match &state.table {
             Some(table) => Ok(Response::new(v1::RoutingTable::from(table))),
             None => {

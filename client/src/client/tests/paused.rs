@@ -18,7 +18,7 @@ async fn admin_call_without_routes_skips_a_paused_endpoint() {
         let cluster = Cluster::start(Some(table(1, Some(2))));
         let _backlog = cluster.pause_at(1);
         let client = cluster.builder().connect_lazily().unwrap();
-        client.run_admin(access, Some(Duration::from_secs(1)), &send).await.unwrap();
+        client.run_admin(access, Duration::from_secs(1), &send).await.unwrap();
     }
 }
 
@@ -26,11 +26,11 @@ async fn admin_call_without_routes_skips_a_paused_endpoint() {
 async fn admin_call_without_routes_leaves_an_endpoint_that_stops_responding() {
     let cluster = Cluster::start(Some(table(1, Some(2))));
     let client = cluster.builder().connect_lazily().unwrap();
-    client.run_admin(Access::Read, None, &send).await.unwrap();
+    client.run_admin(Access::Read, client.span(None), &send).await.unwrap();
     // Simulated time advances only when the handshake has finished.
     tokio::time::sleep(Duration::from_secs(1)).await;
     cluster.node(1).state.lock().is_frozen.send_replace(true);
-    client.run_admin(Access::Read, None, &send).await.unwrap();
+    client.run_admin(Access::Read, client.span(None), &send).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

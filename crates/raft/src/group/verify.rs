@@ -16,6 +16,7 @@
 //! Unreadable rows on the leader fail the comparison. If a node skipped a digest because it was busy, the caller
 //! retries with a new digest entry.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,10 +44,11 @@ const MOVE_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many digest entries a comparison before a promotion proposes while the member's node keeps skipping them.
 const MAX_DIGEST_ATTEMPTS: u32 = 4;
 
+const LEADER_BUSY: &str = "the leader's node is busy with other digests";
 const OUTVOTED: &str = "the replica's state differs from the majority of its group";
 
-/// The time allowed for a replica to apply the log entry that requests the digest.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a voter may neither hash a row nor get closer to the digest entry.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of comparing one replica with the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,6 +113,22 @@ fn verdict_of(own: &Digest, found: &Found) -> Verdict {
     }
 }
 
+/// Returns once `progress` has stayed the same for a whole `period`.
+async fn until_stalled<F>(period: Duration, progress: impl Fn() -> F)
+where
+    F: Future<Output = Option<u64>>,
+{
+    let mut before = progress().await;
+    loop {
+        tokio::time::sleep(period).await;
+        let after = progress().await;
+        if after == before {
+            return;
+        }
+        before = after;
+    }
+}
+
 impl Group {
     /// Returns whether a member's state equals the leader's at a new digest entry. The comparison may take any time,
     /// but must make progress within every `limit`. Changes no data and is cancel-safe.
@@ -165,28 +183,33 @@ impl Group {
         Ok(verdict == Verdict::Equal)
     }
 
-    /// Compares all voters at a new digest entry. A voter is unknown if it does not report within `limit` or is
-    /// unreachable for a second. Learners are skipped, because they are compared before promotion. Changes no data and
-    /// is cancel-safe.
+    /// Compares all voters at a new digest entry. A voter is unknown if it does not report within `limit`, stops
+    /// making progress, or is unreachable for a second. Learners are skipped, because they are compared before
+    /// promotion. Changes no data and is cancel-safe.
     ///
     /// # Errors
     /// `NotLeader` or `NoQuorum` if this replica is not the leader or has no valid lease. `NotReady` if the leader's
     /// own digest is missing or late; a retry proposes a new entry.
     pub async fn verify_voters(&self, limit: Duration) -> Result<Comparison, Error> {
         let started = self.env.clock.boot();
-        let led = tokio::time::timeout(limit, Box::pin(self.lead_digest())).await;
-        let Ok(led) = led else {
-            return Err(Error::not_ready("the leader's own digest was not ready in time"));
+        let own_progress = || ready(Some(self.work().hashed_chunks));
+        let (at, own) = tokio::select! {
+            biased;
+            led = Box::pin(self.lead_digest()) => led?,
+            _ = tokio::time::timeout(limit, until_stalled(STALL_TIMEOUT, own_progress)) => {
+                return Err(Error::not_ready("the leader's own digest was not ready in time"));
+            }
         };
-        let (at, own) = led?;
         let took = self.env.clock.boot().since(started);
-        // Followers have as much to hash as the leader. Cap the wait, in case one has stopped applying entries.
-        let left = limit.saturating_sub(took).min(took * 4 + CATCH_UP_TIMEOUT);
+        let left = limit.saturating_sub(took);
+        // A follower of release 0.1.2 reports no progress, but it has as much to hash as the leader.
+        let stall_timeout = took * 4 + STALL_TIMEOUT;
         let mut others: Vec<MemberView> = self.membership().members;
         let mine = others.iter().find(|member| member.replica == self.replica()).copied();
         let Some(mine) = mine else { return Err(self.not_leader()) };
         others.retain(|member| member.voter && member.replica != mine.replica);
-        let pending = others.iter().map(|member| self.compare_other(*member, at, &own, left));
+        let pending =
+            others.iter().map(|member| self.compare_other(*member, at, &own, left, stall_timeout));
         let others = join_all(pending).await;
         let leader = ComparedReplica {
             replica: mine.replica,
@@ -227,6 +250,10 @@ impl Group {
     async fn lead_digest(&self) -> Result<(EntryId, Arc<Digest>), Error> {
         self.check_trusted()?;
         self.require_lease()?;
+        // The followers would hash their rows in vain, and skip the digests of other groups meanwhile.
+        if self.snapshots.are_digests_busy() {
+            return Err(Error::not_ready(LEADER_BUSY));
+        }
         let at = self.propose_digest().await?;
         Ok((at, self.own_digest(at).await?))
     }
@@ -237,12 +264,15 @@ impl Group {
         at: EntryId,
         own: &Digest,
         limit: Duration,
+        stall_timeout: Duration,
     ) -> ComparedReplica {
         let (replica, node) = (member.replica, member.node);
         let pending = Box::pin(self.digest_of(replica, node, at, UNREACHABLE_TIMEOUT));
-        let found = match tokio::time::timeout(limit, pending).await {
-            Ok(found) => found,
-            Err(_) => Err(timeout_error(replica, node)),
+        let stalled = Box::pin(until_stalled(stall_timeout, || self.progress_of(member, at)));
+        let found = tokio::select! {
+            biased;
+            found = pending => found,
+            _ = tokio::time::timeout(limit, stalled) => Err(timeout_error(replica, node)),
         };
         let verdict = match &found {
             Ok(found) => verdict_of(own, found),
@@ -258,6 +288,18 @@ impl Group {
             Err(error) => (None, error.kind.to_string()),
         };
         ComparedReplica { replica, node, verdict, digest, reason }
+    }
+
+    /// Returns a number that grows while a member applies its log up to `at` or hashes its rows.
+    async fn progress_of(&self, member: MemberView, at: EntryId) -> Option<u64> {
+        let route = Route { group: self.id(), from: self.replica(), to: member.replica };
+        let request = Body::Membership(v1::MembershipRequest::default());
+        let Ok(Body::MembershipReply(reply)) =
+            self.links.request(member.node, route, request).await
+        else {
+            return None;
+        };
+        reply.work.map(|work| work.applied_index.min(at.index).saturating_add(work.hashed_chunks))
     }
 
     fn log_difference(&self, replica: ReplicaId, node: NodeId, at: EntryId, verdict: Verdict) {
@@ -285,7 +327,7 @@ impl Group {
                 Some(Outcome::Ready(digest)) => return Ok(digest),
                 Some(Outcome::Pending) => {}
                 Some(Outcome::Busy) | None => {
-                    return Err(Error::not_ready("the leader's node is busy with other digests"));
+                    return Err(Error::not_ready(LEADER_BUSY));
                 }
                 Some(Outcome::Unreadable(reason)) => {
                     let reason = format!("cannot read the leader's rows: {reason}");

@@ -136,7 +136,7 @@ pub async fn upgrade(context: &Context, args: &Upgrade) -> Result<Answer, Error>
         return Ok(answer(context.format, view, &reports));
     };
     let client = context.connect_for_bulk().await?;
-    let mut status = checked_status(&client).await.map_err(nothing_applied)?;
+    let mut status = checked_status(&client, context.limit).await.map_err(nothing_applied)?;
     if !consent.dry_run {
         if status.version < status.newest_version {
             let change = format!(
@@ -215,7 +215,9 @@ async fn fetch(client: &Client) -> Result<Fetched, Error> {
 }
 
 /// Returns the status if the upgrade can be finished, and otherwise an error that names the nodes in the way.
-async fn checked_status(client: &Client) -> Result<v1::UpgradeStatus, Error> {
+/// Nodes that have not reported their version are awaited for `limit`.
+async fn checked_status(client: &Client, limit: Duration) -> Result<v1::UpgradeStatus, Error> {
+    let started = tokio::time::Instant::now();
     let mut polls = 0;
     loop {
         let status = match fetch(client).await? {
@@ -229,7 +231,9 @@ async fn checked_status(client: &Client) -> Result<v1::UpgradeStatus, Error> {
         };
         match status.check_nodes() {
             Err(refusal) if status.version < status.newest_version => {
-                if polls == GRACE_POLLS {
+                let mut reported = status.nodes.iter().filter_map(|node| node.supported_version);
+                let has_old_node = reported.any(|version| version < status.newest_version);
+                if polls >= GRACE_POLLS && (has_old_node || started.elapsed() >= limit) {
                     return Err(refusal.into());
                 }
             }

@@ -8,10 +8,12 @@
 //! reported. The exit code reflects the worst verdict, and a difference is worse than unknown.
 //!
 //! A shard counts as compared only if the leader's digest includes it. A split or a merge may have moved it meanwhile,
-//! so unchecked shards are looked up in a new routing table, and checked in their new groups.
+//! so unchecked shards are looked up in a new routing table, and checked in their new groups. `retry` does that, and
+//! also checks a group again if one of its replicas was busy or starting.
+
+mod retry;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_client::{Client, Error};
@@ -30,8 +32,9 @@ use crate::output::{Answer, Format};
 
 pub const HELP: &str = "\
 Every voter of a group computes a digest of its stored data at the same log index, and the leader compares
-the digests. Groups are checked one at a time. Each check reads all rows of the group and can take up to a
-minute, so set --timeout to suit the amount of data. A replica with unreadable rows is replaced.
+the digests. Groups are checked one at a time. Each check reads all rows of the group and waits for replicas
+that are busy or starting, so set --timeout to suit the amount of data. A replica with unreadable rows is
+replaced.
 
 Examples:
   kvctl verify --timeout 10m
@@ -48,10 +51,6 @@ const MANAGER: u64 = 0;
 /// A group is skipped if less time than this remains.
 const MIN_TIME_PER_GROUP: Duration = Duration::from_millis(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
-/// A shard is checked in at most this many groups, if it keeps moving.
-const MAX_ROUNDS: u32 = 3;
-/// How long the routing table may take to show the child of a split or a merge.
-const MAX_ROUTES_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct Verify {
@@ -113,23 +112,11 @@ pub async fn verify(context: &Context, args: &Verify) -> Result<Answer, Error> {
     let client = context.connect().await?;
     let table = client.routes().await?;
     let mut names = GroupNames::of(&table);
-    let mut pending = groups_to_check(&table, args.shard)?;
     let mut views = Vec::new();
-    for round in 1..=MAX_ROUNDS {
-        for (group, shards) in pending {
-            views.extend(Box::pin(check(context, &client, group, shards, args.shard)).await?);
-        }
-        if round == MAX_ROUNDS || !views.iter().any(GroupView::is_unchecked) {
-            break;
-        }
-        let limit = MAX_ROUTES_WAIT.min(context.budget() / 2);
-        let Some(table) = Box::pin(await_new_owners(&client, &views, limit)).await else { break };
-        names.add_new(&table);
-        pending = take_moved(&mut views, &table);
-        if pending.is_empty() {
-            break;
-        }
+    for (group, shards) in groups_to_check(&table, args.shard)? {
+        views.extend(Box::pin(check(context, &client, group, shards, args.shard)).await?);
     }
+    Box::pin(retry::check_unknown(context, &client, args.shard, &mut views, &mut names)).await?;
     Ok(answer(context.format, &views, args.shard, &names))
 }
 
@@ -158,32 +145,6 @@ async fn check(
             Ok(vec![GroupView { verdict: Verdict::Different, ..unknown }])
         }
     }
-}
-
-/// Rereads the routing table until all unchecked shards have another group, or for `limit`. Returns the last table.
-async fn await_new_owners(
-    client: &Client,
-    views: &[GroupView],
-    limit: Duration,
-) -> Option<Arc<RoutingTable>> {
-    let mut latest = None;
-    let poll = async {
-        loop {
-            if let Ok(table) = client.routes().await {
-                let have_moved = views.iter().filter(|view| view.is_unchecked()).all(|view| {
-                    view.shards.iter().all(|id| new_owner(&table, view.group, *id).is_some())
-                });
-                latest = Some(table);
-                if have_moved {
-                    return;
-                }
-            }
-            tokio::time::sleep(STATUS_INTERVAL).await;
-        }
-    };
-    // The shards that have not moved by then remain unknown.
-    let _ = tokio::time::timeout(limit, poll).await;
-    latest
 }
 
 /// The group of `shard`, unless that is still `group`.

@@ -2,7 +2,7 @@
 //!
 //! The cluster is balanced when the manager has nothing left to start and a new plan would be empty. The command exits
 //! with 1 if work remains that only an operator can start, or that a lasting fault prevents. Failed requests are
-//! retried for [`MAX_OUTAGE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
+//! retried for [`PATIENCE`], so the manager may change its leader meanwhile. Merges are awaited only if they are due.
 //! A repair or drain that waits for disk space is such a fault. Rebalancing that waits for space is only noted.
 //! So is an uneven size or load, even if the manager will correct it later.
 
@@ -37,7 +37,8 @@ const QUIET_GRACE: Duration = Duration::from_secs(10);
 const QUIET: &str = "no step is running, but a failed move awaits its retry, a vote of the manager is about to \
     move to another zone, a node lacks the latest routing table, or a group lacks its preferred leader; \
     run `kvctl doctor`";
-const MAX_OUTAGE: Duration = Duration::from_secs(30);
+/// How long requests may keep failing, unless `--timeout` is longer.
+const PATIENCE: Duration = Duration::from_secs(30);
 /// The time between checks for an obstacle. Two in a row must find one, so that a quick restart is tolerated.
 const OBSTACLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -206,7 +207,8 @@ pub async fn until_balanced(context: &Context) -> Result<Answer, Error> {
                 }
             }
             Err(error)
-                if exit_code(&error) == exit::UNAVAILABLE && answered.elapsed() < MAX_OUTAGE =>
+                if exit_code(&error) == exit::UNAVAILABLE
+                    && answered.elapsed() < PATIENCE.max(context.limit) =>
             {
                 screen.show_status(format!("waiting for the manager: {error}"));
             }

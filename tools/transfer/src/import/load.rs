@@ -36,8 +36,8 @@ const MAX_WINDOW_BYTES: usize = 16 * 1024 * 1024;
 /// While other clients write, a put is slow if it takes this much longer than twice the fastest one.
 const SHARED_QUEUE_DELAY: Duration = Duration::from_millis(2);
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// An import stops if the cluster refuses a single put as overloaded for this long.
-const MAX_OVERLOAD_WAIT: Duration = Duration::from_secs(60);
+/// An import stops if the cluster refuses a single put as overloaded for this long, or for a longer timeout.
+const OVERLOAD_PATIENCE: Duration = Duration::from_secs(60);
 
 /// Records in input order, with their numbers.
 pub type Batch = Vec<(u64, Record)>;
@@ -244,7 +244,8 @@ impl<S: Store> Loader<'_, S> {
     async fn repeat(&self, record: &Record, mut error: Error) -> Result<bool, Error> {
         let started = Instant::now();
         let may_wait = |error: &Error| {
-            error.kind == ErrorKind::Overloaded && started.elapsed() < MAX_OVERLOAD_WAIT
+            error.kind == ErrorKind::Overloaded
+                && started.elapsed() < OVERLOAD_PATIENCE.max(self.timeout)
         };
         let pause = |error: &Error| sleep(Duration::from_millis(error.retry_after_ms.into()));
         let mut is_first = true;

@@ -24,8 +24,8 @@ const MAX_CALLS_IN_FLIGHT: usize = 2_048;
 const MAX_BYTES_IN_FLIGHT: usize = 4 << 20;
 /// The client retries within `--timeout`. Further attempts carry a long restore through a longer outage.
 const MAX_ATTEMPTS: u32 = 3;
-/// How long one call may be refused as overloaded.
-const MAX_OVERLOAD: Duration = Duration::from_secs(600);
+/// How long one call may be refused as overloaded, unless `--timeout` is longer.
+const OVERLOAD_PATIENCE: Duration = Duration::from_secs(600);
 
 /// Repeats `call` while the cluster is overloaded or briefly unavailable. Its argument is the deadline for each of its
 /// requests: `limit`, or a longer one under a rate limit, where the requests wait for each other.
@@ -39,7 +39,7 @@ where
             Err(error) if is_unavailable(&error) => error,
             done => return done,
         };
-        if error.kind == ErrorKind::Overloaded && started.elapsed() < MAX_OVERLOAD {
+        if error.kind == ErrorKind::Overloaded && started.elapsed() < OVERLOAD_PATIENCE.max(limit) {
             deadline = MAX_DEADLINE;
         } else if attempts < MAX_ATTEMPTS {
             attempts += 1;

@@ -159,3 +159,35 @@ async fn unreachable_voter_gets_the_verdict_unknown() {
         cluster.group(2).verify_voters(TIMEOUT).await.expect_err("node 2 is not the leader");
     assert!(matches!(refused.kind, ErrorKind::NotLeader { .. }), "{refused:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_voter_is_awaited_for_as_long_as_it_makes_progress() {
+    let cluster = with_some_state(108, Weakened::default()).await;
+    let group = cluster.group(1);
+    let _stalled = cluster.hold_apply(2).await;
+    let slow = cluster.hold_apply(3).await;
+    let hashing = async {
+        pass(ms(30_000)).await;
+        cluster.host(3).stores.snapshots.activity.hashed(group.id());
+        pass(ms(35_000)).await;
+        drop(slow);
+    };
+    let comparing = tokio::time::timeout(ms(70_000), group.verify_voters(ms(600_000)));
+    let (found, ()) = tokio::join!(comparing, hashing);
+    let found = found.expect("the stalled voter is given up").expect("node 1 leads");
+    assert_eq!(
+        verdicts(&found.others),
+        [(NodeId(2), Verdict::Unknown), (NodeId(3), Verdict::Equal)]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_leader_does_not_make_its_followers_hash() {
+    let cluster = with_some_state(109, Weakened::default()).await;
+    let store = &cluster.host(1).stores.snapshots;
+    let _taken = Vec::from_iter(std::iter::from_fn(|| store.try_digest_permit()));
+    let refused = cluster.group(1).verify_voters(TIMEOUT).await.expect_err("node 1 is busy");
+    assert!(refused.is_retryable(), "{refused:?}");
+    pass(ms(500)).await;
+    assert_eq!(cluster.group(2).replica.digests.last(), None);
+}

@@ -1,8 +1,11 @@
 //! Tests of how `verify` interprets the leaders' replies.
 
-use annulus_types::{Epoch, GroupId, GroupRoute, NodeId, ShardId, ShardRoute};
+use annulus_types::{
+    Epoch, GroupId, GroupRoute, MemberRole, MemberRoute, NodeId, ReplicaId, ShardId, ShardRoute,
+};
 use serde_json::{Value, json};
 
+use super::retry::{Next, next_step};
 use super::*;
 
 const UNKNOWN: v1::Verdict = v1::Verdict::Unknown;
@@ -222,4 +225,40 @@ fn split_keeps_the_results_of_the_parent_and_of_other_groups() {
         (MANAGER, Vec::new(), Verdict::Unknown),
     ];
     assert_eq!(outline(&views), kept);
+}
+
+#[test]
+fn unknown_group_is_checked_again_only_if_that_can_succeed() {
+    let next = |view: &GroupView, member: u32, report: Option<v1::ReplicaStatus>| {
+        let mut table = routes();
+        table.groups[0].members = vec![MemberRoute {
+            node: NodeId(member),
+            replica: ReplicaId(1),
+            role: MemberRole::Voter,
+        }];
+        let info = Some(v1::NodeInfo { id: member, ..Default::default() });
+        let node = report.map(|replica| v1::NodeStatus {
+            info,
+            replicas: vec![replica],
+            ..Default::default()
+        });
+        next_step(
+            view,
+            &table,
+            &v1::StatusReply { nodes: Vec::from_iter(node), ..Default::default() },
+        )
+    };
+    let running = || v1::ReplicaStatus { group: 10, ..Default::default() };
+    let halted = v1::ReplicaStatus { halted: "corrupt".to_owned(), ..running() };
+    let leading = v1::ReplicaStatus { gate_open: true, ..running() };
+
+    let without_3 = compared(vec![silent(3)], None);
+    assert_eq!(next(&without_3, 3, Some(running())), Next::Check, "the replica was only busy");
+    assert_eq!(next(&without_3, 4, None), Next::Check, "the replica has moved");
+    assert_eq!(next(&without_3, 3, None), Next::Await(vec![3]), "the node may be starting");
+    assert_eq!(next(&without_3, 3, Some(halted)), Next::Await(vec![]), "the replica has halted");
+
+    let failed = view(10, vec![0, 2], None, Err("the connection broke".to_owned()));
+    assert_eq!(next(&failed, 3, Some(leading)), Next::Check, "the group has a leader again");
+    assert_eq!(next(&failed, 3, None), Next::Await(vec![3]), "the group has no leader");
 }
