@@ -10,7 +10,7 @@ use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
 use annulus_node::{Node, Options};
-use annulus_runtime::Env;
+use annulus_runtime::{Env, threads};
 use annulus_types::NodeId;
 use anyhow::Context as _;
 
@@ -87,7 +87,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, ExitCode> {
     // A woken task would run before the other calls of a burst, and send or propose each of them on its own.
     #[cfg(tokio_unstable)]
     builder.disable_lifo_slot();
-    builder.enable_all().build().map_err(|error| {
+    threads::build_runtime(&mut builder).map_err(|error| {
         stderr::print_and_flush(&format!("annulus: failed to start the async runtime: {error}"));
         ExitCode::from(3)
     })
@@ -155,6 +155,12 @@ pub fn main() -> ExitCode {
 fn run(cli: Cli) -> ExitCode {
     if matches!(cli.command, Command::Start(_) | Command::Statefulset { .. } | Command::Debug(_)) {
         hide_new_files();
+    }
+    if matches!(cli.command, Command::Start(_) | Command::Statefulset { .. } | Command::Redis(_))
+        && let Err(error) = stderr::start()
+    {
+        eprintln!("annulus: {error}");
+        return ExitCode::from(3);
     }
     match cli.command {
         Command::Start(flags) => run_node(*flags),

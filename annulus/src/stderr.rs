@@ -5,9 +5,10 @@
 //! counted if the queue is full or the write fails. Before the process exits, it waits a bounded time for the worker.
 
 use std::io::{self, Write};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use annulus_runtime::threads;
 use parking_lot::{Condvar, Mutex};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
@@ -15,22 +16,39 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 const MAX_QUEUED_LINES: usize = 4_096;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-static QUEUE: LazyLock<LineQueue> = LazyLock::new(|| LineQueue::spawn(io::stderr()));
+static QUEUE: OnceLock<LineQueue> = OnceLock::new();
 
 /// The queue in front of this process's stderr.
 pub(crate) fn queue() -> &'static LineQueue {
-    &QUEUE
+    QUEUE.get_or_init(|| LineQueue::spawn(io::stderr()))
+}
+
+/// Starts the queue's thread unless it runs already. [`queue`] would panic if that thread were refused.
+pub(crate) fn start() -> io::Result<()> {
+    if QUEUE.get().is_none() {
+        // The trace exporter starts two more, and a probe may count against the limit for a moment after its exit.
+        threads::check_available(4)?;
+        queue();
+    }
+    Ok(())
 }
 
 /// Writes `message` after all queued lines, and waits a bounded time for it.
 pub(crate) fn print_and_flush(message: &str) {
-    QUEUE.push(format!("{message}\n").as_bytes());
+    if start().is_err() {
+        // A closed stream is no reason to fail.
+        let _ = writeln!(io::stderr(), "{message}");
+        return;
+    }
+    queue().push(format!("{message}\n").as_bytes());
     flush();
 }
 
 /// Waits a bounded time until the queued lines are written.
 pub(crate) fn flush() {
-    QUEUE.drain(FLUSH_TIMEOUT);
+    if let Some(queue) = QUEUE.get() {
+        queue.drain(FLUSH_TIMEOUT);
+    }
 }
 
 /// A bounded, lossy queue in front of a writer that may block. Each write counts as one line.

@@ -7,7 +7,6 @@
 //! flood of them therefore hides neither other debug lines nor warnings. The rest is counted and reported each second.
 
 use std::collections::BTreeMap;
-use std::sync::Once;
 use std::time::Duration;
 
 use annulus_runtime::logging::{LEVEL_TARGET, LogLevel};
@@ -67,14 +66,16 @@ impl<S: Subscriber> Layer<S> for Filter {
     }
 
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        static REPORTER: Once = Once::new();
+        static HAS_REPORTER: Mutex<bool> = Mutex::new(false);
         if *event.metadata().level() != Level::DEBUG {
             return true;
         }
-        REPORTER.call_once(|| {
-            // Without the thread, debug lines end at their limit, and all other lines go on.
-            drop(std::thread::Builder::new().name("log limit".to_owned()).spawn(report_left_out));
-        });
+        if let Some(mut has_reporter) = HAS_REPORTER.try_lock()
+            && !*has_reporter
+        {
+            // If the thread is refused, the next debug line tries again.
+            *has_reporter = annulus_runtime::threads::spawn("log limit", report_left_out).is_ok();
+        }
         let metadata = event.metadata();
         let mut source = Source { target: metadata.target(), line: metadata.line(), kind: None };
         event.record(&mut source);

@@ -102,6 +102,11 @@ impl EngineError {
         Self::Failed { action, reason: reason.to_string() }
     }
 
+    /// The engine did not open because the process has reached its thread limit.
+    pub(crate) fn thread_refused() -> Self {
+        Self::failed(OPEN, annulus_runtime::threads::refused(&ErrorKind::QuotaExceeded.into()))
+    }
+
     pub(crate) fn does_not_open(dir: &Path, reason: impl Display) -> Self {
         Self::DoesNotOpen { dir: dir.display().to_string(), reason: reason.to_string() }
     }
@@ -120,6 +125,8 @@ pub(crate) fn is_environment_error(error: &io::Error) -> bool {
             | ErrorKind::PermissionDenied
             | ErrorKind::OutOfMemory
             | ErrorKind::Interrupted
+            // A thread was refused.
+            | ErrorKind::WouldBlock
     );
     by_kind || matches!(error.raw_os_error(), Some(ENFILE | EMFILE))
 }
@@ -135,6 +142,10 @@ pub(crate) fn catch_open_panic<T>(
         Ok(outcome) => outcome,
         Err(payload) => {
             let text = panic_text(&*payload);
+            // sled unwraps the error of a refused thread, which leaves only its text.
+            if text.contains("kind: WouldBlock") {
+                return Err(EngineError::thread_refused());
+            }
             Err(EngineError::does_not_open(dir, format!("panicked: {text}")))
         }
     }
@@ -171,6 +182,14 @@ mod tests {
             assert_eq!(error.to_string(), text);
         }
         assert_eq!(catch_open_panic(dir, || Ok(7)).unwrap(), 7);
+    }
+
+    #[test]
+    fn refused_thread_is_not_corruption() {
+        assert!(is_environment_error(&ErrorKind::WouldBlock.into()));
+        let open = || panic!("on an `Err` value: Os {{ code: 11, kind: WouldBlock }}");
+        let outcome: Result<(), _> = catch_open_panic(Path::new("somewhere"), open);
+        assert!(matches!(outcome, Err(EngineError::Failed { .. })), "{outcome:?}");
     }
 
     #[test]

@@ -268,8 +268,8 @@ impl FjallEngine {
             let threads = writer::start(&shared, numbers).map_err(unusable)?.into();
             let mut closing = CloseGuard { shared: Some(Arc::clone(&shared)), threads };
             let reclaimer = Reclaimer::new(&shared, options);
-            let reclaiming = thread::Builder::new().name("engine reclaim".to_owned());
-            closing.threads.push(reclaiming.spawn(|| reclaimer.run()).map_err(unusable)?);
+            let reclaiming = annulus_runtime::threads::spawn("engine reclaim", || reclaimer.run());
+            closing.threads.push(reclaiming.map_err(unusable)?);
             Ok(Self { shared, _close_guard: closing })
         })
     }
@@ -556,6 +556,9 @@ fn open_error(dir: &Path, error: &::fjall::Error) -> EngineError {
         ::fjall::Error::Locked => EngineError::failed(OPEN, "the directory is already in use"),
         ::fjall::Error::JournalRecovery(::fjall::JournalRecoveryError::InvalidFileName) => {
             EngineError::failed(OPEN, "a *.jnl file has a non-numeric name; remove that file")
+        }
+        ::fjall::Error::Io(cause) if cause.kind() == io::ErrorKind::WouldBlock => {
+            EngineError::thread_refused()
         }
         _ if is_environmental(error) => EngineError::failed(OPEN, error),
         _ => EngineError::does_not_open(dir, error),

@@ -39,7 +39,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::sled::{Config, Db, IVec, Tree};
-use annulus_runtime::{Disk, Open, RealDisk};
+use annulus_runtime::{Disk, Open, RealDisk, threads};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
@@ -50,6 +50,8 @@ use crate::common::{
 };
 use crate::{Batch, Engine, EngineError, EngineStats, Reader, Row, Rows, View};
 
+/// sled starts a flush thread and seven I/O threads. It would hang if the latter were refused.
+const THREADS: usize = 8;
 /// How often sled's thread flushes, syncs and cleans. Without it sled never frees space.
 const FLUSH_INTERVAL_MS: u64 = 500;
 /// The tree for undo logs that no longer fit in memory.
@@ -99,6 +101,7 @@ impl SledEngine {
     /// `DoesNotOpen` if the directory is corrupt; `Failed` if it is locked or on an environment error such as a full
     /// disk.
     pub fn open(dir: &Path, options: SledOptions) -> Result<Self, EngineError> {
+        threads::check_available(THREADS).map_err(|error| EngineError::failed(OPEN, error))?;
         catch_open_panic(dir, || Self::start(dir, options).map_err(|error| open_error(dir, &error)))
     }
 

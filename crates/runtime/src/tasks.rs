@@ -96,7 +96,7 @@ impl Tasks {
         F: FnOnce() + Send + 'static,
     {
         let guard = self.guard(name, on_end);
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        crate::threads::spawn(name, move || {
             let _guard = guard;
             work();
         })?;

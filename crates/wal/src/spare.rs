@@ -3,13 +3,13 @@
 //!
 //! This is best effort. If the file is not ready in time or could not be created, the writer creates one itself.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
-use std::{io, thread};
 
-use annulus_runtime::{Disk, Open};
+use annulus_runtime::{Disk, Open, threads};
 
 use crate::segment::zero;
 
@@ -36,7 +36,7 @@ impl Spare {
         let path = dir.join(NAME);
         let ((requests, lengths), (created, ready)) = (sync_channel::<u64>(1), sync_channel(1));
         let target = path.clone();
-        let thread = thread::Builder::new().name("wal spare".to_owned()).spawn(move || {
+        let thread = threads::spawn("wal spare", move || {
             for len in lengths {
                 let outcome = make(disk.as_ref(), &target, len);
                 if let Err(error) = &outcome {

@@ -12,14 +12,14 @@
 //!
 //! A read that misses its deadline fails with `DeadlineExceeded`. A panic is propagated to the calling task.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use annulus_runtime::Blocking;
+use annulus_runtime::{Blocking, ThreadPool};
 use annulus_types::limits::{MULTI_GET_BYTES, NODE_QUEUED_READS, VALUE_BYTES};
 use annulus_types::{Error, ErrorKind, Limit};
-use tokio::runtime::{Builder, Runtime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::RETRY_AFTER_MS;
@@ -35,10 +35,8 @@ const MIN_SLOTS: usize = 2 * MULTI_GET_BYTES / SLOT_BYTES;
 
 /// Reads have their own pool of blocking threads. Those of the node's runtime take turns as its workers, so a burst of
 /// reads would leave dozens of threads that never exit, each with a worker's share of the allocator's free pages.
-static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
-    let pool = Builder::new_current_thread().thread_name("reader").build();
-    pool.expect("a runtime without drivers needs no resources")
-});
+/// The permits of [`Readers`] limit its size.
+static THREADS: LazyLock<ThreadPool> = LazyLock::new(|| ThreadPool::new("reader", usize::MAX));
 
 /// Limits the concurrency of disk reads.
 pub(crate) struct Readers {
@@ -100,16 +98,9 @@ impl Readers {
                 drop(permits);
                 found
             };
-            let done = match blocking {
-                Blocking::Aside => THREADS.spawn_blocking(work).await,
-                Blocking::Inline => blocking.run(work).await,
-            };
-            match done {
-                Ok(found) => Ok(found),
-                Err(error) => match error.try_into_panic() {
-                    Ok(panic) => std::panic::resume_unwind(panic),
-                    Err(_) => Err(stopping()),
-                },
+            match blocking {
+                Blocking::Aside => run_on_thread(work).await,
+                Blocking::Inline => blocking.run(work).await.map_err(|_| stopping()),
             }
         };
         match timeout_at(deadline, job).await {
@@ -120,6 +111,20 @@ impl Readers {
             }
         }
     }
+}
+
+async fn run_on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Error> {
+    let (sender, outcome) = oneshot::channel();
+    let job = move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))));
+    if let Err(job) = THREADS.submit(job) {
+        // The process is at its thread limit, but the runtime keeps a reserve.
+        let job: Box<dyn FnOnce() + Send> = Box::new(job);
+        Blocking::Aside.run_detached(job);
+    }
+    let found = outcome.await.map_err(|_| stopping())?;
+    Ok(found.unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 fn stopping() -> Error {

@@ -10,7 +10,7 @@ mod workloads;
 use std::path::Path;
 
 use anyhow::{Result, bail, ensure};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::workloads::{Preset, RunArgs};
 use crate::run::{Interrupts, Options};
@@ -53,6 +53,11 @@ enum Command {
     Scenario(Scenario),
 }
 
+/// Describes every command and flag.
+pub fn definition() -> clap::Command {
+    Cli::command()
+}
+
 fn parse(arguments: &[String]) -> Result<Cli, clap::Error> {
     let words = ["annulus-harness"].into_iter().chain(arguments.iter().map(String::as_str));
     Cli::try_parse_from(words)
@@ -80,7 +85,8 @@ fn judge(outcome: Result<()>, allow_slow: bool) -> Result<()> {
 
 /// Runs one command. Fails on an error during the run, on a failed check, or with a [`clap::Error`] for its usage.
 pub fn run(arguments: &[String], reports: &Path) -> Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime =
+        annulus_runtime::threads::build_runtime(&mut tokio::runtime::Builder::new_multi_thread())?;
     let Cli { command, allow_slow } = parse(arguments)?;
     if let Some(note) = annulus_runtime::UNOPTIMISED_NOTE {
         eprintln!("{note}");

@@ -136,7 +136,7 @@ impl Notices {
         drop(lines);
         if !has_writer {
             let (done, is_done) = mpsc::sync_channel(1);
-            let _ = std::thread::Builder::new().spawn(move || {
+            annulus_runtime::threads::spawn_detached("notice", move || {
                 self.drain(&mut lock());
                 let _ = done.send(());
             });

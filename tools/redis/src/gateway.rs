@@ -48,8 +48,10 @@ impl Gateway {
     ) -> Result<Self, Error> {
         let (plain, has_tls) = (Client::builder().endpoints(endpoints), tls.is_some());
         let builder = tls.into_iter().fold(plain, Builder::tls);
-        let (client, scripts) =
-            (builder.clone().connect_lazily()?, Arc::new(Scripts::new(env.clone())));
+        let client = builder.clone().connect_lazily()?;
+        let scripts = Scripts::new(env.clone())
+            .map_err(|error| Error::refused(ErrorKind::NotReady { reason: error.to_string() }))?;
+        let scripts = Arc::new(scripts);
         Ok(Self {
             anonymous: Arc::new(Executor::new(
                 client,

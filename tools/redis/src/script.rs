@@ -6,7 +6,7 @@ mod pattern;
 mod sandbox;
 
 use annulus_client::{Error, ErrorKind};
-use annulus_runtime::Env;
+use annulus_runtime::{Env, ThreadPool};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -30,7 +30,9 @@ pub struct Scripts {
     env: Env,
     /// Sources by their SHA-1.
     cache: Mutex<Cache<String, Bytes, SourceSize>>,
+    /// Limits the size of `pool`.
     threads: Semaphore,
+    pool: ThreadPool,
 }
 
 #[derive(Clone, Debug)]
@@ -43,9 +45,11 @@ impl Weighter<String, Bytes> for SourceSize {
 }
 
 impl Scripts {
-    pub fn new(env: Env) -> Self {
+    pub fn new(env: Env) -> std::io::Result<Self> {
         let cache = Mutex::new(Cache::with_weighter(1_024, SCRIPT_CACHE_BYTES as u64, SourceSize));
-        Self { env, cache, threads: Semaphore::new(SCRIPT_THREADS) }
+        let pool = ThreadPool::new("redis script", usize::MAX).with_stack_bytes(STACK_BYTES);
+        pool.keep_one_thread()?;
+        Ok(Self { env, cache, threads: Semaphore::new(SCRIPT_THREADS), pool })
     }
 
     /// Caches a script without compiling it, and returns its SHA-1.
@@ -106,7 +110,7 @@ impl Scripts {
         )
     }
 
-    /// Runs `work` on a thread of its own, once the connection's `share` and the gateway have one to spare.
+    /// Runs `work` on a script thread, once the connection's `share` and the gateway have one to spare.
     pub async fn on_thread<T: Send + 'static>(
         &self,
         share: &Semaphore,
@@ -114,10 +118,8 @@ impl Scripts {
     ) -> Result<T, Error> {
         let _permits = (share.acquire().await, self.threads.acquire().await);
         let (sender, result) = oneshot::channel();
-        let thread =
-            std::thread::Builder::new().name("redis script".to_owned()).stack_size(STACK_BYTES);
-        thread
-            .spawn(move || drop(sender.send(work())))
+        self.pool
+            .submit(move || drop(sender.send(work())))
             .map_err(|_| Error::refused(ErrorKind::Overloaded))?;
         result.await.map_err(|_| {
             Error::refused(ErrorKind::Internal { id: "a script's thread failed".to_owned() })

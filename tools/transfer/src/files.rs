@@ -11,7 +11,7 @@ use std::path::Path;
 
 use annulus_client::Error;
 use annulus_runtime::disk::{Disk, RealDisk, create_dir_durably, read_input};
-use annulus_runtime::{OnEnd, Tasks};
+use annulus_runtime::threads;
 use bytes::Bytes;
 use rustix::io::Errno;
 
@@ -189,12 +189,10 @@ pub async fn run_blocking(
     read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static,
 ) -> Result<Bytes, String> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    Tasks::new()
-        .spawn_thread("input", OnEnd::Ignore, move || {
-            // The receiver is gone if the caller timed out.
-            let _ = sender.send(read());
-        })
-        .map_err(|error| error.to_string())?;
+    threads::spawn_detached("input", move || {
+        // The receiver is gone if the caller timed out.
+        let _ = sender.send(read());
+    });
     match receiver.await {
         Ok(Ok(bytes)) => Ok(Bytes::from(bytes)),
         Ok(Err(error)) => Err(error.to_string()),

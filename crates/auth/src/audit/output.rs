@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use annulus_runtime::Env;
+use annulus_runtime::{Env, threads};
 use parking_lot::Mutex;
 use rustix::fs::{Access, OFlags, access, fcntl_getfl};
 use serde_json::json;
@@ -146,7 +146,7 @@ async fn on_own_thread(
     write: impl FnOnce() -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {
     let (done, result) = oneshot::channel();
-    std::thread::Builder::new().name("audit".to_owned()).spawn(move || done.send(write()))?;
+    threads::spawn_detached("audit", move || drop(done.send(write())));
     let stopped = async {
         drop(env.tasks.stop_requested().await);
         tokio::time::sleep(FLUSH_TIMEOUT).await;

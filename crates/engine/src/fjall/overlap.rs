@@ -4,7 +4,7 @@
 //! the page cache. The caller therefore reads for itself, and recruits helper threads only while reads are slow.
 //!
 //! Invariants:
-//! - The caller waits only for reads that have begun, so busy or hung helpers cannot block another call.
+//! - The caller waits only for reads that have begun, so busy, hung or refused helpers cannot block a call.
 //! - No helper holds the read function, and with it a snapshot or a table, after the call has returned.
 //! - Timing decides only which thread reads, and how far the call reads beyond its size limit.
 
@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use annulus_runtime::ThreadPool;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 
 use crate::EngineError;
@@ -38,13 +38,11 @@ type Outcome = Result<Option<Bytes>, EngineError>;
 pub(super) struct Overlap {
     forecast: Mutex<Forecast>,
     helpers: Helpers,
-    /// Only its pool of blocking threads is used, whose threads exit when they are idle.
-    runtime: Option<Runtime>,
 }
 
 #[derive(Clone)]
 struct Helpers {
-    pool: Handle,
+    pool: Arc<ThreadPool>,
     places: Arc<Semaphore>,
 }
 
@@ -77,23 +75,11 @@ struct State {
     helpers: usize,
 }
 
-impl Drop for Overlap {
-    fn drop(&mut self) {
-        // Dropping a runtime would panic in an async task.
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
 impl Overlap {
     pub(super) fn new(max_helpers: usize) -> Self {
-        let mut builder = Builder::new_current_thread();
-        builder.thread_name("engine read").max_blocking_threads(max_helpers);
-        let runtime = builder.build().expect("a runtime without drivers needs no resources");
+        let pool = Arc::new(ThreadPool::new("engine read", max_helpers));
         let places = Arc::new(Semaphore::new(MAX_RECRUITS));
-        let helpers = Helpers { pool: runtime.handle().clone(), places };
-        Self { forecast: Mutex::default(), helpers, runtime: Some(runtime) }
+        Self { forecast: Mutex::default(), helpers: Helpers { pool, places } }
     }
 
     pub(super) fn is_slow(&self) -> bool {
@@ -207,12 +193,14 @@ impl Call {
             return;
         };
         let call = Arc::clone(self);
-        self.helpers.pool.spawn_blocking(move || {
+        let submitted = self.helpers.pool.submit(move || {
             let _place = place;
             let mut state = call.state.lock();
             while state.helpers <= state.max_helpers() && call.read_next(&mut state) {}
             state.helpers -= 1;
         });
+        // A refused helper stays counted, so that the call does not ask again before every read.
+        drop(submitted);
     }
 }
 
@@ -241,6 +229,13 @@ mod tests {
         });
         assert!(outcomes.into_iter().map(|outcome| outcome.unwrap().unwrap()[0]).eq(0..200));
         assert_eq!(Arc::strong_count(&begun), 1);
+    }
+
+    #[test]
+    fn caller_reads_alone_if_threads_are_refused() {
+        let mut overlap = expecting_slow_reads(0);
+        overlap.helpers.pool = Arc::new(ThreadPool::new("refused", 64).with_stack_bytes(1 << 60));
+        assert_eq!(overlap.run(99, usize::MAX, |_| Ok(None)).len(), 99);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use std::time::Duration;
 use std::{io, mem, thread};
 
 use ::fjall::{AbstractTree as _, Database, Keyspace, PersistMode, Snapshot};
-use annulus_runtime::{Disk as _, RealDisk};
+use annulus_runtime::{Disk as _, RealDisk, threads};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
@@ -188,10 +188,9 @@ pub(super) fn start(
     numbers: BatchNumbers,
 ) -> io::Result<[JoinHandle<()>; 2]> {
     let writer = Writer { shared: Arc::clone(shared), numbers };
-    let writing = thread::Builder::new().name("engine writer".to_owned()).spawn(|| writer.run())?;
+    let writing = threads::spawn("engine writer", || writer.run())?;
     let watched = Arc::clone(shared);
-    let watching =
-        thread::Builder::new().name("engine watch".to_owned()).spawn(move || watch(&watched))?;
+    let watching = threads::spawn("engine watch", move || watch(&watched))?;
     Ok([writing, watching])
 }
 

@@ -264,6 +264,8 @@ fn print_notice() {
         && tcgetpgrp(io::stderr()).is_ok_and(|front| front.as_raw_pid() != getpgrp().as_raw());
     if !stops {
         // The write can block, so it gets its own thread, and bypasses the lock of `Stderr`.
-        let _ = std::thread::Builder::new().spawn(|| rustix::io::write(io::stderr(), NOTICE));
+        annulus_runtime::threads::spawn_detached("notice", || {
+            let _ = rustix::io::write(io::stderr(), NOTICE);
+        });
     }
 }

@@ -1,0 +1,118 @@
+//! Starts threads in a process whose thread limit may be reached at any time, such as a container with `pids.max`.
+//!
+//! A process starts the threads that it cannot work without at startup, and fails there with a clear error. All later
+//! threads only add concurrency: if one is refused, its work waits for a thread that exists.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::Blocking;
+
+/// The number of threads that a runtime keeps for blocking work.
+const RESERVE_THREADS: usize = 4;
+/// Well below the 10 s after which tokio ends an idle thread.
+const RESERVE_INTERVAL: Duration = Duration::from_secs(6);
+
+/// Explains the error of a refused thread, which by itself says only "Resource temporarily unavailable".
+#[must_use]
+pub fn refused(error: &io::Error) -> io::Error {
+    let advice = "raise the thread limit (pids.max, TasksMax or ulimit -u)";
+    io::Error::new(error.kind(), format!("cannot start a thread: {error}; {advice}"))
+}
+
+/// Starts a named thread.
+///
+/// # Errors
+/// Fails if the operating system refuses the thread.
+pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(name.to_owned()).spawn(work).map_err(|error| refused(&error))
+}
+
+/// Runs `work` on a thread that nobody joins. If that is refused, falls back to [`Blocking::run_detached`].
+pub fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) {
+    let slot = Arc::new(Mutex::new(Some(work)));
+    let run = move || {
+        let work = slot.lock().take().expect("the work runs once");
+        work();
+    };
+    if spawn(name, run.clone()).is_err() {
+        Blocking::Aside.run_detached(run);
+    }
+}
+
+/// Checks that `count` more threads can run. Call it before a library that panics or hangs if a thread is refused.
+///
+/// # Errors
+/// Fails if the operating system refuses one of them.
+pub fn check_available(count: usize) -> io::Result<()> {
+    let gate = Arc::new(RwLock::new(()));
+    let closed = gate.write();
+    let mut probes = Vec::new();
+    for _ in 0..count {
+        let gate = Arc::clone(&gate);
+        probes.push(spawn("probe", move || drop(gate.read()))?);
+    }
+    drop(closed);
+    for probe in probes {
+        probe.join().expect("a probe only waits");
+    }
+    Ok(())
+}
+
+/// Builds a multi-threaded runtime on which `spawn_blocking` and `block_in_place` survive a refused thread.
+///
+/// tokio panics in that case, unless the runtime has a thread besides its workers. One blocking job therefore runs
+/// until shutdown. It also keeps a few more threads from exiting, which take the work that tokio then queues.
+///
+/// # Errors
+/// Fails if the operating system refuses the runtime's threads or its other resources.
+pub fn build_runtime(builder: &mut Builder) -> io::Result<Runtime> {
+    // This is tokio's default, which its builder does not reveal.
+    let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
+    let workers: usize =
+        configured.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from));
+    check_available(workers + 1 + RESERVE_THREADS)?;
+    let runtime = builder.enable_all().build()?;
+    let (running, shutdown) = sync_channel(0);
+    runtime.spawn(async move {
+        // The runtime drops its tasks before it waits for its blocking jobs.
+        let _running = running;
+        std::future::pending::<()>().await;
+    });
+    runtime.spawn_blocking(move || keep_reserve(shutdown));
+    Ok(runtime)
+}
+
+fn keep_reserve(shutdown: Receiver<()>) {
+    loop {
+        // The jobs overlap, so each wakes or starts a thread of its own.
+        let gate = Arc::new(RwLock::new(()));
+        let closed = gate.write();
+        for _ in 0..RESERVE_THREADS {
+            let gate = Arc::clone(&gate);
+            Blocking::Aside.run_detached(move || drop(gate.read()));
+        }
+        drop(closed);
+        if shutdown.recv_timeout(RESERVE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reserve_does_not_keep_a_runtime_from_shutting_down() {
+        let runtime = build_runtime(&mut Builder::new_multi_thread()).unwrap();
+        assert_eq!(runtime.block_on(Blocking::Aside.run(|| 7)).unwrap(), 7);
+        drop(runtime);
+    }
+}
