@@ -1,5 +1,7 @@
 //! Smoke tests on real processes: writes, reads, replication and crashes.
 
+mod faults;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 

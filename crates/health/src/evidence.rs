@@ -11,7 +11,7 @@ use annulus_types::Error;
 use crate::cluster::{Baseline, Cluster};
 use crate::finding::Finding;
 use crate::sample::Sample;
-use crate::{clocks, corruption, data, groups, links, nodes, setup, transactions};
+use crate::{clocks, corruption, data, groups, links, nodes, panics, setup, transactions};
 
 /// A replica may trail its group for this long, and a group may take this long to change its leader.
 pub const GRACE: Duration = Duration::from_secs(1);
@@ -105,7 +105,9 @@ impl Evidence {
     pub(crate) fn findings(&self) -> Result<(Vec<Finding>, Vec<Finding>), Error> {
         let check = |sample| {
             let cluster = self.cluster_at(sample)?;
-            let (groups, data) = (groups::check(sample, &cluster), data::check(sample, &cluster));
+            let mut groups = groups::check(sample, &cluster);
+            panics::advise_restart(&cluster, &mut groups);
+            let data = data::check(sample, &cluster);
             let transactions = transactions::check(sample);
             let (nodes, setup) = (nodes::check(sample), setup::check(sample));
             let corruption = corruption::check(sample, &cluster);

@@ -34,6 +34,7 @@ mod groups;
 mod links;
 mod manager_zones;
 mod nodes;
+mod panics;
 mod quotas;
 mod report;
 mod sample;

@@ -23,6 +23,7 @@ use openraft::errors::{ClientWriteError, RaftError};
 
 use crate::entry::{ControlEntry, Decoded};
 use crate::group::members::{MemberView, MembershipView};
+use crate::lease::LeaseState;
 use crate::machine::Machine;
 use crate::proposal::batcher::Batcher;
 use crate::proposal::{Proposal, Proposed, refuse};
@@ -398,8 +399,13 @@ impl Group {
         last_entry_wall_ms(&self.log)
     }
 
-    /// Halts the replica if openraft has stopped with a fatal error.
+    /// Halts the replica if openraft has stopped with a fatal error, and stops openraft after a panic.
     pub(crate) fn halt_on_fatal_error(&self) {
+        if self.replica.health.has_panicked() {
+            // The core may have survived, and its heartbeats would prevent an election. The first poll stops it.
+            self.replica.lease.change(LeaseState::revoke);
+            let _ = self.raft.shutdown().now_or_never();
+        }
         let state = self.raft.metrics().borrow_watched().running_state.clone();
         // Stopping is expected during node shutdown.
         if let Err(fatal) = state

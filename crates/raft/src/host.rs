@@ -31,7 +31,7 @@ use annulus_engine::Engine;
 use annulus_peers::{AddressBook, Capabilities, Links, ManagerEpoch};
 use annulus_proto::v1;
 use annulus_runtime::Env;
-use annulus_types::{Error, GroupId, NodeId, ReplicaId};
+use annulus_types::{Error, GroupId, NodeId, ReplicaId, halt};
 use annulus_wal::{Damage, StreamId, Wal};
 use futures_util::future::BoxFuture;
 use tonic::{Status, Streaming};
@@ -170,13 +170,26 @@ impl Host {
             None => {
                 let lost = self.registry.absent(stream);
                 lost.map(|(_, reason)| match reason.as_str() {
-                    recovery::FROZEN => reason,
+                    recovery::FROZEN | halt::PANICKED | halt::PANICKED_OPENING => reason,
                     _ => format!("the replica's state is lost: {reason}"),
                 })
             }
         };
         let absent = streams.filter_map(|s| Some((s.group, s.replica, reason(s)?)));
         absent.collect()
+    }
+
+    /// The replicas that are halted or closed because of a panic.
+    #[must_use]
+    pub fn panicked(&self) -> Vec<StreamId> {
+        let mut streams: Vec<StreamId> = self.stores.wal.streams().into_iter().collect();
+        streams.retain(|stream| match self.registry.replica(*stream) {
+            Some(group) => group.replica.health.has_panicked(),
+            None => {
+                self.registry.absent(*stream).is_some_and(|(_, reason)| halt::is_panic(&reason))
+            }
+        });
+        streams
     }
 
     /// Whether the replica stays closed because it is frozen, or because the engine lacks its state.

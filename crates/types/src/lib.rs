@@ -7,6 +7,7 @@
 pub mod counter;
 pub mod error;
 pub mod features;
+pub mod halt;
 pub mod ids;
 pub mod lease;
 pub mod limits;

@@ -2,11 +2,12 @@
 //!
 //! A node is ready once it has [started](super::startup), unless its certificate has expired or all of its replicas are
 //! out of service. One failed replica does not make it unready: the others keep serving while the manager replaces that
-//! one. Frozen replicas never serve again (H8), so they do not count.
+//! one. Frozen replicas never serve again (H8), so they do not count. A replica's [panic](panics) stops the node once.
 //!
 //! Invariant: another node's failure never makes a ready node unready. Only the [serving check](serving), which is
 //! `/readyz?serving` and the health name `serving`, also depends on other nodes.
 
+mod panics;
 mod serving;
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
+use self::panics::PanicWatch;
 use self::serving::ServingWindow;
 use super::startup::StartupCheck;
 use crate::local::Local;
@@ -134,8 +136,12 @@ impl Readiness {
         let mut was_ready = None;
         let mut was_serving = None;
         let mut startup = StartupCheck::default();
+        let mut panics = PanicWatch::default();
         let mut ticker = self.local.env.clock.interval(CHECK_INTERVAL);
         while !self.local.env.tasks.is_stopping() {
+            if let Some(host) = self.view.host() {
+                panics.run(&self.local, &host).await;
+            }
             startup.run(&self.startup, &self.view, &store);
             if let (Some(host), Some(table)) = (self.view.host(), self.view.tables.current()) {
                 self.serving.lock().sample(&host, &table);

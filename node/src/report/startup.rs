@@ -108,6 +108,8 @@ impl StartupCheck {
 fn broken_voter(node: NodeId, store: &Store, host: &Host, table: &RoutingTable) -> Option<GroupId> {
     let unsplit = store.unsplit_children(host, table);
     let tombstones = host.wal().tombstones();
+    // The whole group may have panicked, and then the wait would never end. The manager decides about these replicas.
+    let panicked = host.panicked();
     let is_broken = |route: &&GroupRoute| {
         let voters = || route.members.iter().filter(|it| it.role == MemberRole::Voter);
         let running = host.group(route.id).filter(|it| it.status().halted.is_none());
@@ -116,6 +118,7 @@ fn broken_voter(node: NodeId, store: &Store, host: &Host, table: &RoutingTable) 
         // Frozen replicas never serve again (H8). A table that lists a destroyed replica is outdated (H4, M9).
         let has_ended = |replica| {
             host.recovery().is_frozen(route.id, replica)
+                || panicked.contains(&StreamId { group: route.id, replica })
                 || tombstones.contains(&StreamId { group: route.id, replica })
         };
         voters().count() > 1 && own.any(|own| running != Some(own) && !has_ended(own))

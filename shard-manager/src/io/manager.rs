@@ -91,7 +91,8 @@ impl LeaderState {
         reply.quota_totals = self.usage.record(state, &request.groups, now_ms);
         let is_heard =
             |node: &v1::NodeRecord| observed.silent_ms(node, now_ms) < HEARTBEAT_TIMEOUT_MS;
-        rebuild::report(state, request, &is_heard, reply);
+        let has_leader = |group: u64| observed.leaders(state, now_ms).contains_key(&group);
+        rebuild::report(state, request, &is_heard, &has_leader, reply);
     }
 }
 

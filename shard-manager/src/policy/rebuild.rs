@@ -2,10 +2,13 @@
 //!
 //! A node with a new data directory cannot know this itself, because its routing table omits the replicas that it lost
 //! (N1). A group without another voter is not counted: it has no copy to rebuild from, and no majority to protect.
+//! Nor is a replica that has panicked, if its group has no leader. The same entry may have halted all of them, and
+//! unready nodes would then take their other groups out of service.
 
 use std::collections::BTreeSet;
 
 use annulus_proto::v1;
+use annulus_types::halt;
 
 use crate::stored::state::{StateExt, id_of, is_up};
 
@@ -15,10 +18,16 @@ pub(crate) fn report(
     state: &v1::ManagerState,
     heartbeat: &v1::HeartbeatRequest,
     is_heard: &dyn Fn(&v1::NodeRecord) -> bool,
+    has_leader: &dyn Fn(u64) -> bool,
     reply: &mut v1::HeartbeatReply,
 ) {
     let Some(node) = heartbeat.info.as_ref().and_then(|info| state.node(info.id)) else { return };
-    let missing = missing(state, heartbeat, node);
+    let mut missing = missing(state, heartbeat, node);
+    for report in heartbeat.groups.iter().chain(&heartbeat.absent) {
+        if halt::is_panic(&report.halted) && !has_leader(report.group) {
+            missing.retain(|group| group.id != report.group);
+        }
+    }
     reply.missing_replicas = u32::try_from(missing.len()).unwrap_or(u32::MAX);
     reply.rebuild_obstacle = obstacle(state, node, &missing, is_heard);
 }
@@ -136,6 +145,19 @@ mod tests {
             let report = heartbeat.groups.remove(0);
             heartbeat.absent.push(v1::GroupReport { halted: "closed".into(), frozen, ..report });
             assert_eq!(verdict(&state, &heartbeat).0, expected, "{replication} {frozen}");
+        }
+    }
+
+    #[test]
+    fn panicked_replica_is_missing_only_if_its_group_can_replace_it() {
+        let (state, mut heartbeat) = cluster(3);
+        heartbeat.info = Some(node_of(3));
+        heartbeat.groups[0].group = state.all_groups().next().unwrap().id;
+        heartbeat.groups[0].halted = halt::PANICKED.to_owned();
+        for has_leader in [false, true] {
+            let mut reply = v1::HeartbeatReply::default();
+            report(&state, &heartbeat, &|_| true, &|_| has_leader, &mut reply);
+            assert_eq!(reply.missing_replicas, u32::from(has_leader));
         }
     }
 

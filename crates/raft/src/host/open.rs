@@ -10,13 +10,16 @@
 //! - At most one replica per group is open, and it owns the group's rows in the engine (`storage::ownership`).
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use annulus_peers::Links;
 use annulus_runtime::Env;
+use annulus_types::halt::PANICKED_OPENING;
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::StreamId;
+use futures_util::FutureExt as _;
 use openraft::{Config, Raft, SnapshotPolicy, StepDownPolicy};
 
 use crate::error::HostError;
@@ -85,7 +88,12 @@ impl Opener {
             self.create_log(stream).await?;
         }
         self.stores.check_log(stream)?;
-        let built = self.build(stream, machine, existed, campaigns).await;
+        // Building replays the committed entries. One that always panics must not keep the node from starting.
+        let building = AssertUnwindSafe(Box::pin(self.build(stream, machine, existed, campaigns)));
+        let built = building.catch_unwind().await.unwrap_or_else(|_| {
+            self.registry.set_absent(stream, 0, PANICKED_OPENING);
+            Err(HostError::StateLost { begins_after: 0, reason: PANICKED_OPENING.to_owned() })
+        });
         // Corruption in old entries is detected only when they are read.
         let group = built.or_else(|error| self.stores.check_log(stream).and(Err(error)))?;
         self.registry.opened(&group);

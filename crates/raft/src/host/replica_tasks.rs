@@ -1,4 +1,4 @@
-//! The background tasks of one replica.
+//! The background tasks of one replica. A panic in any of them halts the replica.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -16,6 +16,21 @@ use crate::replica::digest::DigestWorker;
 use crate::weaken::Weaken;
 
 impl Opener {
+    fn spawn(
+        &self,
+        name: &'static str,
+        group: &Group,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let replica = Arc::clone(&group.replica);
+        let task = AssertUnwindSafe(Box::pin(task)).catch_unwind();
+        self.env.tasks.spawn(name, OnEnd::Ignore, async move {
+            if task.await.is_err() {
+                replica.health.halt_after_panic();
+            }
+        });
+    }
+
     /// Spawns the replica's tasks. `existed` is set if the replica existed before this process opened it.
     pub(super) fn spawn_replica_tasks(&self, group: &Arc<Group>, existed: bool) {
         let (batcher, raft) = (Arc::clone(&group.batcher), group.raft.clone());
@@ -26,19 +41,18 @@ impl Opener {
             max_backlog_bytes: self.options.backlog_bytes,
         };
         let blocking = self.env.blocking;
-        self.env.tasks.spawn("batcher", OnEnd::Ignore, async move {
-            let batching = AssertUnwindSafe(proposer::run(batcher, raft, machine, pacer, blocking))
-                .catch_unwind();
+        self.spawn("batcher", group, async move {
+            let batching = proposer::run(batcher, raft, machine, pacer, blocking);
             tokio::select! {
-                // The node cannot work without the batcher, whether it returned or panicked.
-                _ = batching => tasks.request_stop("the batcher task exited"),
+                // The node cannot work without the batcher.
+                () = batching => tasks.request_stop("the batcher task exited"),
                 // The replica is being destroyed.
                 () = replica.health.until_ended() => {}
             }
         });
 
         let (leading, changes) = (Arc::clone(group), Arc::clone(&self.leader_changes));
-        self.env.tasks.spawn("leadership log", OnEnd::Ignore, async move {
+        self.spawn("leadership log", group, async move {
             let replica = Arc::clone(&leading.replica);
             tokio::select! {
                 () = log_leadership_changes(leading, changes) => {}
@@ -50,7 +64,7 @@ impl Opener {
             (self.options.own.timing, self.loader.is_quarantined(existed));
         let heartbeats = heartbeats::run(Arc::clone(group), timing, is_quarantined);
         let replica = Arc::clone(&group.replica);
-        self.env.tasks.spawn("heartbeats", OnEnd::Ignore, async move {
+        self.spawn("heartbeats", group, async move {
             tokio::select! {
                 biased;
                 () = replica.health.until_ended() => {}
@@ -68,7 +82,7 @@ impl Opener {
             is_late: self.weaken.is(Weaken::LateDigest),
         };
         let replica = Arc::clone(&group.replica);
-        self.env.tasks.spawn("digests", OnEnd::Ignore, async move {
+        self.spawn("digests", group, async move {
             tokio::select! {
                 () = worker.run() => {}
                 () = replica.health.until_ended() => {}

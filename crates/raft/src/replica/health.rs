@@ -1,8 +1,12 @@
 //! The health of a replica: halted, suspected of corruption ("distrusted") or being destroyed.
 
+use std::io;
+
+use annulus_types::halt::PANICKED;
 use annulus_wal::StreamId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
 #[derive(Debug)]
 pub(crate) struct Health {
@@ -50,6 +54,33 @@ impl Health {
             }
             first
         });
+    }
+
+    /// Halts the replica because `action` failed, which may be due to a panic on a blocking thread.
+    pub(crate) fn halt_after_error(&self, action: &str, error: &io::Error) {
+        let join_error = error.get_ref().and_then(|cause| cause.downcast_ref::<JoinError>());
+        if join_error.is_some_and(JoinError::is_panic) {
+            self.halt_after_panic();
+        } else {
+            self.halt(&format!("{action} failed: {error}"));
+        }
+    }
+
+    /// Replaces any other reason, because another task may report a consequence of the panic first.
+    pub(crate) fn halt_after_panic(&self) {
+        self.halt(PANICKED);
+        self.halted.send_replace(Some(PANICKED.to_owned()));
+    }
+
+    /// For the destructors of the values that openraft's tasks own. openraft does not report a panic in those tasks.
+    pub(crate) fn halt_if_unwinding(&self) {
+        if std::thread::panicking() {
+            self.halt_after_panic();
+        }
+    }
+
+    pub(crate) fn has_panicked(&self) -> bool {
+        self.halted.borrow().as_deref() == Some(PANICKED)
     }
 
     pub(crate) fn halted(&self) -> Option<String> {

@@ -349,6 +349,7 @@ impl StateMachine {
 impl Drop for StateMachine {
     /// Signals that the apply worker has exited. openraft does not report that, and the worker may outlive its core.
     fn drop(&mut self) {
+        self.replica.health.halt_if_unwinding();
         self.replica.health.mark_machine_ended();
     }
 }
@@ -388,7 +389,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Err(error) => Err(error),
             };
             if let Err(error) = &applied {
-                self.replica.health.halt(&format!("apply failed: {error}"));
+                self.replica.health.halt_after_error("apply", error);
             }
             let reply = applied?;
             if let Some(responder) = responder {
@@ -414,7 +415,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     ) -> Result<(), io::Error> {
         let installed = self.install(&snapshot).await;
         if let Err(error) = &installed {
-            self.replica.health.halt(&format!("installing a snapshot failed: {error}"));
+            self.replica.health.halt_after_error("installing a snapshot", error);
         }
         installed
     }

@@ -7,6 +7,7 @@ mod full_disks;
 mod hung_disks;
 mod lost_tail;
 mod openraft_suite;
+mod panics;
 mod purge;
 mod rebuild;
 mod snapshot;

@@ -87,6 +87,13 @@ pub(crate) struct NetworkFactory {
     pub(crate) weaken: Weakened,
 }
 
+impl Drop for NetworkFactory {
+    /// The Raft core owns the factory, and each task that talks to a peer owns a clone.
+    fn drop(&mut self) {
+        self.replica.health.halt_if_unwinding();
+    }
+}
+
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerClient;
 

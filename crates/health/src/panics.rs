@@ -1,0 +1,69 @@
+//! The advice for groups that cannot repair themselves because their replicas have panicked.
+//!
+//! A restart reopens such a replica with all its data, so it comes before any repair that erases copies. If the replica
+//! panics again while it opens, it reports another reason, and the advice for corrupt replicas applies.
+
+use annulus_types::GroupId;
+use annulus_types::halt::PANICKED;
+
+use crate::cluster::{Cluster, Repair};
+use crate::finding::Finding;
+use crate::text::name_nodes;
+
+/// Replaces the action of each finding that a restart may resolve.
+pub(crate) fn advise_restart(cluster: &Cluster<'_>, findings: &mut [Finding]) {
+    let mut panicked = Vec::new();
+    for (group, members) in cluster.memberships() {
+        for voter in members.iter().filter(|member| !member.learner) {
+            if cluster.reported(group, voter).is_some_and(|replica| replica.halted == PANICKED)
+                && cluster.repair_of(group, members) != Repair::Automatic
+            {
+                panicked.push((group, voter.node));
+            }
+        }
+    }
+    for finding in findings {
+        let causes = panicked.iter().filter(|(group, node)| match finding.check {
+            "no-leader" => finding.groups.contains(group),
+            "no-manager" => *group == GroupId::MANAGER.0,
+            "replica-halted" => finding.node == Some(*node),
+            _ => false,
+        });
+        let mut nodes: Vec<u32> = causes.map(|(_, node)| *node).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        if !nodes.is_empty() {
+            finding.action = format!(
+                "Restart {}, which reopens the replicas that have panicked, with all their data. Start any nodes that \
+                    are down first, and restart one node at a time. Report the panic in the log as a bug.",
+                name_nodes(&nodes)
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_types::halt::PANICKED_OPENING;
+
+    use super::*;
+    use crate::diagnose;
+    use crate::tests::evidence;
+
+    #[test]
+    fn restart_is_advised_unless_it_has_failed() {
+        for (reason, is_enough) in [(PANICKED, true), (PANICKED_OPENING, false)] {
+            let evidence = evidence(3, |sample| {
+                for node in &mut sample.status.nodes[..2] {
+                    node.replicas[0].halted = reason.to_owned();
+                }
+            });
+            let findings = diagnose(&evidence).unwrap().findings;
+            for check in ["no-leader", "replica-halted"] {
+                let action = &findings.iter().find(|found| found.check == check).unwrap().action;
+                assert_eq!(action.starts_with("Restart node"), is_enough, "{action}");
+                assert_eq!(action.contains("salvage"), !is_enough, "{action}");
+            }
+        }
+    }
+}
