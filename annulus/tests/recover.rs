@@ -1,15 +1,18 @@
-//! `kvctl recover` on real processes, after two of three data directories are lost (H8, N1).
+//! Recovery and replacement on real processes, after data directories are lost (H8, N1).
 
+mod serving;
+
+use std::cell::RefCell;
 use std::process::{Command, Output};
 use std::time::Duration;
 
 use annulus_client::Client;
 use annulus_harness::cluster::{Cluster, Layout, READY};
-use annulus_harness::process::wait_until;
+use annulus_harness::process::{PortBlock, Process, wait_until};
 use annulus_runtime::{Disk as _, RealDisk};
 use serde_json::{Value, json};
 
-use crate::support::program;
+use crate::support::{kvctl_at, program, start_with_shards};
 
 const MOVES_TIMEOUT: Duration = Duration::from_secs(120);
 const KEYS: u32 = 100;
@@ -43,6 +46,19 @@ async fn lose_two_of_three(name: &str) -> Cluster {
     cluster.stash_data_dir(2, SAVED).unwrap();
     cluster.stash_data_dir(3, SAVED).unwrap();
     cluster
+}
+
+/// Starts a node with an empty data directory on the first ports of `ports`, as if on a new machine.
+fn start_replacement(cluster: &Cluster, ports: &PortBlock, flags: &str) -> Process {
+    let line = format!(
+        "start {flags} --listen 127.0.0.1:{} --peer-listen 127.0.0.1:{} --http-listen 127.0.0.1:{} --data-dir",
+        ports.client(1),
+        ports.peer(1),
+        ports.http(1)
+    );
+    let data_dir = cluster.path().join("replacement");
+    let args = line.split(' ').chain(data_dir.to_str());
+    Process::spawn("replacement", program(), args, cluster.path()).unwrap()
 }
 
 pub fn adopt(cluster: &Cluster) {
@@ -119,6 +135,37 @@ async fn survivor_recovers_rejects_a_lost_directory_and_is_repaired_when_nodes_j
     cluster.start_node(3).unwrap();
     wait_for_three_copies(&client).await;
     assert_serves_all_keys(&client).await;
+    // Node 3 serves again, but not from the directory that was lost.
+    let (code, again) = recover(&cluster, "--lost 2,3 --yes --timeout 20s");
+    assert_eq!((code, &again["groups"]), (0, &json!([])), "{again}");
+}
+
+#[tokio::test]
+async fn doctors_advice_for_a_dead_node_of_three_works_when_followed_literally() {
+    let layout = Layout { lanes: 1, ..Layout::default() };
+    let mut cluster = start_with_shards("recover-advice", &layout, 4).await;
+    cluster.kill(3).unwrap();
+    let advice = RefCell::new(String::new());
+    wait_until("doctor advises a replacement", READY, || async {
+        let report = kvctl_at(&cluster, 1, "doctor").await.printed();
+        let mut findings = report["findings"].as_array().into_iter().flatten();
+        let Some(finding) = findings.find(|finding| finding["check"] == "node-down") else {
+            return false;
+        };
+        advice.replace(finding["action"].as_str().unwrap().to_owned());
+        advice.borrow().contains("start a replacement")
+    })
+    .await
+    .unwrap();
+    let advice = advice.into_inner();
+    let quoted: Vec<&str> = advice.split('`').skip(1).step_by(2).collect();
+    let [flags] = quoted[..] else { panic!("this test must follow every step of: {advice}") };
+
+    let ports = PortBlock::reserve(1).unwrap();
+    let _replacement = start_replacement(&cluster, &ports, flags);
+    let is_healthy =
+        || async { kvctl_at(&cluster, 1, "status").await.printed()["verdict"] == "healthy" };
+    wait_until("the cluster is healthy", MOVES_TIMEOUT, is_healthy).await.unwrap();
 }
 
 #[tokio::test]

@@ -123,6 +123,8 @@ mod explain;
 mod forwarding;
 mod lease;
 mod lock;
+#[doc(hidden)]
+pub mod lost_nodes;
 mod op_id;
 mod pipeline;
 mod rerun_queues;

@@ -41,6 +41,7 @@ mod heartbeat;
 mod join;
 mod local;
 mod log;
+mod lost_nodes;
 mod machines;
 mod memory;
 mod node;

@@ -7,6 +7,7 @@
 //! Invariants:
 //! - Nothing changes without `--yes` or a confirmation at the terminal.
 //! - A working manager is replaced only with `--force`.
+//! - No node is left out that this command finds serving, even with `--force` (H8 e).
 //! - User data is never touched.
 //!
 //! Exit code 3 means that no new manager was created, and 4 that one may have been. In both cases, run the command
@@ -17,6 +18,8 @@ use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use annulus_client::Client;
+use annulus_client::lost_nodes::{Action, PROBE_TIMEOUT, RunningNodes, addresses_of};
 use annulus_proto::convert::{cluster_of, error_of};
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
@@ -97,21 +100,58 @@ async fn adopt(
         force: args.force,
         replication,
     };
-    let planned = send(env, first, request.clone(), REQUEST_TIMEOUT).await?;
+    let planned = Box::pin(plan(env, first, &request)).await?;
     let text = describe(&planned, "would be adopted");
     if args.dry_run {
         print!("{text}");
         return Ok(0);
     }
     eprint!("{text}");
-    if !args.yes && !is_confirmed(planned.era).await? {
-        eprintln!("nothing was changed");
-        return Ok(EXIT_DECLINED);
+    if !args.yes {
+        if !is_confirmed(planned.era).await? {
+            eprintln!("nothing was changed");
+            return Ok(EXIT_DECLINED);
+        }
+        // A node may have started, or been cut off, while the prompt was waiting.
+        Box::pin(plan(env, first, &request)).await?;
     }
     let request = v1::AdoptNodesRequest { dry_run: false, ..request };
     let adopted = send(env, first, request, ADOPT_TIMEOUT).await?;
     print!("{}", describe(&adopted, "adopted"));
     Ok(0)
+}
+
+/// Makes the dry run, and fails if a node that the coordinator misses is serving.
+async fn plan(
+    env: &Env,
+    coordinator: &str,
+    request: &v1::AdoptNodesRequest,
+) -> Result<v1::AdoptNodesReply, Error> {
+    debug_assert!(request.dry_run, "a plan changes nothing");
+    let planned = send(env, coordinator, request.clone(), REQUEST_TIMEOUT).await?;
+    if planned.silent.is_empty() {
+        return Ok(planned);
+    }
+    let builder = Client::builder().env(env.clone()).deadline(CONNECT_TIMEOUT);
+    let routes =
+        async { builder.clone().endpoints(&request.endpoints).connect_lazily()?.routes().await };
+    let nodes = match Box::pin(routes).await {
+        Ok(table) => v1::RoutingTable::from(&*table).nodes,
+        // A coordinator that was wiped has no routing table.
+        Err(error) => {
+            eprintln!(
+                "warning: cannot look up the unreachable nodes ({error}); make sure that they are stopped"
+            );
+            Vec::new()
+        }
+    };
+    let mut addresses = addresses_of(&nodes, &planned.silent);
+    addresses.extend(request.endpoints.iter().cloned());
+    let running =
+        RunningNodes::probe(&builder, &planned.cluster_id, addresses, PROBE_TIMEOUT).await;
+    running.check(Action::Adoption, &planned.silent)?;
+    eprint!("{}", running.warnings());
+    Ok(planned)
 }
 
 fn read_export(env: &Env, path: &Path) -> Result<Vec<u8>, Error> {

@@ -1,4 +1,5 @@
 //! The retry loop for the scans, counts and watches of a [forwarding](super::Builder::forwarding) client.
+//! It also has the request for a single endpoint's own status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,14 @@ use crate::explain::{Observation, wire_header};
 use crate::retry::{Access, Failure, Retry, Step};
 
 impl Client {
+    /// Returns an endpoint's own status. Waits for a node that is starting, but not for a port that is closed.
+    pub(crate) async fn status_if_running(&self) -> Result<crate::StatusReply, crate::Error> {
+        match self.ask_for_status(true, self.inner.deadline).await {
+            Err(Failure::Reported(error)) if error.retry_after_ms > 0 => self.status(true).await,
+            result => Ok(result.map_err(Failure::into_error)?),
+        }
+    }
+
     /// Whether the client was built with [`forwarding`](crate::Builder::forwarding). Not part of the stable API.
     #[doc(hidden)]
     #[must_use]

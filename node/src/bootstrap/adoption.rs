@@ -7,8 +7,8 @@
 //! # Steps
 //!
 //! 1. The coordinator surveys every reachable node that is named in the request or in any node's address book. It
-//!    rejects the request if the nodes cannot be adopted and, unless forced, if a manager is working or no majority
-//!    responds. Nothing has changed yet, and a dry run ends here.
+//!    rejects the request if the nodes cannot be adopted, if a node that it missed still serves clients (H8 e) and,
+//!    unless forced, if a manager is working or no majority responds. Nothing has changed yet, and a dry run ends here.
 //! 2. It generates a manager incarnation, picks an era above all known eras, and persists both with the request.
 //! 3. The coordinator, and then every reachable node, persists the new manager epoch and removes its replicas of
 //!    previous managers (see `manager_epoch`) before it reports its state. No previous manager can change these nodes
@@ -45,6 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use annulus_client::lost_nodes::Action;
 use annulus_peers::ManagerEpoch;
 use annulus_proto::convert::cluster_bytes;
 use annulus_proto::v1;
@@ -64,6 +65,7 @@ use self::survey::{COMMAND_TIMEOUT, CallError, Rpc, call, resolve, survey_all};
 use crate::bootstrap;
 use crate::control::replicas::Replicas;
 use crate::local::Local;
+use crate::lost_nodes;
 use crate::report::replicas::ReplicaReporter;
 use crate::view::ClusterView;
 
@@ -160,8 +162,10 @@ impl Adopter {
             from.as_ref(),
             (era, request.replication),
         )?;
-        check_majority(&state, request.force)?;
         let planned = reply_of(&reports, from.as_ref(), &state);
+        let running = lost_nodes::probe(&self.local.env, &state, &planned.silent, limit).await;
+        running.check(Action::Adoption, &planned.silent)?;
+        check_majority(&state, request.force)?;
         let era_before = planned.era_before;
         if request.dry_run {
             return Ok(v1::AdoptNodesReply { unknown, ..planned });

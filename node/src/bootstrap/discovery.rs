@@ -15,6 +15,7 @@ use annulus_types::{ClusterId, Error, ErrorKind, NodeInfo, RoutingTable};
 use tonic::transport::Channel;
 
 use crate::local::Local;
+use crate::lost_nodes;
 use crate::view::ClusterView;
 
 /// The timeout for connecting to a peer, and again for the call.
@@ -85,6 +86,7 @@ pub(super) async fn describe_others(local: &Local) -> Result<Vec<v1::DescribeRep
 
 /// Finds a cluster to join: the first one that a node in the join list belongs to. Adds that cluster's nodes to the
 /// address book, but persists nothing. Returns `None` if there is no such cluster, or if this node already has one.
+/// Waits while another node with this node's id is serving in that cluster.
 ///
 /// # Errors
 /// If no node in the list responds, returns the error for each address.
@@ -120,6 +122,11 @@ pub(crate) async fn find_cluster_to_join(
     for (info, features) in &members {
         if let Some(table) = table_at(&local.env, forwarding::address(info, *features)).await {
             book.record_from_table(&table.nodes);
+            tokio::select! {
+                biased;
+                _ = local.env.tasks.stop_requested() => return Ok(None),
+                () = Box::pin(lost_nodes::wait_for_predecessor(local, &table)) => {}
+            }
             break;
         }
     }

@@ -31,6 +31,7 @@ use self::access::Permit;
 use crate::bootstrap::Bootstrapper;
 use crate::bootstrap::adoption::Adopter;
 use crate::forwarding::{forwarded_request, is_forwarded};
+use crate::lost_nodes;
 use crate::report::diagnostics::Diagnostics;
 use crate::report::history::Recorder;
 use crate::report::status::StatusReporter;
@@ -345,7 +346,17 @@ impl Admin for AdminService {
             _ => Err(Error::bad_request("balance", "cannot be combined with another change; send two requests")),
         };
         what_if(WhatIfRequest) -> WhatIfReply: |manager, parsed| manager.what_if(parsed).await;
-        recover(RecoverRequest) -> RecoverReply: |manager, parsed| manager.recover(parsed).await;
+    }
+
+    async fn recover(
+        &self,
+        request: Request<v1::RecoverRequest>,
+    ) -> Result<Response<v1::RecoverReply>, Status> {
+        let call = self.open("Recover", &request)?;
+        let message = request.into_inner();
+        let detail = format!("{:?}", v1::RecoverRequest { header: None, ..message.clone() });
+        let recovering = Box::pin(self.recover_groups(&call, message));
+        call.permit.audit(detail, recovering).await.map(Response::new)
     }
 
     async fn get_auth(
@@ -455,6 +466,24 @@ impl Admin for AdminService {
 }
 
 impl AdminService {
+    async fn recover_groups(
+        &self,
+        call: &Call,
+        message: v1::RecoverRequest,
+    ) -> Result<v1::RecoverReply, Status> {
+        match Box::pin(self.find_manager(call)).await? {
+            Target::Local(manager) => {
+                let env = &self.view.local.env;
+                lost_nodes::recover(env, &manager, message, call.limit).await.map_err(to_status)
+            }
+            Target::Remote(relay) => {
+                let remote: RemoteHandler<v1::RecoverRequest, v1::RecoverReply> =
+                    |mut admin, parsed| Box::pin(async move { admin.recover(parsed).await });
+                relay.send(message, remote).await
+            }
+        }
+    }
+
     async fn verify_group(
         &self,
         call: &Call,

@@ -101,7 +101,8 @@ impl Context {
         self.builder().await?.endpoints(endpoints).deadline(self.limit).connect().await
     }
 
-    async fn builder(&self) -> Result<Builder, Error> {
+    /// A builder with the command's credentials.
+    pub async fn builder(&self) -> Result<Builder, Error> {
         self.builder
             .get_or_try_init(|| self.credentials.configure(Client::builder()))
             .await

@@ -2,10 +2,13 @@
 //!
 //! The command shows the manager's dry run, asks for confirmation, starts the recovery, and repeats the dry run to
 //! follow it. The manager does the work, so an interrupted command can simply be run again.
+//!
+//! The command may reach nodes that the manager cannot, so it checks for itself that no lost node is serving (H8 e).
 
 use std::io::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
+use annulus_client::lost_nodes::{Action, PROBE_TIMEOUT, RunningNodes, addresses_of, down_nodes};
 use annulus_client::{Client, Error, ErrorKind};
 use annulus_health::Cluster;
 use annulus_proto::v1;
@@ -39,7 +42,7 @@ const MAX_TIME_MS: u64 = 253_402_300_799_999;
 #[derive(Debug, clap::Args)]
 #[group(id = "recover")]
 pub struct Args {
-    /// The nodes whose data is gone. Each must be down, or have rejoined with an empty data directory
+    /// The nodes whose data is gone. Each must be stopped, or have rejoined with an empty data directory
     #[arg(long, value_name = "ID,...", value_delimiter = ',')]
     lost: Vec<u32>,
     /// Recreate shards of which no copy survives. All their keys are lost, and their corrupt copies erased
@@ -179,6 +182,8 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
         Ok(reply) => reply,
         Err(error) => return Err(explain(&client, nothing_applied(error)).await),
     };
+    let unidentified =
+        check_not_serving(context, &client, &args.lost).await.map_err(nothing_applied)?;
     let has_work = reply.running || !reply.groups.is_empty();
     let mut view = RecoverView::new(args, reply);
     let warning = other_losses(&client, &args.lost).await;
@@ -190,8 +195,9 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     {
         return Err(Error::refused(ErrorKind::NotReady { reason }));
     }
-    let err =
+    let mut err =
         warning.or(healing).map(|warning| format!("warning: {warning}\n")).unwrap_or_default();
+    err.push_str(&unidentified);
     if args.consent.dry_run || !has_work {
         return Ok(Answer { err, ..Answer::one(context.format, &view, preview_text) });
     }
@@ -205,6 +211,10 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
     if !consent::confirm(&args.consent, &view.change()).await? {
         return Ok(consent::declined());
     }
+    if !args.consent.yes {
+        // A node may have started while the prompt was waiting.
+        tell(&check_not_serving(context, &client, &args.lost).await.map_err(nothing_applied)?);
+    }
     client.admin().recover(v1::RecoverRequest { dry_run: false, ..preview.clone() }).await?;
     follow(context, &client, &preview).await?;
     view.recovered = true;
@@ -216,6 +226,32 @@ pub async fn run(context: &Context, args: &Args) -> Result<Answer, Error> {
             view.shards()
         )
     }))
+}
+
+/// Fails if the recovery would remove a node that is serving. Returns warnings about processes that might be one.
+async fn check_not_serving(
+    context: &Context,
+    client: &Client,
+    lost: &[u32],
+) -> Result<String, Error> {
+    if lost.is_empty() {
+        return Ok(String::new());
+    }
+    let table = v1::RoutingTable::from(&*Box::pin(client.routes()).await?);
+    let mut addresses = addresses_of(&table.nodes, lost);
+    // An endpoint may lead to a node whose advertised address is out of reach or outdated.
+    addresses.extend(context.endpoints.iter().cloned());
+    let builder = context.builder().await?;
+    let (mut running, status) = tokio::join!(
+        RunningNodes::probe(&builder, &table.cluster_id, addresses, PROBE_TIMEOUT),
+        Box::pin(client.status(false)),
+    );
+    if let Ok(status) = status {
+        running.add_collected(&status);
+    }
+    let overview = client.admin().overview().await?;
+    running.check(Action::Recovery, &down_nodes(&overview, lost))?;
+    Ok(running.warnings())
 }
 
 /// Describes the nodes beyond `lost` without which groups have no majority now.
