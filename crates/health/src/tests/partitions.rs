@@ -122,7 +122,7 @@ fn advice_for_a_dead_node_names_only_steps_that_can_succeed() {
                 |info: &Option<v1::NodeInfo>| !dead.contains(&info.as_ref().unwrap().id);
             sample.status.nodes.retain(|node| is_running(&node.info));
             sample.diagnostics.nodes.retain(|node| is_running(&node.info));
-            for node in &mut sample.status.table.as_mut().unwrap().nodes {
+            for node in sample.status.nodes.iter_mut().flat_map(|node| &mut node.info) {
                 node.peer_addr = format!("n{}:7401", node.id);
             }
             if is_manager {
