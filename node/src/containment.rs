@@ -1,14 +1,16 @@
 //! Acts on corruption while the node runs (E7): distrusts the replicas in a hole, exits so that the next start can mend
-//! the table, and deletes the corrupt files that earlier starts have set aside.
+//! the table, and deletes the corrupt files that earlier starts have set aside. It also acts on [`panics`].
 //!
 //! # Invariants
 //!
-//! - The node exits only if every group in which it votes has a leader, and an intact majority without it. Nodes with
-//!   corrupt tables take turns. Until then its distrusted replicas keep voting.
+//! - The node exits to mend a table only if every group in which it votes has a leader, and an intact majority without
+//!   it. Nodes with corrupt tables take turns. Until then its distrusted replicas keep voting.
 //! - A corrupt copy is deleted once all replicas of the node work. If the disk is too full to rebuild them, it is
 //!   deleted once a majority of each affected group agrees on a digest.
 //!
 //! The cluster is queried only while one of these decisions is pending.
+
+mod panics;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +48,12 @@ pub(crate) struct Containment {
 impl Containment {
     /// Never returns.
     pub(crate) async fn run(self) {
-        tokio::join!(self.watch(), self.exit_to_mend(), self.delete_copies());
+        tokio::join!(
+            self.watch(),
+            self.exit_to_mend(),
+            self.exit_after_panic(),
+            self.delete_copies()
+        );
     }
 
     async fn watch(&self) {
@@ -102,14 +109,20 @@ impl Containment {
                 && Box::pin(self.monitor.assess())
                     .await
                     .is_some_and(|it| it.next_to_restart == Some(self.local.info.id.0));
-            if let Some(host) = self.view.host().filter(|_| is_allowed && was_allowed) {
-                Box::pin(host.transfer_leaderships(self.view.with_latency(TRANSFER_TIMEOUT))).await;
+            if is_allowed && was_allowed {
                 let reason = "a table of the engine is corrupt, and the next start will mend it";
-                tracing::error!("exiting: {reason}");
-                return self.local.env.tasks.request_stop(reason);
+                return self.exit(reason).await;
             }
             was_allowed = is_allowed;
         }
+    }
+
+    async fn exit(&self, reason: &str) {
+        if let Some(host) = self.view.host() {
+            Box::pin(host.transfer_leaderships(self.view.with_latency(TRANSFER_TIMEOUT))).await;
+        }
+        tracing::error!("exiting: {reason}");
+        self.local.env.tasks.request_stop(reason);
     }
 
     async fn delete_copies(&self) {

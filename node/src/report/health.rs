@@ -2,12 +2,11 @@
 //!
 //! A node is ready once it has [started](super::startup), unless its certificate has expired or all of its replicas are
 //! out of service. One failed replica does not make it unready: the others keep serving while the manager replaces that
-//! one. Frozen replicas never serve again (H8), so they do not count. A replica's [panic](panics) stops the node once.
+//! one. Frozen replicas never serve again (H8), so they do not count.
 //!
 //! Invariant: another node's failure never makes a ready node unready. Only the [serving check](serving), which is
 //! `/readyz?serving` and the health name `serving`, also depends on other nodes.
 
-mod panics;
 mod serving;
 
 use std::sync::Arc;
@@ -22,7 +21,6 @@ use parking_lot::Mutex;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use self::panics::PanicWatch;
 use self::serving::ServingWindow;
 use super::startup::StartupCheck;
 use crate::local::Local;
@@ -92,7 +90,12 @@ impl Readiness {
             return Some(reason);
         }
         let Some(host) = self.view.opening_host() else {
-            return Some(self.startup.explain("is starting, or belongs to no cluster yet"));
+            let reason = if self.view.serving.knows_cluster() {
+                "is starting"
+            } else {
+                "is starting, or belongs to no cluster yet"
+            };
+            return Some(self.startup.explain(reason));
         };
         if self.startup.0.lock().is_refused {
             return Some(self.startup.explain("the manager does not admit it"));
@@ -136,12 +139,8 @@ impl Readiness {
         let mut was_ready = None;
         let mut was_serving = None;
         let mut startup = StartupCheck::default();
-        let mut panics = PanicWatch::default();
         let mut ticker = self.local.env.clock.interval(CHECK_INTERVAL);
         while !self.local.env.tasks.is_stopping() {
-            if let Some(host) = self.view.host() {
-                panics.run(&self.local, &host).await;
-            }
             startup.run(&self.startup, &self.view, &store);
             if let (Some(host), Some(table)) = (self.view.host(), self.view.tables.current()) {
                 self.serving.lock().sample(&host, &table);

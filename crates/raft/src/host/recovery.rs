@@ -17,6 +17,7 @@
 //! Every step can be repeated, also after a restart.
 
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use annulus_engine::{Batch, EngineError};
@@ -25,7 +26,7 @@ use annulus_types::limits::{RECOVERY_EPOCH_GAP, RECOVERY_REVISION_JUMP};
 use annulus_types::{GroupId, NodeId, ReplicaId};
 use annulus_wal::{EntryId, StreamId};
 use bytes::Buf as _;
-use futures_util::TryStreamExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use openraft::storage::{RaftLogReader as _, RaftStateMachine as _};
 
 use crate::error::HostError;
@@ -168,7 +169,11 @@ impl Recovery {
                 let mut log = state_machine.log.clone();
                 let next = state_machine.state.applied.map_or(0, |id| id.index + 1);
                 let entries = log.entries_stream(next..).await.map_ok(|entry| (entry, None));
-                Box::pin(state_machine.apply(Box::pin(entries))).await.err().map(HostError::from)
+                let applying = AssertUnwindSafe(Box::pin(state_machine.apply(Box::pin(entries))));
+                match applying.catch_unwind().await {
+                    Ok(applied) => applied.err().map(HostError::from),
+                    Err(_) => Some(io::Error::other("an entry caused a panic").into()),
+                }
             }
             Err(error @ HostError::StateLost { .. }) => Some(error),
             Err(error) => Some(self.stores.check_log(stream).err().ok_or(error)?),

@@ -39,6 +39,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::machine::Machine;
+use crate::replica::health::is_panic;
 use crate::snapshot::store::SnapshotStore;
 use crate::snapshot::{Part, parts, read_rows};
 
@@ -219,6 +220,8 @@ impl DigestWorker {
                 let at = job.at;
                 let outcome = match self.make(job).await {
                     Ok(digest) => Outcome::Ready(Arc::new(digest)),
+                    // A panic says nothing about the rows. It halts the replica, as in its other tasks.
+                    Err(error) if is_panic(&error) => std::panic::resume_unwind(Box::new(error)),
                     Err(error) => Outcome::Unreadable(error.to_string()),
                 };
                 if let Outcome::Unreadable(reason) = &outcome {

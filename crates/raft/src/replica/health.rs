@@ -8,6 +8,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinError;
 
+/// Whether the error stands for a panic on a blocking thread.
+pub(crate) fn is_panic(error: &io::Error) -> bool {
+    let join_error = error.get_ref().and_then(|cause| cause.downcast_ref::<JoinError>());
+    join_error.is_some_and(JoinError::is_panic)
+}
+
 #[derive(Debug)]
 pub(crate) struct Health {
     stream: StreamId,
@@ -58,8 +64,7 @@ impl Health {
 
     /// Halts the replica because `action` failed, which may be due to a panic on a blocking thread.
     pub(crate) fn halt_after_error(&self, action: &str, error: &io::Error) {
-        let join_error = error.get_ref().and_then(|cause| cause.downcast_ref::<JoinError>());
-        if join_error.is_some_and(JoinError::is_panic) {
+        if is_panic(error) {
             self.halt_after_panic();
         } else {
             self.halt(&format!("{action} failed: {error}"));

@@ -1,5 +1,7 @@
 //! Tests that a panic halts its replica visibly, and nothing else.
 
+use std::sync::Arc;
+
 use annulus_types::ShardId;
 use annulus_types::halt::{PANICKED, PANICKED_OPENING};
 use bytes::Bytes;
@@ -7,6 +9,7 @@ use bytes::Bytes;
 use crate::error::HostError;
 use crate::testing::support::cluster::{TIMEOUT, TestCluster, ms, pass, until};
 use crate::testing::support::node::{Crash, Rows};
+use crate::testing::support::registers::Registers;
 use crate::weaken::Weakened;
 
 #[tokio::test(start_paused = true)]
@@ -52,4 +55,13 @@ async fn entry_that_always_panics_keeps_only_its_replica_closed() {
     assert!(matches!(opened, Err(HostError::StateLost { .. })), "{opened:?}");
     assert_eq!(cluster.host(1).absent()[0].2, PANICKED_OPENING);
     assert_eq!(cluster.host(1).panicked().len(), 1);
+
+    let host = cluster.host(1);
+    let stream = host.panicked()[0];
+    assert!(host.recovery().freeze(stream.group, stream.replica).await.unwrap());
+    let machine = Arc::new(Registers(Arc::clone(host.engine())));
+    host.recovery()
+        .apply_frozen(stream.group, machine)
+        .await
+        .expect("a recovery ends before the entry");
 }

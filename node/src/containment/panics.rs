@@ -1,0 +1,124 @@
+//! Stops the node after a replica has panicked, so that its supervisor restarts it.
+//!
+//! A panic leaves the replica's memory in an unknown state, but its log and rows are as sound as after a crash. A
+//! restart therefore reopens it, even if the whole group has panicked and the manager has no copy to replace it from.
+//!
+//! The node first waits until its other groups can spare it, and nodes with panics take turns. If the manager replaces
+//! the replica meanwhile, the node keeps running.
+//!
+//! Invariant: the node stops only if it has seen no other such panic for an hour, across restarts. Otherwise the
+//! replica stays halted, and the node stays alive and ready. An entry that always panics does so on every replica, so
+//! further restarts or failing probes would take all other groups of these nodes out of service.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use annulus_health::{Cluster, turn_after_panic};
+use annulus_runtime::Disk;
+use annulus_types::halt::PANICKED;
+use annulus_wal::StreamId;
+use tokio::time::{sleep, timeout};
+
+use super::{CHECK_INTERVAL, Containment, QUERY_INTERVAL};
+use crate::data_dir::records;
+
+/// Holds the Unix time of the last panic in milliseconds, as a `google.protobuf.UInt64Value`.
+const FILE: &str = "last-panic";
+const QUIET_PERIOD_MS: u64 = 60 * 60 * 1_000;
+/// A node that is down may never return, and the halted group must not wait for it.
+const MAX_TURN_WAIT: Duration = Duration::from_secs(60);
+/// The number of queries within which the node with the previous turn exits, unless it stays up for good.
+const QUERIES_PER_TURN: usize = 5;
+
+impl Containment {
+    pub(super) async fn exit_after_panic(&self) {
+        let env = &self.local.env;
+        let mut ticker = env.clock.interval(CHECK_INTERVAL);
+        let mut handled = Vec::new();
+        loop {
+            ticker.tick().await;
+            let before = std::mem::replace(&mut handled, self.panicked());
+            let Some(stream) = handled.iter().find(|stream| !before.contains(stream)) else {
+                continue;
+            };
+            let group = stream.group;
+            let _ = timeout(MAX_TURN_WAIT, Box::pin(self.wait_for_turn())).await;
+            if self.panicked().is_empty() {
+                continue;
+            }
+            let disk = Arc::clone(&env.disk);
+            let dir = self.local.options.data_dir.clone();
+            let now_ms = env.clock.wall_ms();
+            match env.blocking.run_io(move || record(&*disk, &dir, now_ms)).await {
+                Ok(true) => {
+                    let reason =
+                        format!("the replica of group {group} panicked; a restart reopens it");
+                    return self.exit(&reason).await;
+                }
+                Ok(false) => {
+                    tracing::error!(%group, "a second panic within an hour; the replica stays halted");
+                }
+                // Without the record, nothing would end a loop of restarts.
+                Err(error) => {
+                    tracing::error!(%group, %error, "cannot record a panic; the replica stays halted");
+                }
+            }
+        }
+    }
+
+    /// The replicas that a restart would reopen. It would not help one that panicked while it opened.
+    fn panicked(&self) -> Vec<StreamId> {
+        let Some(host) = self.view.host() else { return Vec::new() };
+        let mut streams = host.panicked();
+        streams.retain(|stream| {
+            let halted = host.group(stream.group).and_then(|group| group.status().halted);
+            halted.as_deref() == Some(PANICKED)
+        });
+        streams
+    }
+
+    async fn wait_for_turn(&self) {
+        let mut allowed_queries = 0;
+        loop {
+            sleep(QUERY_INTERVAL).await;
+            let Some(turn) = self.turn().await else {
+                allowed_queries = 0;
+                continue;
+            };
+            allowed_queries += 1;
+            if allowed_queries > 1 + turn * QUERIES_PER_TURN {
+                return;
+            }
+        }
+    }
+
+    async fn turn(&self) -> Option<usize> {
+        let assessment = Box::pin(self.monitor.assess()).await?;
+        turn_after_panic(&Cluster::new(&assessment.sample.status).ok()?, self.local.info.id.0)
+    }
+}
+
+/// Records a panic, and returns whether it follows a quiet period. An unreadable file counts as no panic. Blocking.
+fn record(disk: &dyn Disk, dir: &Path, now_ms: u64) -> io::Result<bool> {
+    let last_ms = records::read::<u64>(disk, dir, FILE).ok();
+    records::write(disk, dir, FILE, &now_ms)?;
+    Ok(last_ms.is_none_or(|last_ms| now_ms.abs_diff(last_ms) >= QUIET_PERIOD_MS))
+}
+
+#[cfg(test)]
+mod tests {
+    use annulus_runtime::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn only_a_panic_after_a_quiet_hour_stops_the_node() {
+        let dir = tempfile::tempdir().unwrap();
+        for (minute, stops) in [(0, true), (1, false), (60, false), (120, true), (119, false)] {
+            let recorded = record(&RealDisk, dir.path(), minute * 60_000).unwrap();
+            assert_eq!(recorded, stops, "minute {minute}");
+        }
+    }
+}
