@@ -278,7 +278,11 @@ impl HeartbeatSender {
 
     /// Finds the cluster to join. Warns once per outage if no node in the join list responds.
     async fn find_cluster_to_join(&mut self) -> Option<ClusterId> {
-        match discovery::find_cluster_to_join(&self.local, &self.view.book).await {
+        let on_wait = |reason: &str| {
+            self.starter.mark_cluster_known();
+            self.readiness.startup.set_obstacle(reason);
+        };
+        match discovery::find_cluster_to_join(&self.local, &self.view.book, on_wait).await {
             Ok(cluster) => {
                 self.join_failures = 0;
                 if cluster.is_some() {

@@ -50,7 +50,11 @@ pub(crate) async fn probe(
 }
 
 /// Waits while a node with this node's id is serving at another address, because joining would discard its data.
-pub(crate) async fn wait_for_predecessor(local: &Local, table: &RoutingTable) {
+pub(crate) async fn wait_for_predecessor(
+    local: &Local,
+    table: &RoutingTable,
+    on_wait: impl Fn(&str),
+) {
     let own = &local.info;
     let Some(predecessor) = table.node(own.id).filter(|known| known.addr != own.addr) else {
         return;
@@ -63,6 +67,7 @@ pub(crate) async fn wait_for_predecessor(local: &Local, table: &RoutingTable) {
             RunningNodes::probe(&builder, &table.cluster.0, addresses, PROBE_TIMEOUT).await;
         let Some(reason) = running.objection(Action::Replacement, &[own.id.0]) else { return };
         if !is_logged {
+            on_wait(&reason);
             tracing::warn!(reason, "waiting to join, because another node has this id");
             is_logged = true;
         }

@@ -138,6 +138,9 @@ impl Adopter {
         limit: Duration,
     ) -> Result<v1::AdoptNodesReply, Error> {
         let Some(host) = self.view.host() else {
+            if self.view.serving.knows_cluster() {
+                return Err(self.view.serving.not_ready());
+            }
             return Err(Error::not_ready(
                 "this node belongs to no cluster yet; send the request to a cluster member",
             ));

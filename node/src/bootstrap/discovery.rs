@@ -86,13 +86,14 @@ pub(super) async fn describe_others(local: &Local) -> Result<Vec<v1::DescribeRep
 
 /// Finds a cluster to join: the first one that a node in the join list belongs to. Adds that cluster's nodes to the
 /// address book, but persists nothing. Returns `None` if there is no such cluster, or if this node already has one.
-/// Waits while another node with this node's id is serving in that cluster.
+/// Waits while another node with this node's id is serving in that cluster, and calls `on_wait` with the reason.
 ///
 /// # Errors
 /// If no node in the list responds, returns the error for each address.
 pub(crate) async fn find_cluster_to_join(
     local: &Local,
     book: &AddressBook,
+    on_wait: impl Fn(&str),
 ) -> Result<Option<ClusterId>, String> {
     if !local.data_dir.lock().identity().cluster.is_unset() {
         return Ok(None);
@@ -125,7 +126,7 @@ pub(crate) async fn find_cluster_to_join(
             tokio::select! {
                 biased;
                 _ = local.env.tasks.stop_requested() => return Ok(None),
-                () = Box::pin(lost_nodes::wait_for_predecessor(local, &table)) => {}
+                () = Box::pin(lost_nodes::wait_for_predecessor(local, &table, on_wait)) => {}
             }
             break;
         }

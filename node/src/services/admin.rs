@@ -20,7 +20,7 @@ use annulus_proto::v1::admin_server::Admin;
 use annulus_proto::{AdminRequest, v1};
 use annulus_server::deadline::{deadline_of, working_limit};
 use annulus_shard_manager::Manager;
-use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
+use annulus_types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, MAX_VERIFY_DEADLINE};
 use annulus_types::{Error, ErrorKind, GroupId, NodeId};
 use futures_util::future::BoxFuture;
 use tonic::metadata::MetadataMap;
@@ -457,7 +457,10 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::VerifyRequest>,
     ) -> Result<Response<v1::VerifyReply>, Status> {
-        let call = self.open("Verify", &request)?;
+        let mut call = self.open("Verify", &request)?;
+        if let Some(timeout) = deadline_of(request.metadata()) {
+            call.limit = working_limit(timeout.min(MAX_VERIFY_DEADLINE));
+        }
         let message = request.into_inner();
         let detail = format!("group {}", message.group);
         let verifying = Box::pin(self.verify_group(&call, message));

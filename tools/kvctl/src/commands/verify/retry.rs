@@ -2,7 +2,7 @@
 //!
 //! Each check reads all rows of a group, so it is repeated only once the cluster status shows that it can succeed. A
 //! node that is missing from the status is awaited while its port is open, because it is then starting or busy. A
-//! stopped node or a halted replica is given up after [`GRACE`].
+//! stopped node, a halted replica or one behind a broken link is given up after [`GRACE`].
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -103,9 +103,10 @@ pub(super) fn next_step(view: &GroupView, table: &RoutingTable, status: &v1::Sta
         // A check shows that the group has ended, and its shards are then looked up.
         None => return Next::Check,
     };
+    let leads = |replica: &v1::ReplicaStatus| replica.group == view.group && replica.gate_open;
+    let leader = status.nodes.iter().find(|node| node.replicas.iter().any(leads));
     if view.members.is_empty() {
-        let mut replicas = status.nodes.iter().flat_map(|node| &node.replicas);
-        if replicas.any(|replica| replica.group == view.group && replica.gate_open) {
+        if leader.is_some() {
             return Next::Check;
         }
         return Next::Await(members.into_iter().filter(|id| report_of(*id).is_none()).collect());
@@ -115,9 +116,12 @@ pub(super) fn next_step(view: &GroupView, table: &RoutingTable, status: &v1::Sta
         let has_left = !members.is_empty() && !members.contains(&member.node);
         let report = report_of(member.node);
         let mut replicas = report.iter().flat_map(|node| &node.replicas);
-        if has_left
-            || replicas.any(|replica| replica.group == view.group && replica.halted.is_empty())
-        {
+        let is_running =
+            replicas.any(|replica| replica.group == view.group && replica.halted.is_empty());
+        let mut links = leader.iter().flat_map(|node| &node.peers);
+        let is_cut_off = links
+            .any(|link| link.node == member.node && link.is_broken && link.round_trip_us.is_none());
+        if has_left || (is_running && !is_cut_off) {
             return Next::Check;
         }
         if report.is_none() {

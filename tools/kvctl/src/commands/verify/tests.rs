@@ -258,6 +258,16 @@ fn unknown_group_is_checked_again_only_if_that_can_succeed() {
     assert_eq!(next(&without_3, 3, None), Next::Await(vec![3]), "the node may be starting");
     assert_eq!(next(&without_3, 3, Some(halted)), Next::Await(vec![]), "the replica has halted");
 
+    let broken = v1::PeerLink { node: 3, is_broken: true, ..Default::default() };
+    let nodes = [(1, leading.clone(), vec![broken]), (3, running(), Vec::new())].map(
+        |(id, replica, peers)| {
+            let info = Some(v1::NodeInfo { id, ..Default::default() });
+            v1::NodeStatus { info, replicas: vec![replica], peers, ..Default::default() }
+        },
+    );
+    let status = v1::StatusReply { nodes: nodes.into(), ..Default::default() };
+    assert_eq!(next_step(&without_3, &routes(), &status), Next::Await(vec![]), "a broken link");
+
     let failed = view(10, vec![0, 2], None, Err("the connection broke".to_owned()));
     assert_eq!(next(&failed, 3, Some(leading)), Next::Check, "the group has a leader again");
     assert_eq!(next(&failed, 3, None), Next::Await(vec![3]), "the group has no leader");
