@@ -137,8 +137,7 @@ fn run_checks(
         }
     }
     let mut runnable = checks.clone();
-    let lacks_tool = |check: &Check| !missing_tools(root, check).is_empty();
-    for check in runnable.extract_if(.., |check| lacks_tool(check)) {
+    for check in runnable.extract_if(.., |check| !missing_tools(root, check).is_empty()) {
         eprintln!("xtask: {} lacks {}", check.name, missing_tools(root, &check).join(", "));
     }
     let programs = Programs::prepare(root, &runnable, options.source, options.old)?;
@@ -171,7 +170,13 @@ fn run_checks(
             Ok(()) => passes += 1,
             Err(error) => problems.push(format!("{name} failed: {error:#}")),
         }
-        Record::store(root, name, passed)?;
+        if check.needs_old_release() && !programs.is_old_release(&record::previous_release(root)?) {
+            notes.push(format!(
+                "{name} is not recorded, because --from is not the previous release"
+            ));
+        } else {
+            Record::store(root, name, passed)?;
+        }
     }
     let ran = passes + problems.len();
     if ran < checks.len() {
@@ -194,7 +199,7 @@ fn leave_out(checks: &mut Vec<Check>, need: &str, has_need: fn(&Check) -> bool) 
     Some(format!("these checks need {need}, and were left out: {}", names.join(" ")))
 }
 
-/// Durations count only after the first pass. A long check thus cannot starve, even behind one that always fails.
+/// Durations count only after the first pass. A long check thus cannot starve, even behind one that lacks a tool.
 fn should_start(duration_s: Option<u64>, left_s: u64, passes: usize) -> bool {
     left_s > 0 && (passes == 0 || duration_s.unwrap_or(ASSUMED_S) <= left_s)
 }

@@ -10,6 +10,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::checks::{Build, Check};
+use super::record;
 use crate::{dist, fuzz, python, step};
 
 const RELEASE: Build = Build::Cargo("build --locked --release -p annulus -p annulus-harness");
@@ -31,6 +32,7 @@ pub struct Programs {
     builds: BTreeMap<Build, Result<PathBuf>>,
     /// The commit that was checked out when the builds began.
     head: String,
+    has_uncommitted_changes: bool,
 }
 
 impl Programs {
@@ -41,10 +43,14 @@ impl Programs {
         source: Source<'_>,
         old: Option<&str>,
     ) -> Result<Self> {
-        let mut git = Command::new("git");
-        let head = step::output(git.args(["rev-parse", "--short=7", "HEAD"]).current_dir(root));
-        let head = head.as_deref().unwrap_or("unknown").trim().to_owned();
-        let mut programs = Self { head, ..Self::default() };
+        let git = |args: &[&str]| step::output(Command::new("git").args(args).current_dir(root));
+        let head = git(&["rev-parse", "--short=7", "HEAD"]);
+        let changes = git(&["status", "--porcelain", "--", &format!(":!{}", record::FILE)]);
+        let mut programs = Self {
+            head: head.as_deref().unwrap_or("unknown").trim().to_owned(),
+            has_uncommitted_changes: changes.is_ok_and(|files| !files.is_empty()),
+            ..Self::default()
+        };
         if let Some(old) = old {
             let old = std::path::absolute(old)?;
             let commit = commit_of(old.as_os_str())
@@ -69,7 +75,12 @@ impl Programs {
             match source {
                 Source::Directory(_) => {}
                 Source::Release => programs.take_from(&build(root, RELEASE)?.join("release"))?,
-                Source::Artifacts => programs.take_from(&build(root, Build::Artifacts)?)?,
+                Source::Artifacts => {
+                    let built = programs.builds.remove(&Build::Artifacts);
+                    let directory = built.unwrap_or_else(|| build(root, Build::Artifacts))?;
+                    programs.take_from(&directory)?;
+                    programs.builds.insert(Build::Artifacts, Ok(directory));
+                }
             }
         }
         if source == Source::Artifacts && is_used("DYNAMIC") {
@@ -107,12 +118,18 @@ impl Programs {
         Ok(line)
     }
 
-    /// Returns the commit that a check tests.
+    /// Returns the commit that a check tests. A `+` marks uncommitted changes, so that the pass counts for no release.
     pub fn commit(&self, check: &Check) -> Result<String> {
-        if check.needs_programs() {
-            return commit_of(&self.words["NEW"]);
+        let mut commit =
+            if check.needs_programs() { commit_of(&self.words["NEW"])? } else { self.head.clone() };
+        if self.has_uncommitted_changes {
+            commit.push('+');
         }
-        Ok(self.head.clone())
+        Ok(commit)
+    }
+
+    pub fn is_old_release(&self, commit: &str) -> bool {
+        self.words.get("COMMIT").is_some_and(|old| old.to_string_lossy().starts_with(commit))
     }
 }
 

@@ -65,6 +65,20 @@ fn given_programs_run_without_a_build_and_name_the_commit() {
     run("minority").unwrap();
     assert_eq!(Record::read(root.path()).unwrap().pass("minority").unwrap().commit, "79e242a");
     assert!(run("upgrade").unwrap_err().contains("needs --from"));
+
+    // The files are uncommitted from here on, unless the machine lacks git.
+    let has_git = step::output(Command::new("git").arg("init").arg(root.path())).is_ok();
+    let commit = if has_git { "79e242a+" } else { "79e242a" };
+    let directory = directory.to_str().unwrap();
+    let old = format!("{directory}/annulus");
+    let options = parse(&["--programs", directory, "--from", &old]).unwrap();
+    for (release, recorded) in [("72f274e", None), ("79e242a", Some(commit))] {
+        let table = format!("| version | commit |\n| --- | --- |\n| 0.1 | {release} |");
+        fs::write(root.path().join("CHANGELOG.md"), table).unwrap();
+        nightly(root.path(), &checks, &options).unwrap();
+        let record = Record::read(root.path()).unwrap();
+        assert_eq!(record.pass("upgrade").map(|pass| pass.commit.as_str()), recorded);
+    }
 }
 
 #[test]
