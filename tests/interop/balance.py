@@ -210,6 +210,9 @@ def eight_tags(name: str, options: argparse.Namespace, cleanup: ExitStack) -> No
 def upgrade(options: argparse.Namespace, cleanup: ExitStack) -> None:
     """An upgrade leaves a skewed, hot cluster as it is, until the operator sets `balance`."""
     cluster = Cluster(options.annulus, 3, cleanup, options.old)
+    # Since 0.1.6, a new cluster balances by size and load.
+    if "balance" in cluster.kvctl("settings get"):
+        cluster.change(balance="shards")
     cluster.store_tenants()
     cluster.grow(6, options.old)
     describe("MiB before", cluster.sizes())
