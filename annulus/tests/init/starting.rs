@@ -1,7 +1,5 @@
 //! A node that knows of its cluster makes callers wait, and never advises `annulus init`.
 
-use std::process::Command;
-
 use annulus_client::ErrorKind;
 use annulus_harness::cluster::{Cluster, Layout, READY};
 use annulus_harness::process::wait_until;
@@ -9,9 +7,10 @@ use annulus_proto::convert::error_of;
 use annulus_proto::v1;
 use annulus_proto::v1::admin_client::AdminClient;
 use annulus_runtime::Env;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::support::{kvctl_at, run, start_with_shards};
+use crate::support::{kvctl_at, start_with_shards};
 
 /// Asks without a pause, because a small node starts within milliseconds.
 async fn check_refusals_until_started(cluster: &Cluster, node: u16) {
@@ -53,9 +52,11 @@ async fn restarted_or_emptied_member_asks_for_patience() {
     };
     wait_until("the node has found its cluster", READY, is_starting).await.unwrap();
     for path in ["/readyz", "/api/cluster"] {
-        let mut curl = Command::new("curl");
-        curl.args(["--silent", "--noproxy", "*"]).arg(format!("http://{}{path}", cluster.http(3)));
-        let page = run(curl, READY).await.stdout;
+        let mut stream = Env::real().unwrap().network.connect(&cluster.http(3)).await.unwrap();
+        let request = format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut page = String::new();
+        stream.read_to_string(&mut page).await.unwrap();
         assert!(page.contains("is starting") && !page.contains("annulus init"), "{path}: {page}");
     }
 }
